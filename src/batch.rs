@@ -144,10 +144,12 @@ impl OffsetMap {
     }
 
     /// Adds a piece: upstream offset `upstream` goes to destination offset `downstream`. A piece
-    /// that nothing was copied under is replaced.
+    /// that nothing was copied under, or nothing that is left, is replaced.
     pub fn push(&mut self, upstream: u64, downstream: u64) {
         let piece = DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) };
-        while self.0.last().is_some_and(|last| target(last) >= downstream) {
+        let is_idle =
+            |last: &DeltaPiece| target(last) >= downstream || last.from_upstream == upstream;
+        while self.0.last().is_some_and(is_idle) {
             self.0.pop();
         }
         self.0.push(piece);
@@ -156,6 +158,13 @@ impl OffsetMap {
 
     fn forget_oldest(&mut self) {
         self.0.drain(..self.0.len().saturating_sub(MAX_PIECES));
+    }
+
+    /// How many offsets of `gap` are in no earlier one: a destination that lost its last messages
+    /// may end before a gap that was found then.
+    pub fn newly_missing(&self, gap: &Gap) -> u64 {
+        let [from, to] = [gap.first, gap.last + 1].map(|offset| self.downstream(offset));
+        from.zip(to).map_or(gap.len(), |(from, to)| to.saturating_sub(from))
     }
 
     /// The pieces, ascending.
@@ -217,6 +226,8 @@ mod tests {
         assert_eq!(map.upstream(1150), Some(350));
         assert_eq!(map.upstream(999), None);
         assert_eq!(map.delta(350), 800);
+        let missing = |first, last| map.newly_missing(&Gap { first, last, found_at: 0 });
+        assert_eq!((missing(90, 299), missing(90, 309), missing(310, 319)), (10, 20, 10));
     }
 
     #[test]

@@ -21,6 +21,7 @@
 //! * [`loopback`] an in-process Iggy broker with named faults
 //! * [`config`] TOML to a validated plan; [`cli`] one file per subcommand
 //! * [`batch`], [`time`] and [`mod@secret`] the shared words
+//! * [`sabotage`] faults of the program itself, for the test of its tests
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 
@@ -34,6 +35,7 @@ pub mod iggy_wire;
 pub mod ingest;
 pub mod loopback;
 pub mod pg_wire;
+pub mod sabotage;
 pub mod secret;
 pub mod shard;
 pub mod statefile;

@@ -52,7 +52,7 @@ fn both_sides_are_measured_and_the_report_is_the_documented_one() {
     let (code, out, err) = run("--rows 3000 --runs 2 --latency 1 --sink null --json");
     assert_eq!(code, 0, "{out}{err}");
     let report: Value = serde_json::from_str(&out).expect("one JSON object");
-    let parts = ["machine", "options", "ours", "pg_recvlogical", "ratio", "runs"];
+    let parts = ["bare_reader", "machine", "options", "ours", "pg_recvlogical", "ratio", "runs"];
     assert_eq!(keys(&report), parts);
     assert_eq!(report["runs"], 2);
     assert_eq!(report["options"]["rows"], 3_000);
@@ -75,6 +75,7 @@ fn both_sides_are_measured_and_the_report_is_the_documented_one() {
         // An order of magnitude above what a busy machine shows.
         assert!(way("p50_us") < 5_000_000, "clocks or times differ: {report:#}");
     }
+    assert!(report["bare_reader"]["cpu_seconds_per_million"].as_f64().is_some_and(|cpu| cpu > 0.0));
     assert_eq!(keys(&report["ratio"]), ["cpu", "rows_per_second"]);
     assert!(report["machine"]["postgres"].as_str().is_some_and(|version| !version.is_empty()));
 }
@@ -385,6 +386,30 @@ fn the_official_client_is_a_peer_where_its_program_is() {
     let words = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{words}");
     assert!(words.contains("--example sdk_relay"), "{words}");
+}
+
+#[test]
+fn what_a_mirror_keeps_under_a_strain_is_measured_beside_an_easy_run() {
+    let dir = scratch();
+    for (strain, messages, figure) in [
+        ("cut", 100_000, "messages_per_second"),
+        ("disk", 100_000, "messages_per_second"),
+        ("far", 20_000, "messages_per_second"),
+        ("stall", 200_000, "peak_memory_mib"),
+    ] {
+        let report = report(&dir, &format!("strain {strain} --messages {messages} --runs 1"));
+        let parts = ["easy", "kept", "machine", "note", "of", "runs", "strain", "strained"];
+        assert_eq!(keys(&report), parts);
+        assert_eq!(report["strain"], strain);
+        let strained = number(&report["strained"][figure]);
+        assert!(strained > 0.0, "{report:#}");
+        if matches!(strain, "cut" | "disk") {
+            let kept = strained / number(&report["easy"][figure]);
+            assert!((number(&report["kept"]) - kept).abs() <= 0.002 + kept * 0.01, "{report:#}");
+        } else {
+            assert!(report["easy"].is_null(), "{report:#}");
+        }
+    }
 }
 
 #[test]

@@ -215,6 +215,7 @@ fn a_filled_destination_without_saved_positions_is_judged_by_its_policy() {
     assert_eq!(subject, format!("sources.mirror: {topic}"));
     assert_eq!(seen, "partition 0 ends at offset 1 and there is no saved position");
     assert!(advice.contains("on_nonempty_destination = \"append\""), "{advice}");
+    assert!(advice.contains("tidegate state rebuild"), "{advice}");
     Checked::of(&home, &config.clone().source("on_nonempty_destination", "append"))
         .notes("the copy is written behind that");
     Checked::of(&home, &config.source("partitions", "balanced")).notes("at least once");
@@ -232,6 +233,7 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
     let [_, seen, _, advice] = Checked::of(&home, &config).only(1);
     assert!(seen.contains("partition 0 ends at offset 0, below the saved position 20"), "{seen}");
     assert!(advice.contains("on_history_changed = \"restart\""), "{advice}");
+    assert!(advice.contains("tidegate state rebuild"), "{advice}");
 
     brokers.up.recreate(&topic.stream, &topic.topic).expect("a topic");
     let [_, seen, _, advice] = Checked::of(&home, &config).only(1);
@@ -257,6 +259,27 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
     down.delete_topic(&topic);
     let [_, seen, ..] = Checked::of(&home, &config).only(1);
     assert_eq!(seen, "does not exist on cluster down");
+}
+
+#[test]
+fn an_upstream_that_lost_its_tail_and_grew_past_the_position_is_found_as_a_start_finds_it() {
+    let Some(brokers) = Loopbacks::start("a lost tail") else { return };
+    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let topic = topic(up, 1, 20);
+    let config = Config::new(&brokers.pair).topic(&topic);
+    copied(&home, &config, up, down, &topic);
+    fill(up, &topic, 10);
+    Checked::of(&home, &config).silent();
+
+    brokers.up.lose_tail(&topic.stream, &topic.topic, 0, 15).expect("a partition");
+    fill(up, &topic, 25);
+    let [subject, seen, _, advice] = Checked::of(&home, &config).only(1);
+    assert_eq!(subject, format!("sources.mirror: {topic}"));
+    assert!(seen.contains("partition 0 holds another message at offset 19"), "{seen}");
+    let mut daemon = Daemon::start(&home, &config);
+    let feed = daemon.wait_for_reason(SECONDS, &topic, 0, "history_changed");
+    assert_eq!(feed["advice"], *advice, "{feed:#}");
+    daemon.stop();
 }
 
 #[test]

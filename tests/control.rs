@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use tidegate::batch::TopicName;
 use tidegate::config::*;
 use tidegate::loopback::{Control, Message, Server, ServerOptions};
-use tidegate::shard::driver::control::{Ended, RunOptions, RunOutcome, plan_shards, run};
+use tidegate::shard::driver::control::{
+    Ended, RunOptions, RunOutcome, StartError, plan_shards, run,
+};
 use tidegate::shard::driver::files::{FileFaults, read_all};
 use tidegate::shard::driver::runtime::{IoDriver, Runtimes};
 use tidegate::shard::driver::signals::{Stopper, stop_signals};
@@ -531,6 +533,14 @@ fn alone(test: &str) -> Option<std::process::Child> {
 fn raise(signal: i32) {
     // SAFETY: a signal to the calling process, whose handler is installed.
     assert_eq!(unsafe { libc::kill(libc::getpid(), signal) }, 0);
+}
+
+#[test]
+fn a_start_that_the_kernel_refuses_names_the_limit() {
+    for (errno, limit) in [(libc::EAGAIN, "ulimit -v"), (libc::EMFILE, "ulimit -n")] {
+        let text = StartError::from(std::io::Error::from_raw_os_error(errno)).to_string();
+        assert!(text.contains(limit), "{text}");
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! The real binary under SIGKILL, on built-in brokers that misbehave and databases that restart:
-//! nothing is lost or reordered, a mirror duplicates nothing, and what cannot be prevented is
-//! reported.
+//! The real binary under SIGKILL and SIGSTOP, on built-in brokers that misbehave and databases
+//! that restart: nothing is lost or reordered, a mirror duplicates nothing, and what cannot be
+//! prevented is reported.
 //!
 //! `TIDEGATE_SEED=N` repeats a run's choices, `TIDEGATE_SOAK=1` runs with the product's own waits.
 #![allow(clippy::disallowed_methods)] // processes, files, threads and the clock
@@ -9,8 +9,12 @@ mod support;
 
 #[path = "fault/capture.rs"]
 mod capture;
+#[path = "fault/flat.rs"]
+mod flat;
 #[path = "fault/mischief.rs"]
 mod mischief;
+#[path = "fault/soak.rs"]
+mod soak;
 #[path = "capture/stage.rs"]
 mod stage;
 #[path = "fault/witness.rs"]
@@ -27,6 +31,7 @@ use support::{
     soak, throughout, unique_topic, when,
 };
 use tidegate::batch::TopicName;
+use tidegate::cli::demo::process::Signal;
 use tidegate::loopback::{Fault, Restart, Scope};
 
 const PARTITIONS: u32 = 4;
@@ -50,11 +55,12 @@ enum Moment {
     Any,
 }
 
-/// Fifty kills in random order.
-fn moments(rng: &mut Rng) -> Vec<Moment> {
-    let mut moments = vec![Moment::UnackedSend; 20];
-    moments.extend((0..10).map(|nth| Moment::SaveStep(STEPS[nth % STEPS.len()])));
-    moments.extend([Moment::Any; 20]);
+/// So many kills in random order, more than a third of them on an unacked send.
+fn moments(kills: usize, rng: &mut Rng) -> Vec<Moment> {
+    let (unacked, steps) = (kills * 2 / 5, kills / 5);
+    let mut moments = vec![Moment::UnackedSend; unacked];
+    moments.extend((0..steps).map(|nth| Moment::SaveStep(STEPS[nth % STEPS.len()])));
+    moments.resize(kills, Moment::Any);
     rng.shuffle(&mut moments);
     moments
 }
@@ -71,8 +77,8 @@ struct Arena {
 }
 
 #[test]
-fn fifty_kills_lose_duplicate_and_reorder_nothing() {
-    let test = "fifty_kills_lose_duplicate_and_reorder_nothing";
+fn kills_at_any_moment_lose_duplicate_and_reorder_nothing() {
+    let test = "kills_at_any_moment_lose_duplicate_and_reorder_nothing";
     let Some(brokers) = Loopbacks::start(test) else { return };
     let mut rng = Rng::with_seed(seed(test));
     let topic = unique_topic("fault");
@@ -81,7 +87,7 @@ fn fifty_kills_lose_duplicate_and_reorder_nothing() {
         let up = Arc::clone(&brokers.pair.up);
         Writer::start(up, &topic, PARTITIONS, PACE, rng.u64(..))
     });
-    let moments = moments(&mut rng);
+    let moments = moments(if soak() { 200 } else { 40 }, &mut rng);
     let mut arena = Arena::new(brokers, topic, rng);
     let begun = Instant::now();
     for (nth, moment) in moments.iter().enumerate() {
@@ -99,7 +105,7 @@ fn fifty_kills_lose_duplicate_and_reorder_nothing() {
     let kinds = arena.faults_that_acted();
     println!("faults that acted: {kinds:?}");
     assert!(kinds.len() >= 8, "too few kinds of faults acted to prove anything");
-    assert!(arena.kills_with_unacked_sends >= 20);
+    assert!(arena.kills_with_unacked_sends >= moments.len() / 3);
     assert!(arena.broker_restarts > 0);
 }
 
@@ -125,16 +131,22 @@ impl Arena {
         let mischief = Mischief::choose(&mut self.rng, &self.topic, PARTITIONS);
         mischief.set(&self.brokers);
         let log = self.home.path().join(format!("saves-{nth}"));
-        let rules = match moment {
-            Moment::SaveStep(step) => {
-                let skip = self.rng.u64(..4);
-                format!("log={};{step}:pause=3600000:skip={skip}", log.display())
-            }
-            _ => format!("log={}", log.display()),
-        };
+        let mut rules = format!("log={}", log.display());
+        if let Moment::SaveStep(step) = moment {
+            rules += &format!(";{step}:pause=3600000:skip={}", self.rng.u64(..4));
+        }
+        if self.rng.u8(..4) == 0 {
+            // The kernel takes a state file in pieces.
+            rules += &format!(";write:short={}", self.rng.u64(1..3_000));
+        }
         let environment = [("TIDEGATE_FAULT_FILES", rules.as_str())];
         let mut daemon = Daemon::start_with(&self.home, &self.config, &environment);
         println!("kill {nth}: {moment:?}, {mischief}");
+        if self.rng.u8(..4) == 0 {
+            daemon.signal(Signal::Stop);
+            std::thread::sleep(Duration::from_millis(self.rng.u64(..1_500)));
+            daemon.signal(Signal::Continue);
+        }
         if self.rng.u8(..4) == 0 {
             // A paused save may hold up what has to be durable before the first send.
             if self.rng.bool() && !matches!(moment, Moment::SaveStep(_)) {

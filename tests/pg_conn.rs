@@ -21,7 +21,7 @@ use tidegate::shard::event::{PgConnError, PgEvent, TlsFault};
 use support::pg_client::{
     Client, LONG, on_both, plan, plan_to, plan_to_socket, resolver, shared_server, with,
 };
-use support::{Authority, Postgres};
+use support::{Authority, Port, Postgres};
 
 const SECRET: &str = "pa:ss@w%rd";
 
@@ -83,9 +83,8 @@ fn every_method_logs_in_and_a_refusal_says_why() {
 #[test]
 fn unix_sockets_and_further_hosts_are_tried_in_order() {
     let pg = shared_server();
-    let nobody = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let closed = nobody.local_addr().expect("bound").port();
-    drop(nobody);
+    let nobody = Port::hold();
+    let closed = nobody.number();
     on_both(async || {
         let client = Client::up(plan_to_socket(pg), false).await;
         assert_eq!(client.value("SELECT inet_client_addr() IS NULL").await, "t");

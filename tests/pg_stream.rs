@@ -75,6 +75,10 @@ fn run(mut stream: Stream, bodies: &[Vec<u8>]) -> (Vec<Message>, usize) {
     });
     let mut out = Run { envelope, files: HashMap::new(), messages: Vec::new(), ends: 0 };
     for body in bodies {
+        if let Some(row) = stream.inserted(body) {
+            out.take(Item::Row(row));
+            continue;
+        }
         let item = stream.message(body).unwrap();
         out.take(item);
         while let Some(item) = stream.more().unwrap() {

@@ -167,9 +167,16 @@ pub struct SourceView {
 }
 
 impl SourceView {
-    /// Messages that upstream has and the copy has not, over all feeds.
-    pub fn lag_messages(&self) -> u64 {
-        self.feeds.iter().map(|feed| feed.snapshot.lag_messages).fold(0, u64::saturating_add)
+    /// Its counters are known. Before that a mirror would seem to begin at zero, and then to jump
+    /// by all that it ever copied.
+    pub fn has_reported(&self) -> bool {
+        !self.feeds.is_empty() || self.totals != Totals::default()
+    }
+
+    /// Messages that upstream has and the copy has not, over all feeds that know; `None` if none
+    /// does.
+    pub fn lag_messages(&self) -> Option<u64> {
+        self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add)
     }
 }
 
@@ -184,6 +191,13 @@ pub struct FeedView {
     pub rates: Rates,
     /// Latest changes, oldest first.
     pub history: Vec<Change>,
+}
+
+impl FeedView {
+    /// Messages that upstream has and the copy has not; `None` until upstream was reached.
+    pub fn lag_messages(&self) -> Option<u64> {
+        self.snapshot.knows_end.then_some(self.snapshot.lag_messages)
+    }
 }
 
 /// A capture with what was derived from its snapshots.

@@ -353,7 +353,22 @@ mod tests {
         let partitions: Vec<u32> = source.feeds.iter().map(|f| f.snapshot.partition).collect();
         assert_eq!(partitions, [0, 1, 2, 3], "feeds of all shards, in order");
         assert_eq!(source.feeds.last().map(|feed| feed.shard), Some(1));
-        assert_eq!(source.lag_messages(), 400);
+        assert_eq!(source.lag_messages(), Some(400));
+    }
+
+    #[test]
+    fn a_lag_is_known_once_upstream_was_reached() {
+        let unheard = |partition| {
+            let mut feed = running("orders", partition, 0);
+            (feed.knows_end, feed.upstream_end, feed.lag_messages) = (false, 0, 0);
+            feed
+        };
+        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let view = deriver.derive(at(10), vec![shard(0, 1, vec![unheard(0)])], Vec::new());
+        assert_eq!(source_of(&view).lag_messages(), None, "not 0, as if it were caught up");
+        let feeds = vec![unheard(0), running("orders", 1, 0)];
+        let view = deriver.derive(at(11), vec![shard(0, 2, feeds)], Vec::new());
+        assert_eq!(source_of(&view).lag_messages(), Some(100));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::board::{DaemonInfo, SourceInfo, SourceKind, View};
 use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
+use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{
     CaptureSnapshot, Condition, DestinationSnapshot, FeedSnapshot, LsnGap, OutletCounters,
     Rejection, ShardSnapshot, SourceFinding, Status, StreamCounters, Watch,
@@ -67,6 +68,7 @@ pub(super) fn feed(source: &str, partition: u32, condition: Condition) -> FeedSn
         downstream: TopicName::new("orders", "events"),
         partition,
         condition,
+        knows_end: true,
         upstream_end: 1_000,
         position: 900,
         durable_position: 850,
@@ -102,6 +104,7 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         database: format!("{source}_db").into(),
         condition,
         position: 0x1000,
+        position_rows: 3,
         durable_position: 0xf00,
         received: 0x1_0000_2000,
         confirmed: 0xe00,
@@ -112,11 +115,13 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         pending_batches: 4,
         pending_bytes: 4_000,
         wal: Some(Watch {
+            wal_end: Lsn(0x1_0000_3000),
             retained: 9_000,
             unconfirmed: 8_000,
             wal_status: "extended".to_owned(),
             safe_wal_size: Some(-70),
             invalid: None,
+            oldest: None,
         }),
         counters: Default::default(),
         stream: StreamCounters {

@@ -140,14 +140,15 @@ impl StreamMemory {
 /// Since when the oldest position of a capture has been the oldest.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// The position, and the messages acked by then: a transaction of many batches has one end.
+    /// The position behind which everything waits, and the rows that are done beyond it: a
+    /// transaction of many batches has one end.
     seen: Option<(u64, u64)>,
     since: Now,
 }
 
 impl Waiting {
     pub(super) fn note(&mut self, now: Now, capture: &CaptureSnapshot) -> Option<Now> {
-        let seen = capture.oldest_pending.map(|lsn| (lsn, capture.counters.messages));
+        let seen = capture.oldest_pending.map(|_| (capture.position, capture.position_rows));
         if seen != self.seen {
             self.seen = seen;
             self.since = now;
@@ -328,19 +329,21 @@ mod tests {
     fn a_position_waits_since_it_became_the_oldest_one() {
         let mut waiting = Waiting::default();
         let mut since = Vec::new();
-        for (second, oldest, messages) in [
-            (1, None, 0),
-            (2, Some(100), 0),
-            (4, Some(100), 0),
-            (5, Some(100), 7),
-            (6, Some(100), 7),
-            (8, Some(200), 7),
-            (9, None, 9),
-            (11, Some(200), 9),
+        for (second, oldest, position, rows) in [
+            (1, None, 50, 0),
+            (2, Some(100), 50, 0),
+            (4, Some(100), 50, 0),
+            (5, Some(100), 50, 7),
+            (6, Some(100), 50, 7),
+            (8, Some(200), 100, 0),
+            (9, None, 200, 0),
+            (11, Some(200), 200, 0),
         ] {
             let mut capture = capture("shop", condition(Status::Running, "", second));
             capture.oldest_pending = oldest;
-            capture.counters.messages = messages;
+            (capture.position, capture.position_rows) = (position, rows);
+            // What others take does not make it younger.
+            capture.counters.messages = second;
             let noted = waiting.note(at(second), &capture);
             since.push(noted.map(|since| since.mono.0 / 1_000));
         }

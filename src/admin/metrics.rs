@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::board::{ShardView, SourceKind, SourceView, View};
+use super::board::{FeedView, ShardView, SourceKind, SourceView, View};
 use super::capture_metrics::encode_captures;
 use super::ledger::Totals;
 use super::process::ProcessUsage;
@@ -130,12 +130,12 @@ impl Exposition {
     }
 
     fn encode_mirror(&self, out: &mut Out<'_>) -> fmt::Result {
-        let lag = self.mirrors().map(|s| (of_source(s), s.lag_messages()));
+        let lag = self.mirrors().filter_map(|s| Some((of_source(s), s.lag_messages()?)));
         let help = "Messages upstream has and the copy has not, all feeds";
         out.gauge("tidegate_mirror_lag_messages", help, lag)?;
-        let largest = self.mirrors().map(|source| {
-            let feeds = source.feeds.iter().map(|feed| feed.snapshot.lag_messages);
-            (of_source(source), feeds.max().unwrap_or(0))
+        let largest = self.mirrors().filter_map(|source| {
+            let feeds = source.feeds.iter().filter_map(FeedView::lag_messages);
+            Some((of_source(source), feeds.max()?))
         });
         let help = "Largest lag of a single feed";
         out.gauge("tidegate_mirror_lag_messages_max", help, largest)?;
@@ -157,7 +157,8 @@ impl Exposition {
             ("tidegate_mirror_sent_records", "Upstream records in those sends", |t| t.sent_records),
         ];
         for (name, help, of) in counters {
-            let rows = self.mirrors().map(|source| (of_source(source), of(&source.totals)));
+            let known = self.mirrors().filter(|source| source.has_reported());
+            let rows = known.map(|source| (of_source(source), of(&source.totals)));
             out.counter(name, help, rows)?;
         }
         Ok(())
@@ -347,7 +348,6 @@ mod tests {
             "tidegate_mirror_lag_messages_max{source=\"orders\"} 100",
             "tidegate_mirror_messages_total{source=\"orders\"} 200",
             "tidegate_mirror_bytes_total{source=\"orders\"} 20000",
-            "tidegate_mirror_errors_total{source=\"idle\"} 0",
             "tidegate_mirror_gaps_total{source=\"orders\"} 0",
             "tidegate_mirror_gap_messages_total{source=\"orders\"} 0",
             "tidegate_mirror_resets_total{source=\"orders\"} 0",
@@ -368,6 +368,9 @@ mod tests {
             assert!(text.lines().any(|l| l == line), "{line} is missing in\n{text}");
         }
         assert!(!text.contains("process_open_fds"), "what cannot be read is absent");
+        let errors = |source| format!("tidegate_mirror_errors_total{{source=\"{source}\"}}");
+        assert!(text.contains(&errors("orders")));
+        assert!(!text.contains(&errors("idle")), "zero would be its first value, and not true");
     }
 
     #[test]

@@ -142,11 +142,11 @@ struct FeedReport {
     shard: u16,
     #[serde(flatten)]
     condition: ConditionReport,
-    upstream_end: u64,
+    upstream_end: Option<u64>,
     position: u64,
     durable_position: u64,
     delta: i64,
-    lag_messages: u64,
+    lag_messages: Option<u64>,
     messages: u64,
     bytes: u64,
     messages_per_second: f64,
@@ -285,7 +285,7 @@ fn totals_report(source: &SourceView) -> TotalsReport {
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
     let is_mirror = source.info.kind == SourceKind::Iggy;
     TotalsReport {
-        lag_messages: is_mirror.then(|| source.lag_messages()),
+        lag_messages: source.lag_messages(),
         lag_bytes: source.capture.as_ref().map(|capture| capture.snapshot.lag_bytes),
         messages: source.totals.messages,
         bytes: source.totals.bytes,
@@ -308,11 +308,11 @@ fn feed_report(feed: &FeedView) -> FeedReport {
         partition: shown.partition,
         shard: feed.shard,
         condition: (&shown.condition).into(),
-        upstream_end: shown.upstream_end,
+        upstream_end: shown.knows_end.then_some(shown.upstream_end),
         position: shown.position,
         durable_position: shown.durable_position,
         delta: shown.delta,
-        lag_messages: shown.lag_messages,
+        lag_messages: feed.lag_messages(),
         messages: shown.counters.messages,
         bytes: shown.counters.bytes,
         messages_per_second: tenths(feed.rates.messages_per_second),

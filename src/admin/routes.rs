@@ -40,6 +40,13 @@ const PATHS: [&str; 8] = [
     "/connectors/{key}",
     "/connectors/{key}/destinations",
 ];
+/// Everything that can be ordered, by POST.
+const ORDERS: [&str; 4] = [
+    "/sources/{key}/pause",
+    "/sources/{key}/resume",
+    "/sources/{key}/restart",
+    "/sources/{key}/cdc/abandon-batch",
+];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
 /// How long an order may take until its caller hears that it is still under way.
@@ -80,8 +87,11 @@ pub(super) fn router(desk: Desk) -> Router {
 
 /// Lets a request through, or says what it lacks.
 async fn authorise(State(desk): State<Arc<Desk>>, request: Request, next: Next) -> Response {
-    let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
-    let is_open = !changes && (!desk.is_exposed || request.uri().path() == "/livez");
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let path = request.uri().path();
+    // Nothing else takes an order: what is not offered there needs no token to be refused.
+    let orders = !reads && path.starts_with("/sources/");
+    let is_open = if desk.is_exposed { reads && path == "/livez" } else { !orders };
     if is_open {
         return next.run(request).await;
     }
@@ -90,7 +100,9 @@ async fn authorise(State(desk): State<Arc<Desk>>, request: Request, next: Next) 
         return refusal(StatusCode::FORBIDDEN, text);
     };
     let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    if shown.and_then(|value| value.strip_prefix("Bearer ")).is_some_and(|s| token.matches(s)) {
+    let bearer = shown.and_then(|value| value.split_once(' '));
+    let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    if bearer.is_some_and(|(_, shown)| token.matches(shown)) {
         return next.run(request).await;
     }
     let text = "this needs the header authorization: Bearer <token of [admin]>".to_owned();
@@ -247,10 +259,11 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 struct Refusal {
     error: String,
     paths: [&'static str; 8],
+    orders: [&'static str; 4],
 }
 
 fn refusal(status: StatusCode, error: String) -> Response {
-    json(status, &Refusal { error, paths: PATHS })
+    json(status, &Refusal { error, paths: PATHS, orders: ORDERS })
 }
 
 fn json(status: StatusCode, body: &impl Serialize) -> Response {

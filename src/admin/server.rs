@@ -402,6 +402,8 @@ mod tests {
             let (status, head, body) = ask_with(&server, method, "/status", TOKEN);
             assert_eq!(status, 405, "{method}");
             assert!(head.contains("allow: get, head") && body.contains(method), "{head}\n{body}");
+            assert_eq!(ask_with(&server, method, "/status", "").0, 405, "{method} without a token");
+            assert_eq!(ask_with(&server, method, "/nowhere", "").0, 404, "{method}");
         }
     }
 
@@ -411,9 +413,10 @@ mod tests {
     fn nothing_changes_without_the_token() {
         let (server, _, orders) = serve_with(&plan("127.0.0.1:0", Some("secret")));
         let wrong = ["", "authorization: Bearer secre\r\n", "authorization: Basic secret\r\n"];
-        for header in wrong.into_iter().chain(["authorization: bearer secret\r\n"]) {
-            let (status, head, _) = ask_with(&server, "POST", "/sources/orders/pause", header);
+        for header in wrong.into_iter().chain(["authorization: Bearer  secret\r\n"]) {
+            let (status, head, body) = ask_with(&server, "POST", "/sources/orders/pause", header);
             assert_eq!(status, 401, "{header}");
+            assert!(body.contains("/sources/{key}/pause"), "{body}");
             assert!(head.contains("www-authenticate: bearer"), "{head}");
         }
         let (untold, _, none) = serve_with(&plan("127.0.0.1:0", None));
@@ -521,7 +524,10 @@ mod tests {
             assert_eq!(ask(&server, "GET", path).0, 401, "{path}");
         }
         assert_eq!(ask(&server, "GET", "/livez").0, 200);
-        assert_eq!(ask_with(&server, "GET", "/status", TOKEN).0, 200);
+        for scheme in ["Bearer", "bearer", "BEARER"] {
+            let header = format!("authorization: {scheme} secret\r\n");
+            assert_eq!(ask_with(&server, "GET", "/status", &header).0, 200, "{scheme}");
+        }
     }
 
     #[test]

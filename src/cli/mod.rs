@@ -29,7 +29,7 @@ pub use exit::Exit;
 
 use crate::config::{self, LogFormat};
 
-/// Moves messages into Apache Iggy.
+/// Moves messages into Apache Iggy: mirrors topics of other clusters, captures Postgres changes.
 #[derive(Debug, Parser)]
 #[command(name = "tidegate", version, about, max_term_width = 100)]
 pub struct Arguments {
@@ -45,7 +45,7 @@ pub struct Arguments {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Mirror the configured topics until stopped
+    /// Run the configured mirrors and captures until stopped
     Run(run::RunArgs),
     /// Measure, with everything that it takes started by the command itself
     #[command(subcommand)]
@@ -140,6 +140,16 @@ mod tests {
     }
 
     #[test]
+    fn the_program_and_its_run_speak_of_both_kinds_of_source() {
+        let program = Arguments::command();
+        let run = program.find_subcommand("run").expect("run");
+        for command in [&program, run] {
+            let about = command.get_about().expect("a description").to_string();
+            assert!(about.contains("mirror") && about.contains("capture"), "{about}");
+        }
+    }
+
+    #[test]
     fn exit_codes_are_the_documented_ones() {
         let all = [Exit::Ok, Exit::Findings, Exit::Usage, Exit::State, Exit::Peer, Exit::Killed];
         assert_eq!(all.map(Exit::code), [0, 1, 2, 3, 4, 143]);
@@ -170,6 +180,8 @@ mod tests {
             "state reset --config f --source orders --topic s/t --partition 0",
             "state rebuild --config f --source orders --yes --json",
             "state rebuild --config f --source orders --topic s/t --partition 0 --accept-tail 7",
+            "state rebuild --config f --source orders --topic s/t --accept-tail 0:7,3:9",
+            "state rebuild --config f --source s --topic s/t --accept-tail 0:7 --accept-tail 3:9",
         ] {
             let words = ["tidegate"].into_iter().chain(line.split(' '));
             Arguments::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -195,7 +207,8 @@ mod tests {
             "route explain --config f --source s --table t",
             "state reset --config f",
             "state reset --config f --source orders --partition 0",
-            "state rebuild --config f --source orders --topic s/t --accept-tail 7",
+            "state rebuild --config f --source orders --accept-tail 0:7",
+            "state rebuild --config f --source orders --topic s/t --accept-tail all",
             "state rebuild --config f --source orders --topic s/t --partition 0 --accept-tail -1",
             "state",
         ] {

@@ -113,12 +113,25 @@ pub fn exit_of(findings: &[Finding]) -> Exit {
 pub fn out(text: &str) {
     let mut stdout = std::io::stdout().lock();
     // A closed pipe means that nobody wants the rest.
-    let _ = writeln!(stdout, "{text}").and_then(|()| stdout.flush());
+    let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
 }
 
 /// Prints to standard error.
 pub fn complain(text: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{text}");
+    let _ = writeln!(std::io::stderr().lock(), "{}", printable(text));
+}
+
+/// Names come from databases and brokers: what would command the terminal is shown instead.
+fn printable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\n' | '\t' => shown.push(c),
+            c if c.is_control() => shown.extend(c.escape_default()),
+            c => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// Reports why a command did nothing, and returns its exit code.
@@ -244,6 +257,13 @@ mod tests {
         assert_eq!(exit_of(&[of(Class::Note), of(Class::Other)]), Exit::Findings);
         assert_eq!(exit_of(&[of(Class::Other), of(Class::Peer)]), Exit::Peer);
         assert_eq!(exit_of(&[of(Class::Peer), of(Class::State)]), Exit::State);
+    }
+
+    #[test]
+    fn names_do_not_command_the_terminal() {
+        let name = "t\u{1b}]0;owned\u{7}\r";
+        assert_eq!(printable(name), r"t\u{1b}]0;owned\u{7}\r");
+        assert_eq!(printable("ä: 1\n\tnext"), "ä: 1\n\tnext");
     }
 
     #[test]

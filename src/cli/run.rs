@@ -35,7 +35,8 @@ pub struct RunArgs {
     pub null_sink: NullSinkArgs,
 }
 
-/// Mirrors until stopped. Logging is set up, the plan is validated; nothing else has happened.
+/// Runs every source until stopped. Logging is set up, the plan is validated; nothing else has
+/// happened.
 pub fn run(plan: &Plan, args: &RunArgs) -> Exit {
     match perform(plan, args) {
         Ok(outcome) => ended(&outcome),
@@ -47,6 +48,7 @@ fn perform(plan: &Plan, args: &RunArgs) -> Result<RunOutcome, (Exit, String)> {
     if !plan.daemon.core_dumps {
         limits::refuse_core_dumps().map_err(usage)?;
     }
+    limits::keep_free_memory();
     // Before anything opens files and sockets of its own.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;

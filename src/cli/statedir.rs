@@ -70,9 +70,12 @@ impl StateDir {
         &self.path
     }
 
-    /// Every state file in it.
+    /// Every state file in it. What was read is on disk for good, so it may be relied on.
     pub fn files(&self) -> Result<Vec<FoundFile>, StateDirError> {
-        read_files(&self.path)
+        let found = read_files(&self.path)?;
+        let failed = |why| StateDirError::Io { step: "syncing", path: self.path.clone(), why };
+        files::settle(&self.path, &found).map_err(failed)?;
+        Ok(found)
     }
 }
 

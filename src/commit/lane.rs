@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::policy::Backoff;
 use crate::batch::FeedId;
+use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
 /// Longest wait between two tries of a failing save (S3).
@@ -19,8 +20,8 @@ pub const SAVE_RETRY_LONGEST: Duration = Duration::from_secs(30);
 pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 
 /// From the start of one save to that of the next, in times that the first took: saves take at
-/// most a sixteenth of the time.
-pub const PACE: u32 = 16;
+/// most a thirty-second of the time.
+pub const PACE: u32 = 32;
 /// No save waits longer than this for the pace of the one before: a kill repeats what was acked
 /// meanwhile.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
@@ -93,7 +94,7 @@ impl Lane {
 
     /// True once the save of `generation`, or a later one, is on disk.
     pub fn reached(&self, generation: u64) -> bool {
-        self.durable >= generation
+        self.durable >= generation || sabotage::is(Sabotage::AckBeforeDurable)
     }
 
     /// The generation on disk.
@@ -219,18 +220,18 @@ mod tests {
         let mut lane = Lane::new(Duration::ZERO, 0);
         lane.mark();
         assert_eq!(lane.start(Millis(100), Vec::new), Some(1));
-        lane.finished(Millis(103), 1, true, &mut rng);
+        lane.finished(Millis(101), 1, true, &mut rng);
         lane.mark();
-        assert_eq!(lane.due_at(), Some(Millis(148)));
+        assert_eq!(lane.due_at(), Some(Millis(132)));
         lane.barrier();
         assert_eq!(lane.start(Millis(104), Vec::new), Some(2));
         lane.finished(Millis(104), 2, true, &mut rng);
         lane.mark();
-        assert_eq!(lane.due_at(), Some(Millis(120)), "no save is faster than the clock shows");
-        assert_eq!(lane.start(Millis(120), Vec::new), Some(3));
-        lane.finished(Millis(3_120), 3, true, &mut rng);
+        assert_eq!(lane.due_at(), Some(Millis(136)), "no save is faster than the clock shows");
+        assert_eq!(lane.start(Millis(136), Vec::new), Some(3));
+        lane.finished(Millis(3_136), 3, true, &mut rng);
         lane.mark();
-        assert_eq!(lane.due_at(), Some(Millis(3_170)), "one that stalled delays the next little");
+        assert_eq!(lane.due_at(), Some(Millis(3_186)), "one that stalled delays the next little");
     }
 
     #[test]

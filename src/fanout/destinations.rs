@@ -7,6 +7,7 @@
 //! their number is bounded whatever the rows say and each still keeps its order.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
@@ -78,6 +79,8 @@ pub struct Destination {
     pub counters: DestinationCounters,
     /// Latest error in words.
     pub last_error: Option<Arc<str>>,
+    /// Rows that somebody has to decide about: the first of each batch, after the batch's number.
+    pub kept: VecDeque<(u64, Arc<str>)>,
     /// When the topic that was seen last was created; another time is another topic.
     pub created_at: Option<u64>,
     /// Its acks are no promise, and the plan wants one (A9).
@@ -113,7 +116,7 @@ pub struct Destinations {
     records: Vec<Destination>,
     by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// Found lately, by the last byte of the topic: numbers of topics mostly differ there.
+    /// Found lately, by [`seat`].
     recent: [Cell<u32>; RECENT],
     breaker: BreakerPlan,
     most: u32,
@@ -144,8 +147,7 @@ impl Destinations {
     /// The record of these names, if there is one.
     #[inline]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        let seat = topic.last().map_or(0, |last| usize::from(*last)) % RECENT;
-        let recent = &self.recent[seat];
+        let recent = &self.recent[seat(topic)];
         if self.is_it(recent.get(), stream, topic) {
             return Some(DestId(recent.get()));
         }
@@ -263,6 +265,7 @@ impl Destinations {
             breaker: Breaker::new(self.breaker),
             counters: DestinationCounters::default(),
             last_error: None,
+            kept: VecDeque::new(),
             created_at: None,
             is_volatile: false,
             turn: 0,
@@ -272,6 +275,15 @@ impl Destinations {
         });
         id
     }
+}
+
+/// Where a topic stands among [`RECENT`] ones. Numbers mostly differ in their last byte, words in
+/// their first and their length.
+#[inline]
+fn seat(topic: &[u8]) -> usize {
+    let [first, last] =
+        [topic.first(), topic.last()].map(|byte| byte.map_or(0, |b| usize::from(*b)));
+    (first + last + topic.len()) % RECENT
 }
 
 #[cfg(test)]

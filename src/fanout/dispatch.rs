@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
-use crate::iggy_wire::run::Limits;
+use crate::iggy_wire::run::{Limits, SMALL_RECORD};
 use crate::iggy_wire::{Batch, Relay, Run, Runs};
+use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
 /// Pause after "not accepted" (58): a leader is being elected or the partition is not ready.
@@ -20,9 +21,6 @@ pub const NOT_ACCEPTED_PAUSE: Duration = Duration::from_millis(50);
 pub const NOT_ACCEPTED_LONGEST: Duration = Duration::from_secs(1);
 /// Unknown outcomes with an unmoved end after which the record is halved (M15).
 pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
-
-/// Records up to this length are always worth merging: to rewrite one costs less than to send it.
-pub const SMALL_RECORD: usize = 64 * 1024;
 
 /// How much may go out at once.
 #[derive(Clone, Copy, Debug)]
@@ -179,7 +177,8 @@ impl Writer {
     /// The next batch to send: what waits, as far as `most` allows. `Err` names the upstream
     /// offset of a message that fits no frame.
     pub fn next(&mut self, now: Millis, most: Most) -> Result<Option<Relay>, u64> {
-        if self.in_flight.is_some() || now < self.not_before {
+        let is_busy = self.in_flight.is_some() && !sabotage::is(Sabotage::WindowOfTwo);
+        if is_busy || now < self.not_before {
             return Ok(None);
         }
         let batch = match self.again.take() {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::iggy_wire::ServerError;
+use crate::sabotage::{self, Sabotage};
 
 /// Why there is no good answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ impl Failure {
                     || error.is_unauthenticated())
             }
             Failure::TimedOut | Failure::Malformed(_) => true,
-            Failure::Lost => false,
+            Failure::Lost => sabotage::is(Sabotage::BreakerCountsDisconnects),
         }
     }
 

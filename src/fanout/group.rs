@@ -20,8 +20,9 @@ use crate::iggy_wire::BatchBuilder;
 
 /// A buffer is worth keeping up to this many of them.
 const MOST_SPARE: usize = 32;
-/// First room of a record.
-const FIRST_ROOM: usize = 16 << 10;
+/// First room of a record: some rows. No power of two, or the records of hundreds of destinations
+/// would begin in the same few sets of the CPU's caches and push each other out.
+const FIRST_ROOM: usize = 3 << 10;
 /// A record in a buffer of this many times its size is copied out of it.
 const LOOSE: usize = 4;
 
@@ -80,14 +81,25 @@ struct Open {
     wishes: Vec<Wish>,
 }
 
+/// What the last record of a destination says about its next one.
+#[derive(Clone, Copy, Debug, Default)]
+struct Hint {
+    /// Where it was among the open ones. Looked at before the index, and checked there: rows of a
+    /// few destinations take turns.
+    at: usize,
+    /// Bytes that it had.
+    bytes: usize,
+}
+
 /// The groups of the batch that is being filled.
 #[derive(Debug)]
 pub struct Groups {
     open: Vec<Open>,
     index: HashMap<(DestId, Slot), usize>,
-    /// Where a destination's last record was among the open ones. Looked at before the index, and
-    /// checked there: rows of a few destinations take turns.
-    hints: Vec<usize>,
+    /// By destination.
+    hints: Vec<Hint>,
+    /// Room that was given to records of this batch because the last ones needed it.
+    foreseen: usize,
     /// Where the message under construction goes.
     current: usize,
     wish: Wish,
@@ -98,6 +110,7 @@ pub struct Groups {
     most_bytes: usize,
     /// Rows of different destinations keep their order (`max_concurrent_destinations = 1`).
     ordered: bool,
+    /// By size.
     spare: Vec<Vec<u8>>,
     spare_bytes: usize,
 }
@@ -109,6 +122,7 @@ impl Groups {
             open: Vec::new(),
             index: HashMap::new(),
             hints: Vec::new(),
+            foreseen: 0,
             current: 0,
             wish: Wish::Balanced,
             closed: Vec::new(),
@@ -122,6 +136,7 @@ impl Groups {
     }
 
     /// Begins a message for this destination.
+    #[inline(always)] // where the row goes is not packed, moved and taken apart again
     pub fn begin(&mut self, dest: DestId, choice: KeyChoice, id: u128, origin_us: u64) {
         let slot = slot(choice);
         if let KeyChoice::Later(wish) = choice {
@@ -129,7 +144,9 @@ impl Groups {
         }
         if !self.is_at(self.current, dest, slot) {
             match self.hints.get(dest.index()) {
-                Some(at) if !self.ordered && self.is_at(*at, dest, slot) => self.current = *at,
+                Some(hint) if !self.ordered && self.is_at(hint.at, dest, slot) => {
+                    self.current = hint.at;
+                }
                 _ => self.turn_to(dest, slot),
             }
         }
@@ -137,6 +154,17 @@ impl Groups {
             self.close_current();
         }
         self.open[self.current].batch.begin(id, origin_us);
+    }
+
+    /// Where the message that was begun last goes.
+    #[inline(always)] // see above
+    pub fn place(&self) -> (DestId, KeyChoice) {
+        let Open { dest, slot, .. } = self.open[self.current];
+        let choice = match slot {
+            Slot::Partition(partition) => KeyChoice::Partition(partition),
+            Slot::Later => KeyChoice::Later(self.wish),
+        };
+        (dest, choice)
     }
 
     /// Where payload, and behind [`Groups::end_payload`] user headers, are appended.
@@ -155,6 +183,7 @@ impl Groups {
     }
 
     /// The message is complete. `most_record`: what fits a frame of this destination.
+    #[inline]
     pub fn end(&mut self, most_record: usize) -> Ended {
         let open = &mut self.open[self.current];
         let before = open.batch.record_len();
@@ -239,18 +268,23 @@ impl Groups {
             groups.extend(self.finished(open));
         }
         self.index.clear();
-        (self.current, self.bytes, self.messages) = (0, 0, 0);
+        (self.current, self.bytes, self.messages, self.foreseen) = (0, 0, 0, 0);
         groups
     }
 
     /// Takes a buffer that is not needed any more. All of them together are as large as a batch,
-    /// grown by doubling, can be.
+    /// grown by doubling, can be; the smallest give way.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
+        let most = 2 * self.most_bytes.max(FIRST_ROOM);
         let bytes = buffer.capacity();
-        let fits = self.spare_bytes + bytes <= 2 * self.most_bytes.max(FIRST_ROOM);
-        if fits && bytes >= FIRST_ROOM && self.spare.len() < MOST_SPARE {
-            self.spare_bytes += bytes;
-            self.spare.push(buffer);
+        if !(FIRST_ROOM..=most).contains(&bytes) {
+            return;
+        }
+        let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
+        self.spare.insert(at, buffer);
+        self.spare_bytes += bytes;
+        while self.spare_bytes > most || self.spare.len() > MOST_SPARE {
+            self.spare_bytes -= self.spare.remove(0).capacity();
         }
     }
 
@@ -274,20 +308,17 @@ impl Groups {
         if let Some(index) = self.index.get(&(dest, slot)) {
             self.current = *index;
         } else {
-            let batch = self.empty();
+            let batch = self.empty(dest);
             self.current = self.open.len();
             self.index.insert((dest, slot), self.current);
             self.open.push(Open { dest, slot, batch, wishes: Vec::new() });
         }
-        if self.hints.len() <= dest.index() {
-            self.hints.resize(dest.index() + 1, 0);
-        }
-        self.hints[dest.index()] = self.current;
+        self.hint(dest).at = self.current;
     }
 
     /// Closes the current record and begins another for the same destination.
     fn close_current(&mut self) {
-        let fresh = self.empty();
+        let fresh = self.empty(self.open[self.current].dest);
         let open = &mut self.open[self.current];
         let full = Open {
             dest: open.dest,
@@ -299,13 +330,28 @@ impl Groups {
         self.closed.extend(group);
     }
 
-    fn empty(&mut self) -> BatchBuilder {
-        let room = match self.spare.pop() {
-            Some(room) => {
-                self.spare_bytes -= room.capacity();
-                room
-            }
-            None => Vec::with_capacity(FIRST_ROOM),
+    fn hint(&mut self, dest: DestId) -> &mut Hint {
+        if self.hints.len() <= dest.index() {
+            self.hints.resize(dest.index() + 1, Hint::default());
+        }
+        &mut self.hints[dest.index()]
+    }
+
+    /// With room for as much as the destination got last, for a batch's worth of them: a record
+    /// that grows is copied again and again, and leaves memory of many sizes behind.
+    fn empty(&mut self, dest: DestId) -> BatchBuilder {
+        let mut bytes = self.hint(dest).bytes;
+        if self.foreseen + bytes > 2 * self.most_bytes {
+            bytes = 0;
+        }
+        self.foreseen += bytes;
+        let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
+        let room = if at < self.spare.len() {
+            let room = self.spare.remove(at);
+            self.spare_bytes -= room.capacity();
+            room
+        } else {
+            Vec::with_capacity((bytes + bytes / 4).max(FIRST_ROOM))
         };
         BatchBuilder::in_buffer(room)
     }
@@ -316,6 +362,7 @@ impl Groups {
             return None;
         }
         let mut batch = open.batch;
+        self.hint(open.dest).bytes = batch.record_len();
         if batch.capacity() / LOOSE > batch.record_len() {
             let (exact, old) = batch.compact();
             batch = exact;
@@ -498,6 +545,38 @@ mod tests {
             let Content::Batch(batch) = closed.remove(0).content else { panic!("messages") };
             assert!(batch.capacity() < 400, "{}", batch.capacity());
         }
+    }
+
+    #[test]
+    fn a_record_begins_with_the_room_that_the_last_one_needed() {
+        let mut groups = Groups::new(1 << 20, false);
+        write(&mut groups, A, P0, 1, &[0; 700_000]);
+        drop(groups.close());
+        write(&mut groups, A, P0, 2, b"x");
+        assert!((700_000..900_000).contains(&groups.room()), "{}", groups.room());
+        // Records of many partitions have no more of it together than two batches.
+        for partition in 1..100 {
+            write(&mut groups, A, KeyChoice::Partition(partition), 3, b"x");
+        }
+        assert!(groups.room() < 3 << 20, "{}", groups.room());
+    }
+
+    #[test]
+    fn the_largest_buffers_are_kept_and_the_one_that_fits_is_taken() {
+        let mut groups = Groups::new(1 << 20, false);
+        for kib in [4, 900, 700, 500, 6] {
+            groups.recycle(Vec::with_capacity(kib << 10));
+        }
+        assert_eq!(groups.room(), (900 + 700 + 6) << 10, "2 MiB at most");
+        write(&mut groups, A, P0, 1, &[0; 5_000]);
+        write(&mut groups, B, P0, 1, &[0; 580 << 10]);
+        drop(groups.close());
+        groups.recycle(Vec::with_capacity(6 << 10));
+        groups.recycle(Vec::with_capacity(600 << 10));
+        let before = groups.room();
+        write(&mut groups, B, P0, 1, &[0; 590 << 10]);
+        write(&mut groups, A, P0, 1, &[0; 5_000]);
+        assert_eq!(groups.room(), before, "nothing had to grow");
     }
 
     #[test]

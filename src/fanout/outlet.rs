@@ -84,8 +84,6 @@ pub struct Outlet {
     lanes: Lanes,
     catalogue: Option<BTreeSet<String>>,
     wanted: BTreeMap<DestId, Wanted>,
-    /// Where the row under construction goes.
-    current: Option<(DestId, KeyChoice)>,
     warm_until: Option<Millis>,
     notices: Vec<Notice>,
     told: BTreeSet<String>,
@@ -119,7 +117,6 @@ impl Outlet {
             lanes: Lanes::new(settings),
             catalogue: None,
             wanted: BTreeMap::new(),
-            current: None,
             warm_until: None,
             notices: Vec::new(),
             told: BTreeSet::new(),
@@ -197,8 +194,8 @@ impl Outlet {
 
     /// Begins a message: then payload into [`Outlet::body`], [`Outlet::end_payload`], user
     /// headers into the body, [`Outlet::end`].
+    #[inline(always)] // like that of the groups
     pub fn begin(&mut self, dest: DestId, choice: KeyChoice, id: u128, origin_us: u64) {
-        self.current = Some((dest, choice));
         self.groups.begin(dest, choice, id, origin_us);
     }
 
@@ -221,34 +218,32 @@ impl Outlet {
 
     /// Forgets the message that was begun.
     pub fn forget(&mut self) {
-        if self.current.take().is_some() {
-            self.groups.abandon();
-        }
+        self.groups.abandon();
     }
 
     /// The message is complete.
     pub fn end(&mut self) -> Written {
-        let Some((dest, choice)) = self.current.take() else { return Written::Dropped };
-        let most_record = self.table.at(dest).most_record;
+        let most_record = self.table.at(self.groups.place().0).most_record;
         match self.groups.end(most_record) {
             Ended::Added => Written::Added,
-            Ended::TooLarge { size } => self.too_large(dest, choice, size),
+            Ended::TooLarge { size } => self.too_large(size),
         }
     }
 
     /// Instead of [`Outlet::end`]: the message that was begun would have this many bytes or more.
     pub fn refuse(&mut self, size: usize) -> Written {
-        let Some((dest, choice)) = self.current.take() else { return Written::Dropped };
         self.groups.abandon();
-        self.too_large(dest, choice, size)
+        self.too_large(size)
     }
 
     #[cold]
-    fn too_large(&mut self, dest: DestId, choice: KeyChoice, size: usize) -> Written {
+    fn too_large(&mut self, size: usize) -> Written {
+        let (dest, choice) = self.groups.place();
         let most_record = self.table.at(dest).most_record;
         self.router.reject(Reason::TooLarge);
         let record = self.table.at_mut(dest);
-        if !record.last_error.as_deref().is_some_and(|error| error.contains(KEPT)) {
+        // What is said is about the row that is named.
+        if record.kept.is_empty() {
             let error = format!("a message of {size} bytes, a frame takes {most_record}");
             record.last_error = Some(error.into());
         }
@@ -365,9 +360,9 @@ impl Outlet {
         }
     }
 
-    /// Bytes of records that were acked.
-    pub fn acked_bytes(&self) -> u64 {
-        self.routed_bytes
+    /// Messages that were acked, and the bytes of their records.
+    pub fn acked_so_far(&self) -> (u64, u64) {
+        (self.routed, self.routed_bytes)
     }
 
     /// Bytes held: the batch under construction, what waits and what is on its way.
@@ -380,15 +375,21 @@ impl Outlet {
         self.groups.bytes() + self.lanes.bytes()
     }
 
-    /// Says which message a destination keeps, of the first one that waits there.
+    /// Says which row of the batch under construction a destination keeps until somebody decides:
+    /// the first one is remembered.
     pub fn name_kept(&mut self, dest: DestId, row: impl FnOnce() -> String) {
-        let record = self.table.at_mut(dest);
-        let before = record.last_error.as_deref().unwrap_or_default();
-        if before.contains(KEPT) {
-            return;
+        self.forget_kept(dest);
+        let (batch, kept) = (self.lanes.batches(), &mut self.table.at_mut(dest).kept);
+        if kept.back().is_none_or(|(last, _)| *last != batch) {
+            kept.push_back((batch, row().into()));
         }
-        let joint = if before.is_empty() { "" } else { "; " };
-        record.last_error = Some(format!("{before}{joint}{KEPT}{}", row()).into());
+    }
+
+    /// Forgets the names of rows that wait no longer.
+    fn forget_kept(&mut self, dest: DestId) {
+        let complete = self.lanes.complete();
+        let kept = &mut self.table.at_mut(dest).kept;
+        while kept.pop_front_if(|(batch, _)| *batch < complete).is_some() {}
     }
 
     /// Lets go of buffers that hold nothing.
@@ -443,9 +444,7 @@ impl Outlet {
         self.lanes.abandon(now, &self.table, through);
         for dest in self.table.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
             self.start_over(dest);
-            if !self.lanes.waits_for(dest) {
-                self.table.at_mut(dest).last_error.take_if(|error| error.contains(KEPT));
-            }
+            self.forget_kept(dest);
         }
     }
 
@@ -457,9 +456,9 @@ impl Outlet {
         record.counters.messages += acked.messages;
         record.counters.bytes += acked.bytes;
         record.counters.sends += 1;
-        let topic = record.topic.clone();
         if let Some((expected, confirmed)) = acked.lost_tail {
             record.counters.lost_tails += 1;
+            let topic = &record.topic;
             let text = format!(
                 "partition {} of {topic} gave out offset {confirmed}, at least {expected} was \
                  expected: it lost its tail",
@@ -470,6 +469,7 @@ impl Outlet {
             self.notices.push(Notice::Unusual(text));
         }
         if acked.closed {
+            let topic = &self.table.at(acked.dest).topic;
             self.notices.push(Notice::Done(format!("{topic} takes messages again")));
         }
         if let Some(buffer) = acked.buffer {
@@ -542,8 +542,6 @@ impl Outlet {
     }
 }
 
-/// How the sentence about a kept message begins.
-const KEPT: &str = "the first that waits is ";
 /// Sentences remembered as said.
 const MOST_TOLD: usize = 4096;
 

@@ -306,6 +306,7 @@ impl Router {
     }
 
     /// A row on its way to a record.
+    #[inline]
     fn towards(
         &mut self,
         table: &Destinations,

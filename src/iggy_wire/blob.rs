@@ -51,6 +51,16 @@ impl BatchHeader {
         }
     }
 
+    /// The same batch sent on: what the server owns is zero, and the checksum is to be computed.
+    pub(super) fn onward(&self) -> BatchHeader {
+        BatchHeader {
+            origin_timestamp: self.origin_timestamp,
+            batch_length: self.batch_length,
+            message_count: self.message_count,
+            ..BatchHeader::default()
+        }
+    }
+
     pub(super) fn bytes(&self) -> [u8; BATCH_HEADER_LEN] {
         let mut h = [0; BATCH_HEADER_LEN];
         put::<0, 8, 256>(&mut h, self.partition_id.to_le_bytes());
@@ -72,6 +82,30 @@ impl BatchHeader {
         }
         let mut reserved = h.iter().enumerate().skip(RESERVED_FROM);
         reserved.find(|(_, byte)| **byte != 0).map(|(at, _)| at)
+    }
+}
+
+/// What a record needs to be sent as it lies, found when it was checked. It waits in the record's
+/// own header, in reserved bytes that were seen to be zero: nobody else reads those again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Seal {
+    /// Batch checksum of the header that it will get.
+    pub(super) checksum: u64,
+    /// Length of its last frame.
+    pub(super) last: u64,
+}
+
+impl Seal {
+    pub(super) fn write(self, h: &mut [u8; BATCH_HEADER_LEN]) {
+        put::<56, 8, 256>(h, self.checksum.to_le_bytes());
+        put::<64, 8, 256>(h, self.last.to_le_bytes());
+    }
+
+    pub(super) fn read(h: &[u8; BATCH_HEADER_LEN]) -> Option<Seal> {
+        let checksum = u64::from_le_bytes(get::<56, 8, 256>(h));
+        let last = u64::from_le_bytes(get::<64, 8, 256>(h));
+        // No frame is empty.
+        (last > 0).then_some(Seal { checksum, last })
     }
 }
 

@@ -139,7 +139,8 @@ pub enum Reply {
     Streams(Vec<StreamInfo>),
     /// One stream, `None` when it does not exist.
     Stream(Option<StreamInfo>),
-    /// All topics of a stream, without partition rows; empty when the stream does not exist.
+    /// All topics of a stream, without options and partition rows; empty when the stream does not
+    /// exist.
     Topics(Vec<TopicInfo>),
     /// One topic, `None` when it or its stream does not exist.
     Topic(Option<TopicInfo>),
@@ -228,10 +229,19 @@ pub struct TopicInfo {
     pub size: u64,
     /// Messages stored; trails the appends a little.
     pub messages_count: u64,
-    /// Options set explicitly and derived, explicit first, as (key, text value).
+    /// Options set explicitly and derived, explicit first, as (key, text value); empty in
+    /// [`Reply::Topics`], which is asked for often.
     pub options: Vec<TopicOption>,
     /// Partition rows, dense from 0; empty in [`Reply::Topics`].
     pub partitions: Vec<PartitionInfo>,
+}
+
+impl TopicInfo {
+    /// The row of a partition.
+    pub fn partition(&self, id: u32) -> Option<&PartitionInfo> {
+        let row = usize::try_from(id).ok().and_then(|at| self.partitions.get(at));
+        row.filter(|row| row.id == id)
+    }
 }
 
 /// A partition.

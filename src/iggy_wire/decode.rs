@@ -322,7 +322,9 @@ fn topics(body: &[u8]) -> Result<Vec<TopicInfo>, WireError> {
 
 fn topic(body: &[u8]) -> Result<TopicInfo, WireError> {
     let (reply, _) = GetTopicResponse::decode(body).map_err(cold("topic"))?;
-    let mut info = topic_info(reply.topic);
+    let options = option_texts(&reply.topic.options);
+    let options = options.chain(option_texts(&reply.topic.derived_options)).collect();
+    let mut info = TopicInfo { options, ..topic_info(reply.topic) };
     info.partitions = reply
         .partitions
         .into_iter()
@@ -354,7 +356,7 @@ fn topic_info(topic: TopicHeader) -> TopicInfo {
         max_size: topic.max_topic_size,
         size: topic.size_bytes,
         messages_count: topic.messages_count,
-        options: option_texts(&topic.options).chain(option_texts(&topic.derived_options)).collect(),
+        options: Vec::new(),
         partitions: Vec::new(),
     }
 }
@@ -444,7 +446,6 @@ mod tests {
         let Reply::Topics(topics) = reply else { panic!("{reply:?}") };
         let names: Vec<_> = topics.iter().map(|t| t.name.as_str()).collect();
         assert_eq!(names, ["one", "two"]);
-        let option = |key: &str, value: &str| TopicOption { key: key.into(), value: value.into() };
         assert_eq!(
             topics[1],
             TopicInfo {
@@ -456,7 +457,7 @@ mod tests {
                 max_size: 5,
                 size: 6,
                 messages_count: 7,
-                options: vec![option("durability", "persisted"), option("segment_size", "1048576")],
+                options: Vec::new(),
                 partitions: Vec::new(),
             }
         );

@@ -13,8 +13,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, renumber};
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, renumber};
 use super::command::Polled;
+use super::run::SMALL_RECORD;
 
 pub use super::build::{Message, build_record, encode_header};
 
@@ -321,6 +322,8 @@ pub(super) struct Checked {
     pub(super) first_delta: u32,
     /// Where the last frame begins, counted from the first.
     pub(super) last: usize,
+    /// Batch checksum it has when it is sent as it lies; `None` where it probably is not.
+    pub(super) onward: Option<u64>,
 }
 
 impl Checked {
@@ -332,6 +335,12 @@ impl Checked {
     /// Offset behind the last message.
     pub(super) fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.header.message_count))
+    }
+
+    /// What it needs to be sent as it lies.
+    pub(super) fn seal(&self) -> Option<Seal> {
+        let last = u64::try_from(self.frames.len().saturating_sub(self.last)).ok()?;
+        self.onward.map(|checksum| Seal { checksum, last })
     }
 }
 
@@ -363,18 +372,26 @@ pub(super) fn check(
         return refuse(base, "it holds no message".to_owned());
     }
     let frames = rest.get(BATCH_HEADER_LEN..length).unwrap_or_default();
-    let (first_delta, last) = walk(&header, frames, verify)?;
+    let Walked { first_delta, last, onward } = walk(&header, frames, verify)?;
     let first = base.checked_add(u64::from(first_delta));
     if first.and_then(|f| f.checked_add(u64::from(header.message_count))).is_none() {
         return refuse(base, "its offsets pass the end of 64 bits".to_owned());
     }
     let frames = at.saturating_add(BATCH_HEADER_LEN)..at.saturating_add(length);
-    Ok(Checked { header, frames, first_delta, last })
+    Ok(Checked { header, frames, first_delta, last, onward })
 }
 
-/// One pass over the frames: first delta and position of the last frame.
-fn walk(header: &BatchHeader, blob: &[u8], verify: Verify) -> Result<(u32, usize), RecordError> {
+/// What one pass over the frames finds; see [`Checked`].
+struct Walked {
+    first_delta: u32,
+    last: usize,
+    onward: Option<u64>,
+}
+
+fn walk(header: &BatchHeader, blob: &[u8], verify: Verify) -> Result<Walked, RecordError> {
     let mut sum = BatchChecksum::new(header);
+    let is_alone = blob.len() > SMALL_RECORD;
+    let mut onward = is_alone.then(|| BatchChecksum::new(&header.onward()));
     let (mut at, mut last, mut first_delta) = (0, 0, 0);
     for nth in 0..header.message_count {
         let offset = |delta: u32| header.base_offset.saturating_add(u64::from(delta));
@@ -407,6 +424,9 @@ fn walk(header: &BatchHeader, blob: &[u8], verify: Verify) -> Result<(u32, usize
             }
             sum.add(frame.checksum);
         }
+        if let Some(onward) = &mut onward {
+            onward.add(frame.checksum);
+        }
         last = at;
         at = frame.end;
     }
@@ -421,7 +441,9 @@ fn walk(header: &BatchHeader, blob: &[u8], verify: Verify) -> Result<(u32, usize
         let why = format!("batch checksum: saw {seen:016x}, computed {computed:016x}");
         return Err(RecordError { offset, why });
     }
-    Ok((first_delta, last))
+    // Behind a cut head everything is renumbered.
+    let onward = onward.filter(|_| first_delta == 0).map(BatchChecksum::finish);
+    Ok(Walked { first_delta, last, onward })
 }
 
 #[cfg(test)]

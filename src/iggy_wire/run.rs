@@ -11,17 +11,23 @@
 //! merged batch takes from several replies stays in as many parts. A record that lost its first
 //! messages is renumbered on the way out, alone or not, or the destination would lose messages.
 
+mod found;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, resettle};
+use self::found::Found;
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, resettle};
 use super::command::Polled;
-use super::record::{Checked, MessageView, RecordError, Relay, Verify, check};
+use super::record::{MessageView, RecordError, Relay, Verify};
+use crate::sabotage::{self, Sabotage};
 
 /// Most parts of one merged batch: bounds the list of a vectored write.
 pub const PARTS_MOST: usize = 16;
+/// Records up to this length are always worth merging: to rewrite one costs less than to send it.
+pub const SMALL_RECORD: usize = 64 * 1024;
 /// Most messages of a merged batch; servers were seen to take as many in one.
 pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 
@@ -45,6 +51,8 @@ struct Front {
     origin_timestamp: u64,
     /// Bytes of its frames.
     len: usize,
+    /// As long as nothing of it is cut off.
+    seal: Option<Seal>,
 }
 
 /// How a record ends.
@@ -93,7 +101,10 @@ impl Polled {
     /// there are none.
     pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
         let records = std::mem::take(&mut self.records);
-        let found = Found::scan(&records, verify)?;
+        // The driver hands its buffer over; where somebody else reads it too, it is copied.
+        let mut bytes =
+            records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
+        let found = Found::scan(&mut bytes, verify)?;
         if found.messages != u64::from(self.count) {
             let offset = found.first.map_or(0, |first| first.first_offset);
             let sum = found.messages;
@@ -102,9 +113,6 @@ impl Polled {
             return Err(RecordError { offset, why });
         }
         let (Some(front), Some(last)) = (found.first, found.last) else { return Ok(None) };
-        // The driver hands its buffer over; where somebody else reads it too, it is copied.
-        let mut bytes =
-            records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
         bytes.truncate(found.end);
         bytes.advance(BATCH_HEADER_LEN.min(bytes.len()));
         let (next_offset, before) = (found.next_offset, found.before);
@@ -112,63 +120,12 @@ impl Polled {
     }
 }
 
-/// What a pass over a reply found, up to the first hole.
-#[derive(Default)]
-struct Found {
-    first: Option<Front>,
-    last: Option<Tail>,
-    before: Option<Tail>,
-    next_offset: u64,
-    /// Where the last record before a hole ends.
-    end: usize,
-    /// Of all records.
-    messages: u64,
-}
-
-impl Found {
-    fn scan(records: &[u8], verify: Verify) -> Result<Found, RecordError> {
-        let mut found = Found::default();
-        let (mut at, mut expected, mut is_whole) = (0, 0, true);
-        while at < records.len() {
-            let checked = check(records, at, expected, verify)?;
-            is_whole &= at == 0 || checked.first_offset() == expected;
-            if is_whole {
-                found.add(&checked, at);
-            }
-            found.messages = found.messages.saturating_add(u64::from(checked.header.message_count));
-            expected = checked.next_offset();
-            at = checked.frames.end;
-        }
-        Ok(found)
-    }
-
-    fn add(&mut self, checked: &Checked, at: usize) {
-        let frames = checked.frames.len();
-        let origin_timestamp = checked.header.origin_timestamp;
-        let first_offset = checked.first_offset();
-        self.first.get_or_insert(Front {
-            first_offset,
-            count: checked.header.message_count,
-            origin_timestamp,
-            len: frames,
-        });
-        self.before = self.last;
-        self.last = Some(Tail {
-            first_offset,
-            origin_timestamp,
-            len: checked.frames.end.saturating_sub(at),
-            frame: frames.saturating_sub(checked.last),
-        });
-        self.next_offset = checked.next_offset();
-        self.end = checked.frames.end;
-    }
-}
-
 impl Front {
     /// The record that begins at `at`, which was checked before.
     fn read(bytes: &[u8], at: usize) -> Option<Front> {
         let rest = bytes.get(at..)?;
-        let header = BatchHeader::read(rest.first_chunk::<BATCH_HEADER_LEN>()?);
+        let h = rest.first_chunk::<BATCH_HEADER_LEN>()?;
+        let header = BatchHeader::read(h);
         let first = Frame::at(rest, BATCH_HEADER_LEN)?;
         let length = usize::try_from(header.batch_length).ok()?;
         Some(Front {
@@ -176,6 +133,7 @@ impl Front {
             count: header.message_count,
             origin_timestamp: header.origin_timestamp,
             len: length.saturating_sub(BATCH_HEADER_LEN),
+            seal: Seal::read(h),
         })
     }
 
@@ -277,6 +235,7 @@ impl Run {
         front.first_offset = front.first_offset.saturating_add(u64::from(count));
         front.count = front.count.saturating_sub(count);
         front.len = front.len.saturating_sub(len);
+        front.seal = None;
     }
 
     /// What lay in front is gone from the buffer; false if nothing follows.
@@ -505,7 +464,7 @@ fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
     loop {
         let Some((_, end)) = run.head(count) else { return Ok(None) };
         if BATCH_HEADER_LEN.saturating_add(end) <= limits.bytes {
-            let head = Front { count, len: end, ..run.front };
+            let head = Front { count, len: end, seal: None, ..run.front };
             run.drop_front(count, end);
             return Ok(renumbered_if_cut(head, run.bytes.split_to(end)));
         }
@@ -525,9 +484,16 @@ fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
         message_count: record.count,
         ..BatchHeader::default()
     };
+    if let Some(Seal { checksum, last }) = record.seal {
+        let header = BatchHeader { batch_checksum: checksum, ..header };
+        let relay = Relay::merged(frames.freeze(), Vec::new(), header, record.first_offset);
+        let (origin_timestamp, last) = (record.origin_timestamp, usize::try_from(last).ok()?);
+        return Some(Batch { relay, records: 1, origin_timestamp, last });
+    }
     let mut merge = Merge::new(&header);
     let blob = match Frame::at(&frames, 0)?.offset_delta {
         0 => merge.keep(frames),
+        _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.keep(frames),
         _ => merge.settle(record, frames),
     };
     Some(merge.batch(blob, Vec::new(), header, record.first_offset))
@@ -633,6 +599,21 @@ mod tests {
         assert_eq!(counts(run(&[(0, 5), (1, 6 + far), (2, 7 + far)])), [1, 2]);
         assert_eq!(counts(run(&[(0, 6 + far), (1, 7), (2, 5), (3, 6)])), [2, 2]);
         assert_eq!(counts(run(&[(0, u64::MAX), (1, u64::MAX)])), [2]);
+    }
+
+    #[test]
+    fn a_large_record_goes_on_as_a_copy_of_it_would() {
+        let payload = [7; 40_000];
+        let message = |id| Message { id, payload: &payload, ..Message::default() };
+        let records = build_record(&[message(1), message(2)]).unwrap().stored(3, 9, 77);
+        let mut polled = Polled { partition: 3, current_offset: 10, count: 2, records };
+        let copy = polled.scan(Verify::Full).unwrap().remove(0).relay();
+        let mut runs = Runs::default();
+        runs.push(polled.take_run(Verify::Full).unwrap().unwrap());
+        let batch = runs.take(&ANY).unwrap().unwrap();
+        assert_eq!(batch.relay().header(), copy.header());
+        assert_eq!(batch.relay().blob(), copy.blob());
+        assert_eq!(batch.last().map(|last| (last.offset, last.id)), Some((10, 2)));
     }
 
     #[test]

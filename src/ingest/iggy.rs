@@ -11,13 +11,19 @@ use std::time::Duration;
 use super::history::{end_of_log_read, fingerprint};
 use super::{Mode, Source};
 use crate::batch::Fingerprint;
+use crate::iggy_wire::run::SMALL_RECORD;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
+use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
 /// Longest pause between two polls of an idle partition.
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
-/// First pause after an empty reply.
+/// Shortest pause.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
+/// So many pauses between two messages that come at a steady pace.
+const PAUSES: u32 = 3;
+/// So many messages in one reply come thick.
+const THICK: u32 = 8;
 /// A pause longer than this between replies makes the next poll prove the history.
 pub const STALL: Duration = Duration::from_secs(1);
 /// Most messages one poll asks for: bounds the server's work on tiny messages.
@@ -76,11 +82,21 @@ pub struct Reader {
     asked: Option<Ask>,
     per_message: u64,
     count: u32,
+    /// The last reply brought nothing.
+    dry: bool,
+    /// Messages come so thick that polls follow each other at once.
+    thick: bool,
+    /// The pause before the next poll.
     idle: Duration,
+    /// When messages came last.
+    found_at: Millis,
+    /// How long that usually takes, the last times counting most.
+    gap: Duration,
     next_at: Millis,
     punished_until: Millis,
     replied_at: Millis,
     end: u64,
+    heard_end: bool,
     not_ready_since: Option<Millis>,
 }
 
@@ -105,11 +121,16 @@ impl Reader {
             asked: None,
             per_message: SIZE_GUESS,
             count: 1,
+            dry: false,
+            thick: false,
             idle: Duration::ZERO,
+            found_at: Millis(0),
+            gap: Duration::ZERO,
             next_at: Millis(0),
             punished_until: Millis(0),
             replied_at: Millis(0),
             end: 0,
+            heard_end: false,
             not_ready_since: None,
         }
     }
@@ -121,8 +142,7 @@ impl Reader {
         self.ahead = false;
         self.prove = last.is_some();
         self.asked = None;
-        self.idle = Duration::ZERO;
-        self.next_at = Millis(0);
+        self.wake();
         self.not_ready_since = None;
     }
 
@@ -136,7 +156,7 @@ impl Reader {
     pub fn reconnected(&mut self) {
         self.asked = None;
         self.prove = self.last.is_some();
-        self.idle = Duration::ZERO;
+        self.wake();
         self.next_at = self.punished_until;
     }
 
@@ -155,8 +175,14 @@ impl Reader {
         self.end
     }
 
+    /// Whether upstream ever said where it ends.
+    pub fn knows_end(&self) -> bool {
+        self.heard_end
+    }
+
     /// The end as somebody else saw it, while this reader does not poll.
     pub fn saw_end(&mut self, end: u64) {
+        self.heard_end = true;
         self.end = end;
     }
 
@@ -209,7 +235,7 @@ impl Reader {
         let prove = self.must_prove(now);
         let lead = u64::from(prove);
         // Idle polls go at the least count: one new message, and the one that proves the log.
-        let wanted = if self.idle.is_zero() { u64::from(self.count) } else { 1 };
+        let wanted = if self.is_probing() { 1 } else { u64::from(self.count) };
         let fits = (target / self.per_message.max(1)).clamp(1, u64::from(COUNT_MOST));
         let count = wanted.min(fits) + lead;
         let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
@@ -252,6 +278,7 @@ impl Reader {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
+        self.heard_end = true;
         let Some(run) = run else {
             return self.replied_empty(now, asked, &polled);
         };
@@ -260,6 +287,11 @@ impl Reader {
             Ok((run, proven)) => self.advance(now, ask, polled.count, run, proven, size),
             Err(outcome) => outcome,
         }
+    }
+
+    /// Nothing is expected: the next poll only sees whether there is any.
+    fn is_probing(&self) -> bool {
+        self.dry || self.is_idle()
     }
 
     fn must_prove(&self, now: Millis) -> bool {
@@ -304,7 +336,7 @@ impl Reader {
             return Err(Outcome::Wrong(format!("asked {asked} without a message to compare")));
         };
         let seen = run.first().map(|message| fingerprint(&message));
-        if seen != Some(expected) {
+        if seen != Some(expected) && !sabotage::is(Sabotage::ForkNotNoticed) {
             return Err(Outcome::OtherHistory(format!(
                 "offset {asked} holds another message than the one read there: expected \
                  {expected}, \
@@ -332,7 +364,7 @@ impl Reader {
         // All that was asked for came and there is more: the last record may be cut.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
         let cut = count >= ask.count && self.end > until;
-        let probing = !self.idle.is_zero();
+        let probing = self.is_probing();
         let run = if cut { run.and_then(|run| drop_cut_record(run, probing)) } else { run };
         let Some(run) = run else {
             if self.end > self.cursor {
@@ -348,7 +380,7 @@ impl Reader {
         self.cursor = run.next_offset();
         self.last = run.last().map(|last| fingerprint(&last));
         self.ahead = false;
-        self.wake();
+        self.found(now, count);
         if count >= ask.count {
             self.count = self.count.saturating_mul(4).min(COUNT_MOST);
         }
@@ -366,22 +398,47 @@ impl Reader {
         .max(64);
     }
 
+    /// Messages came: when to look for the next ones.
+    fn found(&mut self, now: Millis, count: u32) {
+        self.thick |= count >= THICK;
+        // A long silence says little of what follows it, and what was there at the first look says
+        // that the pause was long, not how long the next one should be.
+        let most = if self.dry { (self.gap + IDLE_FIRST) * 2 } else { Duration::ZERO };
+        let since = now.since(self.found_at).min(most);
+        (self.gap, self.found_at) = ((self.gap + since) / 2, now);
+        self.wake();
+        if self.end <= self.cursor && !self.thick {
+            self.rest(now, self.gap / PAUSES);
+        }
+    }
+
+    /// Nothing came: what is late may be long in coming.
     fn pause(&mut self, now: Millis) {
-        self.idle = (self.idle * 2).clamp(IDLE_FIRST, IDLE_LONGEST);
-        self.next_at = now + self.idle;
+        let is_late = now.since(self.found_at) > self.gap * 2;
+        self.rest(now, if is_late { self.idle * 2 } else { self.gap / PAUSES });
+        (self.dry, self.thick) = (true, false);
+    }
+
+    /// Whole milliseconds, rounded up.
+    fn rest(&mut self, now: Millis, pause: Duration) {
+        self.idle = pause.clamp(IDLE_FIRST, IDLE_LONGEST);
+        self.next_at = now + (self.idle + Duration::from_micros(999));
     }
 
     fn wake(&mut self) {
+        self.dry = false;
         self.idle = Duration::ZERO;
         self.next_at = Millis(0);
     }
 }
 
 /// Drops the last record where that costs less than renumbering its rest: it will come whole
-/// with the next poll. `probing`: an idle poll asked for one message only to see whether there
-/// is any.
+/// with the next poll. To read a large one twice costs more than to renumber it, and where upstream
+/// is far away, a part of every round trip. `probing`: an idle poll asked for one message only to
+/// see whether there is any.
 fn drop_cut_record(run: Run, probing: bool) -> Option<Run> {
     let (last, rest) = run.last_and_rest();
     let is_alone = rest == 0;
-    if (probing && is_alone) || (last * 4 <= rest) { run.without_last() } else { Some(run) }
+    let is_little = last <= SMALL_RECORD && last * 4 <= rest;
+    if (probing && is_alone) || is_little { run.without_last() } else { Some(run) }
 }

@@ -350,7 +350,9 @@ impl Core {
                 return vec![late.unwrap_or(Effect::Close)];
             }
             Some(Fault::WrongRange { from }) => {
-                if let Action::Poll(Some(poll)) = &mut action {
+                if let Action::Poll(Some(poll)) = &mut action
+                    && poll.strategy.kind == WirePollingStrategy::offset(from).kind
+                {
                     poll.strategy = WirePollingStrategy::offset(from);
                 }
             }

@@ -30,7 +30,7 @@ pub enum Fault {
         /// Time between the close and the append.
         after: Duration,
     },
-    /// A poll answers from this offset, whatever was asked.
+    /// A poll by offset answers from this one, whatever was asked.
     WrongRange {
         /// Where it answers from.
         from: u64,
@@ -300,6 +300,11 @@ impl FaultTable {
     /// What was done, oldest first; the oldest entries go when there are too many.
     pub fn log(&self) -> Vec<AppliedFault> {
         self.log.iter().cloned().collect()
+    }
+
+    /// The newest one and how many there were before it, as far as they are remembered.
+    pub fn newest(&self) -> Option<(usize, &AppliedFault)> {
+        self.log.back().map(|applied| (self.log.len() - 1, applied))
     }
 
     fn record(&mut self, fault: Fault, subject: &Subject<'_>) {

@@ -56,6 +56,17 @@ pub struct Frame {
     pub pieces: Vec<Bytes>,
     /// True when writing this frame answers a send.
     pub answers_send: bool,
+    /// Messages that are acked once it is written.
+    pub acks: Option<Acks>,
+}
+
+/// What a written confirmation acks.
+#[derive(Clone, Debug)]
+pub struct Acks {
+    /// Messages.
+    pub count: u32,
+    /// Their origin timestamps, if they are watched.
+    pub origins: Vec<u64>,
 }
 
 /// The fields of a reply header the broker fills.
@@ -125,7 +136,7 @@ impl ReplyHead {
         let mut pieces = Vec::with_capacity(1 + body.len());
         pieces.push(Bytes::from(header));
         pieces.extend(body);
-        Frame { pieces, answers_send: false }
+        Frame { pieces, ..Frame::default() }
     }
 }
 
@@ -153,7 +164,7 @@ pub fn eviction(cluster: u128, client: u128, reason: EvictionReason) -> Frame {
         put(&mut header, 148, &IGGY_PROTOCOL_VERSION_MIN.to_le_bytes());
     }
     header[255] = reason as u8;
-    Frame { pieces: vec![Bytes::from(header)], answers_send: false }
+    Frame { pieces: vec![Bytes::from(header)], ..Frame::default() }
 }
 
 fn put(header: &mut [u8], at: usize, bytes: &[u8]) {

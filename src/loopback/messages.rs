@@ -519,5 +519,5 @@ fn edit_records(frame: &Frame, find: impl Fn(&[u8]) -> Option<usize>) -> Option<
     let at = find(&records)?;
     records[at] ^= 0x40;
     let pieces = vec![header.clone(), head.clone(), records.freeze()];
-    Some(Frame { pieces, answers_send: frame.answers_send })
+    Some(Frame { pieces, answers_send: frame.answers_send, acks: None })
 }

@@ -9,13 +9,15 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::arrivals::Arrivals;
 use super::core::Delivery;
 use super::frame::Frame;
+use super::server::unix_micros;
 
 /// Frames that may wait on one connection.
 const WAITING_LIMIT: usize = 4096;
@@ -43,6 +45,8 @@ pub(super) struct Link {
     turn: Condvar,
     closed: AtomicBool,
     unacked_sends: AtomicUsize,
+    /// Of the whole broker.
+    arrivals: Arc<Arrivals>,
 }
 
 #[derive(Debug, Default)]
@@ -88,7 +92,7 @@ impl Gate {
 }
 
 impl Link {
-    pub(super) fn new(socket: TcpStream) -> Link {
+    pub(super) fn new(socket: TcpStream, arrivals: Arc<Arrivals>) -> Link {
         Link {
             socket,
             outbox: Mutex::new(Outbox::default()),
@@ -96,6 +100,7 @@ impl Link {
             turn: Condvar::new(),
             closed: AtomicBool::new(false),
             unacked_sends: AtomicUsize::new(0),
+            arrivals,
         }
     }
 
@@ -222,6 +227,9 @@ impl Link {
         if written.is_ok() && frame.answers_send {
             self.unacked_sends.fetch_sub(1, Ordering::AcqRel);
         }
+        if let Some(acks) = frame.acks.as_ref().filter(|_| written.is_ok()) {
+            self.arrivals.acked(acks.count, &acks.origins, unix_micros());
+        }
         let mut outbox = lock(&self.outbox);
         outbox.busy = false;
         let waiting = outbox.waiting > 0;
@@ -287,7 +295,7 @@ fn cut(frame: &Frame, length: usize) -> Frame {
         left -= part.len();
         pieces.push(part);
     }
-    Frame { pieces, answers_send: false }
+    Frame { pieces, ..Frame::default() }
 }
 
 /// A lock that outlives a panic of its holder: the state behind it is only ever replaced whole.

@@ -18,8 +18,8 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use super::arrivals::Arrivals;
 use super::control::Control;
-use super::core::{Core, Delivery, Effect, Flavour, Inbound, Settings};
-use super::frame::{Framing, RequestHead, framing};
+use super::core::{Core, Effect, Flavour, Inbound, Settings};
+use super::frame::{Acks, Framing, RequestHead, framing};
 use super::log::VerifiedBatch;
 use super::messages::LateSend;
 use super::outbox::{Gate, Link, lock};
@@ -67,7 +67,7 @@ pub(super) struct Shared {
     /// Which node of the core this is the door to.
     node: usize,
     pub(super) gate: Gate,
-    pub(super) arrivals: Arrivals,
+    pub(super) arrivals: Arc<Arrivals>,
     links: Mutex<HashMap<u64, Arc<Link>>>,
     links_changed: Condvar,
     listening: Mutex<Option<Listening>>,
@@ -154,7 +154,7 @@ impl Server {
         let shared = Arc::new(Shared {
             core,
             node,
-            arrivals: Arrivals::default(),
+            arrivals: Arc::default(),
             gate: Gate::default(),
             links: Mutex::new(HashMap::new()),
             links_changed: Condvar::new(),
@@ -290,7 +290,7 @@ impl Shared {
 
     fn adopt(self: &Arc<Shared>, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         socket.set_nodelay(true)?;
-        let link = Arc::new(Link::new(socket));
+        let link = Arc::new(Link::new(socket, Arc::clone(&self.arrivals)));
         let writer = std::thread::Builder::new().name("loopback-later".to_owned());
         let writer = writer.spawn({
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
@@ -345,17 +345,16 @@ impl Shared {
             let batch = inbound.batch();
             let count = batch.map_or(0, VerifiedBatch::count);
             let watched = batch.filter(|_| self.arrivals.is_watching());
-            let origins = watched.map(VerifiedBatch::origins).unwrap_or_default();
+            let mut origins = watched.map(VerifiedBatch::origins).unwrap_or_default();
             let effects = lock(&self.core).handle(id, inbound, unix_micros());
             for effect in effects {
                 match effect {
-                    Effect::Reply(frame, delivery) => {
-                        let is_now = delivery == Delivery::Now && count > 0;
-                        let is_ack = is_now && frame.answers_send && frame.is_ok();
-                        link.deliver(&self.gate, frame, delivery)?;
-                        if is_ack {
-                            self.arrivals.acked(count, &origins, unix_micros());
+                    Effect::Reply(mut frame, delivery) => {
+                        if count > 0 && frame.answers_send && frame.is_ok() {
+                            let origins = std::mem::take(&mut origins);
+                            frame.acks = Some(Acks { count, origins });
                         }
+                        link.deliver(&self.gate, frame, delivery)?;
                     }
                     Effect::Close => return Ok(()),
                     Effect::LateAppend(after, send) => {

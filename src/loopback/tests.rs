@@ -129,6 +129,7 @@ fn slow_reply_comes_late_and_is_overtaken() {
     eventually("only the slow one is unacked", || control.unacked_sends() == 1);
     assert_eq!(peer.read().expect("a reply").request, slow);
     assert!(started.elapsed() >= 5 * SHORT);
+    eventually("the slow one is acked", || control.acked().messages == 2);
 }
 
 #[test]

@@ -44,29 +44,21 @@ pub struct DecodeError {
 
 /// Reads one message. `streamed` is whether it comes between a Stream Start and its Stop, where
 /// changes begin with a transaction number.
-#[inline(always)] // so that an insert, which is most of them, is not moved about in the enum
 pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
-    match plain_insert(data) {
-        Some((relation, new)) if !streamed => Ok(Message::Insert { xid: None, relation, new }),
-        _ => decode_any(data, streamed),
-    }
-}
-
-/// A whole Insert outside of a piece, if it is one.
-#[inline]
-fn plain_insert(data: &[u8]) -> Option<(u32, Tuple<'_>)> {
-    let ([b'I', a, b, c, d, b'N'], tuple) = data.split_first_chunk()? else { return None };
-    Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::whole(tuple)?))
-}
-
-#[inline(never)]
-fn decode_any(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
     let mut reader = Reader::new(data);
     let message = message(&mut reader, streamed);
     match message.and_then(|message| reader.end("message").map(|()| message)) {
         Ok(message) => Ok(message),
         Err(problem) => Err(failed(data, reader, problem)),
     }
+}
+
+/// Table and row of an Insert outside of a piece, if it is a sound one: what [`decode`] says of it
+/// too, without the enum that most messages would be moved about in.
+#[inline]
+pub fn plain_insert(data: &[u8]) -> Option<(u32, Tuple<'_>)> {
+    let ([b'I', a, b, c, d, b'N'], tuple) = data.split_first_chunk()? else { return None };
+    Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::whole(tuple)?))
 }
 
 #[cold]

@@ -45,8 +45,17 @@ pub enum Replication<'a> {
 /// Length of what stands before the plugin's message.
 const DATA_HEAD: usize = 25;
 
+/// The plugin's message in the body of a CopyData message, if that is what it holds.
+#[inline]
+pub fn change(copy_data_body: &[u8]) -> Option<&[u8]> {
+    match copy_data_body.split_first_chunk::<DATA_HEAD>()? {
+        ([b'w', ..], data) => Some(data),
+        _ => None,
+    }
+}
+
 /// Reads the body of a CopyData message.
-#[inline(always)] // what the caller does not look at is then not read
+#[inline]
 pub fn parse(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
     match copy_data_body.split_first_chunk::<DATA_HEAD>() {
         Some((head @ [b'w', ..], data)) => {

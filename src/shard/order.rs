@@ -10,6 +10,7 @@
 use std::fmt;
 
 use crate::batch::SourceKey;
+use crate::pg_wire::Lsn;
 
 /// What is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +23,22 @@ pub enum Action {
     Restart,
     /// Give up what a capture cannot deliver (C5).
     Abandon(Abandon),
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Action::Pause => f.write_str("pause"),
+            Action::Resume => f.write_str("resume"),
+            Action::Restart => f.write_str("restart"),
+            Action::Abandon(Abandon { oldest, through: None }) => {
+                write!(f, "abandon-batch from {} on", Lsn(*oldest))
+            }
+            Action::Abandon(Abandon { oldest, through: Some(through) }) => {
+                write!(f, "abandon-batch from {} through {}", Lsn(*oldest), Lsn(*through))
+            }
+        }
+    }
 }
 
 /// The range to give up, in log positions of the upstream. Data loss by the operator's word.
@@ -66,6 +83,18 @@ pub struct Ask {
 
 impl fmt::Debug for Ask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} of {}", self.action, self.source)
+        write!(f, "{} of {}", self.action, self.source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_are_logged_as_operators_write_them() {
+        let order = |through| Action::Abandon(Abandon { oldest: 0x1_0000_00a0, through });
+        assert_eq!(order(None).to_string(), "abandon-batch from 1/A0 on");
+        assert_eq!(order(Some(0x1_0000_00b0)).to_string(), "abandon-batch from 1/A0 through 1/B0");
     }
 }

@@ -92,12 +92,19 @@ reasons! {
     HISTORY_CHANGED = Error "history_changed",
         "the upstream topic is another one; set on_history_changed = \"restart\" and restart to \
          copy it from its first message";
+    /// M5, policy `fail`: the same topic, without messages that were copied.
+    HISTORY_LOST = Error "history_changed",
+        "the upstream topic is the same and lost messages that were copied; after a crash, stop \
+         the daemon and run `tidegate state rebuild --source … --topic …`: it names the place up \
+         to which both sides agree, and going on there with --accept-tail copies nothing twice; \
+         after a purge, set on_history_changed = \"restart\" and restart to copy all that is there \
+         now";
     /// M6: never papered over.
     DIVERGED = Error "diverged",
-        "somebody else writes to the destination partition, or it lost messages in the middle; \
-         find out who, then stop the daemon and run `tidegate state rebuild --source … --topic … \
-         --partition …`: it finds the place where the copy goes on, or says what to name with \
-         --accept-tail";
+        "somebody else writes to the destination partition, or it lost messages in the middle, or \
+         an old state file was put back; find out which, then stop the daemon and run `tidegate \
+         state rebuild --source … --topic … --partition …`: it finds the place where the copy goes \
+         on, or says what to name with --accept-tail";
     /// I1: a record that does not follow the last one is not sent.
     OUT_OF_ORDER = Error "out_of_order",
         "nothing is lost: restart the source and it reads its position from the destination; \
@@ -130,9 +137,9 @@ reasons! {
          what the server names; retried by itself";
     /// S2, policy `fail`.
     STATE_UNREADABLE = Error "state_unreadable",
-        "restore the state file from a backup; the positions of a mirror can be read back with \
-         the daemon stopped, by `tidegate state rebuild --source …`; on_corrupt_state = \"reset\" \
-         and a restart begin as if new";
+        "of a mirror, read the positions back with the daemon stopped, by `tidegate state rebuild \
+         --source …`; of a capture, set on_corrupt_state = \"reset\" and restart: it begins as if \
+         new, sends some rows again and misses none";
     /// A capture looks at its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.
@@ -156,14 +163,18 @@ reasons! {
     ROUTING_COLUMN_MISSING = Error "routing_column_missing",
         "name the table in by_table, or change the routing of the source, and restart: rows that \
          were written without the column stay without it; put it back for the rows to come";
+    /// P1: rows under a name that nobody asks for would be left out without a word.
+    TABLE_RENAMED = Error "table_renamed",
+        "name the table as it is called now in `tables` to have its rows, then restart the source; \
+         a restart without that leaves them out";
     /// P4.
     PAYLOAD_COLUMN = Error "payload_column",
         "correct payload_column or payload_format, then restart the source";
     /// A change larger than any message.
     ROW_TOO_LARGE = Error "row_too_large",
-        "stop the daemon, advance the slot past the transaction that the detail names, and start \
-         once with --accept-gap: its rows are lost; leave the column out of the publication for \
-         rows to come";
+        "give the transaction up with abandon-batch: its rows are lost; without a commit yet, set \
+         streaming = \"off\" and restart first; leave the column out of the publication for rows \
+         to come";
     /// A4.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "correct the routing, admit the destination or raise max_destinations, or abandon the \

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::SourceKey;
 use crate::config::{CapturePlan, MirrorPlan, OnCorruptState, Plan};
+use crate::sabotage::{self, Sabotage};
 use crate::statefile::inspect::{FoundFile, newest_captures, newest_feeds};
 use crate::statefile::{CaptureState, FeedState, SourceState};
 use crate::time::UnixMicros;
@@ -61,6 +62,7 @@ pub fn source_start(
                 ));
             }
             (Ok(state), _) => files.push(state),
+            (Err(_), OnCorruptState::Fail) if sabotage::is(Sabotage::ResetOnCorruptState) => {}
             (Err(error), OnCorruptState::Fail) => return SourceStart::Broken(error.to_string()),
             (Err(_), OnCorruptState::Reset) => saved.set_aside.push(file.file.clone()),
         }

@@ -102,7 +102,9 @@ pub struct CaptureSnapshot {
     pub condition: Condition,
     /// End of the last transaction that is acked whole.
     pub position: u64,
-    /// Same, on disk.
+    /// Rows of the transaction behind it that are acked.
+    pub position_rows: u64,
+    /// The position on disk.
     pub durable_position: u64,
     /// End of the last transaction that was read.
     pub received: u64,
@@ -170,6 +172,9 @@ pub struct FeedSnapshot {
     pub partition: u32,
     /// Status.
     pub condition: Condition,
+    /// Upstream has said where it ends since the process began; until then `upstream_end` and
+    /// `lag_messages` are 0 and mean nothing.
+    pub knows_end: bool,
     /// Next offset upstream will give out, as last seen; 0 when empty or unknown.
     pub upstream_end: u64,
     /// Next upstream offset to copy; everything below is acked.

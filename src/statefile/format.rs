@@ -163,16 +163,16 @@ impl Fault {
                 "start the release that wrote it, or put back the file saved before the upgrade"
             }
             Fault::BadMagic { .. } => {
-                "move the file out of state_dir if it is not Tidegate's; otherwise put back a \
-                 backup or run `tidegate state reset`"
+                "move the file out of state_dir if it is not Tidegate's; otherwise run `tidegate \
+                 state rebuild` for a mirror, or `tidegate state reset` for a capture"
             }
             Fault::Inconsistent { .. } => {
-                "give the file its own name back if it was renamed; otherwise put back a backup \
-                 or run `tidegate state reset`"
+                "give the file its own name back if it was renamed; otherwise run `tidegate state \
+                 rebuild` for a mirror, or `tidegate state reset` for a capture"
             }
             _ => {
-                "check the disk, then put back a backup or run `tidegate state reset` \
-                 (on_corrupt_state = \"reset\" does so at start)"
+                "check the disk, then run `tidegate state rebuild` for a mirror, which reads the \
+                 positions back from the destination, or `tidegate state reset` for a capture"
             }
         }
     }
@@ -671,7 +671,8 @@ mod tests {
             let error = FormatError { file: "f".into(), fault };
             let text = error.to_string();
             assert!(text.starts_with("state file f: ") && text.contains("expected"), "{text}");
-            assert!(text.contains("tidegate state reset"), "{text}");
+            assert!(text.contains("`tidegate state rebuild` for a mirror"), "{text}");
+            assert!(text.contains("`tidegate state reset` for a capture"), "{text}");
         }
     }
 }

@@ -8,13 +8,13 @@ mod archive;
 mod capture;
 pub mod format;
 pub mod inspect;
-#[cfg(test)]
-mod model_disk;
+#[cfg(any(test, feature = "sabotage"))]
+pub mod model_disk;
 #[cfg(test)]
 mod samples;
 pub mod store;
 
-use crate::batch::{DeltaPiece, Fingerprint, Gap, Repeat, SourceKey, TopicName};
+use crate::batch::{DeltaPiece, Fingerprint, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 
 pub use capture::{
     CaptureCounters, CaptureState, LsnGap, MAX_ROUTED, MAX_WHY, RoutedTable, UnfinishedState,
@@ -109,9 +109,9 @@ pub struct LastMessage {
 /// Counters that survive restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Messages acked by the destination.
+    /// Messages acked by the destination, without those that it lost and is yet to get again.
     pub messages: u64,
-    /// Payload and header bytes of those, as batch record bytes.
+    /// Payload and header bytes of all that was acked, as batch record bytes.
     pub bytes: u64,
     /// Failed operations of any kind.
     pub errors: u64,
@@ -130,5 +130,19 @@ impl FeedState {
     /// Order in which entries of one feed found in several files win.
     pub fn version(&self) -> (u64, u64) {
         (self.epoch, self.sequence)
+    }
+
+    /// How upstream and destination offsets belong together.
+    pub fn map(&self) -> OffsetMap {
+        OffsetMap::from_pieces(self.deltas.clone())
+    }
+
+    /// Keeps a gap record, the latest [`MAX_GAPS`] of them, and counts it. `missing`: how many of
+    /// its offsets are in no earlier one.
+    pub fn record_gap(&mut self, gap: Gap, missing: u64) {
+        self.counters.gaps += 1;
+        self.counters.gap_messages += missing;
+        self.gaps.push(gap);
+        self.gaps.drain(..self.gaps.len().saturating_sub(MAX_GAPS));
     }
 }

@@ -1,8 +1,8 @@
 //! A disk as hostile as a real one may be, for the tests of a save.
 //!
 //! Written sectors reach the platter one by one, in any order, torn or not at all, until a sync.
-//! A failed sync forgets them: the next one succeeds and they are still not there. Changes of
-//! names survive a crash up to some point of their order.
+//! A failed sync forgets them: the next one succeeds and they are still not there. Of the changes
+//! of names since the last sync of the directory a crash keeps whichever it likes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,8 +12,8 @@ use super::store::{Errno, Op};
 const SECTOR: usize = 512;
 
 /// What goes wrong with one operation.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Fault {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
     /// Not performed; a sync forgets what it should have written.
     Fails(i32),
     /// Performed and reported as failed.
@@ -26,9 +26,12 @@ pub(super) enum Fault {
 
 /// What a crash leaves of a sector that was written and not synced.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Survival {
+pub enum Survival {
+    /// What was there before.
     Old,
+    /// What was written.
     New,
+    /// Half of it.
     Torn,
 }
 
@@ -43,115 +46,144 @@ struct Inode {
 enum Change {
     Link(PathBuf, usize),
     Unlink(PathBuf),
-    Rename(PathBuf, PathBuf),
+    Rename(PathBuf, PathBuf, usize),
 }
 
 /// Where O_DIRECT is refused.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Direct {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direct {
+    /// Nowhere.
     Works,
+    /// By `open`.
     RefusedAtOpen,
+    /// By the first write.
     RefusedAtWrite,
 }
 
+/// Files, names, and what of both a power loss would leave.
 #[derive(Clone, Debug)]
-pub(super) struct Disk {
-    inodes: Vec<Inode>,
+pub struct Disk {
+    inodes: BTreeMap<usize, Inode>,
+    last_inode: usize,
     names: BTreeMap<PathBuf, usize>,
     platter_names: BTreeMap<PathBuf, usize>,
     pending: Vec<Change>,
-    open: Option<(usize, bool)>,
+    /// By save.
+    open: BTreeMap<u64, (usize, bool)>,
     direct: Direct,
 }
 
 impl Disk {
-    pub(super) fn new(direct: Direct) -> Disk {
+    /// An empty one.
+    pub fn new(direct: Direct) -> Disk {
         Disk {
-            inodes: Vec::new(),
+            inodes: BTreeMap::new(),
+            last_inode: 0,
             names: BTreeMap::new(),
             platter_names: BTreeMap::new(),
             pending: Vec::new(),
-            open: None,
+            open: BTreeMap::new(),
             direct,
         }
     }
 
-    /// A file that is fully on the platter.
-    pub(super) fn put(&mut self, path: &Path, bytes: &[u8]) {
+    /// A file that is fully on the platter, as are all names.
+    pub fn put(&mut self, path: &Path, bytes: &[u8]) {
         let inode = Inode { data: bytes.to_vec(), platter: bytes.to_vec(), dirty: BTreeSet::new() };
-        self.inodes.push(inode);
-        self.names.insert(path.to_owned(), self.inodes.len() - 1);
-        self.platter_names = self.names.clone();
-        self.pending.clear();
+        let inode = self.add(inode);
+        self.names.insert(path.to_owned(), inode);
+        self.sync_names();
     }
 
-    pub(super) fn read(&self, path: &Path) -> Option<&[u8]> {
-        self.names.get(path).map(|inode| &*self.inodes[*inode].data)
+    /// What a reader finds while the machine runs.
+    pub fn read(&self, path: &Path) -> Option<&[u8]> {
+        self.names.get(path).map(|inode| &*self.inodes[inode].data)
+    }
+
+    /// Every name, in order.
+    pub fn names(&self) -> impl Iterator<Item = &Path> {
+        self.names.keys().map(PathBuf::as_path)
     }
 
     /// How many changes of names a crash may lose.
-    pub(super) fn pending(&self) -> usize {
+    pub fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    pub(super) fn perform(
+    /// The process is gone: its files are closed, nothing else is lost.
+    pub fn close_all(&mut self) {
+        self.open.clear();
+    }
+
+    /// One operation of the save with this number.
+    pub fn perform(
         &mut self,
+        save: u64,
         op: &Op,
         image: &[u8],
         fault: Option<Fault>,
     ) -> Result<usize, Errno> {
         match fault {
             Some(Fault::Fails(errno)) => {
-                if let (Op::Sync, Some((inode, _))) = (op, self.open) {
-                    self.inodes[inode].dirty.clear();
+                if let (Op::Sync, Some((inode, _))) = (op, self.open.get(&save)) {
+                    self.inodes.entry(*inode).or_default().dirty.clear();
                 }
                 if matches!(op, Op::Close) {
-                    self.open = None;
+                    self.open.remove(&save);
                 }
                 Err(Errno(errno))
             }
             Some(Fault::HappensAndFails(errno)) => {
-                let _ = self.apply(op, image, usize::MAX);
+                let _ = self.apply(save, op, image, usize::MAX);
                 Err(Errno(errno))
             }
             Some(Fault::Lies) => Ok(0),
-            Some(Fault::Short(bytes)) => self.apply(op, image, bytes),
-            None => self.apply(op, image, usize::MAX),
+            Some(Fault::Short(bytes)) => self.apply(save, op, image, bytes),
+            None => self.apply(save, op, image, usize::MAX),
         }
     }
 
-    /// The machine after power comes back: the first `kept` changes of names, and of every
-    /// unsynced sector what `survival` says.
-    pub(super) fn crash(&self, kept: usize, mut survival: impl FnMut(usize) -> Survival) -> Disk {
+    /// The machine after power comes back: of the changes of names, in their order, those that are
+    /// `kept`, and of every unsynced sector what `survival` says.
+    pub fn crash(
+        &self,
+        mut kept: impl FnMut(usize) -> bool,
+        mut survival: impl FnMut(usize) -> Survival,
+    ) -> Disk {
         let mut names = self.platter_names.clone();
-        self.pending.iter().take(kept).for_each(|change| change.apply(&mut names));
-        let inodes = self.inodes.iter().map(|i| i.after_crash(&mut survival)).collect();
-        Disk {
+        let kept = self.pending.iter().enumerate().filter(|(n, _)| kept(*n));
+        kept.for_each(|(_, change)| change.apply(&mut names));
+        let after = |(n, inode): (&usize, &Inode)| (*n, inode.after_crash(&mut survival));
+        let inodes = self.inodes.iter().map(after).collect();
+        let mut disk = Disk {
             inodes,
+            last_inode: self.last_inode,
             platter_names: names.clone(),
             names,
             pending: Vec::new(),
-            open: None,
+            open: BTreeMap::new(),
             direct: self.direct,
-        }
+        };
+        disk.drop_unnamed();
+        disk
     }
 
-    fn apply(&mut self, op: &Op, image: &[u8], limit: usize) -> Result<usize, Errno> {
+    fn apply(&mut self, save: u64, op: &Op, image: &[u8], limit: usize) -> Result<usize, Errno> {
         match op {
             Op::Open { path, direct, .. } => {
-                assert!(self.open.is_none(), "one file at a time");
+                assert!(!self.open.contains_key(&save), "one file at a time");
                 if self.names.contains_key(path) {
                     return Err(Errno(libc::EEXIST));
                 }
-                self.inodes.push(Inode::default());
-                self.change(Change::Link(path.clone(), self.inodes.len() - 1));
+                let inode = self.add(Inode::default());
+                self.change(Change::Link(path.clone(), inode));
                 if *direct && self.direct == Direct::RefusedAtOpen {
                     return Err(Errno(libc::EINVAL));
                 }
-                self.open = Some((self.inodes.len() - 1, *direct));
+                self.open.insert(save, (inode, *direct));
             }
             Op::Write { range } => {
-                let (inode, direct) = self.open.expect("an open file");
+                let (inode, direct) = self.open[&save];
                 if direct {
                     assert!(range.start % 4096 == 0 && range.len() % 4096 == 0, "whole blocks");
                     if self.direct == Direct::RefusedAtWrite {
@@ -159,26 +191,22 @@ impl Disk {
                     }
                 }
                 let taken = range.len().min(limit);
-                self.inodes[inode].write(range.start, &image[range.start..range.start + taken]);
+                let bytes = &image[range.start..range.start + taken];
+                self.inodes.entry(inode).or_default().write(range.start, bytes);
                 return Ok(taken);
             }
             Op::Sync => {
-                let (inode, _) = self.open.expect("an open file");
-                self.inodes[inode].sync();
+                let (inode, _) = self.open[&save];
+                self.inodes.entry(inode).or_default().sync();
             }
             Op::Close => {
-                self.open.take().expect("an open file");
+                self.open.remove(&save).expect("an open file");
             }
             Op::Rename { from, to } => {
-                if !self.names.contains_key(from) {
-                    return Err(Errno(libc::ENOENT));
-                }
-                self.change(Change::Rename(from.clone(), to.clone()));
+                let inode = *self.names.get(from).ok_or(Errno(libc::ENOENT))?;
+                self.change(Change::Rename(from.clone(), to.clone(), inode));
             }
-            Op::SyncDir { .. } => {
-                self.platter_names = self.names.clone();
-                self.pending.clear();
-            }
+            Op::SyncDir { .. } => self.sync_names(),
             Op::Unlink { path } => {
                 if !self.names.contains_key(path) {
                     return Err(Errno(libc::ENOENT));
@@ -190,9 +218,28 @@ impl Disk {
         Ok(0)
     }
 
+    fn add(&mut self, inode: Inode) -> usize {
+        self.last_inode += 1;
+        self.inodes.insert(self.last_inode, inode);
+        self.last_inode
+    }
+
     fn change(&mut self, change: Change) {
         change.apply(&mut self.names);
         self.pending.push(change);
+    }
+
+    fn sync_names(&mut self) {
+        self.platter_names = self.names.clone();
+        self.pending.clear();
+        self.drop_unnamed();
+    }
+
+    /// Files without a name are gone once nobody has them open.
+    fn drop_unnamed(&mut self) {
+        let (names, open) = (&self.names, &self.open);
+        let is_open = |inode: &usize| open.values().any(|(held, _)| held == inode);
+        self.inodes.retain(|inode, _| names.values().any(|n| n == inode) || is_open(inode));
     }
 }
 
@@ -205,9 +252,10 @@ impl Change {
             Change::Unlink(path) => {
                 names.remove(path);
             }
-            Change::Rename(from, to) => {
-                let inode = names.remove(from).expect("changes keep their order");
-                names.insert(to.clone(), inode);
+            // Also where the crash lost the name it had before.
+            Change::Rename(from, to, inode) => {
+                names.remove(from);
+                names.insert(to.clone(), *inode);
             }
         }
     }

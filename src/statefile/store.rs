@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use super::format::BLOCK;
 use super::inspect::file_name;
+use crate::sabotage::{self, Sabotage};
 
 /// Permissions of a state file.
 pub const MODE: u32 = 0o600;
@@ -224,6 +225,7 @@ impl Save {
             (Step::Open, result) => self.opened(result),
             (Step::Write { done }, result) => self.written(done, result),
             (Step::Sync, Ok(_)) => Step::Close,
+            (Step::Sync, Err(_)) if sabotage::is(Sabotage::FsyncRetried) => Step::Sync,
             (Step::Sync, Err(e)) => Step::Abandon(After::Fail(self.error(e))),
             // Linux has closed the file when it says so, and its data is synced.
             (Step::Close, Ok(_) | Err(Errno(libc::EINTR))) => Step::Rename,
@@ -375,7 +377,7 @@ mod tests {
                 _ => {}
             }
             assert!(ops.len() < 50, "bounded: {ops:?}");
-            let result = disk.perform(&op, save.image(), fault(ops.len(), &op));
+            let result = disk.perform(0, &op, save.image(), fault(ops.len(), &op));
             ops.push(op);
             save.on_result(result);
             after(disk);
@@ -386,17 +388,20 @@ mod tests {
     /// that does not decode.
     fn generations_after_crash(disk: &Disk) -> Result<Vec<Option<u64>>, String> {
         let mut found = Vec::new();
-        for kept in 0..=disk.pending() {
+        for kept in 0..1 << disk.pending() {
             for seed in 0..5 {
                 let mut rng = fastrand::Rng::with_seed(seed);
-                let after = disk.crash(kept, |_| match seed {
-                    0 => Survival::Old,
-                    1 => Survival::New,
-                    2 => Survival::Torn,
-                    _ => {
-                        *rng.choice([Survival::Old, Survival::New, Survival::Torn].iter()).unwrap()
-                    }
-                });
+                let after = disk.crash(
+                    |n| kept >> n & 1 == 1,
+                    |_| match seed {
+                        0 => Survival::Old,
+                        1 => Survival::New,
+                        2 => Survival::Torn,
+                        _ => *rng
+                            .choice([Survival::Old, Survival::New, Survival::Torn].iter())
+                            .unwrap(),
+                    },
+                );
                 found.push(generation(&after)?);
             }
         }
@@ -475,7 +480,7 @@ mod tests {
         let mut disk = disk(Direct::Works, Some(1), true);
         let eio = |_: usize, op: &Op| matches!(op, Op::Sync).then_some(Fault::Fails(libc::EIO));
         assert!(run(&mut disk, &mut save(2), eio, |_| ()).0.is_err());
-        let after = disk.crash(disk.pending(), |_| Survival::Torn);
+        let after = disk.crash(|_| true, |_| Survival::Torn);
         assert_eq!(generation(&after), Ok(Some(1)));
         let mut after = after;
         assert_eq!(run(&mut after, &mut save(3), |_, _| None, |_| ()).0, Ok(()));
@@ -658,10 +663,14 @@ mod tests {
                     },
                 );
                 if let Some(before) = crashed {
-                    let kept = rng.usize(..=before.pending());
-                    disk = before.crash(kept, |_| {
-                        *rng.choice([Survival::Old, Survival::New, Survival::Torn].iter()).unwrap()
-                    });
+                    let kept = rng.u32(..);
+                    disk = before.crash(
+                        |n| kept >> n & 1 == 1,
+                        |_| {
+                            *rng.choice([Survival::Old, Survival::New, Survival::Torn].iter())
+                                .unwrap()
+                        },
+                    );
                 } else if result.is_ok() {
                     durable = Some(next);
                 }

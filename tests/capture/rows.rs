@@ -210,13 +210,6 @@ fn names_and_values_are_those_of_the_commit_while_the_table_changes() {
         1,
     );
     assert_eq!(data(&got[0]), &json!({"id": "five"}));
-    // Renamed, it is a table nobody asked for.
-    let got = tape.play(
-        "alter table orders rename to others; insert into others values ('six'); \
-         alter table others rename to orders; insert into orders values ('seven')",
-        1,
-    );
-    assert_eq!(data(&got[0]), &json!({"id": "seven"}));
     tape.end();
 }
 

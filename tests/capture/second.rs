@@ -1,5 +1,7 @@
 //! The same on Postgres 18: a smoke set, with every change in pieces before its commit.
 
+use std::time::Duration;
+
 use serde_json::json;
 use tidegate::config::{Decoder, Operations, Tables};
 use tidegate::ingest::postgres_cdc::{Item, Op, Position, Spill, Stream, StreamOptions};
@@ -40,7 +42,13 @@ fn version_18_is_captured_routed_restarted_and_goes_on() {
     assert_eq!(ops(&stage.wait_for(&mut daemon, "unknown", 2)), "ID");
     stage.wait_confirmed_of(&mut daemon, "shop");
     daemon.stop();
+    // Every stream is a transaction to this version, and one that lasts.
+    stage.pg.sql("alter role postgres set transaction_timeout = '300ms'");
     let mut daemon = stage.streaming();
+    let reader = "select active_pid from pg_replication_slots where slot_name = 'tidegate_shop'";
+    let before = stage.pg.value(reader);
+    std::thread::sleep(Duration::from_millis(900));
+    assert_eq!(stage.pg.value(reader), before, "no limit of a role ends a stream");
     stage.pg.sql("insert into orders values (4, 'a', '')");
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "a", 2)), [1, 4], "nothing repeats");
     daemon.kill();

@@ -1,26 +1,41 @@
 //! Servers, slots and publications that are not what they were, or not what they should be: told
 //! apart, named, never passed over in silence.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::stage::{Stage, limit};
 use super::support::{Daemon, Postgres, Stop, eventually, soak, throughout, when};
-use super::switches::{named, once, row_ids};
+use super::switches::{named, once, order_json, row_ids};
 
-const ORDERS: &str = "create table orders (id bigint primary key, note text)";
-const BOUND: &str = "tables = [\"public.orders\"]\nstream = \"$stream\"\ntopic = \"orders\"\n";
-const SLOT: &str = "tidegate_shop";
+pub(super) const ORDERS: &str = "create table orders (id bigint primary key, note text)";
+pub(super) const BOUND: &str =
+    "tables = [\"public.orders\"]\nstream = \"$stream\"\ntopic = \"orders\"\n";
+pub(super) const SLOT: &str = "tidegate_shop";
 
-fn insert(pg: &Postgres, ids: std::ops::RangeInclusive<i64>) {
+pub(super) fn insert(pg: &Postgres, ids: std::ops::RangeInclusive<i64>) {
     let (first, last) = (ids.start(), ids.end());
     pg.sql(&format!("insert into orders select n, 'n' from generate_series({first}, {last}) n"));
 }
 
+impl Stage {
+    /// The database as it is after three orders arrived and the daemon stopped.
+    #[track_caller]
+    pub(super) fn backup_after_three(&self) -> PathBuf {
+        let mut daemon = self.streaming();
+        insert(&self.pg, 1..=3);
+        self.wait_for(&mut daemon, "orders", 3);
+        self.wait_confirmed_of(&mut daemon, "shop");
+        daemon.stop();
+        self.pg.backup()
+    }
+}
+
 /// Waits until the source has ended with this code, which its detail must explain in these words.
 #[track_caller]
-fn ends_with(stage: &Stage, daemon: &mut Daemon, code: &str, words: &[&str]) -> Value {
+pub(super) fn ends_with(stage: &Stage, daemon: &mut Daemon, code: &str, words: &[&str]) -> Value {
     let begun = Instant::now();
     let source = stage.shows(daemon, "shop", code, |source| source["status"] == "Error");
     assert_eq!(source["reason"], code, "{source:#}");
@@ -323,14 +338,36 @@ fn a_refused_source_that_was_mended_runs_again_by_the_admin_interface_t2() {
 }
 
 #[test]
+fn a_table_that_changes_its_name_or_leaves_the_publication_is_not_missed_in_silence() {
+    let mut stage = Stage::new(
+        "create table one (id bigint primary key); create table two (id bigint primary key)",
+        "tables = [\"public.one\", \"public.two\"]\nstream = \"$stream\"\ntopic = \"all\"\n",
+    );
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into two values (1)");
+    stage.wait_for(&mut daemon, "all", 1);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    // Its first row on this connection comes under the new name.
+    stage.pg.sql("alter table one rename to one_old; insert into one_old values (2)");
+    ends_with(&stage, &mut daemon, "table_renamed", &["public.one ", "public.one_old"]);
+    daemon.stop();
+    stage.pg.sql(&format!(
+        "create table one (id bigint primary key); alter publication {SLOT} add table one"
+    ));
+    stage.source = stage.source.replace("\"public.two\"", "\"public.two\", \"public.one_old\"");
+    let mut daemon = stage.streaming();
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "all", 2)), [1, 2], "it was held");
+    stage.pg.sql(&format!("alter publication {SLOT} drop table two"));
+    let source = stage.reason(&mut daemon, "table_not_published");
+    let detail = source["detail"].as_str().expect("text");
+    assert!(detail.contains("ADD TABLE \"public\".\"two\""), "{detail}");
+    daemon.stop();
+}
+
+#[test]
 fn a_restored_database_whose_log_ends_earlier_is_refused() {
     let stage = Stage::new(ORDERS, BOUND);
-    let mut daemon = stage.streaming();
-    insert(&stage.pg, 1..=3);
-    stage.wait_for(&mut daemon, "orders", 3);
-    stage.wait_confirmed_of(&mut daemon, "shop");
-    daemon.stop();
-    let backup = stage.pg.backup();
+    let backup = stage.backup_after_three();
     let mut daemon = stage.streaming();
     stage.pg.sql("select pg_switch_wal(); select pg_switch_wal()");
     insert(&stage.pg, 4..=6);
@@ -416,81 +453,31 @@ fn a_new_slot_waits_for_open_transactions_and_names_them() {
 }
 
 #[test]
-fn a_role_that_may_only_replicate_reads_tables_it_may_not_select() {
-    let mut stage = Stage::new(ORDERS, BOUND);
-    stage.pg.sql(&format!(
-        "create role app login replication; create publication {SLOT} for table orders"
-    ));
-    stage.connection = stage.pg.url_of("app", None, "postgres");
+fn log_that_an_open_transaction_keeps_is_told_with_its_session() {
+    let stage = Stage::new(ORDERS, BOUND);
+    stage.pg.set("max_wal_size", "32MB");
+    stage.streaming().stop();
+    let mut older = stage.pg.session("postgres");
+    older.sql("begin; insert into orders values (1, 'older')");
+    let pid = older.sql("select pg_backend_pid()")[0][0].clone().expect("a process");
+    for id in 2..=8 {
+        insert(&stage.pg, id..=id);
+        stage.pg.sql("select pg_switch_wal()");
+    }
     let mut daemon = stage.streaming();
-    insert(&stage.pg, 1..=3);
-    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 3)), [1, 2, 3]);
+    // All of them are confirmed, and the log is kept all the same.
+    stage.wait_for(&mut daemon, "orders", 7);
+    eventually(limit(), "the session that keeps the log", || {
+        let words = ["slot_wal_status", "oldest open transaction", &pid];
+        when(daemon.lines().iter().any(|line| words.iter().all(|word| line.contains(word))))
+    });
+    older.sql("commit");
+    stage.wait_for(&mut daemon, "orders", 8);
     daemon.stop();
 }
 
 #[test]
-fn limits_and_forms_that_a_role_has_by_default_change_nothing() {
-    let table = "create table orders (id bigint primary key, at timestamptz, day date, \
-                 span interval, bytes bytea, f float8)";
-    let stage = Stage::new(table, BOUND);
-    stage.pg.sql(
-        "alter role postgres set DateStyle = 'German'; alter role postgres set TimeZone = 'Japan'; \
-         alter role postgres set IntervalStyle = 'iso_8601'; \
-         alter role postgres set bytea_output = 'escape'; \
-         alter role postgres set extra_float_digits = -3; \
-         alter role postgres set synchronous_commit = off; \
-         alter role postgres set statement_timeout = '300ms'; \
-         alter role postgres set idle_session_timeout = '700ms'; \
-         alter database postgres set idle_in_transaction_session_timeout = '300ms'; \
-         alter role postgres set search_path = 'nowhere'",
-    );
-    let mut daemon = stage.streaming();
-    let ours = "select string_agg(pid::text, ' ' order by pid) from pg_stat_activity \
-                where application_name = 'tidegate'";
-    let sessions = || stage.pg.value(ours);
-    let before = sessions();
-    assert_eq!(before.split(' ').count(), 2, "one that asks and one that streams: {before}");
-    std::thread::sleep(Duration::from_millis(1_500));
-    stage.pg.sql(
-        "insert into public.orders values (1, '2024-02-29 23:59:59.5+00', '2024-02-29', \
-         '1 day 2 hours', '\\x00ff', 0.1::float8 + 0.2)",
-    );
-    let got = stage.wait_for(&mut daemon, "orders", 1);
-    let text = String::from_utf8_lossy(&got[0].raw).into_owned();
-    let wanted = "\"data\":{\"id\":1,\"at\":\"2024-02-29T23:59:59.5Z\",\"day\":\"2024-02-29\",\
-                  \"span\":\"1 day 02:00:00\",\"bytes\":\"AP8=\",\"f\":0.30000000000000004}";
-    assert!(text.contains(wanted), "{text}");
-    assert_eq!(sessions(), before, "one login of each all the time");
-    stage.running(&mut daemon, "shop");
-    daemon.stop();
-}
-
-#[test]
-fn a_database_without_an_encoding_sends_what_it_has() {
-    let mut stage = Stage::new(ORDERS, BOUND);
-    stage.pg.sql(
-        "create database plain template template0 encoding 'SQL_ASCII' lc_collate 'C' lc_ctype 'C'",
-    );
-    stage.pg.sql_in("plain", &format!("set client_encoding = 'SQL_ASCII'; {ORDERS}"));
-    stage.connection = stage.pg.url_of("postgres", None, "plain");
-    let mut daemon = stage.streaming();
-    let told = |line: &String| line.contains("encoding") && line.contains("SQL_ASCII");
-    assert!(daemon.lines().iter().any(told), "{}", daemon.last_lines(20));
-    stage.pg.sql_in(
-        "plain",
-        "set client_encoding = 'SQL_ASCII'; insert into orders values (1, 'plain'), \
-         (2, E'caf\\xe9'), (3, E'caf\\xc3\\xa9')",
-    );
-    let got = stage.wait_for(&mut daemon, "orders", 3);
-    let notes: Vec<&str> =
-        got.iter().map(|got| got.payload["data"]["note"].as_str().expect("text")).collect();
-    assert_eq!(notes, ["plain", "caf\u{fffd}", "café"]);
-    stage.running(&mut daemon, "shop");
-    daemon.stop();
-}
-
-#[test]
-fn a_value_of_many_megabytes_passes_and_one_that_fits_no_message_is_named() {
+fn a_value_of_many_megabytes_passes_and_one_that_fits_no_message_is_given_up() {
     let stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     let size = 20_000_000;
@@ -506,94 +493,17 @@ fn a_value_of_many_megabytes_passes_and_one_that_fits_no_message_is_named() {
     let before = stage.confirmed();
     stage.pg.sql("insert into orders values (4, repeat('x', 70000000))");
     insert(&stage.pg, 5..=5);
-    ends_with(&stage, &mut daemon, "row_too_large", &["700000"]);
+    let stuck = ends_with(&stage, &mut daemon, "row_too_large", &["700000"]);
     assert!(stage.confirmed() < stage.insert_lsn() && stage.confirmed() >= before);
     assert_eq!(stage.got("orders").len(), 3);
-    daemon.stop();
-}
-
-/// `hostssl` alone, and a role with a password.
-fn with_tls() -> (Stage, String) {
-    let mut stage = Stage::new(ORDERS, BOUND);
-    let tls = stage.pg.enable_tls(&["localhost"]);
-    stage.pg.sql("create role app login replication superuser password 'hunter2'");
-    stage.pg.set_hba(&["hostssl all app 127.0.0.1/32 scram-sha-256"]);
-    let root = tls.ca_file.display().to_string();
-    stage.connection = over_tls(&stage, "localhost", "verify-full", &root);
-    (stage, root)
-}
-
-fn over_tls(stage: &Stage, host: &str, mode: &str, root: &str) -> String {
-    let port = stage.pg.port();
-    format!("postgresql://app:hunter2@{host}:{port}/postgres?sslmode={mode}&sslrootcert={root}")
-}
-
-#[test]
-fn every_session_is_encrypted_and_checked_as_the_mode_says_h25() {
-    let (mut stage, root) = with_tls();
-    let encrypted = "select count(*), bool_and(ssl), bool_or(backend_type = 'walsender'), \
-                     bool_or(backend_type = 'client backend') from pg_stat_ssl \
-                     join pg_stat_activity using (pid) where usename = 'app'";
-    let port = stage.pg.port();
-    let good = [
-        format!("postgresql://app:hunter2@127.0.0.1:{port}/postgres?sslmode=require"),
-        over_tls(&stage, "localhost", "verify-full", &root),
-    ];
-    for (n, connection) in (1..).zip(good) {
-        stage.connection = connection;
-        let mut daemon = stage.streaming();
-        let row = &stage.pg.sql(encrypted)[0];
-        let row: Vec<&str> = row.iter().flatten().map(String::as_str).collect();
-        assert_eq!(row, ["2", "t", "t", "t"], "the walsender and the one that asks");
-        insert(&stage.pg, n..=n);
-        stage.wait_for(&mut daemon, "orders", n as usize);
-        daemon.stop();
-    }
-    let other = super::support::Authority::new("Another authority");
-    let wrong = stage.pg.write_file("other.crt", &other.certificate_pem()).display().to_string();
-    for (host, root, words) in [
-        ("localhost", &wrong, ["certificate", "authority"]),
-        ("127.0.0.1", &root, ["certificate", "127.0.0.1"]),
-    ] {
-        stage.connection = over_tls(&stage, host, "verify-full", root);
-        let mut daemon = stage.start();
-        let source = stage.reason(&mut daemon, "tls_failed");
-        let detail = source["detail"].as_str().expect("text").to_lowercase();
-        assert!(words.iter().all(|word| detail.contains(word)), "{detail}");
-        let sessions = "select count(*) from pg_stat_activity where usename = 'app'";
-        throughout(Duration::from_millis(500), "no session", || stage.pg.value(sessions) == "0");
-        daemon.stop();
-    }
-}
-
-#[test]
-fn a_password_that_changes_is_a_refused_login_and_no_secret_is_shown_h25() {
-    let (stage, _) = with_tls();
-    let mut daemon = stage.streaming();
-    insert(&stage.pg, 1..=1);
-    stage.wait_for(&mut daemon, "orders", 1);
-    stage.pg.sql(
-        "alter role app password 'other'; \
-         select pg_terminate_backend(pid) from pg_stat_activity where usename = 'app'",
-    );
-    let source = stage.reason(&mut daemon, "login_refused");
-    assert_eq!(source["status"], "Degraded");
-    let detail = source["detail"].as_str().expect("text");
-    assert!(detail.contains("password authentication failed"), "{detail}");
-    let refused = || stage.pg.log().matches("password authentication failed").count();
-    let before = refused();
-    std::thread::sleep(Duration::from_secs(2));
-    // `max_retry_interval` is half a second here, and there are two sessions.
-    let tries = refused() - before;
-    assert!((1..=16).contains(&tries), "{tries} tries in 2 s");
-    insert(&stage.pg, 2..=2);
-    let shown = daemon.status().expect("status").to_string();
-    for text in [shown, daemon.lines().join("\n")] {
-        assert!(!text.contains("hunter2"), "a secret is shown");
-    }
-    stage.pg.sql("alter role app password 'hunter2'");
-    stage.wait_for(&mut daemon, "orders", 2);
+    let oldest = &stuck["capture"]["pending"]["oldest"];
+    let body = json!({"oldest": oldest, "through": oldest, "confirm": "shop"}).to_string();
+    let (code, text) = order_json(&stage, "/sources/shop/cdc/abandon-batch", &body);
+    assert_eq!(code, 200, "{text}");
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 4)), [1, 2, 3, 5]);
     stage.running(&mut daemon, "shop");
+    assert!(gap(&daemon)["why"].as_str().is_some_and(|why| why.contains("operator")));
+    stage.wait_confirmed_of(&mut daemon, "shop");
     daemon.stop();
 }
 

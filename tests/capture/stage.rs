@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tidegate::batch::TopicName;
 
-use super::support::{Daemon, Home, Pair, Postgres, eventually, soak, when};
+use super::support::{Cluster, Daemon, Home, Pair, Postgres, eventually, soak, when};
 
 /// One message as a consumer of the destination sees it.
 #[derive(Clone, Debug, PartialEq)]
@@ -154,15 +154,7 @@ impl Stage {
     }
 
     pub fn got_in(&self, topic: &TopicName) -> Vec<Vec<Got>> {
-        let Some(info) = self.pair.down.topic(topic) else { return Vec::new() };
-        let read = |partition| {
-            let messages = self.pair.down.dump(topic, partition, 0);
-            messages
-                .iter()
-                .map(|m| got(m.id, m.origin_timestamp, &m.payload, &m.user_headers))
-                .collect::<Vec<_>>()
-        };
-        (0..info.partitions_count).map(read).collect()
+        got_in(&*self.pair.down, topic)
     }
 
     /// Waits for this many messages in a topic.
@@ -203,6 +195,19 @@ impl Stage {
             when(self.confirmed() >= end)
         });
     }
+}
+
+/// Everything in a topic, partition by partition.
+pub fn got_in(cluster: &dyn Cluster, topic: &TopicName) -> Vec<Vec<Got>> {
+    let Some(info) = cluster.topic(topic) else { return Vec::new() };
+    let read = |partition| {
+        let messages = cluster.dump(topic, partition, 0);
+        messages
+            .iter()
+            .map(|m| got(m.id, m.origin_timestamp, &m.payload, &m.user_headers))
+            .collect::<Vec<_>>()
+    };
+    (0..info.partitions_count).map(read).collect()
 }
 
 fn got(id: u128, origin: u64, payload: &[u8], headers: &[u8]) -> Got {

@@ -363,12 +363,18 @@ fn a_type_nobody_knows_costs_neither_row_nor_column_h24() {
     if probe.try_sql_in("postgres", "select '<a/>'::xml").is_ok() {
         zoo.push(("xml", "'<a>ü</a>'", json!("<a>ü</a>")));
     }
+    let vector = "select 1 from pg_available_extensions where name = 'vector'";
+    let has_vector = !probe.sql(vector).is_empty();
+    if has_vector {
+        zoo.push(("vector(3)", "'[1,2.5,-3]'", json!("[1,2.5,-3]")));
+    }
     drop(probe);
+    let extra = if has_vector { "create extension vector; " } else { "" };
     let columns: String =
         zoo.iter().enumerate().map(|(n, (kind, ..))| format!(", c{n} {kind}")).collect();
     let values: String = zoo.iter().map(|(_, value, _)| format!(", {value}")).collect();
     let mut trio = Trio::new(&format!(
-        "create extension hstore; create type mood as enum ('sad', 'it''s \"ok\"'); \
+        "{extra}create extension hstore; create type mood as enum ('sad', 'it''s \"ok\"'); \
          create type pair as (a int, b text); create domain blob as bytea; \
          create domain moment as timestamptz; create domain small as int; \
          create table things (key uuid, mood mood, n int{columns}, \

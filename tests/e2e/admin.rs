@@ -21,7 +21,7 @@ fn a_running_daemon_answers_every_path_and_no_other() {
     paths.extend(["/connectors", "/connectors/mirror", "/connectors/mirror/destinations"]);
     for path in paths {
         assert_eq!((code(&daemon, "GET", path), code(&daemon, "HEAD", path)), (200, 200), "{path}");
-        assert_eq!(code(&daemon, "POST", path), 401, "{path}");
+        assert_eq!(code(&daemon, "POST", path), 405, "{path}: no order, so no token either");
         assert_eq!(daemon.order(path).expect("an answer").0, 405, "{path}");
     }
     for path in ["/", "/nope", "/status/", "/metricsx"] {
@@ -63,6 +63,7 @@ fn a_pause_outlives_the_daemon_and_a_resume_copies_the_rest() {
     ready(&mut daemon);
     assert_eq!(daemon.order("/sources/nobody/pause").expect("an answer").0, 404);
     assert_eq!(daemon.order("/sources/mirror/pause").expect("an answer").0, 200);
+    assert_eq!(code(&daemon, "GET", "/readyz"), 503, "whoever asks next is told");
     rig.reason(&mut daemon, 0, "paused");
     rig.reason(&mut daemon, 1, "paused");
     rig.write_all(50..80);

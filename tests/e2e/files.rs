@@ -59,7 +59,8 @@ fn show(rig: &Rig) -> Value {
 fn a_state_dir_on_tmpfs_works_h37() {
     in_own_mounts("a state directory on tmpfs", |place| {
         mount("tmpfs", place, "tmpfs", "size=1m,mode=700")?;
-        Ok(place.to_owned())
+        copies_with_state_in(place);
+        Ok(())
     });
 }
 
@@ -81,7 +82,8 @@ fn a_state_dir_on_overlayfs_works_h37() {
             work.display()
         );
         mount("overlay", &merged, "overlay", &options)?;
-        Ok(merged)
+        copies_with_state_in(&merged);
+        Ok(())
     });
 }
 
@@ -95,30 +97,74 @@ fn a_state_dir_on_ext4_with_blocks_of_1_kib_works_h37() {
         let (image, at) = (image.display().to_string(), mounted.display().to_string());
         run("mkfs.ext4", &["-q", "-F", "-b", "1024", &image])?;
         run("mount", &["-t", "ext4", "-o", "loop", &image, &at])?;
-        Ok(mounted)
+        copies_with_state_in(&mounted);
+        Ok(())
     });
 }
 
-/// Runs the copy with a state directory that `prepare` mounts, on a thread that has mounts of its
-/// own: they go with it and with the daemons it started.
-fn in_own_mounts(what: &str, prepare: impl FnOnce(&Path) -> Result<PathBuf, String> + Send) {
+#[test]
+fn a_file_system_that_is_full_or_read_only_is_waited_for_h39() {
+    in_own_mounts("a state directory that fills up and cannot be written", |place| {
+        mount("tmpfs", place, "tmpfs", "size=1m,mode=700")?;
+        let pair = Pair::start();
+        let mut rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));
+        rig.home = Home::with_state_dir(place);
+        rig.write_all(0..100);
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        durable(&mut daemon, &rig, 100);
+        let ballast = place.join("ballast");
+        fs::write(&ballast, vec![1; 2 << 20]).expect_err("it holds one MiB");
+        waits_and_goes_on(&mut daemon, &rig, 100, "disk_full", || fs::remove_file(&ballast));
+        // A second mount in the same place: the first one has an open lock file, and stays.
+        let at = place.display().to_string();
+        run("mount", &["--bind", &at, &at])?;
+        run("mount", &["-o", "remount,bind,ro", &at])?;
+        let writable = || run("umount", &[&at]).map_err(io::Error::other);
+        waits_and_goes_on(&mut daemon, &rig, 200, "save_failed", writable);
+        daemon.stop();
+        rig.assert_exact();
+        Ok(())
+    });
+}
+
+/// Nothing is lost while no position can be saved, and everything flows when that is over.
+fn waits_and_goes_on(
+    daemon: &mut Daemon,
+    rig: &Rig,
+    written: u64,
+    reason: &str,
+    mend: impl FnOnce() -> io::Result<()>,
+) {
+    rig.write_all(written..written + 50);
+    rig.reason(daemon, 0, reason);
+    assert_eq!(daemon.feed(&rig.topic, 0).expect("a feed")["durable_position"], written);
+    rig.write_all(written + 50..written + 100);
+    mend().expect("to be mended");
+    rig.copied(daemon);
+    durable(daemon, rig, written + 100);
+    ready(daemon);
+}
+
+/// Runs a test that mounts something, on a thread that has mounts of its own: they go with it and
+/// with the daemons it started.
+fn in_own_mounts(what: &str, test: impl FnOnce(&Path) -> Result<(), String> + Send) {
     let place = tempfile::tempdir().expect("a directory");
-    let prepared = std::thread::scope(|scope| {
+    let mounted = std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             // SAFETY: no pointers; concerns the calling thread only.
             if unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) } != 0 {
                 return Err(format!("unshare: {}", io::Error::last_os_error()));
             }
             run("mount", &["--make-rprivate", "/"])?;
-            copies_with_state_in(&prepare(place.path())?);
-            Ok(())
+            test(place.path())
         });
         match thread.join() {
-            Ok(prepared) => prepared,
+            Ok(mounted) => mounted,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     });
-    if let Err(why) = prepared {
+    if let Err(why) = mounted {
         skipped(what, &why);
     }
 }

@@ -1,7 +1,9 @@
 //! A destination of three nodes over TCP: elections, lagging followers, nodes that go away.
 
-use super::support::{Loopbacks, eventually, when};
-use super::{Rig, each, limit, ready, source, text};
+use tidegate::loopback::Restart;
+
+use super::support::{Loopbacks, Port, eventually, when};
+use super::{Rig, each, limit, loopbacks, ready, source, text};
 
 const NODES: usize = 3;
 
@@ -61,6 +63,35 @@ fn a_cluster_that_elects_and_lags_gets_every_message_once() {
         daemon.stop();
         rig.assert_exact();
     });
+}
+
+#[test]
+fn one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers_h08() {
+    let test = "one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers_h08";
+    let Some(brokers) = loopbacks(test) else { return };
+    // Nobody listens there.
+    let nowhere = Port::hold();
+    for side in [&brokers.up, &brokers.down] {
+        side.nodes(|nodes| nodes.advertise(0, "127.0.0.1", nowhere.number()));
+    }
+    let rig = Rig::new(&brokers.pair, 2);
+    rig.write_all(0..100);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    ready(&mut daemon);
+    // A server that restarts knows no session: whoever sends has to log in again by himself.
+    for (round, side) in (1..).zip([&brokers.down, &brokers.up, &brokers.down]) {
+        side.restart(Restart::default()).expect("the broker's port");
+        rig.write_all(round * 100..round * 100 + 100);
+        rig.copied(&mut daemon);
+        ready(&mut daemon);
+    }
+    for partition in 0..2 {
+        let feed = rig.reason(&mut daemon, partition, "");
+        assert_eq!((&feed["gaps"], &feed["resets"]), (&0.into(), &0.into()), "{feed:#}");
+    }
+    daemon.stop();
+    rig.assert_exact();
 }
 
 #[test]

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use tidegate::loopback::Restart;
 
-use super::support::{Config, Daemon, Proxy, Writer, eventually, seed, soak, throughout, when};
-use super::{Rig, limit, loopbacks, number, ready, text};
+use super::support::{
+    Config, Daemon, Proxy, Toward, Writer, eventually, seed, soak, throughout, when,
+};
+use super::{Rig, each, limit, loopbacks, number, ready, text};
 
 #[test]
 fn either_side_down_at_start_is_waited_for() {
@@ -94,6 +96,40 @@ fn half_open_connections_are_noticed_and_replaced_h06() {
     ready(&mut daemon);
     daemon.stop();
     rig.assert_exact();
+}
+
+#[test]
+fn connections_that_carry_one_direction_alone_are_replaced_h06() {
+    let test = "connections_that_carry_one_direction_alone_are_replaced_h06";
+    let cases =
+        [true, false].map(|upstream| [Toward::Server, Toward::Client].map(|t| (upstream, t)));
+    each(&cases.concat(), |(upstream, lost)| {
+        let Some(brokers) = loopbacks(test) else { return };
+        let (up, down) = (&brokers.pair.up, &brokers.pair.down);
+        let side = if *upstream { up } else { down };
+        let way = Proxy::start(&side.address());
+        let (from, to) = match upstream {
+            true => (way.address().to_string(), down.address()),
+            false => (up.address(), way.address().to_string()),
+        };
+        let rig = Rig::new(&brokers.pair, 2);
+        let topic = rig.topic.clone();
+        let rig = rig.with(|_| Config::between(from, to).topic(&topic));
+        rig.write_all(0..100);
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        way.pause_toward(*lost);
+        rig.write_all(100..200);
+        let reason = if *upstream { "upstream_unreachable" } else { "destination_unreachable" };
+        rig.source_reason(&mut daemon, reason);
+        // What stood in the way is lost with it, as on a network; it must not arrive late.
+        way.cut();
+        way.resume();
+        rig.copied(&mut daemon);
+        ready(&mut daemon);
+        daemon.stop();
+        rig.assert_exact();
+    });
 }
 
 #[test]

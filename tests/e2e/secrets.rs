@@ -1,13 +1,14 @@
 //! What the daemon leaves behind where others could look: files, and its memory when it dies.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use tidegate::cli::demo::process::Process;
 
-use super::support::{Pair, eventually, when};
+use super::support::{ADMIN_TOKEN, Daemon, Pair, eventually, skipped, when};
 use super::{Rig, limit, ready};
 
 #[test]
@@ -29,6 +30,52 @@ fn what_the_daemon_writes_is_its_users_alone() {
     }
     for kind in ["lock", "state", "paused"] {
         assert!(kinds.iter().any(|found| found == kind), "no {kind} among {kinds:?}");
+    }
+    daemon.stop();
+}
+
+/// How often these bytes stand in what a process may write to.
+fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
+    const PIECE: u64 = 1 << 20;
+    let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
+    let (mut found, mut piece) = (0, vec![0; PIECE as usize + bytes.len() - 1]);
+    for line in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines() {
+        let (range, rest) = line.split_once(' ').expect("a range");
+        let (from, to) = range.split_once('-').expect("two addresses");
+        let [from, to] = [from, to].map(|it| u64::from_str_radix(it, 16).expect("an address"));
+        for at in (from..to).step_by(PIECE as usize).filter(|_| rest.starts_with("rw")) {
+            // One that begins in a piece may end behind it. What has no pages holds nothing.
+            let most = piece.len().min((to - at) as usize);
+            let length = memory.read_at(&mut piece[..most], at).unwrap_or(0);
+            found += piece[..length].windows(bytes.len()).filter(|some| *some == bytes).count();
+        }
+    }
+    Ok(found)
+}
+
+#[test]
+fn a_token_is_in_no_memory_and_a_password_only_where_a_login_needs_it() {
+    let rig = Rig::new(&Pair::start(), 1).with(|config| config.daemon("core_dumps", true));
+    let [token, password] = ["token", "password"].map(|kind| {
+        let text = format!("{kind}-{:032x}", fastrand::u128(..));
+        fs::write(rig.home.path().join(kind), &text).expect("a file");
+        text
+    });
+    let from = |kind: &str| format!("\"${{file:{}}}\"", rig.home.path().join(kind).display());
+    let text = rig.config.text(&rig.home);
+    let text = text.replace(&format!("{ADMIN_TOKEN:?}"), &from("token"));
+    let text = text.replace("password = \"iggy\"", &format!("password = {}", from("password")));
+    fs::write(rig.home.config_file(), text).expect("a configuration file");
+    let mut daemon = Daemon::start_written(&rig.home, &[]);
+    rig.source_reason(&mut daemon, "login_refused");
+    let count = |text: &str| occurrences(daemon.id(), text.as_bytes());
+    match (count(&token), count(&password)) {
+        (Ok(tokens), Ok(passwords)) => {
+            assert_eq!(tokens, 0, "the digest is enough");
+            // Two clusters, and a login on its way to each.
+            assert!((1..=4).contains(&passwords), "{passwords} copies of a password");
+        }
+        (Err(error), _) | (_, Err(error)) => skipped("a look at memory", &error.to_string()),
     }
     daemon.stop();
 }

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use tidegate::batch::TopicName;
+use tidegate::cli::demo::process::Signal;
 use tidegate::loopback::{Control, Fault, Restart, Scope, Times};
 
 use super::stage::{Stage, limit};
 use super::support::{Daemon, Postgres, Stop, eventually, seed, skipped, soak, when};
 use super::witness::{self, Change, Truth, UNDONE};
 
-const EVENTS: &str = "create table events (id bigserial primary key, grp int not null, \
+pub const EVENTS: &str = "create table events (id bigserial primary key, grp int not null, \
     v int not null, filler text not null);";
 const PARTITIONS: u32 = 3;
 /// Rows that are updated again and again.
-const HOT: u64 = 40;
+pub const HOT: u64 = 40;
 
 /// Small batches, so that many are in flight; rows of a group stay in one partition.
 const BY_GROUP: &str = "tables = [\"public.events\"]\nstream = \"$stream\"\ntopic = \"events\"\n\
@@ -33,7 +34,7 @@ const BY_KEY: &str = "[sources.keys]\nkind = \"postgres_cdc\"\nto = \"west\"\n\
     [sources.keys.routing]\npartition_by = \"identity\"\n\
     [sources.keys.routing.topic_defaults]\npartitions_count = 3\n";
 
-fn group(change: &Change) -> u64 {
+pub fn group(change: &Change) -> u64 {
     change.group
 }
 
@@ -42,7 +43,7 @@ fn key(change: &Change) -> u64 {
 }
 
 /// New rows, in one statement.
-fn rows(count: u64) -> String {
+pub fn rows(count: u64) -> String {
     format!(
         "insert into events select id, id % 7, 0, repeat('x', (20 + id % 40)::int) from \
          (select nextval('events_id_seq') as id from generate_series(1, {count})) as new;\n"
@@ -50,20 +51,24 @@ fn rows(count: u64) -> String {
 }
 
 /// New rows that never were.
-fn undone(count: u64) -> String {
+pub fn undone(count: u64) -> String {
     format!(
         "insert into events select nextval('events_id_seq'), 1, 0, '{UNDONE}' \
          from generate_series(1, {count});\n"
     )
 }
 
-/// Commits and rolls back whatever comes, until it is told to end; once, a large transaction.
+/// Commits and rolls back whatever comes, until it is told to end; also a large transaction, which
+/// is tried again if a restart of the server ends it.
 fn insert(pg: &Postgres, large: u64, rng: &mut Rng, done: &AtomicBool) {
-    let mut turn = 0;
+    let (mut turn, mut is_there) = (0, false);
     while !done.load(Ordering::Relaxed) {
         turn += 1;
         let sql = match rng.u8(..12) {
-            _ if turn == 10 => rows(large),
+            _ if turn > 3 && !is_there => {
+                is_there = commit(pg, &rows(large));
+                continue;
+            }
             0 | 1 => rows(1_000),
             2 => format!("begin;\n{}{}rollback;\n", rows(1), undone(1_500)),
             3 => format!(
@@ -76,41 +81,50 @@ fn insert(pg: &Postgres, large: u64, rng: &mut Rng, done: &AtomicBool) {
         };
         commit(pg, &sql);
     }
+    if !is_there {
+        assert!(commit(pg, &rows(large)), "nobody disturbs it any more");
+    }
+}
+
+/// Counts rows up until it is told to end.
+fn update(pg: &Postgres, rng: &mut Rng, done: &AtomicBool) {
+    while !done.load(Ordering::Relaxed) {
+        commit(pg, &updates(rng));
+    }
 }
 
 /// Counts rows up, one or several in a transaction, sometimes in vain.
-fn update(pg: &Postgres, rng: &mut Rng, done: &AtomicBool) {
-    while !done.load(Ordering::Relaxed) {
-        let one = |rng: &mut Rng, filler: &str| {
-            let id = rng.u64(1..=HOT);
-            format!("update events set v = v + 1, filler = '{filler}' where id = {id};\n")
-        };
-        let mut sql = String::new();
-        for _ in 0..rng.usize(1..20) {
-            match rng.u8(..5) {
-                0 => sql += &format!("begin;\n{}rollback;\n", one(rng, UNDONE)),
-                1 => {
-                    let (first, lost, last) = (one(rng, "a"), one(rng, UNDONE), one(rng, "b"));
-                    sql += &format!(
-                        "begin;\n{first}savepoint s;\n{lost}rollback to s;\n{last}commit;\n"
-                    );
-                }
-                _ => sql += &one(rng, "c"),
+pub fn updates(rng: &mut Rng) -> String {
+    let one = |rng: &mut Rng, filler: &str| {
+        let id = rng.u64(1..=HOT);
+        format!("update events set v = v + 1, filler = '{filler}' where id = {id};\n")
+    };
+    let mut sql = String::new();
+    for _ in 0..rng.usize(1..20) {
+        match rng.u8(..5) {
+            0 => sql += &format!("begin;\n{}rollback;\n", one(rng, UNDONE)),
+            1 => {
+                let (first, lost, last) = (one(rng, "a"), one(rng, UNDONE), one(rng, "b"));
+                sql +=
+                    &format!("begin;\n{first}savepoint s;\n{lost}rollback to s;\n{last}commit;\n");
             }
+            _ => sql += &one(rng, "c"),
         }
-        commit(pg, &sql);
     }
+    sql
 }
 
-/// A server that restarts loses the transaction, or only the word that it is committed.
-fn commit(pg: &Postgres, sql: &str) {
-    if pg.try_sql_in("postgres", sql).is_err() {
+/// False where a server that restarts lost the transaction, or only the word that it is committed.
+pub fn commit(pg: &Postgres, sql: &str) -> bool {
+    let committed = pg.try_sql_in("postgres", sql).is_ok();
+    if !committed {
         std::thread::sleep(Duration::from_millis(20));
     }
+    committed
 }
 
 /// Ends the writers, also when the test fails.
-struct Done<'a>(&'a AtomicBool);
+pub struct Done<'a>(pub &'a AtomicBool);
 
 impl Drop for Done<'_> {
     fn drop(&mut self) {
@@ -128,17 +142,22 @@ enum Blow {
     Broker,
     /// The walsenders are ended.
     Terminate,
+    /// The daemon stands still for a while.
+    Freeze,
     /// The database restarts.
     Restart(Stop),
+    /// SIGKILL for the database.
+    PowerCut,
 }
 
 fn blows(kills: usize, rng: &mut Rng) -> Vec<Blow> {
     let mut blows = vec![Blow::Kill; kills];
     for _ in 0..kills.div_ceil(6) {
-        blows.extend([Blow::Cut, Blow::Broker, Blow::Terminate]);
+        blows.extend([Blow::Cut, Blow::Broker, Blow::Terminate, Blow::Freeze]);
     }
     for _ in 0..kills.div_ceil(12) {
-        blows.extend([Blow::Restart(Stop::Fast), Blow::Restart(Stop::Immediate)]);
+        let restarts = [Stop::Fast, Stop::Immediate].map(Blow::Restart);
+        blows.extend(restarts.into_iter().chain([Blow::PowerCut]));
     }
     rng.shuffle(&mut blows);
     blows
@@ -170,8 +189,17 @@ fn strike(blow: Blow, stage: &Stage, down: &Control, daemon: Daemon, rng: &mut R
         Blow::Terminate => {
             stage.pg.sql("select pg_terminate_backend(pid) from pg_stat_replication");
         }
+        Blow::Freeze => {
+            daemon.signal(Signal::Stop);
+            std::thread::sleep(Duration::from_millis(rng.u64(..1_500)));
+            daemon.signal(Signal::Continue);
+        }
         Blow::Restart(how) => {
             stage.pg.stop(how);
+            stage.pg.launch();
+        }
+        Blow::PowerCut => {
+            stage.pg.kill9();
             stage.pg.launch();
         }
     }

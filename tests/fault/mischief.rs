@@ -93,7 +93,8 @@ fn late_append(rng: &mut Rng) -> Fault {
     Fault::LateAppend { after: Duration::from_millis(rng.u64(1..LATE_AT_MOST_MS)) }
 }
 
-fn any_fault(rng: &mut Rng) -> Fault {
+/// What any request may meet.
+pub fn any_fault(rng: &mut Rng) -> Fault {
     match rng.u8(..9) {
         0 => Fault::DropRequest,
         1 => Fault::DropReply,

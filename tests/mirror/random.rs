@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tidegate::config::MirrorPlan;
+use tidegate::config::{MirrorPlan, OnHistoryChanged};
 use tidegate::loopback::faults::Op;
 use tidegate::loopback::{Fault, Scope, Times};
 use tidegate::shard::event::{FromControl, SaveError};
@@ -19,17 +19,59 @@ const FEW: u32 = 3;
 const MANY: u32 = 20;
 const MANY_EVERY: u64 = 20;
 
+/// What happens beside what always may.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Beside {
+    Nothing,
+    /// The destination is a cluster of several nodes, which lag and lead.
+    Nodes,
+    /// Retention takes what is old, on either side, copied or not.
+    Retention,
+    /// The upstream topic is purged or made anew, and copied anew behind what there is.
+    Histories,
+}
+
+/// What was written to an upstream partition.
+#[derive(Clone, Copy, Debug, Default)]
+struct Written {
+    /// Where its log ends.
+    end: u64,
+    /// Number of the first message of its history.
+    first: u64,
+}
+
+impl Written {
+    fn write(&mut self, w: &mut World, partition: u32, count: u64) {
+        w.write(true, partition, self.first + self.end, count);
+        self.end += count;
+    }
+
+    /// Another history begins, with numbers of its own.
+    fn forget(&mut self) {
+        *self = Written { end: 0, first: self.first + 100_000 };
+    }
+}
+
 struct Story {
+    seed: u64,
     rng: fastrand::Rng,
-    /// The destination is a cluster of several nodes.
-    nodes: bool,
-    written: Vec<u64>,
+    beside: Beside,
+    written: Vec<Written>,
     told: Vec<String>,
 }
 
 fn scope(rng: &mut fastrand::Rng, op: Op, partitions: u32) -> Scope {
     let any = Scope { op, ..Scope::any() };
     if rng.bool() { any.partition(rng.u32(0..partitions)) } else { any }
+}
+
+/// Whatever failed: this is what led to it.
+impl Drop for Story {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("seed {}:\n{}", self.seed, self.told.join("\n"));
+        }
+    }
 }
 
 impl Story {
@@ -40,19 +82,21 @@ impl Story {
     fn step(&mut self, w: &mut World) {
         let partitions = self.partitions();
         let rng = &mut self.rng;
-        let pick = rng.u32(0..if self.nodes { 26 } else { 20 });
+        let pick = rng.u32(0..if self.beside == Beside::Nothing { 20 } else { 26 });
         let told = match pick {
-            20.. => node_event(rng, w),
+            20.. if self.beside == Beside::Nodes => node_event(rng, w),
+            20.. if self.beside == Beside::Histories => another_history(rng, w, &mut self.written),
+            20.. => retention(rng, w, partitions),
             0..=5 => {
                 let partition = rng.u32(0..partitions);
-                let from = self.written[partition as usize];
                 let count = rng.u64(1..60);
                 // In one record, or in many that may be merged.
                 let size = [count, 1, rng.u64(1..10)][rng.usize(0..3)];
-                for first in (from..from + count).step_by(usize::try_from(size).unwrap()) {
-                    w.write(true, partition, first, size.min(from + count - first));
+                let mut left = count;
+                while left > 0 {
+                    self.written[partition as usize].write(w, partition, size.min(left));
+                    left -= size.min(left);
                 }
-                self.written[partition as usize] += count;
                 format!("write {count} to {partition}, {size} a record")
             }
             6 => {
@@ -103,13 +147,16 @@ impl Story {
             }
             11 => {
                 let until = w.wall() + rng.u64(0..20_000_000);
-                let upstream = rng.bool();
+                // Behind a gap a copy may begin in an empty log: one that starts looks like one
+                // that never took the first send.
+                let upstream = rng.bool() || self.beside == Beside::Retention;
                 let broker = if upstream { &mut w.up } else { &mut w.down };
                 broker.core.starting_until(until);
                 w.cut(upstream, true);
                 format!("restart, starting until {until}, upstream {upstream}")
             }
-            12 => {
+            // Nobody can send an old history again.
+            12 if self.beside != Beside::Histories => {
                 let partition = rng.u32(0..partitions);
                 let lost = rng.u64(1..30);
                 // A crash also ends what was still on its way in.
@@ -168,15 +215,14 @@ impl Story {
 }
 
 /// A pause that may end before the sends under way are answered, with more behind them.
-fn short_pause(rng: &mut fastrand::Rng, w: &mut World, written: &mut [u64]) -> String {
+fn short_pause(rng: &mut fastrand::Rng, w: &mut World, written: &mut [Written]) -> String {
     let slow = Fault::Slow(Duration::from_millis(rng.u64(1..200)));
     w.down.core.faults().clear_all();
     w.down.core.faults().set(slow, Scope::sends(), Times::Next(8));
     for _ in 0..rng.u32(1..4) {
         let partition = rng.usize(0..written.len());
         let count = rng.u64(1..20);
-        w.write(true, u32::try_from(partition).unwrap(), written[partition], count);
-        written[partition] += count;
+        written[partition].write(w, u32::try_from(partition).unwrap(), count);
         w.run(Duration::from_millis(rng.u64(0..60)));
     }
     let pause = |paused| FromControl::Pause { source: "test".into(), paused };
@@ -184,6 +230,65 @@ fn short_pause(rng: &mut fastrand::Rng, w: &mut World, written: &mut [u64]) -> S
     w.run(Duration::from_millis(rng.u64(0..100)));
     w.tell(pause(false));
     format!("short pause, destination: {slow:?}")
+}
+
+/// Retention takes the beginning of a log, or all of it.
+fn retention(rng: &mut fastrand::Rng, w: &mut World, partitions: u32) -> String {
+    let (upstream, partition) = (rng.bool(), rng.u32(0..partitions));
+    let core = if upstream { &mut w.up.core } else { &mut w.down.core };
+    let log = core.log("orders", "events", partition).unwrap();
+    let end = log.next();
+    // An empty log says the same as one that lost its only message.
+    if end < 2 {
+        return "too little for retention".into();
+    }
+    let mut from = if rng.bool() { end } else { rng.u64(0..end) };
+    if !upstream {
+        // What was written a moment ago is too young to go.
+        let feed = w.feed(partition);
+        from = from.min(feed.durable_position.saturating_add_signed(feed.delta));
+    }
+    let core = if upstream { &mut w.up.core } else { &mut w.down.core };
+    let log = core.log("orders", "events", partition).unwrap();
+    log.retain_from(from);
+    format!("retention from {from} of {partition}, upstream {upstream}")
+}
+
+/// The log of a partition is purged, or the topic is made anew.
+fn another_history(rng: &mut fastrand::Rng, w: &mut World, written: &mut [Written]) -> String {
+    let partitions = u32::try_from(written.len()).unwrap();
+    if rng.bool() {
+        let partition = rng.u32(0..partitions);
+        w.up.core.log("orders", "events", partition).unwrap().clear();
+        written[partition as usize].forget();
+        // A log that another one replaces between two polls looks like the same one.
+        w.cut(true, w.up.up);
+        return format!("partition {partition} is purged");
+    }
+    w.up.core.forget_topic("orders", "events");
+    w.create(true, "orders", "events", partitions);
+    written.iter_mut().for_each(Written::forget);
+    w.cut(true, w.up.up);
+    "the upstream topic is made anew".into()
+}
+
+/// What is left of a copy is in order and whole, but for what gap records name.
+fn explains_every_hole(w: &mut World, partition: u32, written: u64) -> Result<(), String> {
+    let number = |text: &str| text.rsplit(' ').next().and_then(|n| n.parse::<u64>().ok()).unwrap();
+    let down: Vec<u64> = w.read(false, partition).iter().map(|m| number(&m.1)).collect();
+    let gaps = w.feed(partition).gaps;
+    let is_gap = |n: &u64| gaps.iter().any(|gap| (gap.first..=gap.last).contains(n));
+    // Behind the last one only a gap leads to the end.
+    let ends = down.iter().copied().chain([written]);
+    for (before, after) in down.iter().zip(ends.skip(1)) {
+        if after <= *before {
+            return Err(format!("{after} stands behind {before}"));
+        }
+        if let Some(lost) = (before + 1..after).find(|n| !is_gap(n)) {
+            return Err(format!("{lost} is in no gap record: {gaps:?}"));
+        }
+    }
+    Ok(())
 }
 
 /// Something that happens to the nodes of the destination.
@@ -230,13 +335,24 @@ fn cluster_world(seed: u64) -> World {
 }
 
 /// Returns how many waited for the reserve at most.
-fn live(seed: u64, nodes: bool) -> usize {
+fn live(seed: u64, beside: Beside) -> usize {
+    let nodes = beside == Beside::Nodes;
     let many = !nodes && seed % MANY_EVERY == MANY_EVERY - 1;
     let partitions = if many { MANY } else { FEW };
-    let plan = MirrorPlan { state_interval: Duration::from_millis(500), ..plan() };
+    let plan = MirrorPlan {
+        state_interval: Duration::from_millis(500),
+        on_history_changed: OnHistoryChanged::Restart,
+        ..plan()
+    };
     let mut w = if nodes { cluster_world(seed) } else { world_with(plan, partitions) };
     let rng = fastrand::Rng::with_seed(seed);
-    let mut story = Story { rng, nodes, written: vec![0; partitions as usize], told: Vec::new() };
+    let mut story = Story {
+        seed,
+        rng,
+        beside,
+        written: vec![Written::default(); partitions as usize],
+        told: Vec::new(),
+    };
     w.latency = [1, 0, 1, 40][usize::try_from(seed / 3 % 4).unwrap()];
     w.start(partitions);
     for _ in 0..story.rng.u32(5..60) {
@@ -258,23 +374,34 @@ fn live(seed: u64, nodes: bool) -> usize {
     let end = w.now + 600_000;
     let done = |w: &World| {
         w.feeds().iter().all(|feed| {
-            let written = story.written[feed.partition as usize];
-            feed.position == written && feed.condition.status == Status::Running
+            let written = story.written[feed.partition as usize].end;
+            // An empty log says the same as one that lost its only message.
+            let is_there = feed.position == written || (written == 0 && feed.position == 1);
+            is_there && feed.condition.status == Status::Running
         })
     };
     while !done(&w) && w.now < end {
         w.run(Duration::from_millis(500));
     }
-    assert!(done(&w), "seed {seed}: not copied\n{:#?}\n{}", w.feeds(), story.told.join("\n"));
+    assert!(done(&w), "not copied\n{:#?}", w.feeds());
     for partition in 0..partitions {
+        if beside == Beside::Retention {
+            let written = story.written[partition as usize].end;
+            let explained = explains_every_hole(&mut w, partition, written);
+            assert_eq!(explained, Ok(()), "partition {partition}");
+            continue;
+        }
         let text = |side: Vec<(u64, String)>| side.into_iter().map(|m| m.1).collect::<Vec<_>>();
-        let (up, down) = (text(w.read(true, partition)), text(w.read(false, partition)));
+        let (up, mut down) = (text(w.read(true, partition)), text(w.read(false, partition)));
+        if beside == Beside::Histories {
+            // What was copied of former ones stands before it.
+            down.drain(..down.len().saturating_sub(up.len()));
+        }
         assert!(
             up == down,
-            "seed {seed}: partition {partition} differs, {} and {} messages\n{}\n{:#?}",
+            "partition {partition} differs, {} and {} messages\n{:#?}",
             up.len(),
             down.len(),
-            story.told.join("\n"),
             w.feed(partition)
         );
     }
@@ -284,27 +411,37 @@ fn live(seed: u64, nodes: bool) -> usize {
         }
         w.run(Duration::from_millis(1));
     }
-    panic!("seed {seed}: {:?} stays lent\n{}", w.reserve(), story.told.join("\n"));
+    panic!("{:?} stays lent", w.reserve());
 }
 
-fn live_all(most: u64, nodes: bool) {
+fn live_all(most: u64, beside: Beside) {
     if let Ok(seed) = std::env::var("TIDEGATE_SEED") {
-        live(seed.parse().expect("a number"), nodes);
+        live(seed.parse().expect("a number"), beside);
         return;
     }
     let seeds: u64 =
         std::env::var("TIDEGATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(most);
-    let waited = (0..seeds).map(|seed| live(seed, nodes)).filter(|waiting| *waiting > 0).count();
-    let least = if nodes { 0 } else { seeds / (2 * MANY_EVERY) };
+    let waited = (0..seeds).map(|seed| live(seed, beside)).filter(|waiting| *waiting > 0).count();
+    let least = if beside == Beside::Nodes { 0 } else { seeds / (2 * MANY_EVERY) };
     assert!(waited as u64 >= least, "feeds waited in {waited} of {seeds} histories");
 }
 
 #[test]
 fn random_histories_end_in_equal_logs() {
-    live_all(400, false);
+    live_all(400, Beside::Nothing);
 }
 
 #[test]
 fn random_histories_of_a_cluster_end_in_equal_logs() {
-    live_all(200, true);
+    live_all(200, Beside::Nodes);
+}
+
+#[test]
+fn random_histories_under_retention_leave_no_hole_without_a_record() {
+    live_all(200, Beside::Retention);
+}
+
+#[test]
+fn random_histories_that_follow_each_other_are_copied_one_behind_the_other() {
+    live_all(150, Beside::Histories);
 }

@@ -18,6 +18,8 @@ const FEEDS: u32 = 200;
 /// Messages that every partition holds before the resume.
 const BEFORE: u64 = 20;
 const MIB: u64 = 1 << 20;
+/// What a look at a topic borrows.
+const LOOK: u64 = MIB / 4;
 
 /// Hundreds of partitions, copied once and killed: every one has to compare when it starts again.
 fn killed() -> World {
@@ -216,7 +218,8 @@ fn cut_records_are_renumbered_where_they_lie_and_borrow_nothing() {
     // [`World`] asks at every turn that no send lies outside of the replies' buffers.
     while !all(&w, |feed| feed.position == 400) {
         w.run(Duration::from_millis(5));
-        assert_eq!(w.reserve(), (0, 0));
+        let (lent, waiting) = w.reserve();
+        assert!(lent <= LOOK && waiting == 0, "{lent} lent, {waiting} wait");
     }
     assert!(all(&w, |feed| feed.sends > 1), "nothing was cut");
     assert_equal(&mut w, feeds);

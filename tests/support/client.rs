@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use iggy_binary_protocol::WireEncode;
@@ -13,6 +13,8 @@ use tidegate::iggy_wire::{Reply, Request, ServerError};
 
 /// Silence for this long is a failed test.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// Between two tries to log in.
+const LOGIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// A logged-in connection.
 pub struct Client {
@@ -23,8 +25,20 @@ pub struct Client {
 }
 
 impl Client {
-    /// Dials and logs in as `iggy`.
+    /// Dials and logs in as `iggy`, again while the server is too busy to let anybody in.
     pub fn connect(address: &str) -> io::Result<Client> {
+        let begun = Instant::now();
+        loop {
+            match Client::log_in(address)? {
+                Ok(client) => return Ok(client),
+                Err(_) if begun.elapsed() < PATIENCE => std::thread::sleep(LOGIN_PAUSE),
+                Err(busy) => return Err(io::Error::other(format!("login: {busy:?}"))),
+            }
+        }
+    }
+
+    /// `Err`: not now.
+    fn log_in(address: &str) -> io::Result<Result<Client, Delivery>> {
         let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(PATIENCE))?;
@@ -37,9 +51,10 @@ impl Client {
         client.write(&login)?;
         match client.read()? {
             Delivery::LoggedIn { session, .. } => client.number = session.max(start),
+            busy @ Delivery::LoginRefused { transient: true, .. } => return Ok(Err(busy)),
             other => return Err(io::Error::other(format!("login: {other:?}"))),
         }
-        Ok(client)
+        Ok(Ok(client))
     }
 
     /// One request and its answer.

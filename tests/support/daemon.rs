@@ -1,7 +1,7 @@
 //! The real binary as a child process: its directory, its configuration, its status.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use tidegate::batch::TopicName;
 use tidegate::cli::demo::process::{Ended, Process, Signal};
 
 use super::cluster::Pair;
-use super::{eventually, soak};
+use super::{Port, eventually, soak};
 
 /// Log lines shown when a test fails.
 const LINES_SHOWN: usize = 60;
@@ -26,7 +26,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 pub struct Home {
     dir: TempDir,
     state: PathBuf,
-    admin: SocketAddr,
+    admin: Port,
 }
 
 /// A configuration file under construction: one source `mirror` from `up` to `down`.
@@ -51,9 +51,7 @@ impl Home {
         let dir = tempfile::Builder::new().prefix("tidegate-test-").tempdir().expect("a directory");
         let state = dir.path().join("state");
         std::fs::create_dir(&state).expect("a state directory");
-        // Somebody may take the port before the daemon does; the daemon then says so.
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        Home { dir, state, admin: port.expect("a free port") }
+        Home { dir, state, admin: Port::hold() }
     }
 
     /// The same with state files somewhere else.
@@ -78,7 +76,7 @@ impl Home {
 
     /// Where a daemon of this directory has its admin interface.
     pub fn admin(&self) -> SocketAddr {
-        self.admin
+        self.admin.address()
     }
 
     /// Runs another subcommand to its end: exit code, standard output, standard error.
@@ -211,7 +209,7 @@ impl Config {
              include = [\n  {}\n]\n{}{}",
             home.state_dir().display().to_string(),
             keys(DAEMON),
-            home.admin,
+            home.admin(),
             cluster("up", &self.up, UP),
             cluster("down", &self.down, DOWN),
             self.include.join(",\n  "),
@@ -241,10 +239,24 @@ impl Daemon {
     /// The same with more arguments.
     pub fn start_as(home: &Home, more: &[&str], environment: &[(&str, &str)]) -> Daemon {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
-        command.arg("run").arg("--config").arg(home.config_file()).args(more);
         command.envs(environment.iter().copied());
+        Daemon::start_command(command, home, more)
+    }
+
+    /// The same behind a shell that first does this to itself, like `ulimit -n 200`.
+    pub fn start_after(script: &str, home: &Home, config: &Config) -> Daemon {
+        std::fs::write(home.config_file(), config.text(home)).expect("a configuration file");
+        let mut command = Command::new("sh");
+        let script = format!("{script} && exec \"$@\"");
+        command.args(["-c", &script, "sh", env!("CARGO_BIN_EXE_tidegate")]);
+        Daemon::start_command(command, home, &[])
+    }
+
+    /// Starts what is the binary, or becomes it.
+    pub fn start_command(mut command: Command, home: &Home, more: &[&str]) -> Daemon {
+        command.arg("run").arg("--config").arg(home.config_file()).args(more);
         let process = Process::spawn(command).expect("the binary");
-        Daemon { process, admin: home.admin }
+        Daemon { process, admin: home.admin() }
     }
 
     /// SIGKILL, and waits until it is gone.
@@ -313,6 +325,12 @@ impl Daemon {
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kib << 10
+    }
+
+    /// Open descriptors. Whoever is not root sees them with `core_dumps = true` only.
+    pub fn descriptors(&self) -> usize {
+        let open = std::fs::read_dir(format!("/proc/{}/fd", self.id()));
+        open.expect("a process that runs and may be looked at").count()
     }
 
     /// Fails the test if the process has ended.

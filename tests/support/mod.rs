@@ -9,9 +9,12 @@
 
 mod certs;
 mod client;
+mod clock;
 mod cluster;
 mod daemon;
 pub mod pg_client;
+mod pooler;
+mod port;
 mod postgres;
 mod proxy;
 mod writer;
@@ -25,10 +28,13 @@ pub use tidegate::cli::demo::workload::Workload;
 
 pub use certs::{Authority, Leaf};
 pub use client::Client;
+pub use clock::Clock;
 pub use cluster::{Cluster, Loopbacks, Pair, over_the_wire};
 pub use daemon::{ADMIN_TOKEN, Config, Daemon, Home};
+pub use pooler::Pooler;
+pub use port::Port;
 pub use postgres::{Postgres, ServerTls, Session, SqlRows, Stop};
-pub use proxy::Proxy;
+pub use proxy::{Proxy, Toward};
 pub use writer::Writer;
 
 /// Pause between two looks.

@@ -1,5 +1,5 @@
 //! A TCP proxy that can stop forwarding without closing anything, swallow bytes, delay them, or
-//! cut every connection.
+//! cut every connection; what stops may be one direction alone.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -8,8 +8,19 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How long a read waits before it looks at the switches again.
+/// How long a pause and an accept wait before they look at the switches again.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The same for a read: what comes ends it at once, so only the end of the proxy waits for this.
+const READ_AT_MOST: Duration = Duration::from_millis(200);
+
+/// Where bytes are going.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Toward {
+    Server,
+    Client,
+}
+
+const BOTH: [Toward; 2] = [Toward::Server, Toward::Client];
 
 /// A running proxy; everything it holds is closed with its handle.
 pub struct Proxy {
@@ -20,12 +31,18 @@ pub struct Proxy {
 
 #[derive(Default)]
 struct Switches {
-    paused: AtomicBool,
+    ways: [Way; 2],
     swallowing: AtomicBool,
     ending: AtomicBool,
-    delay_ms: AtomicU64,
     sockets: Mutex<Vec<TcpStream>>,
     accepted: AtomicU64,
+}
+
+/// What happens to the bytes of one direction.
+#[derive(Default)]
+struct Way {
+    paused: AtomicBool,
+    delay_ms: AtomicU64,
 }
 
 impl Proxy {
@@ -49,12 +66,17 @@ impl Proxy {
 
     /// Nothing moves in either direction, sockets stay open, new ones too: a half-open peer.
     pub fn pause(&self) {
-        self.switches.paused.store(true, Ordering::Relaxed);
+        BOTH.into_iter().for_each(|toward| self.pause_toward(toward));
     }
 
-    /// Ends a pause; what waited goes on.
+    /// The same for one direction: the other one still hears its peer.
+    pub fn pause_toward(&self, toward: Toward) {
+        self.way(toward).paused.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends every pause; what waited goes on.
     pub fn resume(&self) {
-        self.switches.paused.store(false, Ordering::Relaxed);
+        BOTH.into_iter().for_each(|it| self.way(it).paused.store(false, Ordering::Relaxed));
     }
 
     /// Everything is read and thrown away, until set back.
@@ -65,7 +87,11 @@ impl Proxy {
     /// Every piece waits this long on its way.
     pub fn delay(&self, delay: Duration) {
         let millis = u64::try_from(delay.as_millis()).expect("a short delay");
-        self.switches.delay_ms.store(millis, Ordering::Relaxed);
+        BOTH.into_iter().for_each(|it| self.way(it).delay_ms.store(millis, Ordering::Relaxed));
+    }
+
+    fn way(&self, toward: Toward) -> &Way {
+        &self.switches.ways[toward as usize]
     }
 
     /// Closes every connection; new ones are taken.
@@ -100,8 +126,8 @@ fn accept(listener: &TcpListener, target: &str, switches: &Arc<Switches>) {
                 switches.accepted.fetch_add(1, Ordering::Relaxed);
                 // A target that is down closes the client's connection, as it would by itself.
                 if let Ok(server) = TcpStream::connect(target) {
-                    forward(&client, &server, switches);
-                    forward(&server, &client, switches);
+                    forward(&client, &server, Toward::Server, switches);
+                    forward(&server, &client, Toward::Client, switches);
                     switches.sockets.lock().expect("no panic").extend([client, server]);
                 }
             }
@@ -112,18 +138,19 @@ fn accept(listener: &TcpListener, target: &str, switches: &Arc<Switches>) {
 }
 
 /// One direction, on a thread that ends with the connection.
-fn forward(from: &TcpStream, to: &TcpStream, switches: &Arc<Switches>) {
+fn forward(from: &TcpStream, to: &TcpStream, toward: Toward, switches: &Arc<Switches>) {
     let (mut from, mut to) = (from.try_clone().expect("a socket"), to.try_clone().expect("one"));
     let switches = Arc::clone(switches);
     for socket in [&from, &to] {
         socket.set_nonblocking(false).expect("a socket option");
         socket.set_nodelay(true).expect("a socket option");
     }
-    from.set_read_timeout(Some(LOOK_EVERY)).expect("a socket option");
+    from.set_read_timeout(Some(READ_AT_MOST)).expect("a socket option");
     std::thread::spawn(move || {
+        let way = &switches.ways[toward as usize];
         let mut buffer = vec![0; 64 << 10];
         while !switches.ending.load(Ordering::Relaxed) {
-            if switches.paused.load(Ordering::Relaxed) {
+            if way.paused.load(Ordering::Relaxed) {
                 std::thread::sleep(LOOK_EVERY);
                 continue;
             }
@@ -133,10 +160,8 @@ fn forward(from: &TcpStream, to: &TcpStream, switches: &Arc<Switches>) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(_) => break,
             };
-            std::thread::sleep(Duration::from_millis(switches.delay_ms.load(Ordering::Relaxed)));
-            while switches.paused.load(Ordering::Relaxed)
-                && !switches.ending.load(Ordering::Relaxed)
-            {
+            std::thread::sleep(Duration::from_millis(way.delay_ms.load(Ordering::Relaxed)));
+            while way.paused.load(Ordering::Relaxed) && !switches.ending.load(Ordering::Relaxed) {
                 std::thread::sleep(LOOK_EVERY);
             }
             let swallow = switches.swallowing.load(Ordering::Relaxed);

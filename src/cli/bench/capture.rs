@@ -40,6 +40,7 @@ How the figures are made:
   cpu_seconds_per_million  user and system time of the process from its start to its end, set-up
                            and stop included, per million rows
   walsender_cpu_…          the same of the server's sessions with it
+  bare_reader              the same of a thread that reads as tidegate does and does nothing else
   p50_us, p99_us           from the server's commit time until the sink has acked, at 450 one-row
                            transactions a second; for pg_recvlogical those of a reader in this
                            process that does nothing but read
@@ -103,7 +104,7 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
         }
     };
     let slots: Vec<String> =
-        (0..args.runs).flat_map(|run| [slot("a", run), slot("b", run)]).collect();
+        (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
     let (workload, sink) = (args.workload, args.sink);
     let more_slots = usize::try_from(2 * ROUNDS).unwrap_or(0);
     let build = Build { bin, workload, rows, sink, slots: &slots, more_slots, patience };
@@ -132,7 +133,7 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     })
 }
 
-/// One run of each, the other one first every second time.
+/// One run of each, the other one first every second time, and of a reader that only reads.
 fn drain_both(stage: &Stage, run: u32, figures: &mut Figures) -> Result<(), BenchError> {
     for ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
         if ours {
@@ -141,6 +142,7 @@ fn drain_both(stage: &Stage, run: u32, figures: &mut Figures) -> Result<(), Benc
             figures.theirs.runs.push(drain::pg_recvlogical(stage, &slot("b", run))?);
         }
     }
+    figures.bare.push(drain::bare(stage, &slot("r", run))?);
     Ok(())
 }
 

@@ -9,10 +9,19 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::error::BenchError;
+use super::latency::LOOK;
 use super::postgres::{DATABASE, USER};
 use super::procfs;
+use super::session::Session;
 use super::stage::{Daemon, Stage};
 use crate::cli::demo::process::Process;
+use crate::pg_wire::Lsn;
+use crate::pg_wire::replication::{start_replication_sql, status_update};
+
+/// Rows between two status updates of the bare reader.
+const ROWS_OF_A_TURN: u64 = 100_000;
+/// Where the kind of a change stands in a message of the stream.
+const CHANGE: usize = 25;
 
 /// What a run took.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -79,6 +88,44 @@ pub fn pg_recvlogical(stage: &Stage, slot: &str) -> Result<Drained, BenchError> 
     let ((at, cpu, peak_memory), server_cpu) = stage.server_cpu(run)?;
     let elapsed = since(stage.decoding_began(slot)?, at);
     Ok(Drained { elapsed, cpu, server_cpu, peak_memory, sends: 0 })
+}
+
+/// Processor time of a thread that reads `slot` as the daemon does and throws everything away: the
+/// part of a capture's that no work on rows can save.
+pub fn bare(stage: &Stage, slot: &str) -> Result<Duration, BenchError> {
+    let (address, login) = (stage.cluster.address(), stage.cluster.login(true));
+    let (mut left, slot, patience) = (stage.rows, slot.to_owned(), stage.patience.clone());
+    let read = move || -> Result<Duration, BenchError> {
+        let before = procfs::thread_cpu();
+        let mut session = Session::connect_paced(address, login)?;
+        let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
+        session.stream(&start_replication_sql(&slot, Lsn::INVALID, &options))?;
+        session.wait_at_most(LOOK)?;
+        patience.for_that("the reader that only reads", || {
+            let turn = session.next(|tag, body| {
+                let is_row = tag == b'd' && matches!(body.get(CHANGE), Some(b'I' | b'U'));
+                left -= u64::from(is_row);
+                Ok((is_row && left.is_multiple_of(ROWS_OF_A_TURN)).then_some(()))
+            });
+            match turn {
+                // From time to time the server must hear of its reader.
+                Ok(()) => {
+                    let update = status_update(Lsn::INVALID, Lsn::INVALID, Lsn::INVALID, 0, false);
+                    session.send(&update)?;
+                }
+                Err(error) if error.is_timeout() => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(left == 0)
+        })?;
+        Ok(procfs::thread_cpu() - before)
+    };
+    // Until the server's session has ended as well: what it still does is not the next run's.
+    let (cpu, _) = stage.server_cpu(|| match std::thread::spawn(read).join() {
+        Ok(cpu) => cpu,
+        Err(panic) => std::panic::resume_unwind(panic),
+    })?;
+    Ok(cpu)
 }
 
 fn since(begun: u64, ended: u64) -> Duration {

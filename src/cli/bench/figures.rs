@@ -1,5 +1,7 @@
 //! What the runs come to: medians with the range they lie in, percentiles, and the two ratios.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::drain::Drained;
@@ -24,6 +26,8 @@ pub struct Figures {
     pub ours: Side,
     /// pg_recvlogical; its ways are the greedy reader's.
     pub theirs: Side,
+    /// Processor time of a reader that does nothing with what it reads.
+    pub bare: Vec<Duration>,
 }
 
 /// Median, least and most.
@@ -102,12 +106,17 @@ impl Figures {
         (speed, over(self.ours.cpu(rows), self.theirs.cpu(rows)))
     }
 
+    fn bare(&self) -> Spread {
+        Spread::of(self.bare.iter().map(|cpu| cpu.as_secs_f64() * 1e6 / self.rows as f64))
+    }
+
     /// For programs.
     pub fn json(&self, machine: &Value, options: &Value) -> Value {
         let (rows_per_second, cpu) = self.ratios();
         json!({
             "ours": self.ours.json(self.rows),
             "pg_recvlogical": self.theirs.json(self.rows),
+            "bare_reader": { "cpu_seconds_per_million": rounded(self.bare().median) },
             "ratio": { "rows_per_second": rows_per_second, "cpu": cpu },
             "runs": self.ours.runs.len(),
             "machine": machine,
@@ -134,6 +143,7 @@ impl Figures {
         let lines = [
             line("rows a second", 0, &|side| side.rows_per_second(rows)),
             line("CPU s per million rows", 3, &|side| side.cpu(rows)),
+            vec!["of a reader that only reads".to_owned(), self.bare().shown(3), "-".to_owned()],
             line("walsender CPU s per million rows", 2, &|side| side.server_cpu(rows)),
             line("largest memory, MiB", 1, &Side::memory),
             vec!["messages a send".to_owned(), sends.shown(0), "-".to_owned()],
@@ -162,8 +172,6 @@ pub fn rounded(value: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn run(millis: u64, cpu: u64) -> Drained {
@@ -180,6 +188,7 @@ mod tests {
                 runs: vec![run(500, 300), run(400, 100)],
                 ways: (1..=1000).rev().collect(),
             },
+            bare: [30, 10, 20].map(Duration::from_millis).to_vec(),
         };
         let json = figures.json(&json!("m"), &json!({}));
         assert_eq!(json["ours"]["rows_per_second"], 400_000.0);
@@ -190,6 +199,7 @@ mod tests {
         assert_eq!(json["pg_recvlogical"]["p50_us"], 500);
         assert_eq!(json["pg_recvlogical"]["p99_us"], 990);
         assert_eq!(json["ratio"], json!({ "rows_per_second": 1.778, "cpu": 0.1 }));
+        assert_eq!(json["bare_reader"]["cpu_seconds_per_million"], 0.2);
         assert_eq!(json["runs"], 3);
         let text = figures.text();
         assert!(text.contains("400000 (200000 to 500000)"), "{text}");

@@ -79,7 +79,7 @@ fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
         let why = format!("{} messages; at most 1048576 of a run are kept", pace.messages());
         return Err(BenchError::Refused(why));
     }
-    let setting = Setting { shape, shards: args.shards, verify: true, max_batch_bytes: 8 << 20 };
+    let setting = Setting { shape, shards: args.shards, ..Setting::usual() };
     let limit = Duration::from_secs(WAIT + args.seconds);
     let patience = Patience::new(limit).map_err(BenchError::machine("signals"))?;
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());

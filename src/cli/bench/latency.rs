@@ -5,7 +5,6 @@
 //! the sink has given its ack, or the reader has the commit in its hands. All on one clock.
 #![allow(clippy::disallowed_methods)] // threads and the clock
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,8 +24,8 @@ pub const RATE: u32 = 450;
 const WARM_UP: usize = 100;
 /// Before the first commit, so that everything has come to rest.
 const REST: Duration = Duration::from_millis(300);
-/// The greedy reader looks so often whether it is over.
-const LOOK: Duration = Duration::from_millis(100);
+/// Readers in this process look so often whether it is over.
+pub const LOOK: Duration = Duration::from_millis(100);
 /// Seconds from 1970 to 2000.
 const EPOCH_2000: i64 = 946_684_800;
 
@@ -126,13 +125,9 @@ fn read(mut session: Session, over: &AtomicBool) -> Result<Ways, SessionError> {
                 ways.push(now().saturating_sub(committed));
             }
             Ok(Seen::Question) => session.send(&status_update(end, end, end, 0, false))?,
-            Err(SessionError::Io(error)) if is_timeout(&error) => {}
+            Err(error) if error.is_timeout() => {}
             Err(error) => return Err(error),
         }
     }
     Ok(ways)
-}
-
-fn is_timeout(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }

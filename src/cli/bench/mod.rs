@@ -39,6 +39,8 @@ pub enum BenchCommand {
     Commit(saves::CommitArgs),
     /// A mirror that has nothing to do: processor time and memory
     Idle(relay::idle::IdleArgs),
+    /// What a mirror keeps of its rate when something is against it
+    Strain(relay::strain::StrainArgs),
     /// The peer of `bench relay` that only copies
     #[command(hide = true)]
     Copy(relay::CopyArgs),
@@ -55,6 +57,7 @@ impl BenchCommand {
             BenchCommand::Latency(args) => args.json,
             BenchCommand::Commit(args) => args.json,
             BenchCommand::Idle(args) => args.json,
+            BenchCommand::Strain(args) => args.json,
             BenchCommand::Copy(_) => false,
             BenchCommand::Route(args) => args.json,
         }
@@ -69,6 +72,7 @@ pub fn run(command: &BenchCommand) -> Exit {
         BenchCommand::Latency(args) => hop::run(args),
         BenchCommand::Commit(args) => saves::run(args),
         BenchCommand::Idle(args) => relay::idle::run(args),
+        BenchCommand::Strain(args) => relay::strain::run(args),
         BenchCommand::Copy(args) => relay::run_copy(args),
         BenchCommand::Route(args) => route::run(args),
     }

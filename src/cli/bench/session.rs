@@ -1,12 +1,15 @@
 //! A blocking session with a Postgres server: what prepares a benchmark, what commits at a steady
 //! rate, and the greedy reader that everything is compared with. Greedy means: it reads whenever
 //! there is anything, as libpq does.
-#![allow(clippy::disallowed_methods)] // owns a socket
+#![allow(clippy::disallowed_methods)] // owns a socket, reads the clock
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::ingest::postgres_cdc::coalesce::{Coalescer, HOST_BUFFER};
 use crate::pg_wire::frame::{Messages, prefix};
 use crate::pg_wire::query::{Collector, QueryEnd, Rows, encode_query};
 use crate::pg_wire::startup::{Startup, StartupConfig, StartupError, Step};
@@ -47,6 +50,14 @@ pub enum SessionError {
     },
 }
 
+impl SessionError {
+    /// Nothing came for as long as [`Session::wait_at_most`] says.
+    pub fn is_timeout(&self) -> bool {
+        let quiet = [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut];
+        matches!(self, SessionError::Io(error) if quiet.contains(&error.kind()))
+    }
+}
+
 /// An open session.
 #[derive(Debug)]
 pub struct Session {
@@ -54,14 +65,34 @@ pub struct Session {
     buffer: Vec<u8>,
     /// What was read and not yet used.
     unread: std::ops::Range<usize>,
+    /// Reads in pauses, since this moment.
+    paced: Option<(Coalescer, Instant)>,
 }
 
 impl Session {
     /// Connects and logs in.
     pub fn connect(address: SocketAddr, config: StartupConfig) -> Result<Session, SessionError> {
-        let socket = TcpStream::connect(address)?;
+        Session::log_in(TcpStream::connect(address)?, config, None)
+    }
+
+    /// The same for a reader that pauses between reads, as the daemon does (P12).
+    pub fn connect_paced(
+        address: SocketAddr,
+        config: StartupConfig,
+    ) -> Result<Session, SessionError> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        socket.set_recv_buffer_size(HOST_BUFFER)?;
+        socket.connect(&address.into())?;
+        Session::log_in(socket.into(), config, Some((Coalescer::new(true), Instant::now())))
+    }
+
+    fn log_in(
+        socket: TcpStream,
+        config: StartupConfig,
+        paced: Option<(Coalescer, Instant)>,
+    ) -> Result<Session, SessionError> {
         socket.set_nodelay(true)?;
-        let mut session = Session { socket, buffer: vec![0; READ], unread: 0..0 };
+        let mut session = Session { socket, buffer: vec![0; READ], unread: 0..0, paced };
         let mut startup = Startup::new(config);
         let mut step = startup.begin();
         loop {
@@ -153,6 +184,11 @@ impl Session {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             read => {
                 self.unread.end += read;
+                if let Some((coalescer, begun)) = &mut self.paced
+                    && let Some(pause) = coalescer.after_read(begun.elapsed(), read, false)
+                {
+                    std::thread::sleep(pause);
+                }
                 Ok(())
             }
         }

@@ -1,6 +1,6 @@
 //! Compares what the clusters said with the plan and the saved positions: no I/O.
 
-use super::survey::{Answers, Look, Survey};
+use super::survey::{Answers, Log, Look, Survey, log_at};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
 use crate::config::budget;
@@ -13,6 +13,7 @@ use crate::shard::driver::control::plan_shards;
 use crate::shard::event::ConnError;
 use crate::shard::placement::fullest;
 use crate::shard::provision::options::options_for;
+use crate::shard::reason;
 use crate::statefile::FeedState;
 use crate::statefile::inspect::FoundFile;
 
@@ -222,17 +223,53 @@ impl<'a> Judge<'a> {
             // Its positions move while we look.
             return;
         }
-        let ends = self.up.map(|answers| &answers.ends);
-        let short = self.saved().iter().find_map(|feed| {
-            let end = ends?.get(&(feed.upstream.clone(), feed.partition))?;
-            (*end < feed.position).then_some((feed.partition, *end, feed.position))
+        let saved = self.saved();
+        let log = |feed: &FeedState| self.up?.logs.get(&log_at(feed)).copied();
+        let logs: Vec<(&FeedState, Log)> =
+            saved.iter().filter_map(|feed| Some((*feed, log(feed)?))).collect();
+        self.upstream_log(&logs);
+    }
+
+    /// Whether the log of each partition still holds what was copied (M5).
+    fn upstream_log(&mut self, logs: &[(&FeedState, Log)]) {
+        let short = logs.iter().find_map(|(feed, log)| {
+            (log.end < feed.position).then_some((feed.partition, log.end, feed.position))
         });
         if let Some((partition, end, position)) = short {
             let seen = format!(
                 "partition {partition} ends at offset {end}, below the saved position {position}: \
                  it was purged, or lost messages, or its server is starting"
             );
-            self.wrong(&self.topic.upstream, seen, "the log that was copied", policy);
+            let advice = self.lost_history(
+                "wait if its server is starting; after a crash run `tidegate state rebuild`, which \
+                 names the place where the copy goes on with nothing copied twice; after a purge \
+                 on_history_changed = \"restart\" copies what is there now",
+            );
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
+        }
+        let other = logs.iter().find_map(|(feed, log)| {
+            let (last, seen) = (feed.last?, log.message?);
+            (seen != last.fingerprint).then_some((feed.partition, last.offset))
+        });
+        if let Some((partition, offset)) = other {
+            let seen = format!(
+                "partition {partition} holds another message at offset {offset} than the one that \
+                 was copied from there: it lost messages that were copied, in a crash or a purge"
+            );
+            let advice = self.lost_history(reason::HISTORY_LOST.advice);
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
+        }
+    }
+
+    /// `stops`: the advice where a start would stop.
+    fn lost_history(&self, stops: &'static str) -> &'static str {
+        match self.source.on_history_changed {
+            OnHistoryChanged::Fail => stops,
+            OnHistoryChanged::Restart => {
+                "a start copies all that is there now, behind the old copy (on_history_changed = \
+                 \"restart\"), and some of it again; after a crash run `tidegate state rebuild` \
+                 first: it names the place where the copy goes on with nothing copied twice"
+            }
         }
     }
 
@@ -294,9 +331,9 @@ impl<'a> Judge<'a> {
                 &self.topic.downstream,
                 seen,
                 "an empty destination, or the state file of the copy that filled it",
-                "empty it, or bring back the state file; a start would stop with \
-                 nonempty_destination, on_nonempty_destination = \"append\" writes behind what \
-                 is there",
+                "if the messages are this copy's, run `tidegate state rebuild`, which reads the \
+                 position back; else empty it, or on_nonempty_destination = \"append\" writes \
+                 behind what is there; a start would stop with nonempty_destination",
             ),
         }
     }

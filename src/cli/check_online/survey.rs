@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::database::{self, Database};
-use crate::batch::{SourceKey, TopicName};
+use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{ClusterPlan, Partitions, Plan};
-use crate::iggy_wire::{PollFrom, Reply, Request, ServerError, TopicInfo, Verify, record};
-use crate::ingest::history::end_of_empty_reply;
+use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
+use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{ConnError, Failure};
@@ -47,8 +47,8 @@ pub(super) struct Answers {
     pub options: Option<BTreeSet<String>>,
     /// The topics a source reads or writes there.
     pub topics: BTreeMap<TopicName, Look>,
-    /// Where partitions with a saved position end.
-    pub ends: BTreeMap<(TopicName, u32), u64>,
+    /// What partitions with a saved position show.
+    pub logs: BTreeMap<LogAt, Log>,
     /// The connection ended in the middle of the questions.
     pub broken_off: Option<String>,
 }
@@ -64,11 +64,23 @@ pub(super) enum Look {
     Refused(ServerError),
 }
 
+/// A partition, and the offset of the message that was copied last, if that is known.
+pub(super) type LogAt = (TopicName, u32, Option<u64>);
+
+/// What a partition shows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Log {
+    /// The next offset it will give out.
+    pub end: u64,
+    /// The message at the offset that was asked for, if it is still there.
+    pub message: Option<Fingerprint>,
+}
+
 /// What to ask one cluster.
 #[derive(Debug, Default)]
 struct Questions {
     topics: BTreeSet<TopicName>,
-    ends: BTreeSet<(TopicName, u32)>,
+    logs: BTreeSet<LogAt>,
 }
 
 impl Survey {
@@ -126,6 +138,11 @@ impl Answers {
     }
 }
 
+/// Where the partition of this entry is looked at.
+pub(super) fn log_at(feed: &FeedState) -> LogAt {
+    (feed.upstream.clone(), feed.partition, feed.last.map(|last| last.offset))
+}
+
 fn questions(plan: &Plan, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
     let mut all: BTreeMap<Arc<str>, Questions> = BTreeMap::new();
     for (source, saved) in plan.sources.iter().zip(saved) {
@@ -136,7 +153,7 @@ fn questions(plan: &Plan, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>
             let entries = saved.iter().flatten().filter(|feed| {
                 exact && feed.upstream == topic.upstream && feed.downstream == topic.downstream
             });
-            up.ends.extend(entries.map(|feed| (feed.upstream.clone(), feed.partition)));
+            up.logs.extend(entries.map(log_at));
             let down = all.entry(source.to.key.clone()).or_default();
             down.topics.insert(topic.downstream.clone());
         }
@@ -210,11 +227,11 @@ impl Answers {
             };
             self.topics.insert(name, look);
         }
-        for (name, partition) in questions.ends {
-            if matches!(self.topics.get(&name), Some(Look::Found(_)))
-                && let Some(end) = end_of(link, &name, partition).await?
+        for at in questions.logs {
+            if matches!(self.topics.get(&at.0), Some(Look::Found(_)))
+                && let Some(log) = look_at(link, &at).await?
             {
-                self.ends.insert((name, partition), end);
+                self.logs.insert(at, log);
             }
         }
         Ok(())
@@ -231,15 +248,21 @@ async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerEr
     }
 }
 
-/// Where a partition ends; `None` when the last message is too large to look at.
-async fn end_of(link: &mut Link, name: &TopicName, partition: u32) -> Result<Option<u64>, String> {
+/// One question for the message and the end; `None` when the message is too large to look at.
+async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
+    let (name, partition, offset) = at;
     let (stream, topic) = (name.stream.clone(), name.topic.clone());
-    let poll = Request::Poll { stream, topic, partition, from: PollFrom::Last, count: 1 };
-    match link.ask(&poll).await {
+    let from = offset.map_or(PollFrom::Last, PollFrom::Offset);
+    match link.ask(&Request::Poll { stream, topic, partition: *partition, from, count: 1 }).await {
         Ok(Reply::Polled(polled)) => {
-            let records = record::scan(&polled.records, Verify::FramingOnly);
-            let last = records.ok().and_then(|records| records.last().map(|r| r.next_offset()));
-            Ok(Some(last.unwrap_or_else(|| end_of_empty_reply(&polled))))
+            let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
+            let end = match records.last() {
+                Some(last) => end_of_reply(&polled, last),
+                None => end_of_log_read(&polled, offset.map_or(0, |offset| offset + 1)),
+            };
+            let mut messages = records.iter().flat_map(Record::messages);
+            let message = messages.find(|message| Some(message.offset) == *offset);
+            Ok(Some(Log { end, message: message.map(|message| fingerprint(&message)) }))
         }
         Ok(_) | Err(Trouble::Failed(Failure::Refused(_) | Failure::TooLarge { .. })) => Ok(None),
         Err(Trouble::Failed(failure)) => Err(words(&failure)),

@@ -1,8 +1,8 @@
 //! `tidegate state rebuild`: reads lost or contradicted positions back from the destination (M6,
-//! S2), or takes the operator's word for one partition.
+//! S2), or takes the operator's word for the partitions that are named.
 //!
-//! [`look`] asks the clusters, [`authority`] finds the node of the destination that counts,
-//! [`outcome`] says what follows, [`super::forget`] writes.
+//! [`tail`] reads that word, [`look`] asks the clusters, [`authority`] finds the node of the
+//! destination that counts, [`outcome`] says what follows, [`super::forget`] writes.
 //! The lock is held throughout. Partitions without a clear place keep what is saved, the others
 //! are written: each was judged by itself. Before anything is written the destination's ends
 //! are read once more: who moves them is still at work.
@@ -14,6 +14,7 @@
 mod authority;
 mod look;
 mod outcome;
+mod tail;
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -23,6 +24,7 @@ use serde_json::json;
 
 use self::look::Wanted;
 use self::outcome::Outcome;
+use self::tail::Tail;
 use super::forget::{self, Selection};
 use super::{Stop, confirm, now_us, report, set_aside};
 use crate::batch::SourceKey;
@@ -50,9 +52,10 @@ pub struct RebuildArgs {
     /// Only this partition of the topic
     #[arg(long, value_name = "N", requires = "topic")]
     pub partition: Option<u32>,
-    /// Do not search: the destination's end belongs to this upstream offset, the next to copy
-    #[arg(long, value_name = "UPSTREAM OFFSET", requires = "partition")]
-    pub accept_tail: Option<u64>,
+    /// Do not search: the destination's end belongs to this upstream offset, the next to copy.
+    /// Without --partition each value names its own: 0:4711,3:99
+    #[arg(long, value_name = "[N:]OFFSET", requires = "topic", value_delimiter = ',')]
+    pub accept_tail: Vec<Tail>,
     /// Do not ask
     #[arg(long)]
     pub yes: bool,
@@ -65,6 +68,8 @@ pub struct RebuildArgs {
 pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let plan = config::load(&args.config).map_err(Stop::Config)?;
     let (index, source) = source_of(&plan, args)?;
+    let places = tail::places(args.partition, &args.accept_tail);
+    let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
     let dir = StateDir::open(&plan.daemon.state_dir)?;
     let all = dir.files()?;
     // A plan that cannot start is no reason not to rebuild: a start moves entries by itself.
@@ -74,10 +79,10 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     check_files(&files, args)?;
     let selection = args.topic.as_deref();
     let selection = selection.map(|topic| Selection { topic, partition: args.partition });
-    let wanted = Wanted { source, selection, accept: args.accept_tail, quiet: args.json };
+    let saved = newest_feeds(files.iter().filter_map(|file| file.state.as_ref().ok()));
+    let wanted = Wanted { source, selection, accept, saved: &saved, quiet: args.json };
     let looked = look::look(wanted).map_err(peer)?;
 
-    let saved = newest_feeds(files.iter().filter_map(|file| file.state.as_ref().ok()));
     let now = now_us();
     let mut outcomes = Vec::new();
     for looked in looked {
@@ -108,8 +113,8 @@ fn source_of<'a>(plan: &'a Plan, args: &RebuildArgs) -> Result<(usize, &'a Mirro
         if plan.captures.iter().any(|capture| *capture.key == *args.source) {
             return usage(format!(
                 "source {name:?} is a capture: no destination says which rows of a slot are done. \
-                 Restore its state file from a backup, or begin anew with `tidegate state reset \
-                 --source {name}`: rows that were sent since the slot's own position come again"
+                 Begin anew with `tidegate state reset --source {name}`: nothing is missed, and \
+                 rows that were sent since the slot's own position come again"
             ));
         }
         if known.is_empty() {

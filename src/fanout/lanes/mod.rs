@@ -190,8 +190,11 @@ impl Lanes {
     /// Something about a destination changed: its breaker, its topic.
     pub fn refresh(&mut self, now: Millis, table: &Destinations, dest: DestId) {
         self.admit_waiting(now, table, dest);
-        for lane in self.by_dest.get(&dest).cloned().unwrap_or_default() {
+        let lane = |lanes: &Lanes, at: usize| lanes.by_dest.get(&dest)?.get(at).copied();
+        let mut at = 0;
+        while let Some(lane) = lane(self, at) {
             self.arm(now, table, lane);
+            at += 1;
         }
     }
 
@@ -263,6 +266,7 @@ impl Lanes {
                 doubled(SOON_FIRST, SOON_LONGEST, lane.pauses)
             }
             Again::Looked | Again::Later => {
+                lane.pauses = 0;
                 lane.failures = lane.failures.saturating_add(1);
                 let wait = doubled(retry_first, retry_longest, lane.failures);
                 wait - wait.mul_f64(rng.f64() / 4.0)
@@ -374,14 +378,16 @@ impl Lanes {
         })
     }
 
-    /// A destination that the oldest batch waits for.
+    /// A destination that the oldest batch waits for: of several always the same one.
     pub fn pinned_by(&self) -> Option<DestId> {
         let (batch, _) = self.left.first_key_value()?;
         let waiting = self
             .waiting
             .iter()
-            .find(|(_, items)| items.iter().any(|waiting| waiting.item.batch == *batch));
-        waiting.map(|(dest, _)| *dest).or_else(|| {
+            .filter(|(_, items)| items.iter().any(|waiting| waiting.item.batch == *batch))
+            .map(|(dest, _)| *dest)
+            .min();
+        waiting.or_else(|| {
             let holds = |lane: &&Lane| {
                 lane.sealed.as_ref().is_some_and(|sealed| sealed.batches.contains(batch))
                     || lane.queue.iter().any(|item| item.batch == *batch)
@@ -490,13 +496,15 @@ impl Lanes {
         let record = table.at(lane.dest);
         let Some(order) = lane.next_order().filter(|_| !lane.outstanding) else { return };
         let Some(count) = record.partitions().filter(|_| record.is_live()) else { return };
-        let not_before = lane.not_before;
+        let (not_before, pauses) = (lane.not_before, lane.pauses > 0);
         let has_target = lane.target(count, self.settings.by_id).is_some();
         if !has_target || self.is_behind_another(index, count) {
             return;
         }
         let at = match record.breaker.permit(now) {
             Permit::Yes => not_before,
+            // It asked for a moment, and says nothing else until then.
+            Permit::Probe if pauses => not_before,
             Permit::Probe => now,
             Permit::At(until) => until,
             Permit::Wait => return,

@@ -214,6 +214,23 @@ fn an_open_breaker_lets_one_probe_through_after_its_rest() {
 }
 
 #[test]
+fn a_probe_that_is_not_accepted_waits_like_any_send() {
+    let mut world = World::new(settings());
+    world.submit(&[(A, 0, &[1])]);
+    for _ in 0..5 {
+        let lane = world.sent().0;
+        world.fail(lane, Failure::TimedOut);
+        world.wait(Duration::from_secs(30));
+    }
+    for _ in 0..8 {
+        let probe = world.sent().0;
+        world.fail(probe, Failure::Refused(58));
+        assert!(world.next().is_none(), "asked again at once");
+        world.wait(SOON_LONGEST);
+    }
+}
+
+#[test]
 fn failing_destinations_take_half_of_the_places_at_most() {
     let mut world = World::new(LaneSettings { concurrent: 4, ..settings() });
     world.table.at_mut(A).breaker.failed(Millis(0));

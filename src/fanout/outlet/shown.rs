@@ -127,7 +127,7 @@ impl Outlet {
             let lost = self.lost_tails.get(&dest).is_some_and(|at| now.since(*at) < recent);
             let reason = if lost { Some("destination_lost_tail") } else { self.hold(dest, record) };
             let Some(reason) = reason else { continue };
-            let detail = record.last_error.as_deref().unwrap_or_default().to_owned();
+            let detail = self.said(record).as_deref().unwrap_or_default().to_owned();
             let trouble = Trouble { reason, topic: record.topic.clone(), detail };
             found.push((pinned != Some(dest), trouble));
         }
@@ -163,9 +163,19 @@ impl Outlet {
             held_groups,
             held_bytes,
             counters: record.counters,
-            last_error: record.last_error.clone(),
+            last_error: self.said(record),
             not_durable: record.facts.as_ref().and_then(|facts| facts.not_durable.clone()),
         }
+    }
+
+    /// Its latest error, and the first row that waits for a decision.
+    fn said(&self, record: &Destination) -> Option<Arc<str>> {
+        let complete = self.lanes.complete();
+        let Some((_, row)) = record.kept.iter().find(|(batch, _)| *batch >= complete) else {
+            return record.last_error.clone();
+        };
+        let error = record.last_error.as_deref().map(|error| format!("{error}; "));
+        Some(format!("{}the first that waits is {row}", error.unwrap_or_default()).into())
     }
 
     /// Why messages of this destination do not move, if there are any.

@@ -389,11 +389,16 @@ fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
     assert!(world.outlet.bytes() > held, "an empty buffer is memory all the same");
     world.outlet.abandon(world.now, batch);
     assert_eq!(world.outlet.pending_bytes(), 0);
-    let dest = refused(&mut world, 4);
-    world.outlet.name_kept(dest, || "row 5 of transaction 8".to_owned());
-    world.batch(&[]);
+    for (id, row) in [(4, "row 5 of transaction 8"), (5, "row 1 of transaction 9")] {
+        let dest = refused(&mut world, id);
+        world.outlet.name_kept(dest, || row.to_owned());
+        world.batch(&[]);
+    }
     let detail = world.outlet.troubles(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 5 of transaction 8");
+    world.outlet.abandon(world.now, batch + 1);
+    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    assert_eq!(detail, "the first that waits is row 1 of transaction 9");
 }
 
 #[test]
@@ -408,11 +413,15 @@ fn a_message_that_fits_no_frame_is_rejected_before_sending() {
     let bound = "stream = \"s\"\ntopic = \"t\"";
     let mut world = World::new(&plan(bound));
     world.write(1, &[]);
-    assert!(matches!(huge(&mut world.outlet), Written::Held(_)));
+    let Written::Held(dest) = huge(&mut world.outlet) else { panic!("it is kept") };
+    world.outlet.name_kept(dest, || "row 9".to_owned());
     world.write(2, &[]);
     world.outlet.close(world.now);
     world.run();
     assert_eq!((world.ids("s/t"), world.reasons()), (vec![1], vec![("too_large", "s/t".into())]));
+    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    let named = "; the first that waits is row 9";
+    assert!(detail.starts_with("a message of ") && detail.ends_with(named), "{detail}");
     let drop = "[sources.shop.routing.admission]\non_admission_failure = \"drop\"";
     let mut world = World::new(&plan(&format!("{bound}\n{drop}")));
     assert_eq!(huge(&mut world.outlet), Written::Dropped);

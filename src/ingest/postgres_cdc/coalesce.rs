@@ -2,9 +2,11 @@
 //!
 //! A server sends one small packet per row. A reader that takes each at once is woken once per
 //! row, and every wake-up slows the sender. Where small reads come thick, a pause of a
-//! millisecond lets hundreds of rows arrive together. It goes on for as long as pauses bring much;
-//! a pause that brought little was one too many and the next one has to be earned again, so that
-//! at low rates nothing is delayed.
+//! millisecond lets hundreds of rows arrive together. Pauses go on for as long as they bring much;
+//! then they have to be earned again, so that at low rates nothing is delayed.
+//!
+//! A server on this host is left alone for longer. What finds no window waits in this kernel,
+//! which packs it, and is there as soon as the window opens: then everything is read.
 //!
 //! What counts is how many reads a stretch of time saw, not how long one took: between two reads
 //! the same thread works on the rows of the first.
@@ -15,42 +17,79 @@ use std::time::Duration;
 pub const STREAK: u32 = 32;
 /// if they come within this time: 4,000 a second.
 pub const WINDOW: Duration = Duration::from_millis(8);
-/// A read of fewer bytes is small, and after a pause too little to go on pausing.
+/// A read of fewer bytes is small, and fewer for each millisecond are too little to go on pausing.
 pub const SMALL: usize = 4 * 1024;
 /// The pause.
 pub const PAUSE: Duration = Duration::from_millis(1);
+/// The longest one between reads from this host: rows gather as long for their batch anyway
+/// ([`crate::fanout::linger`]).
+pub const PAUSE_ON_HOST: Duration = Duration::from_millis(4);
+/// A read of this size from this host emptied the window: the rest follows at once. So it does
+/// behind the first read after a pause, whatever that brings: a server sends no packet before all
+/// of it fits the window.
+pub const WINDOWFUL: usize = 8 * 1024;
+/// Receive buffer of a stream from this host, bytes; the kernel adds as much again for itself. It
+/// is set before the connection is made: a sender goes by the largest window it has seen, and what
+/// it packed for a larger one would wait for a timer.
+pub const HOST_BUFFER: usize = 32 * 1024;
 
 /// Watches the reads of one socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coalescer {
-    /// When the first of the reads that are counted came, since any fixed moment.
+    /// The server is on this host, and not behind a unix socket.
+    on_host: bool,
+    /// When the first of the reads that are counted came, or the last pause began; since any fixed
+    /// moment.
     began: Duration,
     reads: u32,
-    pausing: bool,
+    /// The last pause, while they go on.
+    pause: Option<Duration>,
+    /// Bytes read since.
+    brought: usize,
 }
 
 impl Coalescer {
+    /// For a server on this host that is reached over TCP, or any other.
+    pub fn new(on_host: bool) -> Coalescer {
+        Coalescer { on_host, ..Coalescer::default() }
+    }
+
     /// A read brought `bytes` at `now`, counted from any fixed moment, and had room for more if
     /// not `filled`: how long to wait before the next one.
     #[inline]
     pub fn after_read(&mut self, now: Duration, bytes: usize, filled: bool) -> Option<Duration> {
-        if filled {
-            // More is there already.
+        let is_first = self.brought == 0;
+        self.brought += bytes;
+        if filled || self.pause.is_some() && self.on_host && (is_first || bytes >= WINDOWFUL) {
+            // More is there already, or comes with the window that this read has opened.
             return None;
         }
-        if self.pausing {
-            self.pausing = bytes >= SMALL;
-            self.reads = 0;
-        } else if bytes >= SMALL {
-            self.reads = 0;
-        } else {
+        let brought = std::mem::take(&mut self.brought);
+        if let Some(pause) = self.pause {
+            let passed = now.saturating_sub(self.began);
+            (self.began, self.reads) = (now, 0);
+            self.pause = self.next(pause, passed.max(pause), brought);
+        } else if bytes < SMALL {
             if self.reads == 0 || now.saturating_sub(self.began) > WINDOW {
                 (self.began, self.reads) = (now, 0);
             }
             self.reads += 1;
-            self.pausing = self.reads >= STREAK;
+            if self.reads >= STREAK {
+                (self.began, self.pause) = (now, Some(PAUSE));
+            }
         }
-        self.pausing.then_some(PAUSE)
+        self.pause
+    }
+
+    /// The pause behind one since which so much time passed and so much came. A sender that was
+    /// held up for a moment has the long ones back soon.
+    fn next(self, pause: Duration, passed: Duration, brought: usize) -> Option<Duration> {
+        let longest = if self.on_host { PAUSE_ON_HOST } else { PAUSE };
+        let much = usize::try_from(passed.as_millis()).unwrap_or(usize::MAX).saturating_mul(SMALL);
+        match brought >= much {
+            true => Some((pause * 2).min(longest)),
+            false => Some(pause / 2).filter(|half| *half >= PAUSE && passed <= WINDOW),
+        }
     }
 }
 
@@ -88,6 +127,49 @@ mod tests {
     }
 
     #[test]
+    fn a_server_on_this_host_is_left_alone_for_longer_and_then_read_to_the_end() {
+        let mut coalescer = Coalescer::new(true);
+        let (last, now) = streak(&mut coalescer, 20);
+        assert_eq!(last, Some(PAUSE));
+        let mut read = |bytes| coalescer.after_read(at(now), bytes, false);
+        assert_eq!(read(SMALL), None, "the server held back what did not fit the window any more");
+        assert_eq!(read(ROW), Some(PAUSE * 2));
+        for _ in 0..100 {
+            assert_eq!(read(ROW), None);
+            assert_eq!(read(30_000), None, "the window was full");
+            assert_eq!(read(WINDOWFUL), None);
+            assert_eq!(read(ROW), Some(PAUSE_ON_HOST), "all reads since the last pause count");
+        }
+        // A moment of little is no reason to wake up for every row again.
+        for pause in [Some(PAUSE * 2), Some(PAUSE), None] {
+            assert_eq!([read(ROW), read(ROW)], [None, pause]);
+        }
+        assert_eq!(read(30_000), None);
+        assert_eq!(read(ROW), None, "begins again at one");
+    }
+
+    #[test]
+    fn a_busy_moment_delays_nothing_that_comes_later_at_a_low_rate() {
+        // Transactions so far apart, in two reads each.
+        for apart in [1_000_000, 5_000] {
+            let mut coalescer = Coalescer::new(true);
+            let (_, mut now) = streak(&mut coalescer, 20);
+            for _ in 0..3 {
+                now += 4_100;
+                coalescer.after_read(at(now), 30_000, false);
+                coalescer.after_read(at(now), ROW, false);
+            }
+            assert_eq!(coalescer.pause, Some(PAUSE_ON_HOST));
+            let late = (0..100).filter(|_| {
+                now += apart;
+                let reads = [(now, 50), (now + 100, 9_000)];
+                reads.map(|(at_, bytes)| coalescer.after_read(at(at_), bytes, false)) != [None; 2]
+            });
+            assert_eq!(late.count(), 0, "{apart} µs apart");
+        }
+    }
+
+    #[test]
     fn work_between_reads_does_not_hide_a_streak() {
         let apart = u64::try_from(WINDOW.as_micros()).unwrap() / u64::from(STREAK);
         assert_eq!(streak(&mut Coalescer::default(), apart).0, Some(PAUSE));
@@ -96,11 +178,22 @@ mod tests {
 
     #[test]
     fn reads_that_find_much_need_no_pause() {
-        let mut coalescer = Coalescer::default();
+        let mut coalescer = Coalescer::new(true);
         for read in 0..1_000 {
-            let bytes = if read % 16 == 0 { SMALL } else { ROW };
-            assert_eq!(coalescer.after_read(at(read * 10), bytes, false), None);
+            // A small one every quarter of a millisecond and a bit.
+            let bytes = if read % 16 == 0 { ROW } else { SMALL };
+            assert_eq!(coalescer.after_read(at(read * 17), bytes, false), None);
         }
+    }
+
+    #[test]
+    fn a_large_read_now_and_then_does_not_hide_a_streak() {
+        let mut coalescer = Coalescer::default();
+        let mut reads = (0..64).map(|read| {
+            let bytes = if read % 8 == 0 { 10 * SMALL } else { ROW };
+            coalescer.after_read(at(read * 20), bytes, false)
+        });
+        assert!(reads.any(|pause| pause == Some(PAUSE)));
     }
 
     #[test]

@@ -274,7 +274,7 @@ impl Envelope {
                 Column::Unchanged => continue,
                 value => value,
             };
-            out.extend_from_slice(&column.json_key);
+            column.put_key(out);
             written.odd += self.value(out, column, value);
         }
         open(out, start, b'{');

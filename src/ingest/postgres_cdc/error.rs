@@ -103,6 +103,19 @@ pub enum StreamError {
         /// Its position.
         start: Lsn,
     },
+    /// A captured table got a name that nobody asks for, and rows under it.
+    #[error(
+        "{was} was renamed to {table}, which `tables` does not name, and has a row in the \
+         transaction at {lsn}"
+    )]
+    Renamed {
+        /// Its name before.
+        was: String,
+        /// Its name now.
+        table: String,
+        /// The transaction.
+        lsn: Lsn,
+    },
     /// Values come in binary form, and a table got a column without a known one. Connect again
     /// with `binary` off, and leave it off: the log may have such a column that the catalogue has
     /// no more.
@@ -129,6 +142,7 @@ impl StreamError {
     pub fn is_transient(&self) -> bool {
         match self {
             StreamError::TwoPhase { .. }
+            | StreamError::Renamed { .. }
             | StreamError::NoXid { .. }
             | StreamError::NoCommitTime { .. } => false,
             StreamError::Spill(error) => matches!(error, SpillError::Damaged { .. }),

@@ -41,6 +41,9 @@ impl Filter<'_> {
             Op::Truncate => self.options.operations.truncate,
         };
         if !wanted || !relation.captured {
+            if wanted && let Some(former) = &relation.former {
+                relation.check_name(former, tx.final_lsn)?;
+            }
             self.counters.filtered_rows += 1;
             return Ok(Item::Nothing);
         }

@@ -9,31 +9,58 @@
 
 use twox_hash::XxHash3_128;
 
+use super::position::Timelines;
 use crate::pg_wire::Lsn;
 
-/// The id of the row with number `ordinal` in the transaction committed at `commit_lsn`. Never 0,
-/// which servers take as "none".
-#[inline]
-pub fn cdc_id(system_id: u64, timeline: u32, commit_lsn: Lsn, ordinal: u64) -> u128 {
-    let mut fields = [0; 28];
-    let parts: [&[u8]; 4] = [
-        &system_id.to_le_bytes(),
-        &timeline.to_le_bytes(),
-        &commit_lsn.0.to_le_bytes(),
-        &ordinal.to_le_bytes(),
-    ];
-    let mut rest = fields.as_mut_slice();
-    for part in parts {
-        let (head, tail) = rest.split_at_mut(part.len());
-        head.copy_from_slice(part);
-        rest = tail;
+/// Where the ordinal stands in what is hashed.
+const ORDINAL: usize = 20;
+
+/// Gives the rows of one history their ids. What the rows of a transaction have in common is put
+/// together once.
+#[derive(Clone, Debug)]
+pub struct RowIds {
+    system_id: u64,
+    timelines: Timelines,
+    /// The transaction that came last, and what its rows' ids are made of.
+    last: Option<Lsn>,
+    fields: [u8; 28],
+}
+
+impl RowIds {
+    /// For the cluster with this identifier and history.
+    pub fn new(system_id: u64, timelines: Timelines) -> RowIds {
+        RowIds { system_id, timelines, last: None, fields: [0; 28] }
     }
-    XxHash3_128::oneshot(&fields).max(1)
+
+    /// The id of the row with number `ordinal` in the transaction committed at `commit_lsn`. Never
+    /// 0, which servers take as "none".
+    #[inline]
+    pub fn id(&mut self, commit_lsn: Lsn, ordinal: u64) -> u128 {
+        if self.last != Some(commit_lsn) {
+            self.turn_to(commit_lsn);
+        }
+        self.fields[ORDINAL..].copy_from_slice(&ordinal.to_le_bytes());
+        XxHash3_128::oneshot(&self.fields).max(1)
+    }
+
+    fn turn_to(&mut self, commit_lsn: Lsn) {
+        let timeline = self.timelines.of(commit_lsn);
+        self.fields[..8].copy_from_slice(&self.system_id.to_le_bytes());
+        self.fields[8..12].copy_from_slice(&timeline.to_le_bytes());
+        self.fields[12..ORDINAL].copy_from_slice(&commit_lsn.0.to_le_bytes());
+        self.last = Some(commit_lsn);
+    }
+}
+
+/// The id of one row of a transaction that was committed on `timeline`: see [`RowIds::id`].
+pub fn cdc_id(system_id: u64, timeline: u32, commit_lsn: Lsn, ordinal: u64) -> u128 {
+    RowIds::new(system_id, Timelines::only(timeline)).id(commit_lsn, ordinal)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pg_wire::replication::Fork;
 
     #[test]
     fn ids_are_frozen() {
@@ -65,6 +92,16 @@ mod tests {
         for (system, timeline, lsn, ordinal, id) in vectors {
             let seen = cdc_id(system, timeline, Lsn(lsn), ordinal);
             assert_eq!(seen, id, "{system} {timeline} {lsn:#x} {ordinal}: {seen:#034x}");
+        }
+    }
+
+    #[test]
+    fn rows_that_follow_each_other_have_the_ids_that_they_have_alone() {
+        let forks = [Fork { timeline: 1, at: Lsn(50) }];
+        let mut ids = RowIds::new(7, Timelines::new(2, &forks).unwrap());
+        for (lsn, ordinal) in [(40, 0), (40, 1), (60, 1), (60, u64::MAX), (40, 1)] {
+            let timeline = if lsn < 50 { 1 } else { 2 };
+            assert_eq!(ids.id(Lsn(lsn), ordinal), cdc_id(7, timeline, Lsn(lsn), ordinal));
         }
     }
 

@@ -18,8 +18,8 @@ pub mod setup;
 pub mod spill;
 pub mod stream;
 pub mod test_lines;
-#[cfg(test)]
-pub(crate) mod wire;
+#[cfg(any(test, feature = "sabotage"))]
+pub mod wire;
 
 pub use envelope::{Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Rendered};
 pub use error::StreamError;

@@ -11,6 +11,7 @@ use hashbrown::HashMap;
 use super::StreamError;
 use super::test_lines::TableFact;
 use crate::config::Tables;
+use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::RelationBody;
 use crate::pg_wire::value::{Form, has_binary_codec, json_string};
 
@@ -40,14 +41,21 @@ pub struct Relation {
     pub identity: u8,
     /// Whether the configuration asks for this table.
     pub captured: bool,
+    /// The captured table that it was before it got this name, which nobody asks for.
+    pub former: Option<Former>,
 }
 
-impl Relation {
-    /// Its UPDATE and DELETE cannot say which row, as far as the decoder tells.
-    pub fn names_no_row(&self) -> bool {
-        self.identity != 0 && !self.columns.iter().any(|column| column.key)
-    }
+/// What a table was.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Former {
+    /// `schema.name`.
+    pub table: String,
+    /// It still was at this end of the log.
+    pub as_of: Lsn,
 }
+
+/// Bytes of a key that are copied at once: most are shorter.
+const KEY_START: usize = 32;
 
 /// One of its columns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +64,8 @@ pub struct RelationColumn {
     pub name: String,
     /// `,"name":`, in snake case if so configured.
     pub json_key: Vec<u8>,
+    /// The beginning of that, with zeros behind it.
+    key_start: [u8; KEY_START],
     /// Number of its type.
     pub type_oid: u32,
     /// How values of that type are written.
@@ -83,6 +93,8 @@ pub struct Relations {
     snake_case: bool,
     /// Columns that name a row, by schema, NUL and table, as set-up found them.
     row_keys: HashMap<String, Vec<String>>,
+    /// Captured tables by their numbers, as set-up found them.
+    found: HashMap<u32, Former>,
     known: Vec<Relation>,
     /// Their places by number.
     places: HashMap<u32, usize>,
@@ -98,6 +110,7 @@ impl Relations {
             tables,
             snake_case,
             row_keys: HashMap::new(),
+            found: HashMap::new(),
             known: Vec::new(),
             places: HashMap::new(),
             recent: Cell::new(0),
@@ -108,6 +121,12 @@ impl Relations {
     /// A connection begins, as set-up left it: nothing is known but the versions given out.
     pub fn restart(&mut self, facts: &[TableFact]) {
         self.row_keys = row_keys(facts);
+        let captured = facts.iter().filter(|fact| self.tables.includes(&fact.schema, &fact.name));
+        self.found = captured
+            .map(|TableFact { schema, name, oid, as_of, .. }| {
+                (*oid, Former { table: format!("{schema}.{name}"), as_of: *as_of })
+            })
+            .collect();
         self.known.clear();
         self.places.clear();
     }
@@ -167,10 +186,21 @@ impl Relations {
         let table = format!("{schema}.{name}");
         let mut table_json = Vec::with_capacity(table.len() + 2);
         json_string(&mut table_json, table.as_bytes());
+        let captured = self.tables.includes(schema, name);
+        let before = known.and_then(|place| self.known.get(place));
+        let former = match before {
+            _ if captured => None,
+            Some(known) if known.captured => {
+                Some(Former { table: known.table.clone(), as_of: Lsn::INVALID })
+            }
+            Some(known) => known.former.clone(),
+            None => self.found.get(&oid).cloned(),
+        };
         let relation = Relation {
             oid,
             version,
-            captured: self.tables.includes(schema, name),
+            captured,
+            former,
             schema: schema.to_owned(),
             name: name.to_owned(),
             table,
@@ -208,6 +238,7 @@ impl Relations {
             .map(|column| RelationColumn {
                 name: column.name.to_owned(),
                 json_key: Vec::new(),
+                key_start: [0; KEY_START],
                 type_oid: column.type_oid,
                 form: column.type_oid.into(),
                 key: column.key,
@@ -227,6 +258,8 @@ impl Relations {
             column.json_key.push(b',');
             json_string(&mut column.json_key, shown.as_bytes());
             column.json_key.push(b':');
+            let start = column.key_start.iter_mut().zip(&column.json_key);
+            start.for_each(|(place, byte)| *place = *byte);
         }
         columns
     }
@@ -242,6 +275,16 @@ impl Relation {
         }
     }
 
+    /// Its rows up to then were of a name that nobody asked for all the time.
+    #[cold]
+    pub fn check_name(&self, former: &Former, lsn: Lsn) -> Result<(), StreamError> {
+        if lsn <= former.as_of {
+            return Ok(());
+        }
+        let (was, table) = (former.table.clone(), self.table.clone());
+        Err(StreamError::Renamed { was, table, lsn })
+    }
+
     fn check_binary(&self) -> Result<(), StreamError> {
         match self.columns.iter().find(|column| !has_binary_codec(column.type_oid)) {
             None => Ok(()),
@@ -255,6 +298,18 @@ impl Relation {
 }
 
 impl RelationColumn {
+    /// Appends [`RelationColumn::json_key`]: as a piece of fixed size, which needs no call, and of
+    /// which the rest is cut off.
+    #[inline]
+    pub fn put_key(&self, out: &mut Vec<u8>) {
+        let end = out.len() + self.json_key.len();
+        out.extend_from_slice(&self.key_start);
+        match self.json_key.get(KEY_START..) {
+            Some(rest) => out.extend_from_slice(rest),
+            None => out.truncate(end),
+        }
+    }
+
     fn is(&self, draft: ColumnDraft<'_>) -> bool {
         self.name == draft.name && self.type_oid == draft.type_oid && self.key == draft.key
     }
@@ -308,6 +363,19 @@ mod tests {
     fn define(relations: &mut Relations, oid: u32, name: &str, columns: &[ColumnDraft<'_>]) -> u32 {
         relations.define(oid, "public", name, b'd', columns.iter().copied()).unwrap();
         relations.get(oid).unwrap().version
+    }
+
+    #[test]
+    fn keys_of_any_length_are_appended_whole() {
+        let mut relations = Relations::new(Tables::All, false);
+        for length in [1, KEY_START - 5, KEY_START - 4, KEY_START - 3, 63] {
+            let name = "n".repeat(length);
+            let draft = ColumnDraft { name: &name, type_oid: 25, key: false };
+            relations.define(7, "public", "t", b'd', std::iter::once(draft)).unwrap();
+            let mut out = b"{".to_vec();
+            relations.get(7).unwrap().columns[0].put_key(&mut out);
+            assert_eq!(out, format!("{{,\"{name}\":").as_bytes());
+        }
     }
 
     #[test]
@@ -413,6 +481,8 @@ mod tests {
         let fact = |name: &str, columns| TableFact {
             schema: "public".to_owned(),
             name: name.to_owned(),
+            oid: 7,
+            as_of: Lsn(1),
             full: true,
             columns,
         };

@@ -10,12 +10,15 @@
 
 mod facts;
 mod finding;
+#[cfg(any(test, feature = "sabotage"))]
+pub mod fixture;
 mod judge;
+mod names;
 mod resume;
 mod sql;
 mod step;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod trouble;
 mod watch;
 
@@ -35,6 +38,7 @@ use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
 
 pub use finding::{Finding, Level, Refusal};
+pub use names::Names;
 pub use resume::{Gap, Saved};
 pub use step::{Ask, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, Trouble, of_notice, of_passing_login, of_stream_error};
@@ -171,9 +175,10 @@ impl Setup {
 
     fn on_server(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         let server = Server::read(rows)?;
-        self.note(judge::server(&server, &self.options))?;
+        let found = judge::server(&server, &self.options);
         let plain = server.encoding == PLAIN && !self.options.check;
         self.server = Some(server);
+        self.note(found)?;
         Ok(self.ask(if plain { State::Encoding } else { State::Identify }))
     }
 
@@ -407,7 +412,7 @@ impl Setup {
             start_sql: start_replication_sql(&self.options.slot, start_at, &pairs),
             config_hash: config_hash(&self.options.slot, &publications, decoder, &start_options),
             binary: self.options.binary,
-            facts: facts::table_facts(&self.columns),
+            facts: facts::table_facts(&self.tables, &self.columns, identity.wal_end),
             notes: std::mem::take(&mut self.findings),
         })))
     }
@@ -519,8 +524,11 @@ impl Setup {
         self.findings.push(Finding { level, ..finding });
     }
 
-    fn refuse(&mut self, finding: Finding) -> Step {
+    fn refuse(&mut self, mut finding: Finding) -> Step {
         self.state = State::Done;
+        if self.server.as_ref().is_some_and(|server| server.standby) {
+            finding = finding.of_standby();
+        }
         if self.options.check {
             self.findings.push(finding);
             return Step::Checked(std::mem::take(&mut self.findings));

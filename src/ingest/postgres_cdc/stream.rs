@@ -11,7 +11,7 @@ use super::StreamError;
 use super::filter::{Filter, Numbered};
 use super::position::Position;
 use super::relation::Relations;
-use super::row::{Item, Op, Spill, TxHead};
+use super::row::{Item, Op, Row, Spill, TxHead};
 use super::spill::{Replay, ReplayStep, Spool};
 use super::test_lines::{Lines, TableFact};
 use crate::config::{Decoder, Operations, Tables};
@@ -104,7 +104,7 @@ impl Stream {
     /// A connection that starts at `position`.
     pub fn new(options: StreamOptions, position: Position) -> Stream {
         let mut relations = Relations::new(options.tables.clone(), options.snake_case_columns);
-        relations.restart(&options.facts);
+        relations.restart(described(options.decoder, &options.facts));
         Stream {
             relations,
             spool: Spool::new(options.spool_memory),
@@ -131,7 +131,7 @@ impl Stream {
         if let Some(replay) = self.replay.take().filter(Replay::has_file) {
             files.push(replay.xid());
         }
-        self.relations.restart(&facts);
+        self.relations.restart(described(self.options.decoder, &facts));
         self.options.facts = facts;
         self.lines = Lines::new(&self.options.facts);
         self.options.config_hash = config_hash;
@@ -176,8 +176,26 @@ impl Stream {
         self.replay.as_ref().map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
     }
 
+    /// A new row that is wanted, which nearly every message is. `None` for anything else: then
+    /// nothing has happened, and [`Stream::message`] takes it.
+    #[inline(always)] // the row is made where it is used, and moved about in no enum
+    pub fn inserted<'a>(&mut self, body: &'a [u8]) -> Option<Row<'_, 'a>> {
+        let has_more = self.has_more();
+        let Inside::Transaction(tx) = &mut self.inside else { return None };
+        let (relation, new) = pgoutput::plain_insert(replication::change(body)?)?;
+        let relation = self.relations.get(relation)?;
+        let is_wanted = self.options.operations.insert && relation.captured;
+        let is_done = tx.repeat || tx.ordinal < tx.done;
+        if has_more || !is_wanted || is_done || new.len() != relation.columns.len() {
+            return None;
+        }
+        let ordinal = tx.ordinal;
+        tx.ordinal += 1;
+        Some(Row { relation, op: Op::Insert, new: Some(new), old: None, tx: tx.head, ordinal })
+    }
+
     /// One CopyData message of the server. Then [`Stream::more`] while [`Stream::has_more`].
-    #[inline(always)]
+    #[inline(never)]
     pub fn message<'a>(&mut self, body: &'a [u8]) -> Result<Item<'_, 'a>, StreamError> {
         match replication::parse(body)? {
             Replication::Keepalive { wal_end, reply_requested, .. } => {
@@ -226,7 +244,6 @@ impl Stream {
         }
     }
 
-    #[inline(always)]
     fn pgoutput<'a>(&mut self, start: Lsn, data: &'a [u8]) -> Result<Item<'_, 'a>, StreamError> {
         if let Inside::Piece { xid } = self.inside {
             return self.piece(start, xid, data);
@@ -554,6 +571,11 @@ impl OpenTx {
         }
         Some(Numbered { tx: self.head, ordinal })
     }
+}
+
+/// Facts about tables that the server describes. The numbers of the others are made up.
+fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
+    if decoder == Decoder::PgOutput { facts } else { &[] }
 }
 
 #[cfg(test)]

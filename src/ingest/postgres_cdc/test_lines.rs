@@ -20,6 +20,10 @@ pub struct TableFact {
     pub schema: String,
     /// Name, without quotes.
     pub name: String,
+    /// Its number in the database; 0 if not known.
+    pub oid: u32,
+    /// End of the log when it was so.
+    pub as_of: Lsn,
     /// REPLICA IDENTITY FULL.
     pub full: bool,
     /// In the order of the table.

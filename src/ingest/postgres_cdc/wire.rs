@@ -1,4 +1,4 @@
-//! What a server sends, made by hand for the tests of this folder.
+//! What a server sends, made by hand for tests.
 
 use super::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
@@ -23,6 +23,7 @@ pub fn keepalive(wal_end: Lsn, reply: bool) -> Vec<u8> {
     body
 }
 
+/// BEGIN of a transaction that is committed at `final_lsn`.
 pub fn begin(final_lsn: Lsn, commit_time_us: i64, xid: u32) -> Vec<u8> {
     let mut message = vec![b'B'];
     message.extend(final_lsn.0.to_be_bytes());
@@ -31,6 +32,7 @@ pub fn begin(final_lsn: Lsn, commit_time_us: i64, xid: u32) -> Vec<u8> {
     message
 }
 
+/// Its COMMIT.
 pub fn commit(commit_lsn: Lsn, end_lsn: Lsn, commit_time_us: i64) -> Vec<u8> {
     let mut message = vec![b'C', 0];
     message.extend(commit_lsn.0.to_be_bytes());
@@ -49,6 +51,7 @@ fn change(tag: u8, xid: Option<u32>) -> Vec<u8> {
 /// Columns as name, type and whether it is a key.
 pub type Columns<'c> = &'c [(&'c str, u32, bool)];
 
+/// What a table looks like. `xid`: inside a piece of that transaction, here and below.
 pub fn relation(
     xid: Option<u32>,
     oid: u32,
@@ -88,6 +91,7 @@ fn old(message: &mut Vec<u8>, old: Option<(OldKind, &[Column<'_>])>) {
     }
 }
 
+/// A row that is new.
 pub fn insert(xid: Option<u32>, oid: u32, new: &[Column<'_>]) -> Vec<u8> {
     let mut message = change(b'I', xid);
     message.extend(oid.to_be_bytes());
@@ -95,6 +99,7 @@ pub fn insert(xid: Option<u32>, oid: u32, new: &[Column<'_>]) -> Vec<u8> {
     message
 }
 
+/// A row that changed, with what is said of it as it was.
 pub fn update(
     xid: Option<u32>,
     oid: u32,
@@ -108,6 +113,7 @@ pub fn update(
     message
 }
 
+/// A row that is gone.
 pub fn delete(xid: Option<u32>, oid: u32, kind: OldKind, columns: &[Column<'_>]) -> Vec<u8> {
     let mut message = change(b'D', xid);
     message.extend(oid.to_be_bytes());
@@ -115,6 +121,7 @@ pub fn delete(xid: Option<u32>, oid: u32, kind: OldKind, columns: &[Column<'_>])
     message
 }
 
+/// Tables that are empty.
 pub fn truncate(xid: Option<u32>, oids: &[u32]) -> Vec<u8> {
     let mut message = change(b'T', xid);
     message.extend((oids.len() as u32).to_be_bytes());
@@ -123,6 +130,7 @@ pub fn truncate(xid: Option<u32>, oids: &[u32]) -> Vec<u8> {
     message
 }
 
+/// A message that an application wrote into the log.
 pub fn logical(xid: Option<u32>, transactional: bool) -> Vec<u8> {
     let mut message = change(b'M', xid);
     message.push(u8::from(transactional));
@@ -133,22 +141,26 @@ pub fn logical(xid: Option<u32>, transactional: bool) -> Vec<u8> {
     message
 }
 
+/// A piece of a transaction begins.
 pub fn stream_start(xid: u32, first: bool) -> Vec<u8> {
     let mut message = change(b'S', Some(xid));
     message.push(u8::from(first));
     message
 }
 
+/// It ends.
 pub fn stream_stop() -> Vec<u8> {
     vec![b'E']
 }
 
+/// The transaction of all its pieces is committed.
 pub fn stream_commit(xid: u32, commit_lsn: Lsn, end_lsn: Lsn, commit_time_us: i64) -> Vec<u8> {
     let mut message = change(b'c', Some(xid));
     message.extend(&commit(commit_lsn, end_lsn, commit_time_us)[1..]);
     message
 }
 
+/// What a subtransaction did is undone; all of it if it is the transaction itself.
 pub fn stream_abort(xid: u32, subxid: u32) -> Vec<u8> {
     let mut message = change(b'A', Some(xid));
     message.extend(subxid.to_be_bytes());

@@ -18,23 +18,25 @@ pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
 fn is_plain(text: &[u8]) -> bool {
     let Some(last) = text.last_chunk() else { return is_plain_word(text) };
     let (words, _) = text.as_chunks::<8>();
-    words.iter().fold(odd(*last), |found, word| found | odd(*word)) == 0
+    let odd = |word: &[u8; 8]| odd(u64::from_le_bytes(*word));
+    words.iter().fold(odd(last), |found, word| found | odd(word)) == 0
 }
 
-/// The same of fewer than eight bytes.
+/// The same of fewer than eight bytes: of four or more both ends, which may share some. None is
+/// copied: the CPU waits for bytes that are written in parts and read as one word.
 #[inline]
 fn is_plain_word(text: &[u8]) -> bool {
-    let mut word = [b' '; 8];
-    if let Some(place) = word.get_mut(..text.len()) {
-        place.copy_from_slice(text);
-    }
+    let half = |bytes: &[u8; 4]| u64::from(u32::from_le_bytes(*bytes));
+    let word = match (text.first_chunk(), text.last_chunk()) {
+        (Some(first), Some(last)) => half(first) << 32 | half(last),
+        _ => text.iter().fold(ONES * 0x20, |word, byte| word << 8 | u64::from(*byte)),
+    };
     odd(word) == 0
 }
 
 /// Not zero if one of eight bytes is not ASCII, or has to be escaped.
 #[inline]
-fn odd(word: [u8; 8]) -> u64 {
-    let word = u64::from_le_bytes(word);
+fn odd(word: u64) -> u64 {
     (marks(word) | word) & HIGH
 }
 

@@ -248,6 +248,11 @@ impl Shared {
         take(&mut self.state.borrow_mut().unsent);
     }
 
+    /// There is a frame to write.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.state.borrow().unsent.is_empty()
+    }
+
     /// These requests are at the socket, and bytes moved just now.
     pub(super) fn writing(&self, numbers: impl Iterator<Item = u64>, now: Instant) {
         let mut state = self.state.borrow_mut();

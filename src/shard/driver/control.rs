@@ -39,7 +39,7 @@ use super::wake::{Listener, listen};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::{self, BudgetShort};
 use crate::config::{Plan, Shards};
-use crate::shard::event::{FeedSpec, FromControl, ToControl};
+use crate::shard::event::{FromControl, ToControl};
 use crate::shard::large_slot::LargeSlot;
 use crate::shard::mailbox::{FromShard, Inbox, Post, Signed, ToShard, mailbox};
 use crate::shard::order::Ask;
@@ -102,8 +102,19 @@ pub enum StartError {
     #[error(transparent)]
     Buffers(#[from] BudgetShort),
     /// Threads, sockets.
-    #[error("cannot start: {0}")]
+    #[error("cannot start: {0}{hint}", hint = what_is_short(.0))]
     Io(#[from] io::Error),
+}
+
+/// The kernel's words for a thread or socket that it refuses name no limit.
+fn what_is_short(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EAGAIN | libc::ENOMEM) => {
+            "; memory or threads are short: see ulimit -v, ulimit -u and the container's limits"
+        }
+        Some(libc::EMFILE | libc::ENFILE) => "; too many files are open: see ulimit -n",
+        _ => "",
+    }
 }
 
 /// One CPU per shard of this plan. The affinity mask and the buffer bound decide how many, the
@@ -414,17 +425,7 @@ impl Control {
         let mirror = Some(MirrorTopic { source: source.index, topic: feed.topic });
         feeds.push(FeedHome { mirror, shard });
         self.room.borrow_mut().add(shard, &source.plan.key, self.clock.now());
-        let spec = FeedSpec {
-            id: FeedId(id),
-            plan: source.plan.clone(),
-            topic: feed.topic,
-            partition: feed.partition,
-            saved: feed.saved,
-            first_count: feed.first_count,
-            generation,
-            upstream_created_at: feed.upstream_created_at,
-            downstream_created_at: feed.downstream_created_at,
-        };
+        let spec = feed.spec(FeedId(id), source.plan.clone(), generation);
         self.send(shard, FromControl::AddFeed(Box::new(spec)));
     }
 

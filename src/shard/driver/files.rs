@@ -115,6 +115,13 @@ pub fn read_all(dir: &Path) -> Result<Vec<FoundFile>, StateError> {
     Ok(found)
 }
 
+/// Makes what [`read_all`] found durable. A process that was killed in the middle of a save may
+/// have left a file that readers see and a power loss takes back. Blocks.
+pub fn settle(dir: &Path, found: &[FoundFile]) -> io::Result<()> {
+    let files = found.iter().filter(|file| file.state.is_ok()).map(|file| Path::new(&file.file));
+    files.chain([dir]).try_for_each(|path| fs::File::open(path)?.sync_all())
+}
+
 /// Gives a state file another name, `<file>.aside-<stamp>`, which no start reads, and makes that
 /// durable. Returns the new path. Blocks.
 pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {

@@ -1,7 +1,17 @@
-//! The limit of open files. A shard's sockets, ring and state files count towards it, and service
-//! managers start processes with a soft limit far below the hard one.
+//! What is set for the whole process before it has a second thread: the limit of open files, core
+//! dumps, and how long the allocator keeps what is free.
+//!
+//! A shard's sockets, ring and state files count towards the limit, and service managers start
+//! processes with a soft one far below the hard one.
 
 use std::io;
+
+/// mimalloc's `purge_delay`, by its number in the C library.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+/// Free memory is given back after so many milliseconds. Replies come and go a hundred times a
+/// second: given back every second, the allocator's own rule, a part of them was mapped and cleared
+/// anew for up to a tenth of the CPU.
+const KEEP_FREE_MS: libc::c_long = 10_000;
 
 /// Fewer than this are refused: files that cannot be opened later would look like lost clusters.
 pub const MIN_OPEN_FILES: u64 = 128;
@@ -32,6 +42,12 @@ pub fn refuse_core_dumps() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Keeps free memory for a while: what is read next takes it again.
+pub fn keep_free_memory() {
+    // SAFETY: the option exists and the value fits it; no other thread runs yet, as is required.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREE_MS) };
 }
 
 /// Raises the soft limit of this process to the hard one and returns what is allowed then.

@@ -10,10 +10,12 @@
 
 #![allow(clippy::disallowed_methods, reason = "clocks, sockets and threads live here")]
 
+mod alarm;
 pub mod child;
 pub mod clock;
 pub mod conn;
 pub mod control;
+mod duplex;
 pub mod files;
 mod foreign;
 pub mod frames;

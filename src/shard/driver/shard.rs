@@ -8,17 +8,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use super::alarm::Alarm;
 use super::clock::Clock;
 use super::conn::{Conn, Dial};
 use super::files::{self, FileFaults, StateDir};
@@ -162,6 +162,7 @@ struct Shard<D> {
     driver: IoDriver,
     decide: D,
     clock: Clock,
+    alarm: Alarm,
     clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
     state_dir: Arc<StateDir>,
     faults: FileFaults,
@@ -198,6 +199,7 @@ impl<D: Decide> Shard<D> {
             driver,
             decide,
             clock: Clock::start(),
+            alarm: Alarm::start(events.clone())?,
             clusters: start.clusters,
             state_dir: start.state_dir,
             faults: start.faults,
@@ -367,11 +369,11 @@ impl<D: Decide> Shard<D> {
     /// Sleeps until there is an event or something is due; if that is now, only lets the other
     /// tasks run, and every so often the timers.
     async fn rest(&mut self, wake: Wake) {
-        let mut nap = self.clock.until(wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at));
+        let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
         if !self.outbox.is_empty() {
-            nap = nap.min(RETRY_POST);
+            at = at.min(self.clock.now().mono + RETRY_POST);
         }
-        if !self.events.is_empty() || nap.is_zero() {
+        if !self.events.is_empty() || self.clock.until(at).is_zero() {
             self.busy_turns += 1;
             if self.busy_turns < BUSY_TURNS {
                 return yield_once().await;
@@ -380,14 +382,13 @@ impl<D: Decide> Shard<D> {
             return monoio::time::sleep(Duration::from_millis(1)).await;
         }
         self.busy_turns = 0;
-        let (events, stopped) = (&self.events, &self.stopped);
-        let mut sleep = pin!(monoio::time::sleep(nap));
+        self.alarm.set(&self.clock, at);
         poll_fn(|cx| {
-            if !events.is_empty() || stopped.get() {
+            if !self.events.is_empty() || self.stopped.get() || self.alarm.has_rung() {
                 return Poll::Ready(());
             }
-            events.register(cx.waker());
-            sleep.as_mut().poll(cx)
+            self.events.register(cx.waker());
+            Poll::Pending
         })
         .await;
     }

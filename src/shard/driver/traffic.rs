@@ -1,14 +1,10 @@
-//! What a connection does while it is up: reader, writer and watchdog in one task.
+//! What a connection does while it is up ([`duplex`]).
 //!
 //! The reader takes a header, compares the announced length with what the request reserved, and
 //! reads the body into one buffer of exactly that size ([`Intake`]); a body nobody waits for is
 //! thrown away in small pieces.
 
-use std::cell::Cell;
-use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::pin;
-use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -16,6 +12,7 @@ use monoio::io::{AsyncReadRent, AsyncWriteRent, Splitable};
 use monoio::net::TcpStream;
 
 use super::conn::Shared;
+use super::duplex;
 use super::frames::WriteBatch;
 use super::intake::Intake;
 use super::socket;
@@ -26,28 +23,13 @@ use crate::shard::event::{ConnError, Failure};
 /// Runs the connection to its end and closes the socket.
 pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake) {
     let (mut reading, mut writing) = stream.into_split();
-    {
-        let mut reader = pin!(read_all(shared, &mut reading, intake));
-        let mut writer = pin!(write_all(shared, &mut writing));
-        let mut watchdog = pin!(watch(shared));
-        let (read_done, write_done) = (Cell::new(false), Cell::new(false));
-        poll_fn(|cx| {
-            shared.register(cx.waker());
-            if !read_done.get() && reader.as_mut().poll(cx).is_ready() {
-                read_done.set(true);
-            }
-            if !write_done.get() && writer.as_mut().poll(cx).is_ready() {
-                write_done.set(true);
-            }
-            if read_done.get() && write_done.get() {
-                return Poll::Ready(());
-            }
-            // It never ends; dropping it drops a timer, no I/O.
-            let _ = watchdog.as_mut().poll(cx);
-            Poll::Pending
-        })
-        .await;
-    }
+    duplex::run(
+        |task| shared.register(task),
+        read_all(shared, &mut reading, intake),
+        write_all(shared, &mut writing),
+        duplex::watch(|| shared.watch_at(), |now| shared.watch(now)),
+    )
+    .await;
     shared.own_socket(None);
     if let Ok(stream) = reading.reunite(writing) {
         socket::close(stream);
@@ -122,7 +104,7 @@ async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
         shared.take_unsent(|queue| batch.fill_from(queue));
         if batch.is_empty() {
             batch = WriteBatch::default();
-            wait_for_work(shared).await;
+            duplex::until(|| shared.has_unsent() || shared.is_ending()).await;
             continue;
         }
         shared.writing(batch.numbers(), Instant::now());
@@ -132,34 +114,6 @@ async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
         match written {
             Ok(bytes) => batch.advance(bytes, |number| shared.written(number, now)),
             Err(error) => shared.fail(ConnError::Lost(error.to_string())),
-        }
-    }
-}
-
-/// Until there is a frame to write or the connection ends.
-async fn wait_for_work(shared: &Shared) {
-    poll_fn(|_| {
-        let mut has_work = false;
-        shared.take_unsent(|queue| has_work = !queue.is_empty());
-        if has_work || shared.is_ending() { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-}
-
-/// Sleeps until the next deadline, which may come nearer while it sleeps.
-async fn watch(shared: &Shared) {
-    loop {
-        let at = shared.watch_at();
-        let mut sleep = pin!(monoio::time::sleep_until(at.into()));
-        poll_fn(
-            |cx| {
-                if shared.watch_at() < at { Poll::Ready(()) } else { sleep.as_mut().poll(cx) }
-            },
-        )
-        .await;
-        let now = Instant::now();
-        if now >= shared.watch_at() {
-            shared.watch(now);
         }
     }
 }

@@ -10,7 +10,8 @@ use super::conns::Purpose;
 use super::feed::{Ctx, Feed, Stage};
 use crate::batch::{Fingerprint, target};
 use crate::iggy_wire::{Batch, PollFrom, Polled, Record};
-use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
+use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
+use crate::sabotage::{self, Sabotage};
 use crate::shard::reason;
 use crate::statefile::LastMessage;
 
@@ -83,6 +84,12 @@ impl Feed {
             .map(|message| (message.offset, fingerprint(&message)))
             .collect();
         let last = compare.seen.last().map(|(offset, _)| *offset);
+        if last.is_none() && end_of_empty_reply(polled) == end {
+            // Retention took all that was copied: only that upstream is long enough can be seen.
+            let from = PollFrom::Offset(compare.position.saturating_sub(1));
+            let poll = self.poll(&self.topic().upstream, from, 1);
+            return self.request(ctx, poll, Purpose::CompareUpstream, self.compare_limit());
+        }
         let piece = self.map.piece_of(end - 1);
         let (Some(last), Some(piece)) = (last, piece) else {
             let detail = format!("the destination returned nothing below its end {end}");
@@ -150,7 +157,7 @@ impl Feed {
         let mut messages = records.iter().flat_map(Record::messages);
         let upstream = messages.find(|message| message.offset == saved.offset);
         compare.seen.iter().any(is_copy)
-            && upstream.is_some_and(|message| fingerprint(&message) != saved.fingerprint)
+            && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint)
     }
 
     /// The upstream log ends below what the destination holds: not ready, or another history.
@@ -168,7 +175,7 @@ impl Feed {
                 // more than it should.
                 return self.diverged(ctx, detail);
             }
-            if self.history_changed(ctx, detail) {
+            if self.history_lost(ctx, detail) {
                 self.ask_tail(ctx);
             }
             return;
@@ -227,7 +234,7 @@ impl Feed {
 
     /// The sides differ. A stop is for ever, so a second look on new connections must agree.
     pub(super) fn diverged(&mut self, ctx: &mut Ctx<'_>, detail: String) {
-        if self.diverged_once {
+        if self.once.differs {
             return self.fail(ctx, reason::DIVERGED, detail);
         }
         self.look_again(ctx, detail);
@@ -235,49 +242,67 @@ impl Feed {
 
     /// Upstream holds other messages than those copied from there; looked at twice as well.
     fn other_history(&mut self, ctx: &mut Ctx<'_>, detail: String) {
-        if !self.diverged_once {
+        if !self.once.differs {
             return self.look_again(ctx, detail);
         }
-        if self.history_changed(ctx, detail) {
-            self.diverged_once = false;
+        if self.history_lost(ctx, detail) {
+            self.once.differs = false;
             self.ask_tail(ctx);
         }
     }
 
     fn look_again(&mut self, ctx: &mut Ctx<'_>, detail: String) {
-        self.diverged_once = true;
+        self.once.differs = true;
         self.error(detail);
         ctx.conns.close(self.up, ctx.out);
         ctx.conns.close(self.down, ctx.out);
         self.restart_resume(ctx);
     }
 
+    /// The message right before the position, if it was copied: behind a gap another one stands
+    /// there, or none.
+    pub(super) fn message_before(&self) -> Option<Fingerprint> {
+        let last = self.entry.last.filter(|last| last.offset + 1 == self.entry.position)?;
+        Some(last.fingerprint)
+    }
+
     /// Both sides agree: `compare.position` is where the copy goes on.
     fn compared(&mut self, ctx: &mut Ctx<'_>, compare: Compare, last: Option<Fingerprint>) {
-        let Compare { end, position, .. } = compare;
+        let Compare { end, mut position, .. } = compare;
+        position += u64::from(sabotage::is(Sabotage::OffByOneResume));
         self.lag.short_log = None;
-        self.diverged_once = false;
+        self.once.differs = false;
         if !self.may_send_again(ctx, position) {
             return;
         }
+        // An empty log and one that retention took the only message from say the same.
+        let known = self.map.downstream(self.entry.position);
+        self.was_emptied = end == 0 && known == Some(1);
+        // Not the distance upstream: a gap may lie between.
+        let known = known.unwrap_or(end);
         if position < self.entry.position {
             self.error(format!(
                 "the destination lost its tail: messages from upstream offset {position} to {} \
                  are sent again",
                 self.entry.position - 1
             ));
+            self.count_missed(known.saturating_sub(end));
             self.new_epoch();
             self.barrier_owed = true;
         } else if position > self.entry.position {
             self.commit_failures = 0;
-            self.entry.counters.messages += position - self.entry.position;
+            self.count(end.saturating_sub(known));
         }
-        let last_message =
-            last.map(|fingerprint| LastMessage { offset: position.saturating_sub(1), fingerprint });
-        let keeps = self.entry.last.filter(|kept| kept.offset + 1 == position);
-        self.entry.last = last_message.or(keeps);
+        let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
+        let newest = newest.map(|(fingerprint, piece)| LastMessage {
+            offset: (end - 1).saturating_add_signed(-piece.delta),
+            fingerprint,
+        });
+        let is_there =
+            |kept: &LastMessage| self.map.downstream(kept.offset).is_some_and(|at| at < end);
+        self.entry.last = newest.or(self.entry.last.filter(is_there));
         self.entry.position = position;
-        let last = self.entry.last.map(|last| last.fingerprint);
+        let last = self.message_before();
         self.settled(ctx, position, last, end);
     }
 }

@@ -76,6 +76,8 @@ pub enum Purpose {
     Earliest,
     /// A look at a topic for its idle partitions.
     Watch,
+    /// A list of topics, in the place of many such looks.
+    List,
     /// A look at a topic for partitions that do not poll.
     Look,
     /// The next messages.

@@ -3,12 +3,11 @@
 //! [`super::resume`] brings it from "nothing is known" to "sending is safe", [`super::stream`]
 //! copies. Every way back (a lost connection, an unknown outcome) leads through resume.
 
-use std::time::Duration;
-
 use super::budget::{Budget, Holding};
 use super::compare::Compare;
 use super::conns::{Conns, Purpose, Waiter};
 use super::doubt::Doubt;
+use super::gap::SeenOnce;
 use super::holdings::LargeSlot;
 use super::lag::Lag;
 use super::locate::Found;
@@ -26,7 +25,7 @@ use crate::iggy_wire::{PollFrom, Request, Verify};
 use crate::ingest::iggy::Reader;
 use crate::shard::event::{Command, ConnError, ConnId, FeedSpec};
 use crate::shard::reason::{self, Reason};
-use crate::shard::snapshot::{Condition, FeedSnapshot, Status};
+use crate::shard::snapshot::Condition;
 use crate::statefile::FeedState;
 use crate::time::{Millis, Now};
 
@@ -141,10 +140,7 @@ pub(super) struct Feed {
     pub restart: Restart,
     /// A jump was seen and is not explained yet.
     pub jump: Option<Jump>,
-    /// One connection saw the log begin above this cursor.
-    pub gap_seen: Option<u64>,
-    /// One connection showed another message before this cursor than was read there.
-    pub other_seen: Option<u64>,
+    pub once: SeenOnce,
     /// Behind the queue lies a gap up to this offset.
     pub gap_to: Option<u64>,
     /// The next thing upstream is a record that cannot be copied.
@@ -164,8 +160,11 @@ pub(super) struct Feed {
     /// An ack named another offset than expected: the feed stops unless its destination turns out
     /// to be another topic.
     pub divergence: Option<String>,
-    /// A comparison failed once; a second look decides.
-    pub diverged_once: bool,
+    /// The destination said that it is empty where one message was acked: lost, or retained away.
+    pub was_emptied: bool,
+    /// Messages that were acked and that the destination did not show later; those that it acks or
+    /// shows next are counted already.
+    pub missed: u64,
     /// Since when upstream shows too little.
     pub lag: Lag,
     pub upstream_created_at: u64,
@@ -217,7 +216,7 @@ impl Feed {
             down,
             stage: Stage::Waiting,
             round: 0,
-            map: OffsetMap::from_pieces(entry.deltas.clone()),
+            map: entry.map(),
             started,
             barrier_owed: true,
             barrier: None,
@@ -233,8 +232,7 @@ impl Feed {
             doubt: Doubt::new(&plan),
             restart: Restart::No,
             jump: None,
-            gap_seen: None,
-            other_seen: None,
+            once: SeenOnce::default(),
             gap_to: None,
             bad: None,
             wide: false,
@@ -244,7 +242,8 @@ impl Feed {
             leaving: false,
             short_tail: None,
             divergence: None,
-            diverged_once: false,
+            was_emptied: false,
+            missed: 0,
             lag: Lag::default(),
             upstream_created_at: spec.upstream_created_at,
             upstream_messages: 0,
@@ -283,7 +282,7 @@ impl Feed {
         self.spec.plan.partitions == Partitions::Balanced
     }
 
-    /// Caught up for a while, nothing outstanding.
+    /// Caught up, nothing outstanding, and nothing expected soon.
     pub fn is_quiet(&self) -> bool {
         matches!(self.stage, Stage::Streaming)
             && self.identified
@@ -364,6 +363,7 @@ impl Feed {
             | Purpose::Identity
             | Purpose::Earliest
             | Purpose::Watch
+            | Purpose::List
             | Purpose::Look
             | Purpose::Poll => self.up,
             // A capture's requests name their connection.
@@ -475,6 +475,26 @@ impl Feed {
         self.stage = Stage::Saving { generation };
     }
 
+    /// Messages that the destination acked, or shows beyond what is known to be acked.
+    pub fn count(&mut self, messages: u64) {
+        self.entry.counters.messages += messages;
+        self.missed = self.missed.saturating_sub(messages);
+    }
+
+    /// Messages that the destination lost, or a node of it does not show yet.
+    pub fn count_missed(&mut self, messages: u64) {
+        let messages = messages.min(self.entry.counters.messages);
+        self.entry.counters.messages -= messages;
+        self.missed += messages;
+    }
+
+    /// Offsets that are missing upstream: those that had been copied will not be again.
+    pub fn count_gone(&mut self, offsets: u64) {
+        let gone = offsets.min(self.missed);
+        self.missed -= gone;
+        self.entry.counters.messages += gone;
+    }
+
     /// A new epoch: the watermark may move back (I1).
     pub fn new_epoch(&mut self) {
         self.entry.epoch += 1;
@@ -525,57 +545,6 @@ impl Feed {
             self.say(reason, cause.to_string(), ctx.now);
         }
     }
-
-    /// For status.
-    pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {
-        let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
-        let position = self.entry.position;
-        let end = self.reader.reported_end();
-        FeedSnapshot {
-            id: self.spec.id,
-            source: self.spec.plan.key.clone(),
-            upstream: self.topic().upstream.clone(),
-            downstream: self.topic().downstream.clone(),
-            partition: self.spec.partition,
-            condition: self.shown_condition(now),
-            upstream_end: end,
-            position,
-            // A new epoch may begin below what the disk still says of the old one.
-            durable_position: self.durable_position.min(position),
-            delta: self.map.delta(position),
-            lag_messages: end.saturating_sub(position),
-            counters: self.entry.counters,
-            gaps: self.entry.gaps.clone(),
-            repeats: self.entry.repeats.clone(),
-            last_error: self.last_error.as_str().into(),
-            epoch: self.entry.epoch,
-            upstream_node: node(self.up),
-            downstream_node: node(self.down),
-            foreign_nodes: self.strangers.shown(),
-            sends: self.trip.sends,
-            sent_records: self.trip.records,
-            round_trip: self.trip.least(),
-        }
-    }
-
-    fn shown_condition(&self, now: Now) -> Condition {
-        if self.condition.status == Status::Running {
-            let pending = !self.writer.is_empty();
-            let quiet = now.mono.since(self.moved_at);
-            let failures = self.commit_failures;
-            if failures >= self.spec.plan.commit_failure_threshold {
-                let detail =
-                    format!("{failures} tries in a row moved nothing: {}", self.last_error);
-                return condition(reason::STALLED, detail, now);
-            }
-            if pending && quiet > self.spec.plan.degraded_after {
-                let since = now.wall.0.saturating_sub(micros(quiet));
-                let detail = format!("pending work has not moved for {} s", quiet.as_secs());
-                return Condition { since, ..condition(reason::STALLED, detail, now) };
-            }
-        }
-        self.condition.clone()
-    }
 }
 
 /// A condition that begins now.
@@ -587,10 +556,6 @@ pub(super) fn condition(reason: Reason, detail: String, now: Now) -> Condition {
         advice: reason.advice,
         since: now.wall.0,
     }
-}
-
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn fresh_entry(topic: &TopicPlan, partition: u32) -> FeedState {

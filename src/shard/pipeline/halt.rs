@@ -45,7 +45,7 @@ impl Feed {
         }
         self.bad = None;
         self.divergence = None;
-        self.diverged_once = false;
+        self.once.differs = false;
         self.backoff.reset();
         self.doubt.ends();
         self.say(reason::CONNECTING, "", ctx.now);

@@ -15,6 +15,7 @@ mod compare;
 pub mod conns;
 mod doubt;
 mod feed;
+mod gap;
 mod halt;
 mod holdings;
 mod lag;
@@ -22,14 +23,16 @@ mod locate;
 pub mod reserve;
 mod resume;
 mod search;
+mod show;
 mod strangers;
 mod stream;
 mod trip;
 mod watch;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::budget::Budget;
 use self::capture::Capture;
@@ -50,6 +53,11 @@ use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
 use crate::statefile::{CaptureState, FeedState, SourceState, format};
 use crate::time::{Millis, Now};
+
+/// Feeds that try again when bytes are given back: one ack makes room for a poll or two.
+const STARVED_TRIES: usize = 8;
+/// All try this often, whatever is given back: it may suit none of the first.
+const RETRY_STARVED: Duration = Duration::from_millis(50);
 
 /// What a pipeline is made with.
 #[derive(Clone, Copy, Debug)]
@@ -98,7 +106,12 @@ pub struct Pipeline {
     captures: BTreeMap<FeedId, Capture>,
     sources: BTreeMap<SourceKey, Source>,
     ready: VecDeque<FeedId>,
-    starved: Vec<FeedId>,
+    /// Feeds that could not reserve, in the order of trying.
+    starved: VecDeque<FeedId>,
+    /// The same ones.
+    in_line: HashSet<FeedId>,
+    /// When all of them try again.
+    retry_at: Option<Millis>,
     timers: BinaryHeap<Reverse<(Millis, FeedId)>>,
     watches: Watches,
     /// Sources that rest by the operator's word.
@@ -121,7 +134,9 @@ impl Pipeline {
             captures: BTreeMap::new(),
             sources: BTreeMap::new(),
             ready: VecDeque::new(),
-            starved: Vec::new(),
+            starved: VecDeque::new(),
+            in_line: HashSet::new(),
+            retry_at: None,
             timers: BinaryHeap::new(),
             watches: Watches::default(),
             paused: BTreeSet::new(),
@@ -150,6 +165,9 @@ impl Pipeline {
             }
             self.ready.push_back(feed);
         }
+        if self.retry_at.take_if(|at| *at <= now.mono).is_some() {
+            self.retry_starved(usize::MAX);
+        }
         while let Some(feed) = self.ready.pop_front() {
             if self.captures.contains_key(&feed) {
                 self.turn_capture(now, feed, out);
@@ -157,13 +175,16 @@ impl Pipeline {
                 self.turn(now, feed, out);
             }
         }
+        if !self.starved.is_empty() {
+            self.retry_at.get_or_insert(now.mono + RETRY_STARVED);
+        }
         let watch = self.watch(now, out);
         let look = self.look(now, out);
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
         let timer = self.timers.peek().map(|Reverse((at, _))| *at);
-        [watch, look, saves, dials, timer].into_iter().flatten().min()
+        [watch, look, saves, dials, timer, self.retry_at].into_iter().flatten().min()
     }
 
     /// Every feed as status shows it.
@@ -301,7 +322,7 @@ impl Pipeline {
     fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
         let interval = match plan.partitions {
             Partitions::Preserve => plan.state_interval,
-            Partitions::Balanced => std::time::Duration::ZERO,
+            Partitions::Balanced => Duration::ZERO,
         };
         self.sources.entry(plan.key.clone()).or_insert_with(|| Source {
             lane: Lane::new(interval, generation),
@@ -358,6 +379,7 @@ impl Pipeline {
                 });
             }
             Purpose::Watch => return self.watched(now, waiter.feed, result),
+            Purpose::List => return self.listed(now, waiter.feed, result),
             Purpose::Look => return self.looked(now, waiter.feed, result),
             _ => {}
         }
@@ -436,8 +458,17 @@ impl Pipeline {
     fn wake_waiting(&mut self) {
         self.ready.extend(self.budget.reserve.take_granted());
         if self.budget.take_freed() {
-            self.ready.extend(self.starved.drain(..));
+            self.retry_starved(STARVED_TRIES);
             self.ready.extend(self.captures.keys().copied());
+        }
+    }
+
+    /// So many of the feeds that could not reserve try again.
+    fn retry_starved(&mut self, most: usize) {
+        let most = most.min(self.starved.len());
+        for id in self.starved.drain(..most) {
+            self.in_line.remove(&id);
+            self.ready.push_back(id);
         }
     }
 
@@ -448,14 +479,15 @@ impl Pipeline {
             self.feeds.get(&id).is_some_and(|feed| paused.contains(&feed.spec.plan.key));
         self.act(now, id, out, |feed, ctx| {
             feed.wake_at = None;
+            feed.starved = false;
             feed.draining = draining;
             feed.paused = is_paused;
             feed.turn(ctx);
             feed.end_visits(ctx);
         });
         let Some(feed) = self.feeds.get_mut(&id) else { return };
-        if feed.starved && !self.starved.contains(&id) {
-            self.starved.push(id);
+        if feed.starved && self.in_line.insert(id) {
+            self.starved.push_back(id);
         }
         if feed.is_quiet() {
             self.watches.watch(&feed.spec.plan.key, feed.spec.topic, id);

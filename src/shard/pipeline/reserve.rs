@@ -23,6 +23,8 @@ pub enum Use {
     Question,
     /// The reply of a look for idle partitions.
     Watch,
+    /// The reply of a list of topics for the same purpose.
+    List,
     /// The reply of a look for partitions that do not poll.
     Look,
 }

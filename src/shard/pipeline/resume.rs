@@ -19,9 +19,10 @@ use crate::batch::{Fingerprint, TopicName};
 use crate::config::{OnDestinationLost, OnHistoryChanged, TopicPlan};
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
 use crate::ingest::history::end_of_empty_reply;
+use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, Failure, ToControl};
 use crate::shard::nodes::Nodes;
-use crate::shard::reason;
+use crate::shard::reason::{self, Reason};
 use crate::time::Millis;
 
 /// Reply bound of identity requests: 1,000 partition rows and options fit many times.
@@ -75,7 +76,8 @@ impl Feed {
     /// Until when a send of a lost connection may still be appended, if that is to come.
     pub(super) fn settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
         let until = self.unsettled_since? + self.settle(ctx);
-        (ctx.now.mono < until).then_some(until)
+        let waits = ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored);
+        waits.then_some(until)
     }
 
     /// Identity of the upstream topic, before resuming.
@@ -119,11 +121,25 @@ impl Feed {
         info
     }
 
-    /// The upstream log is another one. True when the copy starts over, false when it stops.
+    /// The upstream topic is another one. True when the copy starts over, false when it stops.
     pub(super) fn history_changed(&mut self, ctx: &mut Ctx<'_>, detail: String) -> bool {
+        self.starts_over(ctx, reason::HISTORY_CHANGED, detail)
+    }
+
+    /// The upstream topic is the same, without messages that were copied. As above.
+    pub(super) fn history_lost(&mut self, ctx: &mut Ctx<'_>, detail: String) -> bool {
+        let (name, known) = (&self.topic().upstream, self.entry.upstream_created_at);
+        let detail = format!(
+            "{detail}; upstream topic {name} is still the one created at {known} us: it lost \
+             messages that were copied, in a crash or a purge"
+        );
+        self.starts_over(ctx, reason::HISTORY_LOST, detail)
+    }
+
+    fn starts_over(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: String) -> bool {
         match self.spec.plan.on_history_changed {
             OnHistoryChanged::Fail => {
-                self.fail(ctx, reason::HISTORY_CHANGED, detail);
+                self.fail(ctx, reason, detail);
                 false
             }
             OnHistoryChanged::Restart => {
@@ -228,7 +244,8 @@ impl Feed {
         ctx.out.push(Command::Control(ToControl::DestinationReleased { feed }));
     }
 
-    /// The control thread saw another destination topic; a feed that identified it knows it.
+    /// The control thread saw another destination topic, or none; a feed that identified it knows
+    /// it.
     pub(super) fn destination_replaced(&mut self, ctx: &mut Ctx<'_>, created_at: u64) {
         let is_busy = matches!(self.stage, Stage::Ensuring | Stage::Closing { .. } | Stage::Ended);
         if !is_busy && self.downstream_created_at != created_at {
@@ -260,9 +277,7 @@ impl Feed {
             if !self.started || self.restart != Restart::No {
                 return self.locate(ctx, 0);
             }
-            let position = self.entry.position;
-            let last = self.entry.last.map(|last| last.fingerprint);
-            return self.settled(ctx, position, last, 0);
+            return self.settled(ctx, self.entry.position, self.message_before(), 0);
         }
         self.find_node(ctx);
     }
@@ -295,7 +310,7 @@ impl Feed {
         if end > known && self.clean {
             let detail = format!(
                 "the destination ends at offset {end}, but an orderly stop left it at {known}: \
-                 somebody else wrote there"
+                 somebody else wrote there, or the state file is an old one that was put back"
             );
             return self.diverged(ctx, detail);
         }

@@ -5,24 +5,21 @@ use std::time::Duration;
 use super::budget::LARGE_SLOT;
 use super::compare::last_message;
 use super::conns::Purpose;
-use super::feed::{Bad, Ctx, Feed, Jump};
+use super::feed::{Bad, Ctx, Feed};
 use super::holdings::LargeSlot;
 use super::resume::{TOPIC_REPLY, look_up};
-use crate::batch::Gap;
-use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::fanout::dispatch::{Ack, Most};
-use crate::iggy_wire::Verify;
+
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
-use crate::iggy_wire::record;
+
 use crate::iggy_wire::run::PARTS_MOST;
-use crate::iggy_wire::{Batch, PollFrom, Polled, Record, Request, Run, SendTo, TopicInfo};
+use crate::iggy_wire::{Batch, PollFrom, Polled, Request, Run, SendTo, TopicInfo};
 use crate::ingest::Source;
-use crate::ingest::history::end_of_empty_reply;
 use crate::ingest::iggy::{Ask, Outcome, RESERVE_LEAST};
+use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::reason;
-use crate::statefile::MAX_GAPS;
 
 /// Replies a feed holds or awaits: one being sent, one ready behind it.
 const REPLIES_AHEAD: usize = 2;
@@ -134,7 +131,6 @@ impl Feed {
             self.starved = true;
             return;
         }
-        self.starved = false;
         self.reader.asked(ask);
         let poll = self.poll(&self.topic().upstream, ask.from, ask.count);
         self.request(ctx, poll, Purpose::Poll, ask.reserve);
@@ -241,12 +237,12 @@ impl Feed {
     /// second connection must see the same.
     fn other_message(&mut self, ctx: &mut Ctx<'_>, detail: String) {
         let cursor = self.cursor();
-        if self.other_seen != Some(cursor) {
-            self.other_seen = Some(cursor);
+        if self.once.other != Some(cursor) {
+            self.once.other = Some(cursor);
             self.error(detail);
             ctx.conns.close(self.up, ctx.out);
-        } else if self.history_changed(ctx, detail) {
-            self.other_seen = None;
+        } else if self.history_lost(ctx, detail) {
+            self.once.other = None;
             self.restart_resume(ctx);
         }
     }
@@ -263,7 +259,7 @@ impl Feed {
     }
 
     fn running(&mut self, ctx: &mut Ctx<'_>) {
-        self.other_seen = None;
+        self.once.other = None;
         self.backoff.reset();
         self.say(reason::RUNNING, "", ctx.now);
     }
@@ -272,8 +268,14 @@ impl Feed {
         let now = ctx.now.mono;
         let since = self.reader.not_ready_since().unwrap_or(now);
         let (reason, detail) = self.words_of_lag(ctx, since, detail);
-        if now.since(since) >= self.spec.plan.reset_grace && !self.upstream_may_lag(ctx) {
-            if self.history_changed(ctx, detail) {
+        let is_over = now.since(since) >= self.spec.plan.reset_grace
+            || sabotage::is(Sabotage::EmptyAnswerIsReset);
+        if is_over && self.reader.reported_end() > self.cursor() {
+            // Retention may have taken all there was: where the log begins tells.
+            return self.jumped(ctx, self.reader.reported_end());
+        }
+        if is_over && !self.upstream_may_lag(ctx) {
+            if self.history_lost(ctx, detail) {
                 self.restart_resume(ctx);
             }
             return;
@@ -286,103 +288,8 @@ impl Feed {
         self.identified = false;
     }
 
-    fn jumped(&mut self, ctx: &mut Ctx<'_>, found: u64) {
-        self.jump = Some(Jump { found, asked: false });
-        self.ask_earliest(ctx);
-    }
-
-    /// One question at a time: an identity that is being asked for comes first.
-    fn ask_earliest(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(jump) = self.jump.filter(|jump| !jump.asked) else { return };
-        if self.identity_asked || !self.borrow_for_resume(ctx) {
-            return;
-        }
-        self.jump = Some(Jump { asked: true, ..jump });
-        let poll = self.poll(&self.topic().upstream, PollFrom::First, 1);
-        self.request(ctx, poll, Purpose::Earliest, self.compare_limit());
-    }
-
-    /// Where the upstream log begins: only this makes a jump a gap.
-    pub(super) fn earliest(&mut self, ctx: &mut Ctx<'_>, polled: &Polled) {
-        let Some(Jump { found, .. }) = self.jump.take() else { return };
-        self.release_slot(ctx);
-        self.wide = false;
-        let cursor = self.cursor();
-        let earliest = match record::scan(&polled.records, Verify::FramingOnly) {
-            Ok(records) => records.first().map(Record::first_offset),
-            Err(error) => return self.distrust(ctx, error.to_string()),
-        };
-        match earliest {
-            Some(earliest) if earliest > cursor => self.expired(ctx, cursor, earliest),
-            // Retention took the message that proves the history, and nothing else.
-            Some(earliest) if earliest == cursor && found == cursor => {
-                self.reader.seek(cursor, None);
-            }
-            _ => {
-                let end = end_of_empty_reply(polled);
-                self.distrust(
-                    ctx,
-                    format!(
-                        "asked for offset {cursor}, got {found}, but the log begins at \
-                         {earliest:?} (end {end})"
-                    ),
-                );
-            }
-        }
-    }
-
-    fn expired(&mut self, ctx: &mut Ctx<'_>, cursor: u64, earliest: u64) {
-        if self.gap_seen != Some(cursor) {
-            // A gap is for ever: a second connection must see the same.
-            self.gap_seen = Some(cursor);
-            ctx.conns.close(self.up, ctx.out);
-            return;
-        }
-        self.gap_seen = None;
-        let plan = &self.spec.plan;
-        let target = match plan.on_offset_expired {
-            OnOffsetExpired::EarliestAvailable => earliest,
-            OnOffsetExpired::InitialOffset => match plan.initial_offset {
-                InitialOffset::Earliest => earliest,
-                InitialOffset::Latest => self.reader.reported_end().max(earliest),
-                InitialOffset::At(offset) => offset.max(earliest),
-            },
-            OnOffsetExpired::Fail => {
-                let detail = format!(
-                    "retention removed offsets {cursor} to {} before they were copied",
-                    earliest - 1
-                );
-                return self.fail(ctx, reason::OFFSET_EXPIRED, detail);
-            }
-        };
-        // What was read before the gap is sent first; see `open_gap`.
-        self.gap_to = Some(target);
-    }
-
-    /// Everything before the gap is acked: the gap record is saved before anything behind it is
-    /// sent.
-    fn open_gap(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(to) = self.gap_to.take() else { return };
-        let from = self.entry.position;
-        if to > from {
-            let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
-            self.error(format!("offsets {from} to {} are missing upstream", gap.last));
-            self.entry.counters.gaps += 1;
-            self.entry.counters.gap_messages += gap.len();
-            self.entry.gaps.push(gap);
-            if self.entry.gaps.len() > MAX_GAPS {
-                self.entry.gaps.remove(0);
-            }
-        }
-        self.map.push(to, self.writer.next_offset());
-        self.entry.position = to;
-        self.reader.seek(to, None);
-        self.wait_for_start();
-        self.save_first(ctx);
-    }
-
     /// The reply cannot be trusted: a new connection, and the same question again.
-    fn distrust(&mut self, ctx: &mut Ctx<'_>, detail: String) {
+    pub(super) fn distrust(&mut self, ctx: &mut Ctx<'_>, detail: String) {
         self.error(detail.clone());
         self.say(reason::WAITING_UPSTREAM, detail, ctx.now);
         let pause = self.backoff.failed(ctx.rng);
@@ -485,6 +392,12 @@ impl Feed {
         match self.writer.confirmed(base_offset) {
             Ack::Done(batch) => self.acked(ctx, &batch),
             Ack::Unknown => self.send_unknown(ctx, "an empty confirmation"),
+            Ack::Diverged { expected: 0, confirmed: 1 } if self.was_emptied => {
+                // Not lost: retention had taken the only message, and now it stands there again.
+                self.map.push(self.entry.position, 1);
+                self.barrier_owed = true;
+                self.restart_resume(ctx);
+            }
             Ack::Diverged { expected, confirmed } => {
                 let detail = format!(
                     "the destination gave offset {confirmed}, expected was {expected}: {}",
@@ -508,7 +421,7 @@ impl Feed {
         let position = batch.next_offset();
         self.entry.position = position;
         self.entry.last = last_message(batch);
-        self.entry.counters.messages += u64::from(batch.count());
+        self.count(u64::from(batch.count()));
         self.entry.counters.bytes += batch.len() as u64;
         self.trip.acked(batch.records());
         self.moved_at = ctx.now.mono;
@@ -544,6 +457,9 @@ impl Feed {
     pub(super) fn send_failed(&mut self, ctx: &mut Ctx<'_>, failure: &Failure) {
         match failure {
             Failure::Refused(58) => self.not_accepted(ctx),
+            Failure::Refused(57) if sabotage::is(Sabotage::RetryOfUnknown) => {
+                self.not_accepted(ctx);
+            }
             Failure::Refused(57) => self.send_unknown(ctx, "the server says so (57)"),
             Failure::Refused(code @ (20 | 1009 | 2010 | 3007)) => {
                 self.writer.put_back();
@@ -581,7 +497,7 @@ impl Feed {
     }
 
     /// Next upstream offset to read.
-    fn cursor(&self) -> u64 {
+    pub(super) fn cursor(&self) -> u64 {
         Source::position(&self.reader)
     }
 

@@ -3,8 +3,8 @@
 //!
 //! The least time counts that anything took since the connection is up: what a request waits behind
 //! others, and how long its bytes take, says nothing about the way. Questions of a resume come
-//! before every send, so there is always a figure. The clock counts milliseconds, so a way below
-//! one shows as 0 before long.
+//! before every send, so there is always a figure. The clock counts milliseconds: a way below one
+//! shows as 0 or as 1, so that only from 2 on it is known to be long.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::conns::Purpose;
 use crate::time::Millis;
 
 /// From here on a round trip is long (M16).
-pub const FAR: Duration = Duration::from_millis(1);
+pub const FAR: Duration = Duration::from_millis(2);
 
 /// What is known of the way to the destination.
 #[derive(Clone, Copy, Debug, Default)]
@@ -75,14 +75,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_time_counts_and_a_millisecond_is_far() {
+    fn the_least_time_counts_and_one_tick_of_the_clock_is_near() {
         let mut trip = Trip::default();
         assert!(!trip.is_far(), "nothing is known");
         for (purpose, from, to, far) in [
             (Purpose::Tail, 100, 105, true),
             (Purpose::Send, 200, 290, true),
-            (Purpose::Send, 300, 301, true),
-            (Purpose::Send, 400, 400, false),
+            (Purpose::Send, 300, 302, true),
+            (Purpose::Send, 400, 401, false),
+            (Purpose::Send, 450, 450, false),
             (Purpose::Send, 500, 900, false),
         ] {
             trip.asked(purpose, Millis(from));

@@ -16,7 +16,10 @@ impl Provisioner {
             let detail = format!("{detail} right after it was created");
             return self.retry(now, index, reason::WAITING_DESTINATION, detail);
         }
-        if topic.added.is_empty() || !topic.ensuring.is_empty() {
+        if topic.is_untouched() {
+            topic.downstream_created_at = 0;
+        }
+        if topic.is_untouched() || !topic.ensuring.is_empty() {
             if self.plan.auto_create && !topic.may_create(now.mono) {
                 if !topic.is_released() {
                     self.outputs.push(Output::Release { topic: index });
@@ -33,6 +36,10 @@ impl Provisioner {
                 return;
             }
             return self.retry(now, index, reason::WAITING_DESTINATION, detail);
+        }
+        if topic.goes() {
+            // One that is idle would not notice before the next message.
+            self.outputs.push(Output::LookAgain { topic: index, created_at: 0 });
         }
         let reason = match self.plan.on_destination_lost {
             OnDestinationLost::Fail => reason::DESTINATION_LOST,

@@ -169,8 +169,9 @@ impl Provisioner {
     /// This answer shows fewer partitions than there are feeds: tell [`Provisioner::copied`] first.
     pub fn lacks_partitions(&self, answer: &Result<Reply, Trouble>) -> bool {
         let Some(topic) = self.asked.and_then(|index| self.topics.get(index)) else { return false };
-        let Ok(Reply::Topic(Some(info))) = answer else { return false };
-        topic.step == Step::FindDownstream && topic.added.range(info.partitions_count..).count() > 0
+        let Ok(Reply::Topic(found)) = answer else { return false };
+        let count = found.as_ref().map_or(0, |info| info.partitions_count);
+        topic.step == Step::FindDownstream && topic.added.range(count..).count() > 0
     }
 
     /// Index of the topic and partition of feeds that have copied something.

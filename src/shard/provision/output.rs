@@ -1,8 +1,11 @@
 //! What goes into a provisioner and comes out of it.
 
+use std::sync::Arc;
+
 use crate::batch::FeedId;
+use crate::config::MirrorPlan;
 use crate::iggy_wire::Request;
-use crate::shard::event::{ConnError, Failure};
+use crate::shard::event::{ConnError, Failure, FeedSpec};
 use crate::statefile::FeedState;
 use crate::time::Millis;
 
@@ -55,6 +58,23 @@ pub struct NewFeed {
     pub downstream_created_at: u64,
 }
 
+impl NewFeed {
+    /// What its shard is told. `generation`: the highest one in the source's files.
+    pub fn spec(self, id: FeedId, plan: Arc<MirrorPlan>, generation: u64) -> FeedSpec {
+        FeedSpec {
+            id,
+            plan,
+            topic: self.topic,
+            partition: self.partition,
+            saved: self.saved,
+            first_count: self.first_count,
+            generation,
+            upstream_created_at: self.upstream_created_at,
+            downstream_created_at: self.downstream_created_at,
+        }
+    }
+}
+
 /// What came of it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
@@ -73,12 +93,12 @@ pub enum Output {
         /// Index into the plan's topics.
         topic: usize,
     },
-    /// The destination of this topic is another one than before: no feed may send before it looked
-    /// at it.
+    /// The destination of this topic is gone, or another one than before: no feed may send before
+    /// it looked at it.
     LookAgain {
         /// Index into the plan's topics.
         topic: usize,
-        /// Creation time of the one that is there now.
+        /// Creation time of the one that is there now, 0 for none.
         created_at: u64,
     },
     /// Something to tell once.

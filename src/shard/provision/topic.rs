@@ -38,6 +38,8 @@ pub(super) struct Topic {
     pub(super) downstream_created_at: u64,
     /// Identity at the last look-up, whatever came of it; the newest saved one before the first.
     pub(super) seen_created_at: u64,
+    /// It was gone at the last look-up.
+    is_gone: bool,
     pub(super) added: BTreeSet<u32>,
     /// Partitions that something was copied to, as far as it was told.
     pub(super) copied: BTreeSet<u32>,
@@ -136,6 +138,7 @@ impl Topic {
             upstream: None,
             downstream_created_at: 0,
             seen_created_at: 0,
+            is_gone: false,
             added: BTreeSet::new(),
             copied: BTreeSet::new(),
             known_count: None,
@@ -217,8 +220,19 @@ impl Topic {
 
     /// Feeds run, and the destination is not the one of the look-up before: true once per change.
     pub(super) fn is_another(&mut self, created_at: u64) -> bool {
+        self.is_gone = false;
         let before = std::mem::replace(&mut self.seen_created_at, created_at);
         before != 0 && before != created_at && !self.added.is_empty()
+    }
+
+    /// Nothing was ever copied there, as far as it was told: that it is gone is nobody's loss.
+    pub(super) fn is_untouched(&self) -> bool {
+        self.added.is_empty() || self.saved_count.is_none() && self.copied.is_empty()
+    }
+
+    /// Feeds run, and the destination is gone since this look-up.
+    pub(super) fn goes(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_gone, true) && !self.added.is_empty()
     }
 
     /// What of the copy is gone, in words. `counts`: the number of partitions can be believed and

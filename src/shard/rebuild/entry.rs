@@ -47,16 +47,18 @@ pub fn found(
 ) -> Option<FeedState> {
     let position = place.offset + 1;
     let last = Some(LastMessage { offset: place.offset, fingerprint: last });
-    let known = saved.filter(|saved| {
-        let map = OffsetMap::from_pieces(saved.deltas.clone());
-        identity.is_of(saved) && map.upstream(end) == Some(position)
-    });
+    let map = saved.map(FeedState::map).unwrap_or_default();
+    let known = saved.filter(|saved| identity.is_of(saved) && map.upstream(end) == Some(position));
     if known.is_some_and(|known| known.position == position && known.last == last) {
         return None;
     }
     let mut entry = identity.next_epoch(saved);
     match known {
-        Some(known) => entry.counters.messages += position.saturating_sub(known.position),
+        Some(known) => {
+            // Fewer than were acked if the destination lost some, which are sent again.
+            let acked = map.downstream(known.position).unwrap_or(end);
+            entry.counters.messages = (entry.counters.messages + end).saturating_sub(acked);
+        }
         None => {
             let there = end - (position - place.from);
             entry.deltas = OffsetMap::starting(place.from, there).pieces().to_vec();
@@ -76,30 +78,29 @@ pub fn missing(
     position: u64,
 ) -> Option<u64> {
     let saved = saved.filter(|saved| identity.is_of(saved))?;
-    let expected = OffsetMap::from_pieces(saved.deltas.clone()).downstream(position)?;
+    let expected = saved.map().downstream(position)?;
     expected.checked_sub(end).filter(|missing| *missing > 0)
 }
 
 /// The entry of the operator's word that the destination's end belongs to upstream offset
-/// `position`.
+/// `position`. What is skipped or repeated is measured from `agreed`, the upstream offset up to
+/// which both sides hold the same; without it from the saved position.
 pub fn accepted(
     identity: &Identity,
     saved: Option<&FeedState>,
     end: u64,
     position: u64,
+    agreed: Option<u64>,
     now: u64,
 ) -> Accepted {
     let mut entry = identity.next_epoch(saved);
     // Offsets of another upstream topic cannot be compared with today's.
     let known = saved.filter(|saved| saved.upstream_created_at == identity.upstream_created_at);
-    let known = known.map_or(position, |saved| saved.position);
+    let map = known.map(FeedState::map).unwrap_or_default();
+    let known = agreed.or(known.map(|saved| saved.position)).unwrap_or(position);
     let gap = (position > known).then(|| Gap { first: known, last: position - 1, found_at: now });
     if let Some(gap) = gap {
-        entry.counters.gaps += 1;
-        entry.counters.gap_messages += gap.len();
-        entry.gaps.push(gap);
-        let above = entry.gaps.len().saturating_sub(MAX_GAPS);
-        entry.gaps.drain(..above);
+        entry.record_gap(gap, map.newly_missing(&gap));
     }
     let repeats =
         (position < known).then(|| Repeat { first: position, last: known - 1, found_at: now });
@@ -115,9 +116,11 @@ pub fn accepted(
 }
 
 impl Identity {
-    /// Both topics are those of this entry.
+    /// The entry is of this partition, and both topics are still those of it.
     pub fn is_of(&self, saved: &FeedState) -> bool {
-        saved.upstream_created_at == self.upstream_created_at
+        (&saved.upstream, &saved.downstream, saved.partition)
+            == (&self.upstream, &self.downstream, self.partition)
+            && saved.upstream_created_at == self.upstream_created_at
             && saved.downstream_created_at == self.downstream_created_at
     }
 

@@ -3,19 +3,24 @@
 //!
 //! ```text
 //! destination's end ─▶ its last messages ─▶ upstream's end ─▶ the whole upstream log ─▶ verdict
-//!                  └───────── accept ─────────────▲ ends here: the operator names the place
+//!                  └───────── accept ────────────┴─▶ where both sides agree last ─▶ verdict
 //! ```
 //!
-//! [`matching`] finds the place in what goes by, [`entry`] makes the state of it. Memory is one
-//! reply, the fingerprints of the tail, and nothing that grows with the log. A reply that cannot
-//! be right (a log without the messages it counts, a jump) is asked for again on a new
-//! connection; a jump that stays is a hole.
+//! [`matching`] finds the place in what goes by, [`entry`] makes the state of it. A tail that
+//! stands nowhere upstream, and a place that the operator names, are measured by the [`fork`], if a
+//! saved mapping tells which messages belong together. Memory is one reply, the fingerprints of the
+//! tail, and nothing that grows with the log. A reply that cannot be right (a log without the
+//! messages it counts, a jump) is asked for again on a new connection; a jump that stays is a hole.
 
 pub mod entry;
+pub mod fork;
 pub mod matching;
+mod refusal;
 
-use self::matching::{Matcher, Place, Stretch};
-use crate::batch::Fingerprint;
+use self::fork::Fork;
+use self::matching::{Matcher, Place};
+pub use self::refusal::Refusal;
+use crate::batch::{Fingerprint, OffsetMap, target};
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::shard::event::Failure;
@@ -93,109 +98,11 @@ pub enum Verdict {
         end: u64,
         /// Next upstream offset to copy.
         position: u64,
+        /// The upstream offset up to which both sides hold the same, if that could be seen.
+        agreed: Option<u64>,
     },
     /// No position follows from what both sides show.
     Refused(Refusal),
-}
-
-/// Why no position follows.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum Refusal {
-    /// No place.
-    #[error(
-        "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
-         in the upstream log, which begins at {first} and ends at {upstream_end}{}",
-        near(.nearest, *.end, *.tail)
-    )]
-    Nowhere {
-        /// Where the destination ends.
-        end: u64,
-        /// Messages compared.
-        tail: u64,
-        /// First upstream offset.
-        first: u64,
-        /// Where upstream ends.
-        upstream_end: u64,
-        /// What comes nearest.
-        nearest: Option<Stretch>,
-    },
-    /// More than one place.
-    #[error(
-        "the destination, which ends at offset {end}, could belong to two places upstream: \
-         behind offset {} ({} equal messages) and behind offset {} ({} equal messages)",
-        .first.offset, .first.compared, .second.offset, .second.compared
-    )]
-    TwoPlaces {
-        /// Where the destination ends.
-        end: u64,
-        /// The first place.
-        first: Place,
-        /// The next one; there may be more.
-        second: Place,
-    },
-    /// One place, on too thin a ground.
-    #[error(
-        "only {} messages can be compared, at least {COMPARE_LEAST} decide; they put the \
-         destination, which ends at offset {end}, behind upstream offset {}",
-        .place.compared, .place.offset
-    )]
-    TooFew {
-        /// Where the destination ends.
-        end: u64,
-        /// The place.
-        place: Place,
-    },
-    /// The operator's place does not exist.
-    #[error("upstream offset {position} lies behind the end of the upstream log, {upstream_end}")]
-    BehindEnd {
-        /// Named by the operator.
-        position: u64,
-        /// Where upstream ends.
-        upstream_end: u64,
-    },
-    /// A side never gave a usable answer.
-    #[error("{}: {why}", side_name(*.side))]
-    NoAnswer {
-        /// Which side.
-        side: Side,
-        /// The last answer.
-        why: String,
-    },
-}
-
-impl Refusal {
-    /// What the operator can do.
-    pub fn advice(&self) -> String {
-        match self {
-            Refusal::Nowhere { nearest: Some(near), .. } => format!(
-                "compare both sides there; if the copy goes on behind upstream offset {}, say so \
-                 with --accept-tail {}",
-                near.offset,
-                near.offset + 1
-            ),
-            Refusal::Nowhere { nearest: None, .. } => {
-                "compare both sides and name the next upstream offset to copy with --accept-tail"
-                    .to_owned()
-            }
-            Refusal::TwoPlaces { first, second, .. } => format!(
-                "compare more of both sides, then name the right one: --accept-tail {} or \
-                 --accept-tail {}",
-                first.offset + 1,
-                second.offset + 1
-            ),
-            Refusal::TooFew { place, .. } => {
-                format!("if that is the place, say so with --accept-tail {}", place.offset + 1)
-            }
-            Refusal::BehindEnd { upstream_end, .. } => {
-                format!("name an offset up to {upstream_end}")
-            }
-            Refusal::NoAnswer { .. } => {
-                "wait until the server has started, or see its log; then run the same command \
-                 again"
-                    .to_owned()
-            }
-        }
-    }
 }
 
 /// The search for the position of one partition.
@@ -209,6 +116,11 @@ pub struct Search {
     tail: Vec<(u64, Fingerprint)>,
     upstream_end: u64,
     matcher: Matcher,
+    /// Which offsets belonged together when the partition was saved.
+    map: Option<OffsetMap>,
+    fork: Fork,
+    /// The destination's message whose counterpart is asked for.
+    copy: Option<Fingerprint>,
     /// Next offset to read, on the side that is being read.
     cursor: u64,
     first: Option<u64>,
@@ -234,11 +146,16 @@ enum Stage {
     Tail,
     UpstreamEnd,
     Scan,
+    /// A message of the destination, to find the fork.
+    Copy,
+    /// Its counterpart.
+    Original,
 }
 
 impl Search {
-    /// A search; with `accept` the operator says which upstream offset comes next.
-    pub fn new(accept: Option<u64>, counted: Counted) -> Search {
+    /// A search; with `accept` the operator says which upstream offset comes next. `map` is the
+    /// saved mapping of the same two topics.
+    pub fn new(accept: Option<u64>, counted: Counted, map: Option<OffsetMap>) -> Search {
         Search {
             stage: Stage::End,
             accept,
@@ -247,6 +164,9 @@ impl Search {
             tail: Vec::new(),
             upstream_end: 0,
             matcher: Matcher::new(Vec::new()),
+            map,
+            fork: Fork::default(),
+            copy: None,
             cursor: 0,
             first: None,
             count: TAIL_MESSAGES,
@@ -265,6 +185,7 @@ impl Search {
             // A log that begins above 0 must say so by itself.
             Stage::Scan if self.cursor == 0 && self.jump.is_some() => (PollFrom::First, self.count),
             Stage::Tail | Stage::Scan => (PollFrom::Offset(self.cursor), self.count),
+            Stage::Copy | Stage::Original => (PollFrom::Offset(self.cursor), 1),
         };
         Ask { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
     }
@@ -285,6 +206,7 @@ impl Search {
             Stage::Tail => self.destination_tail(&records),
             Stage::UpstreamEnd => self.upstream_end(polled, &records),
             Stage::Scan => self.scanned(polled, &records),
+            Stage::Copy | Stage::Original => self.one(&records),
         }
     }
 
@@ -309,8 +231,8 @@ impl Search {
 
     fn side(&self) -> Side {
         match self.stage {
-            Stage::End | Stage::Tail => Side::Destination,
-            Stage::UpstreamEnd | Stage::Scan => Side::Upstream,
+            Stage::End | Stage::Tail | Stage::Copy => Side::Destination,
+            Stage::UpstreamEnd | Stage::Scan | Stage::Original => Side::Upstream,
         }
     }
 
@@ -358,12 +280,12 @@ impl Search {
             let counted = self.counted.upstream;
             return self.again(format!("no message in a partition that counts {counted}"));
         }
-        let (end, upstream_end) = (self.end, self.upstream_end);
+        let upstream_end = self.upstream_end;
         match self.accept {
             Some(position) if position > upstream_end => {
                 Step::Done(Verdict::Refused(Refusal::BehindEnd { position, upstream_end }))
             }
-            Some(position) => Step::Done(Verdict::Accepted { end, position }),
+            Some(_) => self.find_fork(),
             None => {
                 let tail = self.tail.iter().map(|(_, fingerprint)| *fingerprint).collect();
                 self.matcher = Matcher::new(tail);
@@ -426,7 +348,65 @@ impl Search {
         self.count = fitting.clamp(1, self.count.saturating_mul(2)).min(POLL_MOST);
     }
 
-    fn verdict(&self) -> Step {
+    /// The destination's end stands nowhere upstream, or is the operator's business.
+    fn find_fork(&mut self) -> Step {
+        let first = self.map.as_ref().and_then(|map| map.pieces().first()).map(target);
+        self.fork = first.map_or_else(Fork::default, |first| Fork::between(first, self.end));
+        self.compare_next()
+    }
+
+    fn compare_next(&mut self) -> Step {
+        while let Some(at) = self.fork.at() {
+            if self.counterpart(at).is_some_and(|there| there < self.upstream_end) {
+                self.cursor = at;
+                return self.enter(Stage::Copy);
+            }
+            self.fork.saw(Some(false));
+        }
+        let agreed = self.fork.found().and_then(|at| Some((at, self.counterpart(at)?)));
+        let end = self.end;
+        Step::Done(match (self.accept, agreed) {
+            (Some(position), agreed) => {
+                Verdict::Accepted { end, position, agreed: agreed.map(|(_, position)| position) }
+            }
+            (None, Some((at, position))) => {
+                Verdict::Refused(Refusal::Forked { end, position, surplus: end - at })
+            }
+            (None, None) => Verdict::Refused(self.nowhere()),
+        })
+    }
+
+    /// The upstream offset that belongs at this one of the destination.
+    fn counterpart(&self, at: u64) -> Option<u64> {
+        self.map.as_ref()?.upstream(at)
+    }
+
+    /// One message of either side. A log answers with a later one where it is gone.
+    fn one(&mut self, records: &[Record]) -> Step {
+        let Some(message) = records.iter().flat_map(Record::messages).next() else {
+            return self.again(format!("no message from offset {} on", self.cursor));
+        };
+        let seen = (message.offset == self.cursor).then(|| fingerprint(&message));
+        if self.stage == Stage::Copy && seen.is_some() {
+            self.copy = seen;
+            self.cursor = self.counterpart(self.cursor).unwrap_or(0);
+            return self.enter(Stage::Original);
+        }
+        self.fork.saw(seen.map(|seen| Some(seen) == self.copy));
+        self.compare_next()
+    }
+
+    fn nowhere(&self) -> Refusal {
+        Refusal::Nowhere {
+            end: self.end,
+            tail: self.tail.len() as u64,
+            first: self.first.unwrap_or(self.upstream_end),
+            upstream_end: self.upstream_end,
+            nearest: self.matcher.nearest(),
+        }
+    }
+
+    fn verdict(&mut self) -> Step {
         let (end, tail) = (self.end, self.tail.len() as u64);
         let last = self.tail.last().map(|(_, fingerprint)| *fingerprint);
         let refusal = match (self.matcher.places(), last) {
@@ -437,13 +417,11 @@ impl Search {
             ([place], Some(last)) => {
                 return Step::Done(Verdict::Found { end, place: *place, tail, last });
             }
-            _ => Refusal::Nowhere {
-                end,
-                tail,
-                first: self.first.unwrap_or(self.upstream_end),
-                upstream_end: self.upstream_end,
-                nearest: self.matcher.nearest(),
-            },
+            // What the destination ends with says more than where both sides part.
+            _ if self.matcher.nearest().is_some_and(|near| near.index as u64 + 1 == tail) => {
+                self.nowhere()
+            }
+            _ => return self.find_fork(),
         };
         Step::Done(Verdict::Refused(refusal))
     }
@@ -468,6 +446,10 @@ impl Search {
     }
 
     fn no_answer(&self, why: String) -> Step {
+        if let (Some(position), Stage::Copy | Stage::Original) = (self.accept, self.stage) {
+            // Only the records of what is skipped or repeated depend on it.
+            return Step::Done(Verdict::Accepted { end: self.end, position, agreed: None });
+        }
         Step::Done(Verdict::Refused(Refusal::NoAnswer { side: self.side(), why }))
     }
 }
@@ -482,24 +464,6 @@ fn end(polled: &Polled, records: &[Record]) -> u64 {
         Some(last) => last.next_offset(),
         None => end_of_empty_reply(polled),
     }
-}
-
-fn side_name(side: Side) -> &'static str {
-    match side {
-        Side::Upstream => "upstream",
-        Side::Destination => "the destination",
-    }
-}
-
-/// The nearest stretch in the words of an error.
-fn near(nearest: &Option<Stretch>, end: u64, tail: u64) -> String {
-    let Some(near) = nearest else { return String::new() };
-    let there = end - tail + near.index as u64;
-    format!(
-        "; nearest: {} messages up to destination offset {there} equal those up to upstream \
-         offset {}",
-        near.len, near.offset
-    )
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! The search against partitions that a test makes up, and the entries that follow.
+//! The search against partitions that a test makes up.
+
+mod entries;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::entry::{Accepted, Identity, accepted, found, missing};
+use super::matching::Stretch;
 use super::*;
-use crate::batch::{DeltaPiece, Gap, OffsetMap, Repeat, TopicName};
 use crate::iggy_wire::record::{Message, build_record};
-use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
 
 /// Header of a batch, and a message of eight bytes with its own header.
 const HEADER: usize = 256;
@@ -106,16 +106,20 @@ impl Stored {
     }
 }
 
-/// Runs a search to its end; every answer is that of the sides.
 fn verdict(up: &Shown, down: &Shown, accept: Option<u64>) -> Verdict {
+    known(up, down, accept, None).0
+}
+
+/// Runs a search to its end; every answer is that of the sides. With the number of questions.
+fn known(up: &Shown, down: &Shown, accept: Option<u64>, map: Option<OffsetMap>) -> (Verdict, u64) {
     let counted = Counted { upstream: up.counted(), destination: down.counted() };
-    let mut search = Search::new(accept, counted);
+    let mut search = Search::new(accept, counted, map);
     let mut ask = search.ask();
-    for _ in 0..10_000 {
+    for asked in 1..10_000 {
         let side = if ask.side == Side::Upstream { up } else { down };
         match search.polled(&side.answer(ask.from, ask.count)) {
             Step::Ask(next) | Step::AskAgain(next) => ask = next,
-            Step::Done(verdict) => return verdict,
+            Step::Done(verdict) => return (verdict, asked),
         }
     }
     panic!("no end");
@@ -283,7 +287,7 @@ fn a_server_that_answers_as_if_empty_is_not_believed() {
     let (up, down) = (Shown::of(1, 0..50), Shown::of(1, 0..50));
     let nothing = Shown::of(1, []);
     let counted = Counted { upstream: 50, destination: 50 };
-    let mut search = Search::new(None, counted);
+    let mut search = Search::new(None, counted, None);
     for _ in 0..TRIES {
         let ask = search.ask();
         let step = search.polled(&nothing.answer(ask.from, ask.count));
@@ -311,7 +315,7 @@ fn a_server_that_answers_as_if_empty_is_not_believed() {
 fn a_jump_is_a_hole_only_when_it_is_seen_twice() {
     let down = Shown::of(1, 0..20);
     let whole = Shown::of(1, 0..40);
-    let mut search = Search::new(None, Counted { upstream: 40, destination: 20 });
+    let mut search = Search::new(None, Counted { upstream: 40, destination: 20 }, None);
     for side in [&down, &down, &whole] {
         let ask = search.ask();
         assert!(matches!(search.polled(&side.answer(ask.from, ask.count)), Step::Ask(_)));
@@ -333,7 +337,7 @@ fn a_jump_is_a_hole_only_when_it_is_seen_twice() {
 #[test]
 fn large_messages_are_asked_for_one_by_one_with_a_larger_bound() {
     let (up, down) = (Shown::of(1, 0..40), Shown::of(1, 0..30));
-    let mut search = Search::new(None, Counted::default());
+    let mut search = Search::new(None, Counted::default(), None);
     let (mut ask, mut wide, mut largest) = (search.ask(), 0, 0);
     let verdict = loop {
         // More than two messages do not fit a reply, and number 20 needs a large one.
@@ -361,7 +365,7 @@ fn large_messages_are_asked_for_one_by_one_with_a_larger_bound() {
     };
     assert_eq!(place(verdict), Place { offset: 29, from: 14, compared: 16 });
     assert_eq!((wide, largest), (2, 2), "once on each side");
-    let mut hopeless = Search::new(None, Counted::default());
+    let mut hopeless = Search::new(None, Counted::default(), None);
     let too_large = Failure::TooLarge { size: u32::MAX };
     assert!(matches!(hopeless.failed(&too_large), Step::AskAgain(_)));
     assert!(matches!(hopeless.failed(&too_large), Step::Done(Verdict::Refused(_))));
@@ -369,7 +373,7 @@ fn large_messages_are_asked_for_one_by_one_with_a_larger_bound() {
 
 #[test]
 fn a_side_that_never_answers_ends_the_search() {
-    let mut search = Search::new(None, Counted::default());
+    let mut search = Search::new(None, Counted::default(), None);
     let mut steps = 0;
     let verdict = loop {
         steps += 1;
@@ -384,16 +388,65 @@ fn a_side_that_never_answers_ends_the_search() {
 }
 
 #[test]
+fn the_place_up_to_which_both_sides_agree_is_found_in_few_questions() {
+    // Upstream lost what it had from `fork` on, and wrote others. Offsets differ by 100.
+    for (fork, copied, written) in [
+        (3_300, 3_500, 4_000),
+        (3_300, 3_500, 3_300),
+        (1, 900, 50),
+        (40, 60, 70),
+        (980, 999, 2_000),
+    ] {
+        let mut up = Shown::of(7, 0..fork);
+        up.append(10_000 + fork..10_000 + written);
+        let down = Shown::of(3, (20_000..20_100).chain(0..copied));
+        let map = Some(OffsetMap::starting(0, 100));
+        let (found, asked) = known(&up, &down, None, map.clone());
+        let (end, surplus) = (copied + 100, copied - fork);
+        let expected = Refusal::Forked { end, position: fork, surplus };
+        assert_eq!(refusal(found), expected, "{fork} of {copied}");
+        assert!(asked < 60, "{asked} questions");
+        let (accepted, _) = known(&up, &down, Some(fork), map);
+        assert_eq!(accepted, Verdict::Accepted { end, position: fork, agreed: Some(fork) });
+    }
+}
+
+#[test]
+fn a_fork_is_found_above_what_retention_took_and_in_no_log_without_one() {
+    let mut up = Shown::of(10, 0..500).retain_from(300);
+    up.append(9_000..9_400);
+    let map = || Some(OffsetMap::starting(0, 0));
+    let down = Shown::of(10, 0..800).retain_from(420);
+    let forked = refusal(known(&up, &down, None, map()).0);
+    assert_eq!(forked, Refusal::Forked { end: 800, position: 500, surplus: 300 });
+    // Nothing from before the fork is left to compare, or nothing was equal.
+    for down in [Shown::of(10, 0..800).retain_from(500), Shown::of(10, 5_000..5_800)] {
+        let refused = refusal(known(&up, &down, None, map()).0);
+        assert!(matches!(refused, Refusal::Nowhere { .. }), "{refused}");
+    }
+}
+
+#[test]
+fn what_a_destination_ends_with_says_more_than_where_both_sides_part() {
+    // Ten more of this copy were appended late, behind a foreign one.
+    let (up, down) = (Shown::of(10, 0..200), Shown::of(1, (0..100).chain([900]).chain(100..110)));
+    let refused = refusal(known(&up, &down, None, Some(OffsetMap::starting(0, 0))).0);
+    let Refusal::Nowhere { nearest: Some(near), .. } = refused else { panic!("{refused}") };
+    assert_eq!((near.offset, near.len), (109, 10));
+}
+
+#[test]
 fn the_operators_place_is_taken_where_upstream_has_it() {
     let (up, down) = (Shown::of(1, 0..40), Shown::of(1, 900..930));
     for position in [0, 17, 40] {
         let accepted = verdict(&up, &down, Some(position));
-        assert_eq!(accepted, Verdict::Accepted { end: 30, position });
+        assert_eq!(accepted, Verdict::Accepted { end: 30, position, agreed: None });
     }
     let refusal = refusal(verdict(&up, &down, Some(41)));
     assert_eq!(refusal, Refusal::BehindEnd { position: 41, upstream_end: 40 });
     let emptied = Shown::of(1, []);
-    assert_eq!(verdict(&up, &emptied, Some(9)), Verdict::Accepted { end: 0, position: 9 });
+    let accepted = Verdict::Accepted { end: 0, position: 9, agreed: None };
+    assert_eq!(verdict(&up, &emptied, Some(9)), accepted);
 }
 
 proptest! {
@@ -437,123 +490,4 @@ proptest! {
             (verdict, naive) => prop_assert!(false, "{:?}, naive {:?}", verdict, naive),
         }
     }
-}
-
-fn identity() -> Identity {
-    Identity {
-        upstream: TopicName::new("s", "a"),
-        downstream: TopicName::new("copy", "a"),
-        partition: 3,
-        upstream_created_at: 10,
-        downstream_created_at: 20,
-    }
-}
-
-fn print(number: u64) -> Fingerprint {
-    Fingerprint { id: 0, origin_timestamp: number, payload_len: 8, headers_len: 0, hash: number }
-}
-
-/// Copied up to `position` at destination offset `position + 100`, with a gap before 50.
-fn saved(position: u64) -> FeedState {
-    let lost = accepted(&identity(), None, 100, 0, 1).entry;
-    let mut map = OffsetMap::starting(0, 110);
-    map.push(50, 150);
-    FeedState {
-        epoch: 4,
-        sequence: 9,
-        position,
-        deltas: map.pieces().to_vec(),
-        last: Some(LastMessage { offset: position - 1, fingerprint: print(position - 1) }),
-        clean_stop: true,
-        ..lost
-    }
-}
-
-fn at(offset: u64) -> Place {
-    Place { offset, from: offset - 15, compared: 16 }
-}
-
-#[test]
-fn a_lost_entry_is_made_of_what_was_compared() {
-    let entry = found(&identity(), None, 300, at(199), print(199)).unwrap();
-    assert_eq!((entry.epoch, entry.position, entry.clean_stop), (1, 200, false));
-    assert_eq!(entry.deltas, [DeltaPiece { from_upstream: 184, delta: 100 }]);
-    assert_eq!(entry.last, Some(LastMessage { offset: 199, fingerprint: print(199) }));
-    assert_eq!((entry.upstream_created_at, entry.downstream_created_at), (10, 20));
-    assert_eq!(OffsetMap::from_pieces(entry.deltas).upstream(300), Some(200));
-}
-
-#[test]
-fn an_entry_that_says_the_same_is_left_alone() {
-    assert_eq!(found(&identity(), Some(&saved(200)), 300, at(199), print(199)), None);
-    let other = Identity { downstream_created_at: 21, ..identity() };
-    let entry = found(&other, Some(&saved(200)), 300, at(199), print(199)).unwrap();
-    assert_eq!((entry.downstream_created_at, entry.deltas.len()), (21, 1));
-}
-
-#[test]
-fn a_confirmed_mapping_is_kept_and_a_contradicted_one_is_not() {
-    let entry = found(&identity(), Some(&saved(190)), 300, at(199), print(199)).unwrap();
-    assert_eq!((entry.epoch, entry.sequence, entry.deltas.len()), (5, 10, 2));
-    assert_eq!(entry.counters.messages, 10, "acked, but not yet saved");
-    let entry = found(&identity(), Some(&saved(200)), 400, at(199), print(199)).unwrap();
-    assert_eq!(entry.deltas, [DeltaPiece { from_upstream: 184, delta: 200 }]);
-    assert!(entry.version() > saved(200).version());
-}
-
-#[test]
-fn what_the_operator_skips_is_a_gap_record() {
-    let Accepted { entry, gap, repeats } = accepted_at(&saved(200), 300, 230);
-    let expected = Gap { first: 200, last: 229, found_at: 77 };
-    assert_eq!((gap, repeats), (Some(expected), None));
-    assert_eq!(entry.gaps.last(), Some(&expected));
-    assert_eq!((entry.counters.gaps, entry.counters.gap_messages), (1, 30));
-    assert_eq!(entry.deltas, [DeltaPiece { from_upstream: 230, delta: 70 }]);
-    assert_eq!((entry.position, entry.last, entry.clean_stop), (230, None, false));
-}
-
-#[test]
-fn what_the_operator_repeats_is_named_and_counted_as_a_reset() {
-    let Accepted { entry, gap, repeats } = accepted_at(&saved(200), 300, 150);
-    let expected = Repeat { first: 150, last: 199, found_at: 77 };
-    assert_eq!((gap, repeats), (None, Some(expected)));
-    assert_eq!((entry.repeats.as_slice(), entry.gaps.len()), (&[expected][..], 0));
-    assert_eq!((entry.position, entry.epoch), (150, 5));
-    assert_eq!(entry.counters.resets, saved(200).counters.resets + 1);
-}
-
-#[test]
-fn offsets_of_a_topic_that_is_no_more_are_not_compared() {
-    let old = FeedState { upstream_created_at: 9, ..saved(200) };
-    let Accepted { entry, gap, repeats } = accepted_at(&old, 300, 7);
-    assert_eq!((gap, repeats, entry.position), (None, None, 7));
-    assert_eq!(entry.upstream_created_at, 10);
-}
-
-#[test]
-fn records_stay_bounded() {
-    let mut full = saved(200);
-    full.gaps = vec![Gap { first: 1, last: 2, found_at: 3 }; MAX_GAPS];
-    let entry = accepted_at(&full, 300, 201).entry;
-    assert_eq!(entry.gaps.len(), MAX_GAPS);
-    assert_eq!(entry.gaps.last().unwrap().first, 200);
-    full.repeats = vec![Repeat { first: 1, last: 2, found_at: 3 }; MAX_GAPS];
-    let entry = accepted_at(&full, 300, 150).entry;
-    assert_eq!(entry.repeats.len(), MAX_GAPS);
-    assert_eq!(entry.repeats.last().unwrap().first, 150);
-}
-
-fn accepted_at(saved: &FeedState, end: u64, position: u64) -> Accepted {
-    accepted(&identity(), Some(saved), end, position, 77)
-}
-
-#[test]
-fn a_distance_that_became_smaller_is_a_hole_and_a_shorter_destination_is_none() {
-    // Saved is that upstream 200 goes to 300.
-    let saved = saved(200);
-    assert_eq!(missing(&identity(), Some(&saved), 290, 200), Some(10), "ten are not there");
-    assert_eq!(missing(&identity(), Some(&saved), 290, 190), None, "a lost tail alone");
-    assert_eq!(missing(&identity(), Some(&saved), 300, 200), None);
-    assert_eq!(missing(&identity(), Some(&saved), 310, 200), None, "others wrote before");
-    assert_eq!(missing(&identity(), None, 290, 200), None, "nothing to compare with");
 }

@@ -68,6 +68,9 @@ fn swallow(
     envelope: &mut Envelope,
     files: &mut HashMap<u32, Vec<u8>>,
 ) -> Option<()> {
+    if let Some(row) = stream.inserted(body) {
+        return take(Item::Row(row), envelope, files).map(drop);
+    }
     let mut read = take(stream.message(body).ok()?, envelope, files)?;
     loop {
         if let Some(bytes) = read.take() {
@@ -334,7 +337,8 @@ impl Database {
     fn rows(&self, sql: &str) -> Vec<Rows> {
         let end = format!("0/{:X}", self.next + 0x1000);
         let slot = format!("0/{:X}", self.told.max(BEGIN));
-        let table: [(&str, &str); 11] = [
+        let table: [(&str, &str); 12] = [
+            ("oid", "16400"),
             ("root_schema", "public"),
             ("root_name", "orders"),
             ("schema", "public"),

@@ -290,6 +290,16 @@ impl Destination {
         }
     }
 
+    /// Neither reads nor answers, or goes on, where it is a broker in this process.
+    pub fn stand_still(&self, still: bool) {
+        if let DestinationEnd::Loopback(broker) = &self.end {
+            match still {
+                true => broker.control().pause(),
+                false => broker.control().resume(),
+            }
+        }
+    }
+
     /// Remembers each message from now on, where it is a broker in this process.
     pub fn watch(&self) {
         if let DestinationEnd::Loopback(broker) = &self.end {
@@ -311,9 +321,7 @@ fn start(round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
     if !round_trip.is_zero() {
-        for scope in [Scope::polls(), Scope::sends()] {
-            broker.control().fault(Fault::Slow(round_trip), scope, Times::UntilCleared);
-        }
+        broker.control().fault(Fault::Slow(round_trip), Scope::any(), Times::UntilCleared);
     }
     Ok(broker)
 }

@@ -27,11 +27,13 @@ pub struct Ran {
 }
 
 impl Ran {
-    fn rate(&self) -> f64 {
+    /// Messages a second.
+    pub fn rate(&self) -> f64 {
         self.counted as f64 / self.elapsed.as_secs_f64()
     }
 
-    fn cpu_per_million(&self) -> f64 {
+    /// Processor seconds of a million messages.
+    pub fn cpu_per_million(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }
 

@@ -13,6 +13,7 @@ mod copy;
 mod figures;
 pub mod idle;
 mod side;
+pub mod strain;
 
 use std::time::{Duration, Instant};
 
@@ -95,7 +96,7 @@ pub struct RelayArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
     pub down: Option<Endpoint>,
-    /// Milliseconds by which built-in brokers answer polls and sends later
+    /// Milliseconds by which built-in brokers answer later
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
           value_parser = clap::value_parser!(u64).range(0..=10_000))]
     pub round_trip: u64,
@@ -146,13 +147,24 @@ pub struct Setting {
     pub verify: bool,
     /// Bound of one poll.
     pub max_batch_bytes: u64,
+    /// `state_interval`, where it is not the daemon's own.
+    pub state_interval: Option<Duration>,
+    /// What a sync of the state directory takes longer.
+    pub sync: Option<Duration>,
 }
 
 impl Setting {
     /// One partition of small messages, everything else as the daemon has it.
     pub fn usual() -> Setting {
         let shape = Shape { size: 100, record: 1, partitions: 1 };
-        Setting { shape, shards: 1, verify: true, max_batch_bytes: 8 << 20 }
+        Setting {
+            shape,
+            shards: 1,
+            verify: true,
+            max_batch_bytes: 8 << 20,
+            state_interval: None,
+            sync: None,
+        }
     }
 
     /// `max_buffered_bytes`: the default, and more where partitions need it.
@@ -237,6 +249,7 @@ impl Bench {
                 shards: args.shards,
                 verify: args.verify == Switch::On,
                 max_batch_bytes: args.max_batch_bytes,
+                ..Setting::usual()
             },
             peer: match args.peer {
                 Peer::Sdk => Some(Who::Sdk),

@@ -15,6 +15,7 @@ use super::copy::{DOWN, UP};
 use super::{Setting, Shape};
 use crate::cli::demo::process::{Ended, Process, Signal};
 use crate::cli::scratch::Scratch;
+use crate::shard::driver::files::FAULTS_ENV;
 
 /// An orderly stop is bounded by itself; this is above its bound.
 const STOP_LIMIT: Duration = Duration::from_secs(45);
@@ -68,6 +69,9 @@ impl Side {
                 write_private(&file, &text).map_err(BenchError::machine("a configuration file"))?;
                 let mut command = itself()?;
                 command.arg("run").arg("--config").arg(file);
+                if let Some(sync) = setting.sync {
+                    command.env(FAULTS_ENV, format!("sync:pause={}", sync.as_millis()));
+                }
                 command
             }
             Who::Copy => {
@@ -192,10 +196,13 @@ fn config(
     config += &cluster("downstream", destination.endpoint());
     config += &format!(
         "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n\
-         verify_checksums = {}\nmax_batch_bytes = \"{}\"\n\
-         include = [\n",
+         verify_checksums = {}\nmax_batch_bytes = \"{}\"\n",
         setting.verify, setting.max_batch_bytes,
     );
+    if let Some(interval) = setting.state_interval {
+        config += &format!("state_interval = \"{}s\"\n", interval.as_secs());
+    }
+    config += "include = [\n";
     let stream = text(upstream.stream());
     for (from, to) in upstream.pairs(destination) {
         let (from, to) = (text(&from), text(&to));
@@ -217,6 +224,8 @@ mod tests {
                 shards: 2,
                 verify: false,
                 max_batch_bytes: 1 << 20,
+                state_interval: Some(Duration::from_secs(3_600)),
+                sync: None,
             };
             let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO).unwrap();
             let destination = upstream.destination().unwrap();

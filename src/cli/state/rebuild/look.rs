@@ -1,5 +1,6 @@
 //! Asks both clusters what the searches want to know. Decides nothing.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use crate::shard::event::Failure;
 use crate::shard::provision::Trouble;
 use crate::shard::rebuild::entry::Identity;
 use crate::shard::rebuild::{Ask, Counted, Search, Side, Step, Verdict, end_of};
+use crate::statefile::FeedState;
 
 /// Pause before a question is repeated.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
@@ -28,8 +30,10 @@ pub(super) struct Wanted<'a> {
     pub source: &'a MirrorPlan,
     /// Everything of the source without it.
     pub selection: Option<Selection<'a>>,
-    /// The operator's place.
-    pub accept: Option<u64>,
+    /// The operator's places, the next upstream offset by partition; then only these are looked at.
+    pub accept: &'a BTreeMap<u32, u64>,
+    /// The newest entry of every partition.
+    pub saved: &'a [FeedState],
     /// Nobody watches.
     pub quiet: bool,
 }
@@ -144,7 +148,11 @@ impl Links {
             looked.push(missing(&topic.downstream, &source.to.key, to_do));
             return Ok(());
         };
-        let partitions = only.map_or(0..up.partitions_count, |only| only..only.saturating_add(1));
+        let partitions: Vec<u32> = match only {
+            _ if !wanted.accept.is_empty() => wanted.accept.keys().copied().collect(),
+            Some(only) => vec![only],
+            None => (0..up.partitions_count).collect(),
+        };
         for partition in partitions {
             let answer = if partition >= up.partitions_count {
                 let (name, has) = (&topic.upstream, up.partitions_count);
@@ -173,7 +181,8 @@ impl Links {
             upstream_created_at: up.created_at,
             downstream_created_at: down.created_at,
         };
-        if partition >= down.partitions_count && wanted.accept.is_some() {
+        let accept = wanted.accept.get(&partition).copied();
+        if partition >= down.partitions_count && accept.is_some() {
             let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
             return Ok(Answer::Missing(why, "add the partition to the destination first"));
         }
@@ -185,7 +194,10 @@ impl Links {
             Counted { upstream: messages(up, partition), destination: messages(down, partition) };
         let name = &topic.downstream;
         self.go_to_authority(wanted.source, name, partition, down.created_at).await?;
-        let verdict = self.search(wanted, topic, partition, counted).await?;
+        let saved = wanted.saved.iter().find(|saved| identity.is_of(saved));
+        let map = saved.map(FeedState::map);
+        let search = Search::new(accept, counted, map);
+        let verdict = self.search(wanted, topic, partition, search).await?;
         Ok(Answer::Verdict(identity, verdict))
     }
 
@@ -194,9 +206,8 @@ impl Links {
         wanted: Wanted<'_>,
         topic: &TopicPlan,
         partition: u32,
-        counted: Counted,
+        mut search: Search,
     ) -> Result<Verdict, String> {
-        let mut search = Search::new(wanted.accept, counted);
         let mut told_at = Instant::now();
         let mut ask = search.ask();
         loop {

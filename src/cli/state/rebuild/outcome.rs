@@ -1,10 +1,12 @@
 //! What follows for one partition from what was found and what is saved, for people and for
 //! programs. No I/O.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
 use super::look::{Answer, Looked};
-use crate::batch::{Gap, OffsetMap, Repeat, TopicName};
+use crate::batch::{Gap, Repeat, TopicName};
 use crate::cli::report::table;
 use crate::config::TopicPlan;
 use crate::shard::rebuild::entry::{Accepted, Identity, accepted, found, missing};
@@ -35,6 +37,8 @@ pub(super) struct Outcome {
     advice: String,
     /// Upstream offsets that could be meant, each the next one to copy.
     candidates: Vec<u64>,
+    /// The one of them up to which both sides agree; others are guesses.
+    agreed: Option<u64>,
 }
 
 /// How a partition came off.
@@ -86,6 +90,7 @@ impl Outcome {
             said: String::new(),
             advice: String::new(),
             candidates: Vec::new(),
+            agreed: None,
         };
         match looked.answer {
             Answer::Missing(why, to_do) => {
@@ -129,9 +134,9 @@ impl Outcome {
                 };
                 self.said = thin(place, tail);
             }
-            Verdict::Accepted { end, position } => {
+            Verdict::Accepted { end, position, agreed } => {
                 let Accepted { entry, gap, repeats } =
-                    accepted(identity, saved, end, position, now);
+                    accepted(identity, saved, end, position, agreed, now);
                 self.end = Some(end);
                 (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
                 self.kind = Kind::Accepted;
@@ -148,16 +153,16 @@ impl Outcome {
                 self.advice = refusal.advice();
                 self.end = end_in(&refusal);
                 self.candidates = candidates(&refusal);
+                if let Refusal::Forked { position, .. } = refusal {
+                    self.agreed = Some(position);
+                }
             }
         }
     }
 
     fn empty(&mut self, saved: Option<&FeedState>) {
         self.end = Some(0);
-        let known = saved.map_or(0, |saved| {
-            let map = OffsetMap::from_pieces(saved.deltas.clone());
-            map.downstream(saved.position).unwrap_or(0)
-        });
+        let known = saved.and_then(|saved| saved.map().downstream(saved.position)).unwrap_or(0);
         if known > 0 {
             self.said = format!("the destination is empty; saved is that it ends at {known}");
             self.advice = "restore it, or set on_destination_lost; or name the next upstream \
@@ -254,7 +259,25 @@ pub(super) fn text(outcomes: &[Outcome]) -> String {
             text.push_str(&format!("  to do: {}\n", outcome.advice));
         }
     }
-    text
+    text + &together(outcomes)
+}
+
+/// Where both sides of several partitions of a topic agree up to a place: all of them in one
+/// command. A guess is not among them, somebody has to look at it.
+fn together(outcomes: &[Outcome]) -> String {
+    let mut topics: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for outcome in outcomes {
+        if let (Some(partition), Some(place)) = (outcome.partition, outcome.agreed) {
+            let places = topics.entry(outcome.upstream.to_string()).or_default();
+            places.push(format!("{partition}:{place}"));
+        }
+    }
+    let several = topics.into_iter().filter(|(_, places)| places.len() > 1);
+    let line = |(topic, places): (String, Vec<String>)| {
+        let places = places.join(",");
+        format!("{topic}: all these places at once: --topic {topic} --accept-tail {places}\n")
+    };
+    several.map(line).collect()
 }
 
 fn span(first: u64, last: u64) -> Value {
@@ -299,6 +322,7 @@ fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> String {
 fn end_in(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::Nowhere { end, .. }
+        | Refusal::Forked { end, .. }
         | Refusal::TwoPlaces { end, .. }
         | Refusal::TooFew { end, .. } => Some(*end),
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => None,
@@ -310,6 +334,7 @@ fn candidates(refusal: &Refusal) -> Vec<u64> {
         Refusal::Nowhere { nearest, .. } => {
             nearest.iter().map(|nearest| nearest.offset + 1).collect()
         }
+        Refusal::Forked { position, .. } => vec![*position],
         Refusal::TwoPlaces { first, second, .. } => vec![first.offset + 1, second.offset + 1],
         Refusal::TooFew { place, .. } => vec![place.offset + 1],
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => Vec::new(),

@@ -5,6 +5,7 @@ use crate::config::PayloadFormat;
 use crate::ingest::postgres_cdc::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
+use crate::pg_wire::value::json_least;
 
 impl Envelope {
     pub(super) fn column(
@@ -24,7 +25,7 @@ impl Envelope {
                 lsn: row.tx.final_lsn,
             });
         };
-        let json = matches!(format, PayloadFormat::JsonDirect | PayloadFormat::Jsonb);
+        let json = is_json(format);
         let value = match row.column(index) {
             None => return Ok(Rendered::Nothing(NoPayload::NoRow)),
             Some(Column::Unchanged) => return Ok(Rendered::Nothing(NoPayload::Unchanged)),
@@ -54,6 +55,28 @@ impl Envelope {
         }
         Ok(Rendered::Payload { odd_values })
     }
+}
+
+/// Bytes that the payload has at least.
+pub(super) fn column_least(row: &Row<'_, '_>, name: &str, format: PayloadFormat) -> usize {
+    let columns = &row.relation.columns;
+    let found = columns.iter().enumerate().find(|(_, column)| column.name == name);
+    let Some((value, place)) = found.and_then(|(index, at)| Some((row.column(index)?, at))) else {
+        return 0;
+    };
+    match value {
+        _ if is_json(format) => json_least(place.form, value),
+        // Two digits a byte.
+        Column::Text(text) if place.type_oid == oid::BYTEA && format != PayloadFormat::Text => {
+            text.len().saturating_sub(2) / 2
+        }
+        Column::Text(bytes) | Column::Binary(bytes) => bytes.len(),
+        Column::Null | Column::Unchanged => 0,
+    }
+}
+
+fn is_json(format: PayloadFormat) -> bool {
+    matches!(format, PayloadFormat::JsonDirect | PayloadFormat::Jsonb)
 }
 
 /// Appends a value as bytes or as text.

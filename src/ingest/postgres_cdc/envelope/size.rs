@@ -1,6 +1,7 @@
 //! How long the payload of a large row is at least, before it is written: a value of control
 //! characters grows sixfold as JSON, and nothing that fits no frame is to be built (G6).
 
+use super::column::column_least;
 use super::{Envelope, Row};
 use crate::config::EnvelopePlan;
 use crate::iggy_wire::frame::MAX_REQUEST;
@@ -25,19 +26,30 @@ impl Envelope {
         if wire(row.new) + wire(old) < LARGE {
             return None;
         }
-        let both = matches!(self.options.form, EnvelopePlan::Record) || row.new.is_none();
-        let tuples = [row.new, old.filter(|_| both)];
-        let least = tuples.into_iter().flatten().map(|tuple| least(row, tuple, strip)).sum();
+        let least = self.least(row, strip);
         if least > MAX_REQUEST {
             return Some(least);
         }
-        out.reserve_exact(least + LARGE);
+        if least >= LARGE {
+            out.reserve_exact(least + LARGE);
+        }
         None
+    }
+
+    /// Only what is sent counts.
+    #[cold]
+    fn least(&self, row: &Row<'_, '_>, strip: &[usize]) -> usize {
+        let of = |tuple| object_least(row, tuple, strip);
+        let old = row.old.map(|(_, old)| old);
+        match &self.options.form {
+            EnvelopePlan::Record => row.new.map_or(0, of) + old.map_or(0, of),
+            EnvelopePlan::Flat => row.new.or(old).map_or(0, of),
+            EnvelopePlan::Column { column, format } => column_least(row, column, *format),
+        }
     }
 }
 
-#[cold]
-fn least(row: &Row<'_, '_>, tuple: Tuple<'_>, strip: &[usize]) -> usize {
+fn object_least(row: &Row<'_, '_>, tuple: Tuple<'_>, strip: &[usize]) -> usize {
     let columns = tuple.iter().zip(&row.relation.columns).enumerate();
     let kept = columns.filter(|(index, _)| !strip.contains(index));
     kept.map(|(_, (value, column))| json_least(column.form, value)).sum()

@@ -297,6 +297,40 @@ fn a_row_that_fits_no_frame_is_told_before_it_is_written() {
 }
 
 #[test]
+fn of_a_row_with_a_payload_column_only_that_column_has_to_fit() {
+    // Escaped, each of these would be 80 MB.
+    let (large, half) = ("\n".repeat(40 << 20), format!("\\x{}", "00".repeat(40 << 20)));
+    let row = tuple(&[text("1"), text("a"), text(&large), text(&half), text("2")]);
+    let relations = relations(false);
+    for (op, new, old) in [
+        (Op::Insert, Some(&row), None),
+        (Op::Update, Some(&row), Some((OldKind::Full, &row))),
+        (Op::Delete, None, Some((OldKind::Full, &row))),
+    ] {
+        let case = Case { op, new, old };
+        for (name, format, length) in [
+            ("userName", PayloadFormat::Text, 1),
+            ("doc", PayloadFormat::Jsonb, 1),
+            ("body", PayloadFormat::Text, 40 << 20),
+            ("body", PayloadFormat::Raw, 40 << 20),
+            ("raw", PayloadFormat::Bytea, 40 << 20),
+        ] {
+            let mut out = Vec::new();
+            let rendered = column(name, format).render(&mut out, &case.row(&relations), &[]);
+            assert_eq!(rendered, Ok(Rendered::Payload { odd_values: 0 }), "{name} {format:?}");
+            assert_eq!(out.len(), length, "{name} {format:?}");
+            assert!(out.capacity() <= length + (4 << 20), "{name}: {}", out.capacity());
+        }
+        for (name, format) in [("body", PayloadFormat::JsonDirect), ("raw", PayloadFormat::Text)] {
+            let mut out = Vec::new();
+            let rendered = column(name, format).render(&mut out, &case.row(&relations), &[]);
+            assert!(matches!(rendered, Ok(Rendered::TooLarge { least }) if least >= 80 << 20));
+            assert_eq!(out.capacity(), 0, "nothing was built");
+        }
+    }
+}
+
+#[test]
 fn one_column_is_the_payload_in_each_format() {
     let new = full_row();
     let case = Case { op: Op::Insert, new: Some(&new), old: None };

@@ -1,6 +1,7 @@
 //! The answers to set-up's questions as values. A value that does not read is a finding of its
 //! own: a pooler or a fork of Postgres answers in another way.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -101,6 +102,8 @@ pub struct Published {
 /// A table, or a partition below it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
+    /// Its number.
+    pub oid: u32,
     /// The table that was asked for.
     pub root: TableName,
     /// This one.
@@ -165,8 +168,12 @@ pub struct ColumnFact {
     pub key: bool,
 }
 
-/// The tables of these columns.
-pub fn table_facts(columns: &[ColumnFact]) -> Vec<TableFact> {
+/// The tables that were asked for, with their columns as far as these were: so they are in a log
+/// that ends at `as_of`.
+pub fn table_facts(tables: &[Table], columns: &[ColumnFact], as_of: Lsn) -> Vec<TableFact> {
+    let roots = tables.iter().filter(|table| table.is_root);
+    let mut oids: BTreeMap<&TableName, u32> =
+        roots.map(|table| (&table.table, table.oid)).collect();
     let mut facts: Vec<TableFact> = Vec::new();
     for column in columns {
         let TableName { schema, name } = &column.table;
@@ -174,6 +181,8 @@ pub fn table_facts(columns: &[ColumnFact]) -> Vec<TableFact> {
             facts.push(TableFact {
                 schema: schema.clone(),
                 name: name.clone(),
+                oid: oids.remove(&column.table).unwrap_or(0),
+                as_of,
                 full: column.full,
                 columns: Vec::new(),
             });
@@ -186,6 +195,14 @@ pub fn table_facts(columns: &[ColumnFact]) -> Vec<TableFact> {
             });
         }
     }
+    facts.extend(oids.into_iter().map(|(TableName { schema, name }, oid)| TableFact {
+        schema: schema.clone(),
+        name: name.clone(),
+        oid,
+        as_of,
+        full: false,
+        columns: Vec::new(),
+    }));
     facts
 }
 
@@ -373,6 +390,7 @@ impl Table {
     pub fn read(answer: &[Rows]) -> Result<Vec<Table>, Finding> {
         Answer::new("tables", answer).read(|row| {
             Ok(Table {
+                oid: row.parsed("oid")?,
                 root: row.table("root_schema", "root_name")?,
                 table: row.table("schema", "name")?,
                 is_root: row.flag("is_root")?,

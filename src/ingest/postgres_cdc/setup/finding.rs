@@ -85,10 +85,29 @@ impl Finding {
         Finding::new(Level::Refusal, code, found, wanted, fix)
     }
 
+    /// The same of a standby. No verdict is the last one there: what it lacks may come with its
+    /// primary's log, and it may be promoted.
+    pub(super) fn of_standby(mut self) -> Finding {
+        if self.level == Level::Refusal {
+            self.level = Level::Wait;
+            self.found.push_str(" (the server is a standby)");
+        }
+        self
+    }
+
     /// A query that failed while `doing`.
     pub(super) fn of_error(doing: &str, error: &ServerError) -> Finding {
         let class = error.code.get(..2).unwrap_or_default();
         let (level, code, fix) = match (class, error.code.as_str()) {
+            _ if is_in_recovery(error) => {
+                (Level::Wait, "standby", "connect to the primary, or promote this one")
+            }
+            (_, "25006") => (
+                Level::Wait,
+                "server_read_only",
+                "let the server take writes again (default_transaction_read_only), connect to one \
+                 that does, or make slot and publication by hand",
+            ),
             (_, "42501") => (
                 Level::Refusal,
                 "privilege_missing",
@@ -101,6 +120,11 @@ impl Finding {
             (_, "53400") => {
                 (Level::Wait, "slots_exhausted", "raise max_replication_slots or drop an old slot")
             }
+            (_, "42710") => (
+                Level::Wait,
+                "made_meanwhile",
+                "nothing, set-up begins again and looks at what is there now",
+            ),
             (_, "55006") => (Level::Wait, "slot_active", "stop the other client of the slot"),
             ("57" | "08" | "53" | "40", _) => {
                 (Level::Wait, "server_unavailable", "nothing, it is tried again")
@@ -112,4 +136,10 @@ impl Finding {
         };
         Finding::new(level, code, format!("{doing}: {error}"), "", fix)
     }
+}
+
+/// Whether the server refused because it is a standby. Set-up asks before; behind a proxy the other
+/// session may lead to another server.
+pub(super) fn is_in_recovery(error: &ServerError) -> bool {
+    matches!(error.code.as_str(), "0A000" | "55000") && error.message.contains("recovery")
 }

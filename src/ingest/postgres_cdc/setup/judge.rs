@@ -22,6 +22,16 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "upgrade the server",
         ));
     }
+    // First: what else is wrong with it says little about the primary.
+    if server.standby && server.version < 160_000 {
+        findings.push(Finding::new(
+            Level::Wait,
+            "standby",
+            "the server is a standby",
+            "a primary; standbys decode from Postgres 16 on",
+            "connect to the primary, or promote this one: it is followed then",
+        ));
+    }
     if server.wal_level != "logical" {
         findings.push(Finding::refusal(
             "wal_level",
@@ -38,14 +48,6 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             format!("the connection leads to database {:?}", server.database),
             format!("{database:?}, of which the saved position is"),
             "connect to that database, or forget the position with `tidegate state reset`",
-        ));
-    }
-    if server.standby && server.version < 160_000 {
-        findings.push(Finding::refusal(
-            "standby",
-            "the server is a standby",
-            "a primary; standbys decode from Postgres 16 on",
-            "connect to the primary",
         ));
     }
     if server.encoding == "SQL_ASCII" {
@@ -374,12 +376,7 @@ fn membership(
             ));
             continue;
         }
-        findings.push(Finding::refusal(
-            "table_not_published",
-            format!("{name} is in `tables` and not in {}", names(options)),
-            "every table in `tables`: its changes would be missing without a word",
-            format!("ALTER PUBLICATION {} ADD TABLE {}", first_name(options), quoted(name)),
-        ));
+        findings.push(unpublished(name, &options.publication));
     }
     let others: Vec<String> = published
         .iter()
@@ -396,6 +393,16 @@ fn membership(
         ));
     }
     findings
+}
+
+/// A table of `tables` whose changes the server does not send.
+pub fn unpublished(name: &TableName, publication: &str) -> Finding {
+    Finding::refusal(
+        "table_not_published",
+        format!("{name} is in `tables` and not in publication {publication:?}"),
+        "every table in `tables`: what is written to it before it is added never comes",
+        format!("ALTER PUBLICATION {} ADD TABLE {}", quote_identifier(publication), quoted(name)),
+    )
 }
 
 /// A publication that has to be made by us, or by somebody else.

@@ -4,6 +4,7 @@
 use std::fmt::Write;
 
 use crate::config::{Operations, TableName};
+use crate::ingest::postgres_cdc::test_lines::TableFact;
 use crate::pg_wire::query::{quote_identifier, quote_literal};
 
 /// About the server and the role. One row.
@@ -103,7 +104,7 @@ pub fn tables(which: Which<'_>) -> String {
          parts AS (SELECT root, root AS relid FROM asked UNION SELECT a.root, t.relid \
          FROM asked a, LATERAL pg_catalog.pg_partition_tree(a.root) t) \
          SELECT rn.nspname AS root_schema, r.relname AS root_name, n.nspname AS schema, \
-         c.relname AS name, c.oid = r.oid AS is_root, c.relkind AS kind, \
+         c.relname AS name, c.oid, c.oid = r.oid AS is_root, c.relkind AS kind, \
          c.relpersistence AS persistence, c.relreplident AS identity, \
          pg_catalog.pg_has_role(c.relowner, 'USAGE') AS owned, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary \
@@ -185,16 +186,50 @@ pub fn abort_creation(slot: &str) -> String {
     )
 }
 
-/// How much log a slot keeps, and for how long it may (P11).
+/// How much log a slot keeps, for how long it may, and who is oldest of those that may be why
+/// (P11).
 pub fn watch(slot: &str, version: u32) -> String {
     let reason = if version >= 170_000 { "invalidation_reason" } else { "NULL" };
     format!(
         "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
          THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END \
          AS wal_end, \
-         restart_lsn, confirmed_flush_lsn, wal_status, safe_wal_size, {reason} AS invalid \
+         restart_lsn, confirmed_flush_lsn, wal_status, safe_wal_size, {reason} AS invalid, \
+         (SELECT pg_catalog.format('%s (%s, for %s)', who, what, since) \
+         FROM ({BLOCKERS}) b LIMIT 1) \
+         AS oldest \
          FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
         quote_literal(slot)
+    )
+}
+
+/// What became of the tables of `facts`: what is called so now, and whether that is in the
+/// publication, if one is asked for. A publication that is gone is told by the stream.
+pub fn names(facts: &[TableFact], publication: Option<&str>) -> String {
+    let table = |fact: &TableFact| {
+        let (schema, name) = (quote_literal(&fact.schema), quote_literal(&fact.name));
+        format!(
+            "({}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)",
+            fact.oid
+        )
+    };
+    let tables: Vec<String> = facts.iter().map(table).collect();
+    let is_published = publication.map(quote_literal).map_or("true".to_owned(), |publication| {
+        format!(
+            "NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname = {publication}) \
+             OR (k.schema, k.name) IN (SELECT schemaname, tablename \
+             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})"
+        )
+    });
+    format!(
+        "WITH known (id, schema, name) AS (VALUES {}) \
+         SELECT k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
+         EXISTS (SELECT FROM pg_catalog.pg_class t JOIN pg_catalog.pg_namespace s \
+         ON s.oid = t.relnamespace WHERE s.nspname = k.schema AND t.relname = k.name) AS is_there, \
+         {is_published} AS is_published \
+         FROM known k LEFT JOIN pg_catalog.pg_class c ON c.oid = k.id \
+         LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 1, 2",
+        tables.join(", ")
     )
 }
 

@@ -173,7 +173,7 @@ pub struct SetupDone {
     pub config_hash: u64,
     /// Values come in binary form.
     pub binary: bool,
-    /// What is known of the tables, for test_decoding.
+    /// What is known of the tables.
     pub facts: Vec<TableFact>,
     /// What should be known.
     pub notes: Vec<Finding>,

@@ -3,167 +3,15 @@
 mod refusals;
 mod waiting;
 
+use super::fixture::{
+    Fake, SYSTEM, column_record, error, lsn, publication_record, published, rows, set, table,
+    table_record,
+};
 use super::*;
 use crate::config::TableName;
 use crate::pg_wire::Notice;
 
-pub(crate) const SYSTEM: u64 = 7_523_190_467_211_098_765;
-
-/// Answers to the questions, and what was asked.
-#[derive(Clone, Debug)]
-pub(crate) struct Fake {
-    pub server: Vec<(&'static str, String)>,
-    pub timeline: u32,
-    pub wal_end: Lsn,
-    pub history: Result<String, ServerError>,
-    pub slot: Option<Vec<(&'static str, Option<String>)>>,
-    pub publications: Vec<Vec<(&'static str, String)>>,
-    pub published: Vec<[Option<String>; 4]>,
-    pub tables: Vec<Vec<(&'static str, String)>>,
-    pub columns: Vec<Vec<(&'static str, String)>>,
-    pub asked: Vec<Ask>,
-    pub waits: Vec<Duration>,
-}
-
-fn error(code: &str, message: &str) -> ServerError {
-    let (code, message) = (code.to_owned(), message.to_owned());
-    ServerError(Box::new(Notice { severity: "ERROR".into(), code, message, ..Notice::default() }))
-}
-
-fn lsn(text: &str) -> Lsn {
-    text.parse().unwrap()
-}
-
-fn rows(columns: &[&str], rows: Vec<Vec<Option<String>>>) -> Vec<Rows> {
-    vec![Rows { columns: columns.iter().map(|c| (*c).to_owned()).collect(), rows }]
-}
-
-fn records(records: &[Vec<(&'static str, String)>]) -> Vec<Rows> {
-    let columns: Vec<&str> =
-        records.first().map(|row| row.iter().map(|(name, _)| *name).collect()).unwrap_or_default();
-    let values = records.iter().map(|row| row.iter().map(|(_, v)| Some(v.clone())).collect());
-    rows(&columns, values.collect())
-}
-
-fn set(record: &mut [(&'static str, String)], name: &str, value: &str) {
-    let field = record.iter_mut().find(|(column, _)| *column == name);
-    field.unwrap_or_else(|| panic!("{name}")).1 = value.to_owned();
-}
-
-fn table(name: &str) -> TableName {
-    TableName { schema: "public".into(), name: name.into() }
-}
-
-fn table_record(name: &str) -> Vec<(&'static str, String)> {
-    let text = |text: &str| text.to_owned();
-    vec![
-        ("root_schema", text("public")),
-        ("root_name", text(name)),
-        ("schema", text("public")),
-        ("name", text(name)),
-        ("is_root", text("t")),
-        ("kind", text("r")),
-        ("persistence", text("p")),
-        ("identity", text("d")),
-        ("owned", text("t")),
-        ("has_key", text("t")),
-        ("has_index", text("f")),
-    ]
-}
-
-fn publication_record(name: &str) -> Vec<(&'static str, String)> {
-    let text = |text: &str| text.to_owned();
-    vec![
-        ("name", text(name)),
-        ("all_tables", text("f")),
-        ("insert", text("t")),
-        ("update", text("t")),
-        ("delete", text("t")),
-        ("truncate", text("t")),
-        ("via_root", text("f")),
-        ("age", text("500")),
-    ]
-}
-
-fn column_record(name: &str, type_oid: u32) -> Vec<(&'static str, String)> {
-    let text = |text: &str| text.to_owned();
-    vec![
-        ("schema", text("public")),
-        ("name", text("orders")),
-        ("is_full", text("f")),
-        ("column", text(name)),
-        ("type_name", text("some type")),
-        ("type_oid", type_oid.to_string()),
-        ("is_long", text(if type_oid == 25 { "t" } else { "f" })),
-        ("generated", text("f")),
-        ("key", text(if name == "id" { "t" } else { "f" })),
-    ]
-}
-
-fn published(publication: &str, name: &str, columns: &str) -> [Option<String>; 4] {
-    [publication, "public", name, columns].map(|text| Some(text.to_owned()))
-}
-
 impl Fake {
-    /// A healthy database with table orders and neither slot nor publication.
-    pub fn new() -> Fake {
-        let text = |text: &str| text.to_owned();
-        Fake {
-            server: vec![
-                ("version", text("150018")),
-                ("database", text("shop")),
-                ("role", text("tidegate")),
-                ("wal_level", text("logical")),
-                ("sender_timeout", text("60000")),
-                ("max_slots", text("10")),
-                ("slots", text("1")),
-                ("max_senders", text("10")),
-                ("senders", text("1")),
-                ("keep_size", text("1024")),
-                ("standby", text("f")),
-                ("encoding", text("UTF8")),
-                ("may_create", text("t")),
-            ],
-            timeline: 1,
-            wal_end: lsn("0/5000"),
-            history: Ok(String::new()),
-            slot: None,
-            publications: Vec::new(),
-            published: Vec::new(),
-            tables: vec![table_record("orders")],
-            columns: vec![column_record("id", 23), column_record("note", 25)],
-            asked: Vec::new(),
-            waits: Vec::new(),
-        }
-    }
-
-    /// The same after a first start.
-    pub fn set_up() -> Fake {
-        let text = |text: &str| Some(text.to_owned());
-        let slot = vec![
-            ("plugin", text("pgoutput")),
-            ("slot_type", text("logical")),
-            ("database", text("shop")),
-            ("temporary", text("f")),
-            ("active", text("f")),
-            ("active_pid", None),
-            ("restart_lsn", text("0/2000")),
-            ("confirmed_flush_lsn", text("0/3000")),
-            ("wal_status", text("reserved")),
-            ("safe_wal_size", None),
-            ("two_phase", text("f")),
-            ("invalid", None),
-            ("age", text("100")),
-            ("client_addr", None),
-            ("application_name", None),
-        ];
-        let mut fake = Fake::new();
-        fake.slot = Some(slot);
-        fake.publications = vec![publication_record("pub")];
-        fake.published = vec![published("pub", "orders", "{id,note}")];
-        fake
-    }
-
     fn with_slot(mut self, name: &str, value: Option<&str>) -> Fake {
         let slot = self.slot.as_mut().expect("a slot");
         let field = slot.iter_mut().find(|(column, _)| *column == name).expect("a column");
@@ -179,52 +27,6 @@ impl Fake {
     fn with_table(mut self, name: &str, value: &str) -> Fake {
         set(&mut self.tables[0], name, value);
         self
-    }
-
-    pub fn answer(&mut self, ask: &Ask) -> Answer {
-        self.asked.push(ask.clone());
-        let one = |columns: &[&str], values: &[&str]| {
-            Ok(rows(columns, vec![values.iter().map(|v| Some((*v).to_owned())).collect()]))
-        };
-        match (ask.on, ask.sql.as_str()) {
-            (Session::Query, sql) if sql == sql::SERVER => {
-                Ok(records(std::slice::from_ref(&self.server)))
-            }
-            (Session::Replication, "IDENTIFY_SYSTEM") => {
-                let (timeline, end) = (self.timeline.to_string(), self.wal_end.to_string());
-                let columns = ["systemid", "timeline", "xlogpos", "dbname"];
-                one(&columns, &[&SYSTEM.to_string(), &timeline, &end, "shop"])
-            }
-            (Session::Replication, "SET client_encoding TO 'SQL_ASCII'") => Ok(Vec::new()),
-            (Session::Replication, sql) if sql.starts_with("TIMELINE_HISTORY") => {
-                let content = self.history.clone()?;
-                one(&["filename", "content"], &["00000002.history", &content])
-            }
-            (Session::Replication, sql) if sql.starts_with("CREATE_REPLICATION_SLOT") => {
-                let columns = ["slot_name", "consistent_point", "snapshot_name", "output_plugin"];
-                one(&columns, &["slot", "0/6000", "", "pgoutput"])
-            }
-            (Session::Query, sql) if sql.contains("FROM pg_catalog.pg_replication_slots s") => {
-                let slot = self.slot.clone().unwrap_or_default();
-                let columns: Vec<&str> = slot.iter().map(|(name, _)| *name).collect();
-                let values = slot.iter().map(|(_, value)| value.clone()).collect();
-                let values = if slot.is_empty() { Vec::new() } else { vec![values] };
-                Ok(rows(&columns, values))
-            }
-            (Session::Query, sql) if sql.contains("FROM pg_catalog.pg_publication WHERE") => {
-                Ok(records(&self.publications))
-            }
-            (Session::Query, sql) if sql.starts_with("SELECT pubname AS publication") => {
-                let columns = ["publication", "schema", "name", "columns"];
-                Ok(rows(&columns, self.published.iter().map(|row| row.to_vec()).collect()))
-            }
-            (Session::Query, sql) if sql.starts_with("WITH asked") => Ok(records(&self.tables)),
-            (Session::Query, sql) if sql.contains("a.attname AS column") => {
-                Ok(records(&self.columns))
-            }
-            (Session::Query, sql) if sql.starts_with("CREATE PUBLICATION") => Ok(Vec::new()),
-            other => panic!("nobody answers {other:?}"),
-        }
     }
 
     fn run(&mut self, options: SetupOptions) -> Step {
@@ -278,7 +80,7 @@ fn refused(step: Step) -> Refusal {
 
 #[test]
 fn a_first_start_makes_the_publication_then_the_slot_and_saves_its_point() {
-    let mut fake = Fake::new();
+    let mut fake = Fake::healthy();
     let done = ready(fake.run(options()));
     assert_eq!(
         fake.changes(),
@@ -381,7 +183,7 @@ fn a_new_timeline_is_followed_from_a_position_at_or_before_its_fork() {
 }
 
 fn partitioned() -> Fake {
-    let mut fake = Fake::new().with_table("kind", "p").with_table("identity", "f");
+    let mut fake = Fake::healthy().with_table("kind", "p").with_table("identity", "f");
     let mut leaf = table_record("orders");
     for (name, value) in [("name", "orders_2024"), ("is_root", "f")] {
         set(&mut leaf, name, value);
@@ -414,7 +216,7 @@ fn partitions_come_under_the_name_of_their_root() {
 #[test]
 fn a_check_changes_nothing_and_finds_everything() {
     let check = SetupOptions { check: true, ..options() };
-    let mut fake = Fake::new()
+    let mut fake = Fake::healthy()
         .with_server("wal_level", "replica")
         .with_server("keep_size", "-1")
         .with_server("encoding", "SQL_ASCII")
@@ -466,7 +268,8 @@ fn a_row_that_only_its_whole_self_identifies_is_told_where_it_is_the_partition_k
             Fake::set_up().with_table("identity", identity).with_table("has_key", has_key);
         let done = ready(fake.run(SetupOptions { row_keys, ..saved("0/4000") }));
         let asked = fake.asked.iter().any(|ask| ask.sql.contains("a.attname AS column"));
-        assert_eq!((asked, done.facts.len()), (row_keys, usize::from(row_keys)));
+        let with_columns = done.facts.iter().filter(|fact| !fact.columns.is_empty()).count();
+        assert_eq!((asked, with_columns), (row_keys, usize::from(row_keys)));
         done.notes.iter().any(|note| note.code == "row_key")
     };
     assert!(warned("f", "f", true));
@@ -480,7 +283,7 @@ fn names_cannot_leave_their_quotes() {
     odd.publication = "My,Pub\"x'".into();
     odd.slot = "slot".into();
     odd.tables = Tables::List(vec![TableName { schema: "a.b".into(), name: "we\"ird'".into() }]);
-    let mut fake = Fake::new();
+    let mut fake = Fake::healthy();
     for (name, value) in [("root_schema", "a.b"), ("root_name", "we\"ird'")] {
         set(&mut fake.tables[0], name, value);
     }
@@ -518,6 +321,7 @@ fn the_end_of_a_stream_is_explained() {
         ("55006", "replication slot is active for PID 7"),
         ("57P03", "the database system is shutting down"),
         ("53300", "too many"),
+        ("0A000", "logical decoding cannot be used while in recovery"),
     ] {
         assert!(matches!(of_stream_error("slot", &error(code, message)), Trouble::Retry(_)));
     }
@@ -537,16 +341,20 @@ fn a_row_the_server_cannot_send_stops_the_loop_after_some_tries() {
     let finding = poison.failed(&huge, Lsn(2)).expect("a finding");
     assert!(finding.found.contains("5 times") && finding.found.contains("0/2"), "{finding}");
     let mut poison = Poison::default();
-    for _ in 0..20 {
-        assert_eq!(poison.failed(&error("57P01", "terminated"), Lsn(2)), None);
+    for (code, message) in [("57P01", "terminated"), ("0A000", "while in recovery")] {
+        for _ in 0..20 {
+            assert_eq!(poison.failed(&error(code, message), Lsn(2)), None);
+        }
     }
 }
 
 #[test]
 fn the_watch_counts_what_the_slot_keeps() {
-    let columns = ["wal_end", "restart_lsn", "confirmed_flush_lsn", "wal_status", "safe_wal_size"];
+    let columns =
+        ["wal_end", "restart_lsn", "confirmed_flush_lsn", "wal_status", "safe_wal_size", "oldest"];
     let answer = |status: &str, safe: Option<&str>| {
-        let values = [Some("0/5000"), Some("0/1000"), Some("0/4000"), Some(status), safe];
+        let oldest = Some("815 (app, for 05:00:00)");
+        let values = [Some("0/5000"), Some("0/1000"), Some("0/4000"), Some(status), safe, oldest];
         rows(&columns, vec![values.map(|value| value.map(str::to_owned)).to_vec()])
     };
     let watch = Watch::read(&answer("reserved", None)).unwrap().unwrap();
@@ -555,7 +363,7 @@ fn the_watch_counts_what_the_slot_keeps() {
     let watch = Watch::read(&answer("unreserved", Some("-77"))).unwrap().unwrap();
     let finding = watch.finding("slot").unwrap();
     assert_eq!((finding.code, finding.level), ("slot_wal_status", Level::Warning));
-    assert!(finding.found.contains("-77 bytes"), "{finding}");
+    assert!(finding.found.contains("-77 bytes") && finding.found.contains("815 (app"), "{finding}");
     let lost = Watch::read(&answer("lost", None)).unwrap().unwrap().finding("slot").unwrap();
     assert_eq!((lost.code, lost.level), ("slot_lost", Level::Refusal));
     assert_eq!(Watch::read(&rows(&columns, Vec::new())), Ok(None));

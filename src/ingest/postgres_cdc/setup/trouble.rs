@@ -1,6 +1,6 @@
 //! What the server says while it streams, and whether another try can help.
 
-use super::finding::{Finding, Level};
+use super::finding::{Finding, Level, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
 /// The end of a stream by the server.
@@ -37,7 +37,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
             "its changes are gone: drop it with pg_drop_replication_slot and start with \
              --accept-gap; raise max_slot_wal_keep_size",
         ),
-        "0A000" => stop(
+        "0A000" if !is_in_recovery(error) => stop(
             "column_lists",
             "publications that agree on the columns of a table",
             "ALTER PUBLICATION ... SET TABLE ... with the same columns",
@@ -95,9 +95,10 @@ impl Poison {
     /// The stream ended with `error` and nothing behind `at` had been received.
     pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<Finding> {
         self.count(error.code.clone(), at);
-        // Errors of connection and resources pass by themselves.
+        // Errors of connection and resources pass by themselves, and so does recovery.
         let class = error.code.get(..2).unwrap_or_default();
-        if self.times < POISON_TIMES || matches!(class, "57" | "08" | "53" | "55") {
+        let passes = matches!(class, "57" | "08" | "53" | "55") || is_in_recovery(error);
+        if self.times < POISON_TIMES || passes {
             return None;
         }
         Some(Finding::new(

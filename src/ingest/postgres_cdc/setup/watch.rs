@@ -9,6 +9,8 @@ use crate::pg_wire::query::Rows;
 /// What the server says about the slot's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
+    /// End of the server's log.
+    pub wal_end: Lsn,
     /// Bytes of log that cannot be removed because of the slot.
     pub retained: u64,
     /// Bytes that were not confirmed yet.
@@ -19,6 +21,8 @@ pub struct Watch {
     pub safe_wal_size: Option<i64>,
     /// Why it is of no use.
     pub invalid: Option<String>,
+    /// The oldest open transaction of the server: log is kept from its begin on, confirmed or not.
+    pub oldest: Option<String>,
 }
 
 /// The question, for a server of `version`.
@@ -34,11 +38,13 @@ impl Watch {
         let wal_end: Lsn = row.parsed("wal_end")?;
         let behind = |lsn: Option<Lsn>| lsn.map_or(0, |lsn| wal_end.bytes_since(lsn));
         Ok(Some(Watch {
+            wal_end,
             retained: behind(row.optional("restart_lsn")?),
             unconfirmed: behind(row.optional("confirmed_flush_lsn")?),
             wal_status: row.value("wal_status").unwrap_or_default().to_owned(),
             safe_wal_size: row.optional("safe_wal_size")?,
             invalid: row.value("invalid").map(str::to_owned),
+            oldest: row.value("oldest").map(str::to_owned),
         }))
     }
 
@@ -53,12 +59,15 @@ impl Watch {
         let left = self
             .safe_wal_size
             .map_or_else(String::new, |left| format!(", {left} bytes until it may be lost"));
+        let oldest = self.oldest.as_ref().map_or_else(String::new, |oldest| {
+            format!("; the oldest open transaction is {oldest}")
+        });
         Some(Finding::new(
             level,
             code,
-            format!("slot {slot:?} keeps {} bytes of log, {why}{left}", self.retained),
+            format!("slot {slot:?} keeps {} bytes of log, {why}{left}{oldest}", self.retained),
             "reserved",
-            "let the capture catch up, or raise max_slot_wal_keep_size",
+            "let the capture catch up, end old transactions, or raise max_slot_wal_keep_size",
         ))
     }
 }

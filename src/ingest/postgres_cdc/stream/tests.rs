@@ -75,8 +75,15 @@ impl Consumer {
         Consumer { stream, files: HashMap::new(), seen: Vec::new(), most_in_memory: 0 }
     }
 
-    /// Takes a message with all that comes of it; stops early after `most` items.
+    /// Takes a message with all that comes of it; stops early after `most` items. Every second
+    /// new row goes the long way, which has to say the same.
     fn take(&mut self, body: &[u8], most: usize) -> Result<bool, StreamError> {
+        if self.seen.len().is_multiple_of(2)
+            && let Some(row) = self.stream.inserted(body)
+        {
+            self.seen.push(seen(&row));
+            return Ok(self.seen.len() < most);
+        }
         let item = self.stream.message(body)?;
         note(item, &mut self.files, &mut self.seen);
         self.most_in_memory = self.most_in_memory.max(self.stream.spooled().0);
@@ -475,4 +482,38 @@ fn a_slot_that_decodes_at_prepare_is_refused_for_good() {
     let error = stream().message(&wire::data(Lsn(9), &prepare)).unwrap_err();
     assert!(matches!(&error, StreamError::TwoPhase { gid, .. } if gid == "gid"), "{error}");
     assert!(!error.is_transient());
+}
+
+#[test]
+fn rows_of_a_captured_table_under_a_name_that_nobody_asks_for_end_the_stream() {
+    let name = |name: &str| TableName { schema: "public".into(), name: name.into() };
+    let fact = |oid| TableFact {
+        schema: "public".into(),
+        name: "t".into(),
+        oid,
+        as_of: Lsn(200),
+        full: false,
+        columns: Vec::new(),
+    };
+    let read = |facts: Vec<TableFact>, names: &[&str], at: u64| {
+        let tables = Tables::List(vec![name("t")]);
+        let options = StreamOptions { tables, facts, ..options() };
+        let mut stream = Stream::new(options, Position::default());
+        let mut all = vec![wire::begin(Lsn(at), NOON, 7)];
+        for name in names {
+            all.push(wire::relation(None, 5, "public", name, b'd', &[]));
+            all.push(wire::insert(None, 5, &[]));
+        }
+        let result =
+            all.iter().try_for_each(|body| stream.message(&wire::data(Lsn(at), body)).map(drop));
+        result.map_err(|error| error.to_string())
+    };
+    let told = Err("public.t was renamed to public.old, which `tables` does not name, and has a \
+                    row in the transaction at 0/12C"
+        .to_owned());
+    assert_eq!(read(Vec::new(), &["t", "old"], 300), told, "it was seen under its name");
+    assert_eq!(read(vec![fact(5)], &["old"], 300), told, "set-up found it under its name");
+    assert_eq!(read(vec![fact(5)], &["old"], 200), Ok(()), "it got the name later");
+    assert_eq!(read(vec![fact(6)], &["old"], 300), Ok(()), "another table");
+    assert_eq!(read(vec![fact(5)], &["t"], 300), Ok(()));
 }

@@ -13,7 +13,7 @@ use crate::shard::mailbox::ToShard;
 use crate::shard::order::{Action, Answer, Refused};
 use crate::shard::provision::condition;
 use crate::shard::reason;
-use crate::shard::snapshot::{Condition, SourceFinding};
+use crate::shard::snapshot::{Condition, ShardSnapshot, SourceFinding, Status};
 
 /// Sources that rest, each with what is odd about its pause.
 pub(super) type Resting = BTreeMap<SourceKey, Option<Condition>>;
@@ -39,16 +39,16 @@ impl Control {
         }
     }
 
-    /// What is odd about pauses.
-    pub(super) fn pause_findings(&self) -> Vec<SourceFinding> {
+    /// What is odd about pauses, and those that not every shard has heard of.
+    pub(super) fn pause_findings(&self, snapshots: &[ShardSnapshot]) -> Vec<SourceFinding> {
+        let now = self.clock.now();
         let resting = self.resting.borrow();
-        let odd = resting.iter().filter_map(|(source, odd)| Some((source, odd.as_ref()?)));
-        let finding = |(source, condition): (&SourceKey, &Condition)| SourceFinding {
-            source: source.clone(),
-            topic: None,
-            condition: condition.clone(),
+        let finding = |(source, odd): (&SourceKey, &Option<Condition>)| {
+            let fresh = || condition(reason::PAUSED, String::new(), now);
+            let condition = odd.clone().or_else(|| still_runs(source, snapshots).then(fresh))?;
+            Some(SourceFinding { source: source.clone(), topic: None, condition })
         };
-        odd.map(finding).collect()
+        resting.iter().filter_map(finding).collect()
     }
 
     fn pauses(&self) -> Pauses<'_> {
@@ -96,7 +96,7 @@ impl Control {
         if self.draining.get() {
             return reply(Err(Refused::Conflict("the daemon is stopping".into())));
         }
-        tracing::info!(source = %key, ?action, "ordered");
+        tracing::info!(source = %key, %action, "ordered");
         match action {
             Action::Pause => reply(self.set_paused(key, true)),
             Action::Resume => reply(self.set_paused(key, false)),
@@ -122,10 +122,23 @@ impl Control {
         let set = self.pauses().set_paused(key, paused);
         set.map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
         self.tell_pause(key, paused, None);
+        // Whoever asks next is told so.
+        self.show();
         Ok(match (paused, self.unreadable(key)) {
             (true, _) => "paused, also after a restart".into(),
             (false, None) => "resumed".into(),
             (false, Some(why)) => format!("resumed, but it does not run: {why}"),
         })
     }
+}
+
+/// Some part of the source was running when its shard last told.
+fn still_runs(source: &SourceKey, snapshots: &[ShardSnapshot]) -> bool {
+    snapshots.iter().any(|snapshot| {
+        let feeds = snapshot.feeds.iter().map(|feed| (&feed.source, &feed.condition));
+        let captures =
+            snapshot.captures.iter().map(|capture| (&capture.source, &capture.condition));
+        let mut parts = feeds.chain(captures);
+        parts.any(|(key, condition)| key == source && condition.status == Status::Running)
+    })
 }

@@ -20,11 +20,12 @@ impl Control {
         let snapshots: Vec<_> = shards.iter().filter_map(|shard| shard.snapshot.clone()).collect();
         let mut foreign = self.foreign.borrow_mut();
         foreign.see(&snapshots, self.clock.now());
+        let paused = self.pause_findings(&snapshots);
         let sources = self.sources.borrow();
         let findings = sources.iter().flat_map(|source| source.findings());
         let captures = self.captures.borrow();
         let findings = findings.chain(captures.iter().filter_map(captures::Desk::finding));
-        let findings = findings.chain(self.pause_findings());
+        let findings = findings.chain(paused);
         let findings = findings.chain(self.room.borrow().findings());
         let findings = findings.chain(foreign.findings()).collect();
         (self.publish.borrow_mut())(snapshots, findings);

@@ -18,6 +18,7 @@ use super::intake::{Front, Intake};
 use super::tls::Session;
 use super::{login, traffic, transport};
 use crate::config::PostgresPlan;
+use crate::ingest::postgres_cdc::coalesce::Coalescer;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, MOST_NOTICES, QueryEnd, encode_query};
 use crate::pg_wire::{Notice, ServerError, replication};
@@ -179,10 +180,10 @@ impl PgConn {
 
 async fn run(shared: Rc<Shared>) {
     let cause = match login::establish(&shared).await {
-        Ok(login::Established { stream, intake, info }) => {
+        Ok(login::Established { stream, intake, info, loopback_tcp }) => {
             shared.state.borrow_mut().phase = Phase::Asking;
             shared.push(PgEvent::Up(Box::new(info)));
-            traffic::run(&shared, stream, intake).await;
+            traffic::run(&shared, stream, intake, Coalescer::new(loopback_tcp)).await;
             shared.cause().unwrap_or_else(|| PgConnError::Lost("ended without a cause".into()))
         }
         Err(cause) => cause,

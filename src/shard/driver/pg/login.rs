@@ -41,6 +41,8 @@ pub(super) struct Established {
     pub(super) intake: Intake,
     /// Who is at the other end.
     pub(super) info: ServerInfo,
+    /// See [`Target::is_loopback_tcp`].
+    pub(super) loopback_tcp: bool,
 }
 
 /// Tries the plan's hosts.
@@ -136,7 +138,8 @@ impl Attempt<'_> {
             })?;
             let outcome = self.exchange(&mut stream, &mut startup).await;
             if let Ok(Outcome::Ready(intake, info)) = outcome {
-                return Ok(Established { stream, intake, info });
+                let loopback_tcp = self.target.is_loopback_tcp();
+                return Ok(Established { stream, intake, info, loopback_tcp });
             }
             self.shared.own_socket(None);
             self.shared.tls.replace(None);
@@ -147,11 +150,12 @@ impl Attempt<'_> {
 
     async fn dial(&self) -> io::Result<TcpStream> {
         let patience = settings::patience(&self.shared.plan);
-        let (stream, fd) = transport::start_connect(self.target, &patience)?;
+        let (stream, fd) =
+            transport::start_connect(self.target, &patience, self.shared.replication)?;
         self.shared.own_socket(Some(fd));
         match socket::finish_connect(&stream).await {
             Ok(()) if !self.shared.is_ending() && !self.expired.get() => {
-                if self.shared.replication {
+                if self.shared.replication && !self.target.is_loopback_tcp() {
                     // It only makes reading cheaper: what the kernel refuses is done without.
                     let _ = transport::bound_window(fd);
                 }

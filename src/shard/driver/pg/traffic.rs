@@ -1,13 +1,10 @@
-//! What a connection does while it is up: reader, writer and watchdog in one task.
+//! What a connection does while it is up ([`duplex`]).
 //!
-//! A read in progress is never dropped: it is made to end. Between reads of a copy there may be a
+//! Between reads of a copy there may be a
 //! pause that lets small packets gather ([`Coalescer`]); it begins when a chunk is handed on, so
 //! it overlaps with the work on that chunk.
 
-use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
-use std::pin::pin;
-use std::task::Poll;
+use std::cell::RefCell;
 use std::time::Instant;
 
 use monoio::buf::SliceMut;
@@ -18,34 +15,19 @@ use super::conn::{Shared, Wants};
 use super::intake::{BUFFER, Intake};
 use super::tls::{Session, TlsError};
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
-use crate::shard::driver::socket;
+use crate::shard::driver::{duplex, socket};
 use crate::shard::event::PgConnError;
 
 /// Runs the connection to its end and closes the socket.
-pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake) {
+pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake, coalescer: Coalescer) {
     let (mut reading, mut writing) = stream.into_split();
-    {
-        let mut reader = pin!(read_all(shared, &mut reading, intake));
-        let mut writer = pin!(write_all(shared, &mut writing));
-        let mut watchdog = pin!(watch(shared));
-        let (read_done, write_done) = (Cell::new(false), Cell::new(false));
-        poll_fn(|cx| {
-            shared.register(cx.waker());
-            if !read_done.get() && reader.as_mut().poll(cx).is_ready() {
-                read_done.set(true);
-            }
-            if !write_done.get() && writer.as_mut().poll(cx).is_ready() {
-                write_done.set(true);
-            }
-            if read_done.get() && write_done.get() {
-                return Poll::Ready(());
-            }
-            // It never ends; dropping it drops a timer, no I/O.
-            let _ = watchdog.as_mut().poll(cx);
-            Poll::Pending
-        })
-        .await;
-    }
+    duplex::run(
+        |task| shared.register(task),
+        read_all(shared, &mut reading, intake, coalescer),
+        write_all(shared, &mut writing),
+        duplex::watch(|| shared.watch_at(), |now| shared.look(now)),
+    )
+    .await;
     shared.own_socket(None);
     if let Ok(stream) = reading.reunite(writing) {
         socket::close(stream);
@@ -113,15 +95,19 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
     }
 }
 
-async fn read_all(shared: &Shared, stream: &mut impl AsyncReadRent, intake: Intake) {
+async fn read_all(
+    shared: &Shared,
+    stream: &mut impl AsyncReadRent,
+    intake: Intake,
+    mut coalescer: Coalescer,
+) {
     let mut source = Source::new(stream, intake);
-    let mut coalescer = Coalescer::default();
     let mut pause_until: Option<Instant> = None;
     let begun = Instant::now();
     while !shared.is_ending() {
         let outcome = match shared.digest(&mut source.intake) {
             Ok(Wants::Grant) => {
-                wait_for_grant(shared).await;
+                duplex::until(|| shared.has_grant() || shared.is_ending()).await;
                 Ok(0)
             }
             Ok(Wants::Bytes(need)) => {
@@ -151,20 +137,11 @@ async fn read_all(shared: &Shared, stream: &mut impl AsyncReadRent, intake: Inta
     }
 }
 
-async fn wait_for_grant(shared: &Shared) {
-    poll_fn(
-        |_| {
-            if shared.has_grant() || shared.is_ending() { Poll::Ready(()) } else { Poll::Pending }
-        },
-    )
-    .await;
-}
-
 async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
     while !shared.is_ending() {
         let bytes = shared.take_output();
         if bytes.is_empty() {
-            wait_for_output(shared).await;
+            duplex::until(|| shared.has_output() || shared.is_ending()).await;
             continue;
         }
         shared.set_writing(true);
@@ -173,28 +150,5 @@ async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
         if let Err(error) = written {
             shared.fail(PgConnError::Lost(error.to_string()));
         }
-    }
-}
-
-/// Until there is something to write or the connection ends.
-async fn wait_for_output(shared: &Shared) {
-    poll_fn(|_| {
-        if shared.has_output() || shared.is_ending() { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-}
-
-/// Sleeps until the next deadline, which may come nearer while it sleeps.
-async fn watch(shared: &Shared) {
-    loop {
-        let at = shared.watch_at();
-        let mut sleep = pin!(monoio::time::sleep_until(at.into()));
-        poll_fn(
-            |cx| {
-                if shared.watch_at() < at { Poll::Ready(()) } else { sleep.as_mut().poll(cx) }
-            },
-        )
-        .await;
-        shared.look(Instant::now());
     }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use monoio::net::TcpStream;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 
+use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::shard::driver::socket;
 
 /// Where one attempt goes.
@@ -48,6 +49,11 @@ pub struct KeepAlive {
 }
 
 impl Target {
+    /// A TCP address that does not leave this host.
+    pub fn is_loopback_tcp(&self) -> bool {
+        matches!(self, Target::Tcp(address) if address.ip().is_loopback())
+    }
+
     /// The socket of a server that listens in this directory, as libpq names it; a leading `@`
     /// stands for the abstract namespace.
     pub fn in_directory(directory: &Path, port: u16) -> Target {
@@ -60,14 +66,22 @@ impl Target {
     }
 }
 
-/// A socket that is connecting; await [`socket::finish_connect`] on it.
-pub fn start_connect(to: &Target, patience: &Patience) -> io::Result<(TcpStream, RawFd)> {
+/// A socket that is connecting; await [`socket::finish_connect`] on it. `paced`: what arrives on it
+/// is read in pauses (P12).
+pub fn start_connect(
+    to: &Target,
+    patience: &Patience,
+    paced: bool,
+) -> io::Result<(TcpStream, RawFd)> {
     let socket = match to {
         Target::Tcp(address) => {
             let domain = Domain::for_address(*address);
             let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
             socket.set_tcp_nodelay(true)?;
             patience.apply(&socket)?;
+            if paced && to.is_loopback_tcp() {
+                socket.set_recv_buffer_size(HOST_BUFFER)?;
+            }
             connect(socket, &(*address).into())?
         }
         Target::Unix(path) => {
@@ -80,7 +94,9 @@ pub fn start_connect(to: &Target, patience: &Patience) -> io::Result<(TcpStream,
 /// Round trips below this are those of one host or one rack.
 const NEAR: Duration = Duration::from_micros(500);
 /// Receive buffer of a stream from a near server, bytes; the kernel adds as much again for itself.
-const NEAR_BUFFER: usize = 64 * 1024;
+/// It holds what the fastest server sends in a pause: no more than that arrives in it, so half as
+/// much bounds large rows to 60 MB/s.
+const NEAR_BUFFER: usize = 128 * 1024;
 
 /// Bounds what the kernel holds for a stream that is read in pauses (P12), if the server is near.
 /// A server sends a packet per row; where the window is full, its kernel packs the rows of many
@@ -174,7 +190,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         on_both_drivers(async || {
-            let (stream, _) = start_connect(&Target::Tcp(address), &patience()).unwrap();
+            let (stream, _) = start_connect(&Target::Tcp(address), &patience(), false).unwrap();
             socket::finish_connect(&stream).await.unwrap();
             // SAFETY: `stream` owns the descriptor and outlives the borrow.
             let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
@@ -192,13 +208,20 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         on_both_drivers(async || {
-            let (stream, fd) = start_connect(&Target::Tcp(address), &patience()).unwrap();
+            let (stream, fd) = start_connect(&Target::Tcp(address), &patience(), false).unwrap();
             socket::finish_connect(&stream).await.unwrap();
             assert!(round_trip(fd).unwrap().is_some_and(|time| time > Duration::ZERO));
             bound_window(fd).unwrap();
             // SAFETY: `stream` owns the descriptor and outlives the borrow.
             let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
             assert_eq!(SockRef::from(&fd).recv_buffer_size().unwrap(), 2 * NEAR_BUFFER);
+        });
+        on_both_drivers(async || {
+            let (stream, fd) = start_connect(&Target::Tcp(address), &patience(), true).unwrap();
+            socket::finish_connect(&stream).await.unwrap();
+            // SAFETY: `stream` owns the descriptor and outlives the borrow.
+            let fd = unsafe { BorrowedFd::borrow_raw(fd) };
+            assert_eq!(SockRef::from(&fd).recv_buffer_size().unwrap(), 2 * HOST_BUFFER);
         });
         let (unix, _) = std::os::unix::net::UnixStream::pair().unwrap();
         assert_eq!(round_trip(unix.as_raw_fd()).unwrap(), None);
@@ -218,11 +241,11 @@ mod tests {
                 Target::in_directory(Path::new(&format!("@{name}")), 8),
             ];
             for target in targets {
-                let (stream, _) = start_connect(&target, &patience()).unwrap();
+                let (stream, _) = start_connect(&target, &patience(), false).unwrap();
                 socket::finish_connect(&stream).await.unwrap();
             }
         });
         let nobody = Target::in_directory(dir.path(), 9);
-        on_both_drivers(async || assert!(start_connect(&nobody, &patience()).is_err()));
+        on_both_drivers(async || assert!(start_connect(&nobody, &patience(), false).is_err()));
     }
 }

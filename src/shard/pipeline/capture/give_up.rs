@@ -11,6 +11,7 @@ use super::Capture;
 use super::progress::Boundary;
 use crate::ingest::postgres_cdc::position::Position;
 use crate::pg_wire::Lsn;
+use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, ToControl};
 use crate::shard::order::{Abandon, Answer, Refused};
 use crate::shard::pipeline::feed::Ctx;
@@ -80,8 +81,11 @@ impl Capture {
             let asked = Lsn(range.oldest);
             return Err(format!("the stuck position is {oldest}, not {asked} any more"));
         }
-        self.submit(ctx);
         let through = range.through.map(Lsn);
+        if let Some(final_lsn) = self.too_large {
+            return self.skip_too_large(ctx, order, final_lsn, through);
+        }
+        self.submit(ctx);
         let Some(Boundary { batch, end, takes_more }) = self.progress.boundary(through) else {
             return self.pass_over(ctx, order, through);
         };
@@ -92,9 +96,11 @@ impl Capture {
             ));
         }
         let first = Lsn(self.entry.end_lsn);
-        self.progress.given_up(batch);
         self.sink.outlet.abandon(ctx.now.mono, batch);
         self.advance(ctx);
+        if sabotage::is(Sabotage::StaleWatermarkAfterAbandon) {
+            self.set_position(Position::at(first));
+        }
         self.give_up(ctx, order, first, end);
         Ok(())
     }
@@ -116,6 +122,25 @@ impl Capture {
         self.progress.pass_over(&self.entry);
         self.sink.given_up = Some(final_lsn);
         self.passing = Some(Passing { order, final_lsn });
+        Ok(())
+    }
+
+    /// Never reads the transaction that has a change too large for any message: the server skips
+    /// what was committed before the position that it is asked for.
+    fn skip_too_large(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        order: u64,
+        final_lsn: Lsn,
+        through: Option<Lsn>,
+    ) -> Result<(), String> {
+        if through.is_some_and(|through| through > final_lsn) {
+            return Err("the transaction that holds that position has not been read yet".into());
+        }
+        let (first, end) = (Lsn(self.entry.end_lsn), Lsn(final_lsn.0.saturating_add(1)));
+        self.set_position(Position::at(end));
+        self.give_up(ctx, order, first, end);
+        self.begin_again(ctx);
         Ok(())
     }
 

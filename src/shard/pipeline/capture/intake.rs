@@ -212,11 +212,16 @@ impl Capture {
         !self.sink.outlet.is_empty() && !self.has_room(ctx)
     }
 
-    /// The same for a piece of a spill file. A message that is half there goes on: nothing else
-    /// makes room for its rest.
+    /// The same for a piece of a spill file, which is a read of its own. A message that is half
+    /// there goes on: nothing else makes room for its rest.
     fn must_wait_to_replay(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let half = self.intake.stream.as_ref().map_or(0, |stream| stream.returning().1);
-        half < READ_BYTES as usize && self.must_wait(ctx)
+        half < READ_BYTES as usize && (self.has_most_batches() || self.must_wait(ctx))
+    }
+
+    /// As many batches are out as may be.
+    fn has_most_batches(&self) -> bool {
+        self.sink.outlet.in_flight() >= self.spec.plan.max_in_flight_batches as usize
     }
 
     fn has_more(&self) -> bool {
@@ -242,21 +247,26 @@ impl Capture {
                 Ok(after) => self.after(ctx, after),
                 Err(trouble) => return self.stream_failed(ctx, trouble),
             }
+            self.submit_if_full(ctx);
         }
     }
 
     /// One message of the server.
     fn message(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Trouble> {
         let Some(stream) = &mut self.intake.stream else { return Ok(()) };
-        let item = stream.message(body).map_err(Trouble::Stream)?;
-        match self.sink.item(item)? {
+        match self.sink.message(stream, body)? {
             After::Nothing => {}
             after => self.after(ctx, after),
         }
+        self.submit_if_full(ctx);
+        Ok(())
+    }
+
+    #[inline]
+    fn submit_if_full(&mut self, ctx: &mut Ctx<'_>) {
         if self.sink.outlet.is_full() {
             self.submit(ctx);
         }
-        Ok(())
     }
 
     fn after(&mut self, ctx: &mut Ctx<'_>, after: After) {
@@ -271,7 +281,7 @@ impl Capture {
                 }
             }
             After::Keepalive { wal_end, reply_requested } => {
-                let between = self.intake.stream.as_ref().is_none_or(Stream::is_between);
+                let between = self.is_between();
                 let verdict =
                     self.progress.keepalive(ctx.now.mono, wal_end, reply_requested, between);
                 self.obey(ctx, verdict);
@@ -316,7 +326,11 @@ impl Capture {
                 self.stream_broken(ctx, &error.to_string());
             }
             Trouble::Stream(error) => {
-                let stopped = condition(reason::UPSTREAM_UNSUITED, error.to_string(), ctx.now);
+                let reason = match error {
+                    StreamError::Renamed { .. } => reason::TABLE_RENAMED,
+                    _ => reason::UPSTREAM_UNSUITED,
+                };
+                let stopped = condition(reason, error.to_string(), ctx.now);
                 self.fail(ctx, stopped);
             }
             Trouble::Row(error) => {
@@ -405,13 +419,18 @@ impl Capture {
         if !matches!(self.stage, Stage::Streaming) || busy || self.has_more() {
             return;
         }
-        let most_batches = self.spec.plan.max_in_flight_batches as usize;
-        if self.sink.outlet.in_flight() >= most_batches || ctx.lane.failing() {
+        if self.has_most_batches() || ctx.lane.failing() {
             return;
         }
         let largest = match self.intake.large {
             None => LARGEST_PLAIN,
-            Some(size) if u64::from(size) > LARGE_SLOT => return self.far_too_large(ctx, size),
+            // What came before it is delivered first: giving it up then loses nothing else.
+            Some(size) if u64::from(size) > LARGE_SLOT => {
+                if self.sink.outlet.is_empty() && self.progress.pending() == 0 {
+                    self.far_too_large(ctx, size);
+                }
+                return;
+            }
             Some(size) => size,
         };
         let wanted = u64::from(largest.max(READ_BYTES));
@@ -438,21 +457,19 @@ impl Capture {
     }
 
     fn far_too_large(&mut self, ctx: &mut Ctx<'_>, size: u32) {
-        let slot = &self.entry.slot;
         let tx = self.intake.stream.as_ref().and_then(Stream::transaction);
         let place = match tx {
-            Some(TxHead { xid, final_lsn, .. }) => format!(
-                "transaction {xid}, committed at {final_lsn} (SELECT \
-                 pg_replication_slot_advance('{slot}', '{}') goes past it)",
-                Lsn(final_lsn.0.saturating_add(1))
-            ),
-            None => format!("the transaction behind {}", self.progress.ended),
+            Some(TxHead { xid, final_lsn, .. }) => {
+                format!("transaction {xid}, committed at {final_lsn}")
+            }
+            None => format!("a transaction behind {} without a commit yet", self.progress.ended),
         };
         let detail = format!(
             "a change of {size} bytes in {place}; at most {LARGE_SLOT} fit a message of Iggy"
         );
         let stopped = condition(reason::ROW_TOO_LARGE, detail, ctx.now);
         self.fail(ctx, stopped);
+        self.too_large = tx.map(|tx| tx.final_lsn);
     }
 
     /// The daemon-wide slot is ours, if it still is of use.
@@ -497,8 +514,16 @@ pub(super) enum Trouble {
 }
 
 impl super::sink::Sink {
-    /// Takes an item in; what is not a row comes back.
+    /// Takes one message of the server in; what it is beyond a row comes back.
     #[inline(always)]
+    pub(super) fn message(&mut self, stream: &mut Stream, body: &[u8]) -> Result<After, Trouble> {
+        if let Some(row) = stream.inserted(body) {
+            return self.row(&row).map(|()| After::Nothing).map_err(Trouble::Row);
+        }
+        self.item(stream.message(body).map_err(Trouble::Stream)?)
+    }
+
+    /// The same for an item.
     pub(super) fn item(&mut self, item: Item<'_, '_>) -> Result<After, Trouble> {
         Ok(match item {
             Item::Row(row) => {

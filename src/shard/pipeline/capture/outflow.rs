@@ -83,9 +83,11 @@ impl Capture {
             }
         }
         let answer = answer.map_err(trouble);
-        let before = self.sink.outlet.acked_bytes();
+        let (messages, bytes) = self.sink.outlet.acked_so_far();
         self.sink.outlet.answer(ctx.now.mono, token, answer, ctx.rng);
-        self.entry.counters.bytes += self.sink.outlet.acked_bytes() - before;
+        let acked = self.sink.outlet.acked_so_far();
+        self.entry.counters.messages += acked.0 - messages;
+        self.entry.counters.bytes += acked.1 - bytes;
         self.tell_notices(ctx);
     }
 

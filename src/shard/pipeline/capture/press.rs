@@ -48,8 +48,7 @@ impl Press {
     /// words: a message that does not follow the protocol, or a row that cannot be written.
     pub fn read(&mut self, now: Millis, chunk: &[u8]) -> Result<(), String> {
         for (_, body) in Messages::new(chunk) {
-            let item = self.stream.message(body).map_err(|error| error.to_string())?;
-            match self.sink.item(item) {
+            match self.sink.message(&mut self.stream, body) {
                 Ok(After::Spill(_)) => return Err("a transaction in pieces".to_owned()),
                 Ok(_) => {}
                 Err(Trouble::Stream(error)) => return Err(error.to_string()),

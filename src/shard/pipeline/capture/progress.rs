@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use super::{Capture, Stage};
-use crate::ingest::postgres_cdc::TxHead;
 use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions, Status, Verdict};
 use crate::ingest::postgres_cdc::position::{Position, Unfinished};
+use crate::ingest::postgres_cdc::{Stream, TxHead};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::status_update;
+use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, PgCommand, SaveError};
 use crate::shard::pipeline::feed::Ctx;
 use crate::shard::reason;
@@ -43,7 +44,7 @@ pub(super) struct Progress {
     told: Lsn,
     /// End of the last complete transaction that was read.
     pub ended: Lsn,
-    /// The server's end of the log, as it last said.
+    /// The server's end of the log, as it last said; never before what was read.
     pub wal_end: Lsn,
     pub moved_at: Millis,
     /// Some destination last acked something.
@@ -103,11 +104,17 @@ impl Progress {
         beyond.map(|closed| closed.messages).sum()
     }
 
-    /// A new stream begins.
-    pub fn streaming(&mut self, options: ConfirmOptions, now: Millis) {
+    /// A new stream begins, of a log that ended at `wal_end` a moment ago.
+    pub fn streaming(&mut self, options: ConfirmOptions, wal_end: Lsn, now: Millis) {
+        self.wal_end = wal_end.max(self.ended);
         let mut confirm = Confirm::new(options, self.durable.end_lsn, now);
         confirm.ended(self.ended);
         self.confirm = Some(confirm);
+    }
+
+    /// The server was asked, or what was read shows it.
+    pub fn log_ends(&mut self, wal_end: Lsn) {
+        self.wal_end = self.wal_end.max(wal_end);
     }
 
     /// Nothing can be told any more.
@@ -129,7 +136,7 @@ impl Progress {
             self.last_start = self.ended;
         }
         self.ended = self.ended.max(end_lsn);
-        self.wal_end = self.wal_end.max(end_lsn);
+        self.log_ends(end_lsn);
         self.transactions += 1;
         if let Some(confirm) = &mut self.confirm {
             confirm.ended(end_lsn);
@@ -144,7 +151,7 @@ impl Progress {
         reply_requested: bool,
         between: bool,
     ) -> Verdict {
-        self.wal_end = self.wal_end.max(wal_end);
+        self.log_ends(wal_end);
         let Some(confirm) = &mut self.confirm else { return Verdict::Nothing };
         confirm.keepalive(now, wal_end, reply_requested, between)
     }
@@ -152,6 +159,9 @@ impl Progress {
     /// The position after the last row that was read.
     fn reached(&self, last: Option<(TxHead, u64)>) -> Position {
         match last {
+            Some((tx, _)) if sabotage::is(Sabotage::LsnPerRow) => {
+                Position::at(Lsn(tx.final_lsn.0 + 1))
+            }
             Some((tx, ordinal)) => tx.position_after(self.ended, ordinal, self.config_hash),
             None => Position::at(self.ended),
         }
@@ -172,6 +182,9 @@ impl Progress {
         // Nothing could move while nothing waited.
         if self.closed.is_empty() {
             self.moved_at = now;
+        }
+        if let Some((tx, _)) = last {
+            self.log_ends(tx.final_lsn);
         }
         let end = self.reached(last);
         let transactions = std::mem::take(&mut self.transactions);
@@ -234,13 +247,6 @@ impl Progress {
         self.moved(now);
     }
 
-    /// Messages of batches up to this one will not be delivered.
-    pub fn given_up(&mut self, through: u64) {
-        for closed in self.closed.iter_mut().filter(|closed| closed.batch <= through) {
-            closed.messages = 0;
-        }
-    }
-
     /// One more try that moved nothing. Without anything to move it is none.
     pub fn failed(&mut self) {
         if !self.closed.is_empty() {
@@ -267,9 +273,7 @@ impl Capture {
         let complete = self.sink.outlet.complete();
         let mut moved = None;
         while let Some(done) = self.progress.closed.pop_front_if(|done| done.batch < complete) {
-            let counters = &mut self.entry.counters;
-            counters.messages += done.messages;
-            counters.transactions += done.transactions;
+            self.entry.counters.transactions += done.transactions;
             moved = Some(done.end);
         }
         if let Some(end) = moved {
@@ -313,7 +317,7 @@ impl Capture {
     pub fn saved(&mut self, ctx: &mut Ctx<'_>) {
         self.progress.durable = self.progress.saving;
         let durable = self.progress.durable.end_lsn;
-        let inside = self.intake.stream.as_ref().is_some_and(|stream| !stream.is_between());
+        let inside = !self.is_between();
         if let Some(confirm) = &mut self.progress.confirm {
             confirm.set_inside(inside);
             let verdict = confirm.durable(ctx.now.mono, durable);
@@ -321,12 +325,18 @@ impl Capture {
         }
     }
 
+    /// No transaction is half received.
+    pub(super) fn is_between(&self) -> bool {
+        let is_between = self.intake.stream.as_ref().is_none_or(Stream::is_between);
+        is_between || sabotage::is(Sabotage::KeepaliveInTransaction)
+    }
+
     /// Time passed: says what is due.
     pub(super) fn tell(&mut self, ctx: &mut Ctx<'_>) {
         if !matches!(self.stage, Stage::Streaming | Stage::Finishing { .. }) {
             return;
         }
-        let inside = self.intake.stream.as_ref().is_some_and(|stream| !stream.is_between());
+        let inside = !self.is_between();
         let Some(confirm) = &mut self.progress.confirm else { return };
         confirm.set_inside(inside);
         let verdict = confirm.tick(ctx.now.mono);

@@ -1,19 +1,21 @@
 //! The two sessions with Postgres: one for questions, one that streams.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::{Capture, Stage};
 use crate::batch::FeedId;
-use crate::config::PartitionBy;
+use crate::config::{CapturePlan, PartitionBy};
 use crate::ingest::postgres_cdc::confirm::ConfirmOptions;
+use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::setup::{
-    Finding, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone, SetupOptions,
-    Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error, watch_sql,
+    Finding, Names, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone,
+    SetupOptions, Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error, watch_sql,
 };
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamOptions};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
 use crate::pg_wire::{Lsn, Notice, ServerError};
+use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::shard::pipeline::feed::{Ctx, condition};
 use crate::shard::reason;
@@ -35,6 +37,8 @@ pub(super) struct Sessions {
     pub wal: Option<Watch>,
     watch_at: Millis,
     done: Option<SetupDone>,
+    /// What the last set-up remarked.
+    noted: BTreeSet<String>,
     /// The saved position that set-up was begun with.
     set_up_from: Lsn,
     /// Set-up waits, or its question has a time limit, until then.
@@ -68,6 +72,7 @@ enum Asked {
     Setup,
     Start,
     Wal,
+    Names,
 }
 
 impl Sessions {
@@ -83,6 +88,7 @@ impl Sessions {
             wal: None,
             watch_at: Millis(0),
             done: None,
+            noted: BTreeSet::new(),
             set_up_from: Lsn(0),
             set_up_at: None,
             poison: Poison::default(),
@@ -219,8 +225,12 @@ impl Capture {
 
     /// What was found is saved before anything is read.
     fn set_up_done(&mut self, ctx: &mut Ctx<'_>, done: SetupDone) {
-        for note in &done.notes {
-            self.note(ctx, true, format!("{}: {note}", note.code));
+        let notes = done.notes.iter().map(|note| format!("{}: {note}", note.code));
+        let notes: BTreeSet<String> = notes.collect();
+        // What was said at the last set-up is not said again at every reconnect.
+        let before = std::mem::replace(&mut self.sessions.noted, notes);
+        for news in self.sessions.noted.difference(&before).cloned().collect::<Vec<_>>() {
+            self.note(ctx, true, news);
         }
         let entry = &mut self.entry;
         // Acks of what was read before may have moved the position since set-up began.
@@ -258,8 +268,12 @@ impl Capture {
         entry.clean_stop = false;
         entry.publication.clone_from(&self.spec.plan.publication);
         entry.decoder = self.spec.plan.decoder.as_str().to_owned();
-        self.sink.system_id = done.system_id;
-        self.sink.timelines = done.timelines.clone();
+        let mut system_id = done.system_id;
+        if sabotage::is(Sabotage::AckedResentAnew) && self.progress.pending() > 0 {
+            self.forget(ctx);
+            system_id += 1;
+        }
+        self.sink.ids = RowIds::new(system_id, done.timelines.clone());
         self.progress.config_hash = done.config_hash;
         self.sessions.done = Some(done);
         // It was said of what was missing at this start, not of what will be.
@@ -282,7 +296,7 @@ impl Capture {
 
     fn streaming(&mut self, ctx: &mut Ctx<'_>) {
         let Some(done) = &self.sessions.done else { return };
-        let timeout = done.wal_sender_timeout;
+        let (timeout, wal_end) = (done.wal_sender_timeout, done.wal_end);
         let position = self.progress.read_until();
         self.intake.reset();
         let files = match &mut self.intake.stream {
@@ -309,7 +323,7 @@ impl Capture {
         for xid in files {
             self.spill(ctx, Spill::Drop { xid });
         }
-        self.progress.streaming(ConfirmOptions::new(timeout), ctx.now.mono);
+        self.progress.streaming(ConfirmOptions::new(timeout), wal_end, ctx.now.mono);
         let watch = PgCommand::Watch(timeout.map(|timeout| timeout * 2));
         let conn = self.sessions.replication.conn;
         ctx.out.push(Command::Pg { conn, command: watch });
@@ -374,11 +388,37 @@ impl Capture {
                     self.stream_refused(ctx, &error);
                 }
             }
+            Some(Asked::Names) => {
+                let missed = answer.ok().and_then(|rows| self.names().missed(&rows).ok().flatten());
+                if let Some(finding) = missed.filter(|_| matches!(self.stage, Stage::Streaming)) {
+                    self.refused(ctx, &finding);
+                }
+            }
             Some(Asked::Wal) => {
-                self.sessions.wal = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
+                let wal = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
+                self.watched(ctx, wal);
             }
             None => {}
         }
+    }
+
+    /// What is alarming about the slot's log is said when it begins to be so.
+    fn watched(&mut self, ctx: &mut Ctx<'_>, wal: Option<Watch>) {
+        let status = |wal: &Option<Watch>| wal.as_ref().map(|wal| wal.wal_status.clone());
+        let is_news = status(&wal) != status(&self.sessions.wal);
+        let finding = wal.as_ref().and_then(|wal| wal.finding(&self.spec.plan.slot));
+        if let Some(finding) = finding.filter(|_| is_news) {
+            self.note(ctx, true, format!("{}: {finding}", finding.code));
+        }
+        if let Some(wal) = &wal {
+            self.progress.log_ends(wal.wal_end);
+        }
+        self.sessions.wal = wal;
+    }
+
+    fn names(&self) -> Names<'_> {
+        let CapturePlan { tables, decoder, publication, .. } = &*self.spec.plan;
+        Names { tables, decoder: *decoder, publication }
     }
 
     /// START_REPLICATION was refused, or the stream ended with an error of the server.
@@ -455,7 +495,11 @@ impl Capture {
                     PgConnError::Tls { .. } => reason::TLS_FAILED,
                     _ => reason::UPSTREAM_UNREACHABLE,
                 };
-                self.hold(ctx, reason, cause.to_string());
+                let detail = match cause {
+                    PgConnError::Login { error, .. } => format!("{cause}; {}", error.advice()),
+                    _ => cause.to_string(),
+                };
+                self.hold(ctx, reason, detail);
             }
         }
     }
@@ -467,7 +511,7 @@ impl Capture {
         }
     }
 
-    /// Looks at what the slot keeps from being removed.
+    /// Looks at what the slot keeps from being removed, and whether any table is missed.
     pub(super) fn watch_wal(&mut self, ctx: &mut Ctx<'_>) {
         if !matches!(self.stage, Stage::Streaming) {
             return;
@@ -477,11 +521,15 @@ impl Capture {
         }
         self.sessions.watch_at = Millis(ctx.now.mono.0 + WAL_INTERVAL_MS);
         self.wake(Some(self.sessions.watch_at));
+        let names = self.sessions.done.as_ref().and_then(|done| self.names().sql(&done.facts));
         let session = &mut self.sessions.query;
         match session.state {
             State::Up(ref server) if session.asked.is_empty() => {
                 let sql = watch_sql(&self.spec.plan.slot, server.version_num);
                 session.ask(ctx, Asked::Wal, sql);
+                if let Some(sql) = names {
+                    session.ask(ctx, Asked::Names, sql);
+                }
             }
             State::Down => {
                 session.state = State::Dialling;

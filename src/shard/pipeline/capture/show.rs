@@ -10,6 +10,9 @@ use crate::time::Now;
 impl Capture {
     /// The oldest position that waits for an ack: the end of what the oldest batch belongs to.
     pub(super) fn oldest_pending(&self) -> Option<Lsn> {
+        if self.too_large.is_some() {
+            return self.too_large;
+        }
         let oldest = self.progress.oldest()?;
         Some(oldest.unfinished.map_or(oldest.end_lsn, |unfinished| unfinished.final_lsn))
     }
@@ -23,6 +26,7 @@ impl Capture {
             database: self.entry.database.as_str().into(),
             condition: self.shown_condition(now),
             position: self.entry.end_lsn,
+            position_rows: self.entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
             durable_position: self.progress.durable.end_lsn.0,
             received: self.progress.ended.0,
             confirmed: self.progress.told().0,
@@ -59,7 +63,8 @@ impl Capture {
         }
         if let Some(trouble) = self.sink.outlet.troubles(now.mono).first() {
             let reason = reason::of_destination(trouble.reason);
-            let detail = format!("{}: {} {}", trouble.topic, trouble.reason, trouble.detail);
+            let said = if trouble.detail.is_empty() { "" } else { ": " };
+            let detail = format!("{}: {}{said}{}", trouble.topic, trouble.reason, trouble.detail);
             return self.since_moved(reason, detail, now);
         }
         let quiet = now.mono.since(self.progress.moved_at);

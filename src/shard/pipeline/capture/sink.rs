@@ -13,7 +13,7 @@ use crate::fanout::admission::Reason;
 use crate::fanout::destinations::DestId;
 use crate::fanout::outlet::{Outlet, Written};
 use crate::fanout::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
-use crate::ingest::postgres_cdc::ids::cdc_id;
+use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::{
     Envelope, EnvelopeError, EnvelopeOptions, Relation, Rendered, Row, TxHead,
@@ -44,9 +44,8 @@ pub(super) struct Sink {
     pub without_payload: u64,
     /// Values that went out as the server's text because they lack the form of their type.
     pub odd_values: u64,
-    /// Of the ids: which log the commit positions are from.
-    pub system_id: u64,
-    pub timelines: Timelines,
+    /// Of the log that is read.
+    pub ids: RowIds,
 }
 
 /// Why a row cannot be taken. The capture stops: an operator has to decide.
@@ -84,8 +83,7 @@ impl Sink {
             last: None,
             without_payload: 0,
             odd_values: 0,
-            system_id: 0,
-            timelines: Timelines::only(0),
+            ids: RowIds::new(0, Timelines::only(0)),
         }
     }
 
@@ -100,27 +98,40 @@ impl Sink {
         }
         let Some((_, bound)) = &self.current else { return Ok(()) };
         let taken = match self.outlet.route(bound, &RowText(row)) {
-            Routed::Destination(dest, choice) => self.write(row, dest, choice, None),
-            Routed::Held(dest, choice, _) => {
-                self.outlet.name_kept(dest, || place(row));
-                self.write(row, dest, choice, None)
+            // Taken apart here, it is not moved through memory.
+            Routed::Destination(dest, KeyChoice::Partition(partition)) => {
+                self.write(row, dest, KeyChoice::Partition(partition), None)
             }
-            Routed::Unmatched(dest) => {
-                self.outlet.name_kept(dest, || place(row));
-                let choice = self.outlet.any_partition(dest);
-                self.write(row, dest, choice, None)
-            }
-            Routed::DeadLetter(dest, reason) => {
-                let choice = self.outlet.any_partition(dest);
-                self.write(row, dest, choice, Some(reason))
-            }
-            Routed::Dropped(_) => Ok(()),
+            routed => self.elsewhere(row, routed),
         };
         // A row that stops the capture is none that was taken: it comes again.
         if taken.is_ok() {
             self.last = Some((row.tx, row.ordinal));
         }
         taken
+    }
+
+    /// Takes a row in that does not just go to a partition of its destination.
+    #[inline(never)]
+    fn elsewhere(&mut self, row: &Row<'_, '_>, routed: Routed) -> Result<(), RowError> {
+        let (dest, choice, dead) = match routed {
+            Routed::Destination(dest, choice) => (dest, choice, None),
+            // An outage ends by itself: nobody has to decide about that row.
+            Routed::Held(dest, choice, Reason::CircuitOpen) => (dest, choice, None),
+            Routed::Held(dest, choice, _) => {
+                self.outlet.name_kept(dest, || place(row));
+                (dest, choice, None)
+            }
+            Routed::Unmatched(dest) => {
+                self.outlet.name_kept(dest, || place(row));
+                (dest, self.outlet.any_partition(dest), None)
+            }
+            Routed::DeadLetter(dest, reason) => {
+                (dest, self.outlet.any_partition(dest), Some(reason))
+            }
+            Routed::Dropped(_) => return Ok(()),
+        };
+        self.write(row, dest, choice, dead)
     }
 
     /// Makes this relation version the current one.
@@ -143,7 +154,7 @@ impl Sink {
         let bound = Arc::new(bound);
         self.bound.insert(relation.version, bound.clone());
         self.rerouted = true;
-        if relation.names_no_row() && self.wants_rows_named {
+        if !relation.can_identify() && self.wants_rows_named {
             self.outlet.tell(format!(
                 "replica_identity: {} has no primary key or replica identity any more: its UPDATE \
                  and DELETE fail in the application or do not say which row; give it a key, or \
@@ -167,6 +178,7 @@ impl Sink {
     }
 
     /// Writes the row's message.
+    #[inline(always)] // what was found out about the row stays in registers
     fn write(
         &mut self,
         row: &Row<'_, '_>,
@@ -175,8 +187,7 @@ impl Sink {
         dead: Option<Reason>,
     ) -> Result<(), RowError> {
         let Some((_, bound)) = &self.current else { return Ok(()) };
-        let timeline = self.timelines.of(row.tx.final_lsn);
-        let id = cdc_id(self.system_id, timeline, row.tx.final_lsn, row.ordinal);
+        let id = self.ids.id(row.tx.final_lsn, row.ordinal);
         let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
         self.outlet.begin(dest, choice, id, origin);
         match self.envelope.render(self.outlet.body(), row, bound.stripped()) {
@@ -220,8 +231,7 @@ impl Sink {
         }
         if let Written::DeadLetter(letters) = written {
             let choice = self.outlet.any_partition(letters);
-            let timeline = self.timelines.of(row.tx.final_lsn);
-            let id = cdc_id(self.system_id, timeline, row.tx.final_lsn, row.ordinal);
+            let id = self.ids.id(row.tx.final_lsn, row.ordinal);
             let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
             self.outlet.begin(letters, choice, id, origin);
             // The payload is what did not fit; Iggy takes no empty one.

@@ -1,6 +1,9 @@
 //! Captures on a shard between a database made of answers and a destination that is away: what
 //! was read waits, and every command of the shard is carried out at once.
 
+mod forks;
+mod given_up;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -8,9 +11,9 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::{self, CapturePlan, SecretError, Secrets};
-use crate::ingest::postgres_cdc::setup::tests::Fake;
+use crate::ingest::postgres_cdc::setup::fixture::{Fake, rows};
 use crate::ingest::postgres_cdc::setup::{Ask, Session as Which, watch_sql};
-use crate::ingest::postgres_cdc::wire;
+use crate::ingest::postgres_cdc::{Spill, wire};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::startup::ServerInfo;
@@ -66,6 +69,8 @@ struct World {
     /// Large slots that were asked for and given back.
     slots: Vec<(FeedId, bool)>,
     saved: Option<SourceState>,
+    /// The spill file of the only transaction that has one.
+    file: Vec<u8>,
     /// Where the first position stands once the history of timelines was asked for.
     acked: Option<u64>,
 }
@@ -93,6 +98,7 @@ impl World {
             answers: Vec::new(),
             slots: Vec::new(),
             saved: None,
+            file: Vec::new(),
             acked: None,
         };
         for (id, plan) in (0..).map(FeedId).zip(plans) {
@@ -194,8 +200,16 @@ impl World {
                 self.saved = Some(format::decode(&image, "t").expect("a state file"));
                 self.events.push(Event::Persisted { source, generation, result: Ok(()) });
             }
-            Command::Spill { feed, .. } => {
-                self.events.push(Event::Spilled { feed, result: Ok(Vec::new()) });
+            Command::Spill { feed, op } => {
+                let mut read = Vec::new();
+                match op {
+                    Spill::Append { bytes, .. } => self.file.extend(bytes),
+                    Spill::Read { offset, length, .. } => {
+                        read.extend_from_slice(&self.file[offset as usize..][..length]);
+                    }
+                    Spill::Drop { .. } => self.file.clear(),
+                }
+                self.events.push(Event::Spilled { feed, result: Ok(read) });
             }
             Command::Control(ToControl::Note { text, .. }) => self.notes.push(text),
             Command::Control(ToControl::Abandoned { answer, .. }) => self.answers.push(answer),
@@ -221,7 +235,8 @@ impl World {
                 PgEvent::CopyStarted
             }
             PgCommand::Query(sql) if sql == watch_sql("slot", VERSION) => {
-                PgEvent::Answer(Ok(Vec::new()))
+                let values = vec![Some(self.db.wal_end.to_string()), Some("reserved".into())];
+                PgEvent::Answer(Ok(rows(&["wal_end", "wal_status"], vec![values])))
             }
             PgCommand::Query(sql) => {
                 if sql.starts_with("TIMELINE_HISTORY")
@@ -277,26 +292,23 @@ fn transactions(commits: &[u64]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn what_was_read_behind_a_fork_is_read_anew_on_the_branch_that_was_promoted() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &transactions(&[0x3800, 0x3900, 0x4100]));
-    assert_eq!(world.capture(0).progress.read_until().end_lsn, Lsn(0x4120));
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "the destination is away");
-    // The standby had not heard of the last commit.
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
-    world.lose(0);
-    world.pass(60_000);
-    assert!(matches!(world.capture(0).stage, Stage::Streaming));
-    assert_eq!(world.capture(0).entry.timeline, 2);
-    assert_eq!(world.capture(0).progress.read_until(), position_at(0x3000));
-    assert_eq!(world.capture(0).progress.pending(), 0, "no ack of it moves the position");
-    let told = world.notes.iter().find(|note| note.starts_with("timeline_left")).expect("a note");
-    assert!(told.contains("0/4000") && told.contains("3 messages"), "{told}");
-    // Another commit at a place that had one on the branch that is gone.
-    world.bring(0, &transactions(&[0x3800, 0x3900, 0x4080]));
-    let capture = world.capture(0);
-    assert_eq!(capture.intake.stream.as_ref().expect("a stream").counters().transactions, 6);
-    assert_eq!(capture.progress.read_until().end_lsn, Lsn(0x40a0));
+fn what_comes_back_from_a_file_is_in_batches_of_the_usual_size() {
+    let mut world = World::streaming(&plan("shop", "streaming = \"on\""));
+    let columns = [("id", 23, true), ("note", 25, false)];
+    let mut bodies = vec![
+        wire::stream_start(9, true),
+        wire::relation(Some(9), OID, "public", "orders", b'd', &columns),
+    ];
+    let columns = [Column::Text(b"1"), Column::Text(&[b'x'; 1_000])];
+    bodies.extend((0..6_000).map(|_| wire::insert(Some(9), OID, &columns)));
+    bodies.extend([wire::stream_stop(), wire::stream_commit(9, Lsn(0x7000), Lsn(0x7020), NOON)]);
+    let messages: Vec<Vec<u8>> = bodies.iter().map(|body| wire::data(Lsn(0), body)).collect();
+    for messages in messages.chunks(200) {
+        world.bring(0, messages);
+    }
+    // 8 MB of messages, of which 1 MiB is a batch.
+    let pending = world.capture(0).progress.pending();
+    assert!((6..=12).contains(&pending), "{pending} batches");
 }
 
 #[test]
@@ -308,48 +320,6 @@ fn what_the_server_was_told_is_shown_when_the_session_is_gone() {
     world.lose(0);
     assert!(world.capture(0).progress.confirm.is_none());
     assert_eq!(shown(&world), told);
-}
-
-#[test]
-fn what_was_read_before_a_fork_is_not_read_again() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &transactions(&[0x3800, 0x3900]));
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
-    world.lose(0);
-    world.pass(60_000);
-    assert_eq!(world.capture(0).progress.read_until().end_lsn, Lsn(0x3920));
-    assert!(world.capture(0).progress.pending() > 0 && world.capture(0).entry.timeline == 2);
-    assert!(!world.notes.iter().any(|note| note.starts_with("timeline_left")));
-}
-
-#[test]
-fn a_restored_log_that_ends_before_what_was_read_has_it_read_anew() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &transactions(&[0x3800, 0x4100]));
-    world.db.wal_end = Lsn(0x4000);
-    world.lose(0);
-    world.pass(60_000);
-    assert!(matches!(world.capture(0).stage, Stage::Streaming));
-    assert_eq!(world.capture(0).progress.read_until(), position_at(0x3000));
-}
-
-#[test]
-fn an_ack_that_moves_the_position_behind_the_fork_has_set_up_look_again() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &transactions(&[0x4100]));
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
-    world.lose(0);
-    // Set-up has begun with the position before the fork.
-    world.acked = Some(0x4120);
-    world.pass(60_000);
-    assert_eq!(world.reason(0), "capture_waiting", "{}", world.capture(0).condition.detail);
-    world.pass(60_000);
-    assert_eq!(world.reason(0), "timeline_forked");
-    assert!(world.capture(0).is_ended());
-}
-
-fn position_at(end: u64) -> crate::ingest::postgres_cdc::Position {
-    crate::ingest::postgres_cdc::Position::at(Lsn(end))
 }
 
 #[test]
@@ -401,73 +371,6 @@ fn a_refused_source_that_was_mended_runs_again_by_a_restart() {
     assert_eq!(world.capture(0).progress.pending(), 1);
 }
 
-fn line(at: u64, text: &str) -> Vec<u8> {
-    wire::data(Lsn(at), text.as_bytes())
-}
-
-/// The same as [`transaction`], as test_decoding says it: one row after the other, and the end of
-/// the commit record alone.
-fn lines(xid: u32, end: u64, rows: usize) -> Vec<Vec<u8>> {
-    let text = "table public.orders: INSERT: id[integer]:1 note[text]:'a'";
-    let mut all = vec![line(0, &format!("BEGIN {xid}"))];
-    all.extend((0..rows).map(|_| line(0, text)));
-    all.push(line(end, &format!("COMMIT {xid} (at 2024-03-01 00:00:00+00)")));
-    all
-}
-
-#[test]
-fn giving_up_a_transaction_of_lines_ends_with_it() {
-    let mut db = Fake::set_up();
-    db.slot.as_mut().expect("a slot")[0].1 = Some("test_decoding".into());
-    db.columns.retain(|_| true);
-    let plan = plan("shop", "decoder = \"test_decoding\"\n");
-    let mut world = World::new(db, std::slice::from_ref(&plan));
-    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
-    // So long that the batch is closed in the middle of it, with no room for the rest.
-    let final_lsn = Lsn(0x4000);
-    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").sink.given_up =
-        Some(final_lsn);
-    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").passing =
-        Some(give_up::Passing { order: 1, final_lsn });
-    world.bring(0, &lines(7, 0x4000, 3));
-    let Some(Ok(words)) = world.answers.pop() else { panic!("{:?}", world.answers) };
-    assert!(words.contains("0/4000"), "{words}");
-    world.bring(0, &lines(8, 0x4100, 1));
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4100)), "the next one waits");
-    assert_eq!(world.capture(0).entry.end_lsn, 0x4000);
-}
-
-#[test]
-fn never_more_is_given_up_than_was_asked_c5() {
-    let mut world = World::streaming(&plan("shop", ""));
-    let commits: Vec<u64> = (0..50).map(|n| 0x3800 + n * 0x40).collect();
-    world.bring(0, &transactions(&commits));
-    let (first, last) = (commits[0], commits[49] + 0x20);
-    for through in [first, first + 0x20, commits[48] + 0x20] {
-        let answer = world.abandon(0, Some(through)).expect("an answer");
-        let Err(crate::shard::order::Refused::Conflict(why)) = answer else { panic!("{answer:?}") };
-        assert!(why.contains(&Lsn(last).to_string()), "{why}");
-    }
-    assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
-    world.abandon(0, Some(last)).expect("an answer").expect("the end that was named");
-    assert_eq!(world.capture(0).entry.end_lsn, last);
-}
-
-#[test]
-fn a_transaction_of_several_batches_is_given_up_without_those_behind_it_c5() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &[table(), begin(0x4000), row(b"a")]);
-    world.pass(1_000);
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)), "one of its batches");
-    let mut rest = vec![row(b"b"), commit(0x4000, 0x4020)];
-    rest.extend([0x4100, 0x4200].into_iter().flat_map(transaction));
-    world.bring(0, &rest);
-    world.pass(1_000);
-    world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
-    assert_eq!(world.capture(0).entry.end_lsn, 0x4020);
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4220)), "the others still wait");
-}
-
 #[test]
 fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
     let plans = [plan("shop", ""), plan("other", "")];
@@ -503,23 +406,6 @@ fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
 }
 
 #[test]
-fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
-    let mut world = World::streaming(&plan("shop", ""));
-    let mut bodies = transactions(&[0x3800]);
-    bodies.extend([begin(0x4000), row(b"b")]);
-    world.bring(0, &bodies);
-    assert_eq!(world.abandon(0, None), None, "its end is not read yet");
-    world.lose(0);
-    let answer = world.answers.pop().expect("an answer");
-    assert!(matches!(answer, Err(crate::shard::order::Refused::Conflict(_))), "{answer:?}");
-    world.pass(60_000);
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "nothing was given up");
-    world.bring(0, &transactions(&[0x3800, 0x4000, 0x4100]));
-    assert_eq!(world.capture(0).progress.read_until().end_lsn, Lsn(0x4120));
-    assert!(world.capture(0).progress.pending() > 0);
-}
-
-#[test]
 fn a_gap_is_accepted_at_the_start_and_never_later_in_the_same_run() {
     let plans = [plan("shop", "")];
     let mut world = World::accepting(Fake::set_up(), &plans, true);
@@ -551,4 +437,127 @@ fn what_cannot_be_read_is_tried_ever_more_seldom_and_not_for_ever() {
     assert_eq!(tries.len(), 5);
     let pauses: Vec<u64> = tries.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(pauses[3] > pauses[0], "{pauses:?}");
+}
+
+#[test]
+fn a_remark_of_set_up_is_made_once_and_again_when_it_is_news() {
+    let remarks = |world: &World| {
+        world.notes.iter().filter(|note| note.starts_with("wal_sender_timeout")).count()
+    };
+    let set = |db: &mut Fake, timeout: &str| {
+        let field = db.server.iter_mut().find(|(name, _)| *name == "sender_timeout");
+        field.expect("a setting").1 = timeout.into();
+    };
+    let mut db = Fake::set_up();
+    set(&mut db, "1000");
+    let mut world = World::new(db, &[plan("shop", "")]);
+    assert_eq!(remarks(&world), 1, "{:?}", world.notes);
+    let again = |world: &mut World, timeout: &str| {
+        set(&mut world.db, timeout);
+        world.lose(0);
+        world.pass(60_000);
+        assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+        remarks(world)
+    };
+    assert_eq!(again(&mut world, "1000"), 1, "the same at every reconnect");
+    assert_eq!(again(&mut world, "60000"), 1);
+    assert_eq!(again(&mut world, "1000"), 2, "it was mended and is back");
+}
+
+#[test]
+fn the_row_to_decide_about_is_named_and_none_that_an_outage_holds() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &transactions(&[0x3800]));
+    // The database is not silent for as long as the destination.
+    let mut at = world.now;
+    let mut refuse = |world: &mut World| {
+        let capture = world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture");
+        let (outlet, mut rng) = (&mut capture.sink.outlet, fastrand::Rng::with_seed(1));
+        at = outlet.wake_at().map_or(at, |next| at.max(next));
+        while let Some(ask) = outlet.next(at) {
+            let silence = Err(crate::fanout::Failure::TimedOut);
+            outlet.answer(at, ask.token, silence, &mut rng);
+        }
+        outlet.counters().circuits_open == 1
+    };
+    assert!((0..10).any(|_| refuse(&mut world)), "the circuit opens");
+    let said = |world: &World| {
+        let shown = world.capture(0).sink.outlet.destinations().remove(0);
+        shown.last_error.expect("an error").to_string()
+    };
+    world.bring(0, &transaction(0x3900));
+    let held = world.capture(0).sink.outlet.counters().rejected.rejected;
+    assert_eq!(held[crate::fanout::admission::Reason::CircuitOpen.index()], 1);
+    assert!(!said(&world).contains("waits"), "{}", said(&world));
+    // As JSON it is six times as long.
+    world.bring(0, &[begin(0x3a00), row(&vec![1; 12 << 20]), commit(0x3a00, 0x3a20)]);
+    let named = "; the first that waits is row 1 (INSERT in public.orders) of transaction 14848, \
+                 committed at 0/3A00";
+    assert!(said(&world).ends_with(named), "{}", said(&world));
+    assert!(refuse(&mut world), "it stays open");
+    assert!(said(&world).contains("in time") && said(&world).ends_with(named), "{}", said(&world));
+}
+
+#[test]
+fn a_table_that_leaves_the_publication_stops_the_capture_with_the_statement_that_helps() {
+    let mut world = World::streaming(&plan("shop", ""));
+    let published = std::mem::take(&mut world.db.published);
+    world.pass(10_000);
+    assert_eq!(world.reason(0), "table_not_published");
+    let detail = &world.capture(0).condition.detail;
+    assert!(detail.contains("ALTER PUBLICATION \"slot\" ADD TABLE"), "{detail}");
+    assert!(detail.contains("by hand"), "{detail}");
+    world.db.published = published;
+    world.restart(0);
+    world.pass(10_000);
+    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+}
+
+#[test]
+fn rows_under_another_name_are_held_and_the_position_stays() {
+    let mut world = World::streaming(&plan("shop", ""));
+    let renamed = wire::relation(None, OID, "public", "orders_old", b'd', &[("id", 23, true)]);
+    let insert = wire::insert(None, OID, &[Column::Text(b"1")]);
+    let data = |body: &[u8]| wire::data(Lsn(0), body);
+    world.bring(0, &[begin(0x5800), data(&renamed), data(&insert), commit(0x5800, 0x5820)]);
+    assert_eq!(world.reason(0), "table_renamed");
+    assert!(world.capture(0).is_ended());
+    assert_eq!(world.capture(0).entry.end_lsn, 0x3000);
+}
+
+#[test]
+fn the_lag_is_measured_against_the_end_that_the_server_names() {
+    let mut world = World::streaming(&plan("shop", ""));
+    let shown = |world: &World| {
+        let shown = world.capture(0).snapshot(Now::default());
+        (shown.upstream_end, shown.lag_bytes)
+    };
+    assert_eq!(shown(&world), (0x5000, 0x2000), "before the first row");
+    world.bring(0, &[table(), begin(0x9000), row(b"a")]);
+    world.pass(1_000);
+    assert_eq!(shown(&world), (0x9000, 0x6000), "a transaction without its end");
+    world.db.wal_end = Lsn(0xa000);
+    world.pass(10_000);
+    assert_eq!(shown(&world), (0xa000, 0x7000), "asked now and then");
+}
+
+#[test]
+fn what_a_destination_keeps_is_told_in_parts_that_are_told_apart() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[table(), begin(0x3a00), row(&vec![1; 12 << 20]), commit(0x3a00, 0x3a20)]);
+    let detail = world.capture(0).snapshot(Now::default()).condition.detail;
+    assert!(detail.starts_with("s/t: waiting_destination: a message of "), "{detail}");
+}
+
+#[test]
+fn a_table_without_columns_has_lost_no_identity_if_its_rows_are_named_whole() {
+    for (identity, is_told) in [(b'd', true), (b'f', false)] {
+        let mut world = World::streaming(&plan("shop", ""));
+        let table =
+            wire::data(Lsn(0), &wire::relation(None, OID, "public", "orders", identity, &[]));
+        let row = wire::data(Lsn(0), &wire::insert(None, OID, &[]));
+        world.bring(0, &[begin(0x3a00), table, row, commit(0x3a00, 0x3a20)]);
+        let told = world.notes.iter().any(|note| note.starts_with("replica_identity"));
+        assert_eq!(told, is_told, "{:?}", world.notes);
+    }
 }

@@ -32,17 +32,23 @@ fn a_replaced_destination_is_neither_grown_nor_written_to() {
     assert!(lost.detail.contains("777") && lost.detail.contains("200"), "{}", lost.detail);
 }
 
+/// Topics `other` and `a`, both with feeds and a destination.
+fn two_topics(policy: OnDestinationLost) -> World {
+    let mut plan = plan(&["other", "a"]);
+    plan.on_destination_lost = policy;
+    let mut world = World::new(plan, &[]);
+    for topic in ["other", "a"] {
+        world.up.put("s", topic, 2, 100);
+        world.down.put("copy", topic, 2, 200);
+    }
+    world.run(Duration::from_secs(20));
+    world
+}
+
 #[test]
 fn feeds_are_told_once_of_every_destination_that_replaces_another() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
-        let mut plan = plan(&["other", "a"]);
-        plan.on_destination_lost = policy;
-        let mut world = World::new(plan, &[]);
-        for topic in ["other", "a"] {
-            world.up.put("s", topic, 2, 100);
-            world.down.put("copy", topic, 2, 200);
-        }
-        world.run(Duration::from_secs(20));
+        let mut world = two_topics(policy);
         assert_eq!((world.added().len(), &world.looks[..]), (4, &[][..]), "{policy:?}");
         world.down.put("copy", "a", 1, 777);
         world.run(Duration::from_millis(5_100));
@@ -57,6 +63,45 @@ fn feeds_are_told_once_of_every_destination_that_replaces_another() {
         let lost = world.finding("a").is_some_and(|found| found.reason == "destination_lost");
         assert_eq!(lost, policy == OnDestinationLost::Fail);
         assert_eq!(world.finding("other"), None);
+    }
+}
+
+#[test]
+fn feeds_are_told_once_that_their_destination_is_gone() {
+    for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
+        let mut world = two_topics(policy);
+        world.machine.copied([(1, 0)]);
+        let key = ("copy".to_owned(), "a".to_owned());
+        for times in 1..3 {
+            let topic = world.down.topics.remove(&key).expect("it is there");
+            world.run(Duration::from_secs(100));
+            assert_eq!(world.looks, vec![(1, 0); times], "{policy:?}");
+            world.down.topics.insert(key.clone(), topic);
+            world.run(Duration::from_secs(61));
+            assert_eq!((world.looks.len(), world.finding("a")), (times, None), "{policy:?}");
+        }
+        assert_eq!(world.changes, [""; 0]);
+    }
+}
+
+#[test]
+fn a_topic_that_nothing_was_copied_to_is_made_again() {
+    for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
+        let mut plan = plan(&["a"]);
+        plan.on_destination_lost = policy;
+        let mut world = World::new(plan, &[]);
+        world.up.put("s", "a", 2, 100);
+        world.down.put("copy", "a", 2, 200);
+        world.run(Duration::from_secs(20));
+        world.down.topics.clear();
+        world.run(Duration::from_secs(6));
+        // A feed may have something on its way there.
+        assert_eq!((&world.changes[..], &world.releases[..]), (&[][..], &[0][..]), "{policy:?}");
+        world.machine.released(world.now(), 0, FeedId(0));
+        world.machine.released(world.now(), 0, FeedId(1));
+        world.run(Duration::from_secs(61));
+        assert_eq!(world.changes, ["stream copy", "topic copy/a x2"], "{policy:?}");
+        assert_eq!((world.finding("a"), world.looks.len()), (None, 1), "{policy:?}");
     }
 }
 

@@ -6,11 +6,10 @@ use super::*;
 #[test]
 fn refusals_name_what_was_found_and_change_nothing() {
     type Change = fn(Fake) -> Fake;
-    let cases: [(&str, &str, Change); 16] = [
+    let cases: [(&str, &str, Change); 15] = [
         ("server_version", "130010", |f| f.with_server("version", "130010")),
         ("wal_level", "\"replica\"", |f| f.with_server("wal_level", "replica")),
         ("other_database", "\"other\"", |f| f.with_server("database", "other")),
-        ("standby", "standby", |f| f.with_server("standby", "t")),
         ("unexpected_answer", "version \"x\"", |f| f.with_server("version", "x")),
         ("slot_plugin", "\"wal2json\"", |f| f.with_slot("plugin", Some("wal2json"))),
         ("slot_database", "\"other\"", |f| f.with_slot("database", Some("other"))),
@@ -37,6 +36,29 @@ fn refusals_name_what_was_found_and_change_nothing() {
         assert!(refusal.0.found.contains(found), "{code}: {refusal}");
         assert!(!refusal.0.fix.is_empty() && !refusal.is_transient(), "{code}: {refusal}");
         assert_eq!(fake.changes(), [""; 0], "{code}");
+    }
+}
+
+/// It may be promoted while it is watched, and what it lacks may come with its primary's log.
+#[test]
+fn nothing_that_a_standby_says_is_final() {
+    type Change = fn(Fake) -> Fake;
+    let cases: [(&str, &str, Change); 7] = [
+        ("standby", "150001", |f| f),
+        ("standby", "150001", |f| f.with_server("wal_level", "replica")),
+        ("slot_missing", "170001", |f| Fake { slot: None, ..f }),
+        ("ahead_of_server", "170001", |f| Fake { wal_end: lsn("0/3FFF"), ..f }),
+        ("publication_missing", "170001", |f| Fake { publications: Vec::new(), ..f }),
+        ("table_missing", "170001", |f| Fake { tables: Vec::new(), ..f }),
+        ("other_system", "170001", |f| Fake { system_id: 1, ..f }),
+    ];
+    for (code, version, change) in cases {
+        let fake = change(Fake::set_up().with_server("version", version));
+        let mut standby = fake.clone().with_server("standby", "t");
+        let refusal = refused(standby.run(saved("0/4000")));
+        assert_eq!(refusal.code(), code, "{refusal}");
+        assert!(refusal.is_transient() && refusal.to_string().contains("standby"), "{refusal}");
+        assert_eq!(standby.changes(), [""; 0], "{code}");
     }
 }
 
@@ -93,7 +115,7 @@ fn accepted_gaps_are_recorded_and_streaming_goes_on_where_the_slot_is() {
 
 #[test]
 fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
-    let mut keyless = Fake::new().with_table("has_key", "f");
+    let mut keyless = Fake::healthy().with_table("has_key", "f");
     let refusal = refused(keyless.run(options()));
     assert_eq!(refusal.code(), "replica_identity");
     assert!(refusal.0.found.contains("public.orders"), "{refusal}");
@@ -101,11 +123,12 @@ fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
     assert_eq!(keyless.changes(), [""; 0]);
     let mut inserts = options();
     (inserts.operations.update, inserts.operations.delete) = (false, false);
-    let mut fake = Fake::new().with_table("has_key", "f");
+    let mut fake = Fake::healthy().with_table("has_key", "f");
     ready(fake.run(inserts));
     assert!(fake.changes()[0].ends_with("(publish = 'insert, truncate')"), "{:?}", fake.changes());
     for identity in ["f", "i", "n"] {
-        let mut fake = Fake::new().with_table("identity", identity).with_table("has_index", "t");
+        let mut fake =
+            Fake::healthy().with_table("identity", identity).with_table("has_index", "t");
         let step = fake.run(options());
         assert_eq!(matches!(step, Step::Ready(_)), identity != "n", "{identity}");
     }
@@ -130,7 +153,7 @@ fn what_a_publication_lacks_is_said() {
     assert!(refusal.0.found.contains("\"pub\"") && refusal.0.found.contains("\"pub2\""));
 
     let by_hand = SetupOptions { tables: Tables::All, ..options() };
-    let refusal = refused(Fake::new().run(by_hand));
+    let refusal = refused(Fake::healthy().run(by_hand));
     assert_eq!(refusal.code(), "publication_missing");
     assert!(refusal.0.fix.contains("CREATE PUBLICATION \"pub\" FOR ALL TABLES"));
 }
@@ -138,8 +161,8 @@ fn what_a_publication_lacks_is_said() {
 #[test]
 fn missing_privileges_come_with_the_statement_for_somebody_else() {
     for (mut fake, word) in [
-        (Fake::new().with_server("may_create", "f"), "CREATE on database"),
-        (Fake::new().with_table("owned", "f"), "does not own public.orders"),
+        (Fake::healthy().with_server("may_create", "f"), "CREATE on database"),
+        (Fake::healthy().with_table("owned", "f"), "does not own public.orders"),
     ] {
         let refusal = refused(fake.run(options()));
         assert_eq!(refusal.code(), "publication_privileges");
@@ -152,7 +175,7 @@ fn missing_privileges_come_with_the_statement_for_somebody_else() {
 
 #[test]
 fn exhausted_slots_are_named_and_tried_again() {
-    let refusal = refused(Fake::new().with_server("slots", "10").run(options()));
+    let refusal = refused(Fake::healthy().with_server("slots", "10").run(options()));
     assert_eq!((refusal.code(), refusal.is_transient()), ("slots_exhausted", true));
     assert!(refusal.0.found.contains("10 of 10"), "{refusal}");
     ready(Fake::set_up().with_server("slots", "10").run(saved("0/4000")));
@@ -164,8 +187,10 @@ fn errors_of_the_server_are_told_apart() {
         ("42501", "privilege_missing", false),
         ("53300", "senders_exhausted", true),
         ("53400", "slots_exhausted", true),
+        ("42710", "made_meanwhile", true),
         ("55006", "slot_active", true),
         ("57P03", "server_unavailable", true),
+        ("25006", "server_read_only", true),
         ("42601", "query_refused", false),
         ("XX000", "query_failed", true),
     ] {
@@ -176,6 +201,10 @@ fn errors_of_the_server_are_told_apart() {
         let text = refusal.to_string();
         assert!(text.contains("asking about the server") && text.contains("said so"), "{text}");
     }
+    // Behind a proxy one session may lead to a standby although the other does not.
+    let recovering = "logical decoding cannot be used while in recovery";
+    let finding = Finding::of_error("making the slot", &error("0A000", recovering));
+    assert_eq!((finding.code, finding.level), ("standby", Level::Wait));
 }
 
 /// Strings of the shipped sources that stand where a code stands.
@@ -185,6 +214,7 @@ fn codes() -> Vec<&'static str> {
         include_str!("../resume.rs"),
         include_str!("../finding.rs"),
         include_str!("../facts.rs"),
+        include_str!("../names.rs"),
         include_str!("../trouble.rs"),
         include_str!("../watch.rs"),
         include_str!("../../setup.rs"),

@@ -27,7 +27,7 @@ fn an_active_slot_is_waited_for_and_then_named_with_its_reader() {
 /// A machine that waits for its slot.
 fn creating(looks: u32) -> Setup {
     let mut setup = Setup::new(SetupOptions { create_looks: looks, ..options() });
-    let mut fake = Fake::new();
+    let mut fake = Fake::healthy();
     let mut step = setup.begin();
     while let Step::Ask(ask) = &step {
         if ask.within.is_some() {

@@ -16,6 +16,8 @@ fn fact(full: bool) -> TableFact {
     TableFact {
         schema: "public".into(),
         name: "t".into(),
+        oid: 0,
+        as_of: Lsn::INVALID,
         full,
         columns: vec![column("id", "integer", true), column("note", "text", full)],
     }

@@ -3,7 +3,10 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests own their files, sockets and clock")]
 
+#[path = "../support/mod.rs"]
 mod support;
+
+mod accept;
 
 use std::fs;
 use std::ops::Range;
@@ -393,88 +396,29 @@ fn what_a_rebuild_confirms_is_not_written_again() {
 }
 
 #[test]
-fn a_foreign_writer_is_refused_and_accepting_its_tail_goes_on_behind_it() {
+fn a_state_file_of_an_earlier_stop_is_told_and_rebuilt() {
     let pair = Pair::start();
-    let rig = Rig::copied(&pair, 2, 100);
-    rig.write_foreign(0, 3);
-    rig.write_all(100..150);
+    let rig = Rig::new(&pair, 1);
+    let mut old = None;
+    for numbers in [0..40, 40..90] {
+        rig.write_all(numbers);
+        let mut daemon = rig.start();
+        rig.catch_up(&mut daemon);
+        daemon.stop();
+        old = old.or_else(|| fs::read(rig.file()).ok());
+    }
+    fs::write(rig.file(), old.expect("a state file")).expect("written");
     let mut daemon = rig.start();
     let feed = rig.reason(&mut daemon, 0, "diverged");
+    assert!(text(&feed["detail"]).contains("the state file is an old one"), "{feed:#}");
     assert!(text(&feed["advice"]).contains("tidegate state rebuild"), "{feed:#}");
     daemon.stop();
-
-    let report = rig.rebuild(&["--yes", "--json"]).exits(1).json();
-    let kept = &report["partitions"][1];
-    assert_eq!((&kept["result"], &kept["position"]), (&"unchanged".into(), &150.into()));
-    let refused = &report["partitions"][0];
-    assert_eq!((&refused["result"], &refused["candidates"][0]), (&"refused".into(), &100.into()));
-    assert!(text(&refused["detail"]).contains("13 messages up to destination offset 99"));
-    assert!(text(&refused["advice"]).contains("--accept-tail 100"), "{refused:#}");
-    assert_eq!(rig.saved(0)["position"], 100, "it keeps what was saved");
-
-    let report = rig.accept(100).exits(0).json();
-    let accepted = &report["partitions"][0];
-    assert_eq!(report["partitions"].as_array().map(Vec::len), Some(1));
-    assert_eq!((&accepted["result"], &accepted["position"]), (&"accepted".into(), &100.into()));
-    assert_eq!((&accepted["destination_end"], &accepted["delta"]), (&103.into(), &3.into()));
-    assert_eq!((&accepted["gap"], &accepted["repeats"]), (&Value::Null, &Value::Null));
-    let mut daemon = rig.start();
-    rig.catch_up(&mut daemon);
-    daemon.stop();
-    assert_eq!((rig.down_end(0), rig.down_end(1)), (153, 150));
-    let (up, down) = (pair.up.seen(&rig.topic, 0, 100), pair.down.seen(&rig.topic, 0, 103));
-    assert!(compare_logs(&up, &down).is_exact());
-
-    // From here on it is a copy like any other.
-    rig.lose_state();
     rig.rebuild(&["--yes"]).exits(0);
-    rig.write_all(150..160);
+    rig.write_all(90..100);
     let mut daemon = rig.start();
     rig.catch_up(&mut daemon);
     daemon.stop();
-    assert_eq!((rig.down_end(0), rig.down_end(1)), (163, 160));
-}
-
-#[test]
-fn what_an_accepted_tail_skips_is_a_gap_record_and_what_it_repeats_a_repeat_record_m6() {
-    let pair = Pair::start();
-    let rig = Rig::copied(&pair, 1, 100);
-    rig.write_all(100..150);
-    let report = rig.accept(120).exits(0).json();
-    let gap = &report["partitions"][0]["gap"];
-    assert_eq!(
-        (&gap["first"], &gap["last"], &gap["messages"]),
-        (&100.into(), &119.into(), &20.into())
-    );
-    let mut daemon = rig.start();
-    rig.catch_up(&mut daemon);
-    let feed = daemon.feed(&rig.topic, 0).expect("a feed");
-    assert_eq!(feed["recent_gaps"][0]["first"], 100, "{feed:#}");
-    assert_eq!(feed["gap_messages"], 20, "{feed:#}");
-    daemon.stop();
-    assert_eq!(rig.down_end(0), 130);
-
-    let resets = rig.saved(0)["counters"]["resets"].as_u64().expect("a count");
-    let report = rig.accept(140).exits(0).json();
-    let repeats = &report["partitions"][0]["repeats"];
-    assert_eq!((&repeats["first"], &repeats["last"]), (&140.into(), &149.into()), "{report:#}");
-    let saved = rig.saved(0);
-    assert_eq!(saved["counters"]["resets"], resets + 1);
-    let shown = &saved["repeats"][0];
-    assert_eq!((&shown["first"], &shown["messages"]), (&140.into(), &10.into()), "{saved:#}");
-    let shown = rig.state(&["show"]).exits(0).out;
-    assert!(shown.contains("copied again: 10 messages, offsets 140 to 149"), "{shown}");
-    let mut daemon = rig.start();
-    rig.catch_up(&mut daemon);
-    let feed = daemon.feed(&rig.topic, 0).expect("a feed");
-    assert_eq!(feed["recent_repeats"][0]["first"], 140, "{feed:#}");
-    daemon.stop();
-    assert_eq!(rig.saved(0)["repeats"], saved["repeats"], "kept by the run");
-    let (up, down) = (pair.up.seen(&rig.topic, 0, 140), pair.down.seen(&rig.topic, 0, 130));
-    assert!(compare_logs(&up, &down).is_exact());
-
-    let ran = rig.accept(151).exits(1).json();
-    assert!(text(&ran["partitions"][0]["detail"]).contains("behind the end"), "{ran:#}");
+    rig.assert_exact();
 }
 
 #[test]
@@ -491,25 +435,6 @@ fn a_restored_destination_is_recognized_by_what_it_holds() {
     daemon.stop();
     rig.rebuild(&["--yes"]).exits(0);
     rig.write_all(80..95);
-    let mut daemon = rig.start();
-    rig.catch_up(&mut daemon);
-    daemon.stop();
-    rig.assert_exact();
-}
-
-#[test]
-fn two_places_are_refused_and_both_are_named() {
-    let pair = Pair::start();
-    let rig = Rig::new(&pair, 1);
-    pair.down.create_topic(&rig.topic, 1);
-    rig.write_all(0..30);
-    rig.write_all(0..30);
-    rig.write(&*pair.down, 0, 0..30);
-    let ran = rig.rebuild(&["--yes"]).exits(1);
-    assert!(ran.out.contains("behind offset 29"), "{}", ran.out);
-    assert!(ran.out.contains("--accept-tail 30 or --accept-tail 60"), "{}", ran.out);
-    assert!(!rig.file().exists());
-    rig.accept(30).exits(0);
     let mut daemon = rig.start();
     rig.catch_up(&mut daemon);
     daemon.stop();

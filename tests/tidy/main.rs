@@ -5,9 +5,13 @@
 // Reading the tree is this test's job.
 #![allow(clippy::disallowed_methods)]
 
+mod source;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use source::{Source, blank, is_word, segments};
 
 const MAX_FILE_LINES: usize = 600;
 const MAX_FUNCTION_LINES: usize = 70;
@@ -58,8 +62,8 @@ fn files_functions_and_lines_stay_short() {
     let mut wrong = Vec::new();
     for file in sources() {
         let lines = file.shipped.lines().count();
-        if lines > MAX_FILE_LINES && !file.is_test() {
-            wrong.push(format!("{}: {lines} lines without tests, split it", file.path));
+        if lines > MAX_FILE_LINES {
+            wrong.push(format!("{}: {lines} lines without inline tests, split it", file.path));
         }
         if file.is_test() {
             continue;
@@ -71,7 +75,12 @@ fn files_functions_and_lines_stay_short() {
         }
     }
     for path in rust_files(&["src", "tests", "benches"]) {
-        for (index, line) in read(&path).lines().enumerate() {
+        let text = read(&path);
+        let lines = text.lines().count();
+        if lines > MAX_FILE_LINES && !path.starts_with("src") {
+            wrong.push(format!("{}: {lines} lines, split it", path.display()));
+        }
+        for (index, line) in text.lines().enumerate() {
             let columns = line.chars().count();
             if columns > MAX_COLUMNS {
                 wrong.push(format!("{}:{}: {columns} columns", path.display(), index + 1));
@@ -399,146 +408,6 @@ fn the_scanner_sees_code_and_nothing_else() {
     assert_eq!(escape.escapes_through_super(), [1]);
 }
 
-/// One source file: as it is, and with comments and the insides of literals blanked out.
-struct Source {
-    path: String,
-    text: String,
-    /// Blanked, without the inline test module.
-    shipped: String,
-}
-
-impl Source {
-    fn read(path: &Path) -> Source {
-        Source::new(&path.to_string_lossy(), &read(path))
-    }
-
-    fn new(path: &str, text: &str) -> Source {
-        let code = blank(text);
-        let lines: Vec<&str> = code.lines().collect();
-        let tests = lines.windows(2).position(|pair| {
-            pair[0] == "#[cfg(test)]" && pair[1].starts_with("mod ") && pair[1].ends_with('{')
-        });
-        let shipped = lines[..tests.unwrap_or(lines.len())].join("\n");
-        Source { path: path.to_owned(), text: text.to_owned(), shipped }
-    }
-
-    /// First segment of the module path; the crate's roots have none.
-    fn module(&self) -> Option<String> {
-        let inner = self.path.strip_prefix("src/")?;
-        let first = inner.split('/').next()?.trim_end_matches(".rs");
-        (!matches!(first, "lib" | "main")).then(|| first.to_owned())
-    }
-
-    /// Files that hold nothing but tests or their fixtures.
-    fn is_test(&self) -> bool {
-        let is_part = self.path.contains("/tests/");
-        is_part || self.path.ends_with("tests.rs") || self.path.ends_with("fixture.rs")
-    }
-
-    /// Every path behind `crate::`, groups expanded, with its line.
-    fn imports(&self) -> Vec<(usize, Vec<String>)> {
-        let mut found = Vec::new();
-        for (at, _) in self.shipped.match_indices("crate::") {
-            let line = self.line(at);
-            let rest = &self.shipped[at + "crate::".len()..];
-            found.extend(use_tree(rest).into_iter().map(|path| (line, path)));
-        }
-        found
-    }
-
-    /// Lines on which a chain of `super::` leaves the top-level module.
-    fn escapes_through_super(&self) -> Vec<usize> {
-        let inner = self.path.trim_start_matches("src/").trim_end_matches(".rs");
-        let depth = inner.trim_end_matches("/mod").split('/').count();
-        let chain = "super::".repeat(depth);
-        self.shipped.match_indices(&chain).map(|(at, _)| self.line(at)).collect()
-    }
-
-    fn find_any<'t>(&self, tokens: &[&'t str]) -> Vec<(usize, &'t str)> {
-        let mut found = Vec::new();
-        for token in tokens {
-            for (at, _) in self.shipped.match_indices(token) {
-                let after = self.shipped[at + token.len()..].chars().next();
-                let open = token.ends_with(|c: char| c.is_alphanumeric());
-                if !(open && after.is_some_and(|c| c.is_alphanumeric() || c == '_')) {
-                    found.push((self.line(at), *token));
-                }
-            }
-        }
-        found
-    }
-
-    /// Line, name and length of every function that has a body.
-    fn functions(&self) -> Vec<(usize, String, usize)> {
-        let code = &self.shipped;
-        let mut found = Vec::new();
-        for (at, _) in code.match_indices("fn ") {
-            let joined = code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_');
-            let name: String = code[at + 3..].chars().take_while(|c| is_word(*c)).collect();
-            if joined || name.is_empty() {
-                continue;
-            }
-            if let Some(end) = body_end(&code[at..]) {
-                let length = code[at..at + end].matches('\n').count() + 1;
-                found.push((self.line(at), name, length));
-            }
-        }
-        found
-    }
-
-    /// String literals outside the tests that begin like this.
-    fn literals(&self, prefix: &str) -> Vec<String> {
-        let lines: Vec<&str> = self.text.lines().take(self.shipped.lines().count()).collect();
-        let text = lines.join("\n");
-        let opening = format!("\"{prefix}");
-        let starts = text.match_indices(&opening).map(|(at, _)| &text[at + 1..]);
-        let inside = starts.map(|rest| {
-            let mut escaped = false;
-            let inside = rest.chars().take_while(|c| {
-                let ends = *c == '"' && !escaped;
-                escaped = *c == '\\' && !escaped;
-                !ends
-            });
-            inside.collect()
-        });
-        inside.collect()
-    }
-
-    /// Codes in the table of reasons (`NAME = Status "code"`) and in hand-made conditions.
-    fn reason_codes(&self) -> Vec<String> {
-        let mut codes = Vec::new();
-        for line in self.text.lines().take(self.shipped.lines().count()) {
-            let statuses =
-                ["Starting", "Running", "Degraded", "Stopping", "Stopped", "Error"].iter();
-            let table = statuses.map(|status| format!("= {status} \""));
-            for opening in table.chain(["reason: \"".to_owned()]) {
-                let code = line.split_once(&opening).and_then(|(_, rest)| rest.split('"').next());
-                codes.extend(code.filter(|code| !code.is_empty()).map(str::to_owned));
-            }
-        }
-        codes
-    }
-
-    /// Codes of what keeps a capture from starting, which become reasons of their own.
-    fn refusal_codes(&self) -> Vec<String> {
-        const OPENINGS: [&str; 5] =
-            ["refusal(", "refuse(", "stop(", "Level::Refusal,", "Level::Wait,"];
-        if !self.path.starts_with("src/ingest/postgres_cdc/setup") {
-            return Vec::new();
-        }
-        let lines: Vec<&str> = self.text.lines().take(self.shipped.lines().count()).collect();
-        let text = lines.join("\n");
-        let behind = OPENINGS.iter().flat_map(|opening| text.split(opening).skip(1));
-        let codes =
-            behind.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next());
-        codes.map(str::to_owned).collect()
-    }
-
-    fn line(&self, at: usize) -> usize {
-        self.shipped[..at].matches('\n').count() + 1
-    }
-}
-
 /// What a row of the table permits.
 struct Allowed {
     everything: bool,
@@ -585,133 +454,6 @@ fn test_names() -> BTreeSet<String> {
         }
     }
     names
-}
-
-fn segments(path: &str) -> Vec<String> {
-    path.split("::").map(str::to_owned).collect()
-}
-
-/// Paths of a use tree: `a::{b, c::d}` gives `a::b` and `a::c::d`; `self` and `*` end a path.
-fn use_tree(text: &str) -> Vec<Vec<String>> {
-    let text = text.trim_start();
-    if let Some(group) = text.strip_prefix('{') {
-        return split_group(group).into_iter().flat_map(use_tree).collect();
-    }
-    let word: String = text.chars().take_while(|c| is_word(*c)).collect();
-    let rest = &text[word.len()..];
-    if word.is_empty() || word == "self" {
-        return vec![Vec::new()];
-    }
-    let tails = match rest.strip_prefix("::") {
-        Some(tail) if tail.starts_with(|c: char| is_word(c) || c == '{') => use_tree(tail),
-        _ => vec![Vec::new()],
-    };
-    tails.into_iter().map(|tail| [vec![word.clone()], tail].concat()).collect()
-}
-
-/// The comma-separated parts of a group up to its closing brace.
-fn split_group(text: &str) -> Vec<&str> {
-    let (mut depth, mut from, mut parts) = (0, 0, Vec::new());
-    for (at, c) in text.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            ',' | '}' if depth == 0 => {
-                parts.push(&text[from..at]);
-                from = at + 1;
-                if c == '}' {
-                    break;
-                }
-            }
-            _ => {}
-        }
-    }
-    parts.into_iter().filter(|part| !part.trim().is_empty()).collect()
-}
-
-/// Where the body of the function that begins here ends; `None` for a declaration.
-fn body_end(code: &str) -> Option<usize> {
-    let (mut round, mut braces) = (0, 0);
-    for (at, c) in code.char_indices() {
-        match c {
-            '(' | '[' => round += 1,
-            ')' | ']' => round -= 1,
-            ';' if round == 0 && braces == 0 => return None,
-            '{' => braces += 1,
-            '}' => {
-                braces -= 1;
-                if braces == 0 {
-                    return Some(at);
-                }
-            }
-            _ => {}
-        }
-    }
-    None
-}
-
-/// Replaces comments and the insides of string and character literals by spaces.
-fn blank(text: &str) -> String {
-    let chars: Vec<char> = text.chars().collect();
-    let mut out = String::with_capacity(text.len());
-    let mut at = 0;
-    while at < chars.len() {
-        let end = skip(&chars, at);
-        let keep_quotes = chars[at] != '/';
-        for (index, c) in chars.iter().enumerate().take(end).skip(at) {
-            let quote = keep_quotes && (index == at || index + 1 == end);
-            out.push(if *c == '\n' || quote || end == at + 1 { *c } else { ' ' });
-        }
-        at = end;
-    }
-    out
-}
-
-/// End of the comment or literal that begins at `at`, or `at + 1` for code.
-fn skip(chars: &[char], at: usize) -> usize {
-    let next = |offset: usize| chars.get(at + offset).copied();
-    let find = |from: usize, stop: &dyn Fn(usize) -> bool| {
-        (from..chars.len()).find(|i| stop(*i)).unwrap_or(chars.len())
-    };
-    match (chars[at], next(1)) {
-        ('/', Some('/')) => find(at, &|i| chars[i] == '\n'),
-        ('/', Some('*')) => {
-            let (mut i, mut depth) = (at + 2, 1);
-            while i < chars.len() && depth > 0 {
-                match (chars[i], chars.get(i + 1)) {
-                    ('/', Some('*')) => (i, depth) = (i + 2, depth + 1),
-                    ('*', Some('/')) => (i, depth) = (i + 2, depth - 1),
-                    _ => i += 1,
-                }
-            }
-            i
-        }
-        ('r', Some('"' | '#')) if at == 0 || !is_word(chars[at - 1]) || chars[at - 1] == 'b' => {
-            let hashes = chars[at + 1..].iter().take_while(|c| **c == '#').count();
-            if next(1 + hashes) != Some('"') {
-                return at + 1;
-            }
-            let closes = |i: usize| {
-                chars[i] == '"'
-                    && chars[i + 1..].iter().take(hashes).filter(|c| **c == '#').count() == hashes
-            };
-            (find(at + 2 + hashes, &closes) + 1 + hashes).min(chars.len())
-        }
-        ('"', _) => {
-            let mut i = at + 1;
-            while i < chars.len() && chars[i] != '"' {
-                i += if chars[i] == '\\' { 2 } else { 1 };
-            }
-            (i + 1).min(chars.len())
-        }
-        ('\'', Some('\\')) => (find(at + 3, &|i| chars[i] == '\'') + 1).min(chars.len()),
-        ('\'', Some(_)) if next(2) == Some('\'') => at + 3,
-        _ => at + 1,
-    }
-}
-
-fn is_word(c: char) -> bool {
-    c.is_alphanumeric() || c == '_'
 }
 
 fn words(text: &str) -> BTreeSet<String> {

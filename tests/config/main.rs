@@ -3,6 +3,10 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests own their files, sockets and clock")]
 
+mod bounds;
+mod secrets;
+mod topics;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
@@ -220,17 +224,6 @@ to_topic = "t2"
 }
 
 #[test]
-fn secrets_reach_the_plan_and_nothing_else() {
-    let plan = read(EXAMPLE).unwrap();
-    let of = |key: &str| match &plan.clusters[key].credentials {
-        Credentials::Password { password, .. } => password.expose().to_owned(),
-        Credentials::Token(token) => token.expose().to_owned(),
-    };
-    assert_eq!((of("east"), of("west")), (EAST.to_owned(), WEST.to_owned()));
-    assert!(!format!("{plan:?}").contains("hunter2"));
-}
-
-#[test]
 fn unknown_keys_are_refused_with_a_suggestion() {
     refuses(
         &changed("retry_interval = ", "retry_intervall = "),
@@ -375,13 +368,6 @@ fn wrong_types_say_what_was_seen_and_how_to_write_it() {
 }
 
 #[test]
-fn a_secret_of_a_wrong_type_is_not_shown() {
-    let errors = read(&changed("\"${env:IGGY_PASSWORD}\"", "8675309")).unwrap_err();
-    finds(&errors, 9, "clusters.east.password", &["not a string"]);
-    assert!(!errors.to_string().contains("8675309"));
-}
-
-#[test]
 fn a_missing_cluster_names_the_known_ones() {
     refuses(
         &changed("to = \"west\"", "to = \"wets\""),
@@ -400,235 +386,6 @@ fn a_missing_cluster_names_the_known_ones() {
 #[test]
 fn a_cluster_with_findings_is_not_reported_as_missing_too() {
     refuses(&changed("\"10.1.0.1:8090\"", "\"10.1.0.1\""), 11, "clusters.west.address", &["port"]);
-}
-
-#[test]
-fn a_topic_onto_itself_is_refused() {
-    refuses(
-        &changed("to = \"west\"", "to = \"east\"")
-            .replace(", { stream = \"orders\", topic = \"audit\" }", ""),
-        18,
-        "sources.orders.include[0]",
-        &["orders/events would be copied onto itself", "\"east\"", "to_topic"],
-    );
-}
-
-#[test]
-fn a_topic_onto_itself_is_refused_through_another_name_of_the_cluster() {
-    let same = changed("\"10.1.0.1:8090\"", "\"[::ffff:10.0.0.1]:8090\"");
-    let errors = read(&same).unwrap_err();
-    assert_eq!(errors.findings().len(), 2);
-    finds(&errors, 18, "sources.orders.include[0]", &["the same address", "\"east\" and \"west\""]);
-    finds(&errors, 18, "sources.orders.include[1]", &["orders/audit"]);
-}
-
-#[test]
-fn a_renamed_copy_within_one_cluster_is_accepted() {
-    let text = changed("to = \"west\"", "to = \"east\"")
-        .replace("topic = \"events\"", "topic = \"events\", to_topic = \"events-copy\"")
-        .replace("topic = \"audit\"", "topic = \"audit\", to_stream = \"copies\"");
-    read(&text).unwrap();
-}
-
-/// A second source behind [`EXAMPLE`]; its include entry stands on line 28.
-fn second_source(from: &str, to: &str, entry: &str) -> String {
-    format!(
-        "{EXAMPLE}[sources.second]\nkind = \"iggy\"\nfrom = \"{from}\"\nto = \"{to}\"\n\
-         include = [{entry}]\n"
-    )
-}
-
-#[test]
-fn both_directions_of_a_topic_are_refused() {
-    let text = second_source("west", "east", "{ stream = \"orders\", topic = \"events\" }");
-    refuses(
-        &text,
-        28,
-        "sources.second.include[0]",
-        &["comes back by sources.orders.include[0] on line 18", "one direction", "remove"],
-    );
-}
-
-#[test]
-fn both_directions_are_refused_through_another_name_of_the_cluster() {
-    let third =
-        "[clusters.third]\naddresses = [\"elsewhere:1\", \"10.0.0.1:8090\"]\ntoken = \"t\"\n";
-    let text =
-        second_source("west", "third", "{ stream = \"orders\", topic = \"events\" }") + third;
-    refuses(&text, 28, "sources.second.include[0]", &["\"third\"", "comes back"]);
-}
-
-#[test]
-fn both_directions_are_refused_behind_a_rename() {
-    let entry = "{ stream = \"x\", topic = \"y\", to_stream = \"orders\", to_topic = \"events\" }";
-    let there =
-        changed("topic = \"events\"", "topic = \"events\", to_stream = \"x\", to_topic = \"y\"");
-    let text = second_source("west", "east", entry).replace(EXAMPLE, &there);
-    refuses(&text, 28, "sources.second.include[0]", &["comes back by sources.orders.include[0]"]);
-}
-
-#[test]
-fn a_circle_over_three_clusters_is_refused() {
-    let text = second_source("west", "north", "{ stream = \"orders\", topic = \"events\" }")
-        + "[sources.third]\nkind = \"iggy\"\nfrom = \"north\"\nto = \"east\"\n\
-           include = [{ stream = \"orders\", topic = \"events\" }]\n\
-           [clusters.north]\naddress = \"n:1\"\ntoken = \"t\"\n";
-    refuses(
-        &text,
-        33,
-        "sources.third.include[0]",
-        &["sources.orders.include[0] on line 18, then sources.second.include[0] on line 28"],
-    );
-}
-
-#[test]
-fn opposite_directions_of_different_topics_are_accepted() {
-    read(&second_source("west", "east", "{ stream = \"orders\", topic = \"replies\" }")).unwrap();
-}
-
-#[test]
-fn two_feeds_onto_one_partition_are_refused() {
-    let merged = "{ stream = \"orders\", topic = \"audit\", to_topic = \"events\" }";
-    refuses(
-        &changed("{ stream = \"orders\", topic = \"audit\" }", merged),
-        18,
-        "sources.orders.include[1]",
-        &["sources.orders.include[0] on line 18 already writes to orders/events", "rename"],
-    );
-    refuses(
-        &second_source("east", "west", "{ stream = \"orders\", topic = \"audit\" }"),
-        28,
-        "sources.second.include[0]",
-        &[
-            "sources.orders.include[1] on line 18 already writes to orders/audit",
-            "on cluster \"west\"",
-        ],
-    );
-}
-
-#[test]
-fn a_duplicated_include_is_refused() {
-    let audit = "{ stream = \"orders\", topic = \"audit\" }";
-    for twin in [
-        "{ stream = \"orders\", topic = \"events\" }",
-        "{ stream = \"orders\", topic = \"events\", to_topic = \"elsewhere\" }",
-    ] {
-        refuses(
-            &changed(audit, twin),
-            18,
-            "sources.orders.include[1]",
-            &["orders/events is already included on line 18", "second source"],
-        );
-    }
-}
-
-#[test]
-fn an_empty_include_is_refused() {
-    let start = EXAMPLE.find("include = ").unwrap();
-    let end = start + EXAMPLE[start..].find('\n').unwrap();
-    let with = |text: &str| format!("{}{text}{}", &EXAMPLE[..start], &EXAMPLE[end..]);
-    refuses(&with("include = []"), 18, "sources.orders.include", &["empty list", "stream ="]);
-    refuses(&with(""), 14, "sources.orders.include", &["missing", "write include ="]);
-    let errors = read(&with("include = [{ topic = \"t\" }, { stream = \"s\" }]")).unwrap_err();
-    finds(&errors, 18, "sources.orders.include[0].stream", &["missing"]);
-    finds(&errors, 18, "sources.orders.include[1].topic", &["missing"]);
-}
-
-#[test]
-fn unusable_names_are_refused() {
-    let long = "n".repeat(256);
-    for (name, said) in [
-        ("", "an empty name"),
-        ("  ", "blanks only"),
-        (long.as_str(), "more than 255 bytes"),
-        ("a\\u0007b", "control characters"),
-        ("orders-*", "names, not patterns"),
-        ("*", "names, not patterns"),
-    ] {
-        refuses(
-            &changed("topic = \"events\"", &format!("topic = \"{name}\"")),
-            18,
-            "sources.orders.include[0].topic",
-            &[said, "1 to 255 bytes"],
-        );
-    }
-    read(&changed("topic = \"events\"", &format!("topic = \"{}\"", "n".repeat(255)))).unwrap();
-}
-
-#[test]
-fn source_names_cannot_leave_the_state_directory() {
-    let long = "a".repeat(65);
-    for name in ["../orders", "a/b", "Orders", "", "a.b", "ordérs", long.as_str()] {
-        let path = format!("sources.{name:?}");
-        let path = if name == "Orders" || name == long { path.replace('"', "") } else { path };
-        refuses(
-            &changed("[sources.orders]", &format!("[sources.{name:?}]")),
-            14,
-            &path,
-            &["not a usable source name", "a-z, 0-9", "rename"],
-        );
-    }
-}
-
-#[test]
-fn an_unreadable_secret_names_its_variable_or_file() {
-    refuses(
-        &changed("${env:IGGY_PASSWORD}", "${env:GONE}"),
-        9,
-        "clusters.east.password",
-        &["variable GONE is not set", "set GONE"],
-    );
-    refuses(
-        &changed("/run/secrets/west", "/run/secrets/gone"),
-        13,
-        "clusters.west.password",
-        &["\"/run/secrets/gone\" cannot be read: no such file", "let the user"],
-    );
-    refuses(
-        &changed("${env:IGGY_PASSWORD}", "${vault:hunter2}"),
-        9,
-        "clusters.east.password",
-        &["neither ${env:NAME} nor ${file:/path}", "$${"],
-    );
-}
-
-#[test]
-fn an_unusable_secret_is_refused_without_showing_it() {
-    for (reference, said) in
-        [("${env:EMPTY}", "an empty value"), ("${env:TWO_LINES}", "a line break")]
-    {
-        refuses(
-            &changed("${env:IGGY_PASSWORD}", reference),
-            9,
-            "clusters.east.password",
-            &[said, "it is not shown"],
-        );
-    }
-}
-
-#[test]
-fn an_expanded_value_never_appears_in_a_finding() {
-    for (from, line, key) in [
-        ("\"1s\"", 22, "sources.orders.retry_interval"),
-        ("\"east\"\nto", 16, "sources.orders.from"),
-        ("\"preserve\"", 20, "sources.orders.partitions"),
-        ("\"10.0.0.1:8090\"", 7, "clusters.east.address"),
-        ("\"127.0.0.1:8099\"", 5, "admin.listen"),
-        ("\"earliest\"", 19, "sources.orders.initial_offset"),
-        ("\"auto\"", 3, "daemon.shards"),
-    ] {
-        let rest = from.strip_prefix("\"east\"").unwrap_or_default();
-        let to = format!("\"${{env:WORD}}\"{rest}");
-        refuses(&changed(from, &to), line, key, &["${env:WORD}"]);
-    }
-    let text = changed("shards = \"auto\"", "log_level = \"${env:WORD}\"");
-    refuses(&text, 3, "daemon.log_level", &["${env:WORD}"]);
-}
-
-#[test]
-fn addresses_with_a_password_in_them_are_not_shown() {
-    let errors = read(&changed("10.0.0.1:8090", "iggy://iggy:hunter2@10.0.0.1:8090")).unwrap_err();
-    finds(&errors, 7, "clusters.east.address", &["'@'", "keys of their own"]);
 }
 
 #[test]
@@ -654,117 +411,6 @@ fn a_cluster_has_exactly_one_login_form() {
     refuses(&both, 10, "clusters.east.token", &["token next to a user", "one of the two"]);
     let none = changed(user, "").replacen(password, "", 1);
     refuses(&none, 6, "clusters.east.username", &["no credentials", "${env:NAME}", "token"]);
-}
-
-#[test]
-fn zero_durations_are_refused_where_they_make_no_sense() {
-    for key in ["reset_grace", "discovery_interval", "degraded_after"] {
-        refuses(
-            &with_source_key(&format!("{key} = \"0s\"")),
-            24,
-            &format!("sources.orders.{key}"),
-            &["a duration of zero", "longer"],
-        );
-    }
-    refuses(&changed("\"1s\"", "\"0ms\""), 22, "sources.orders.retry_interval", &["zero"]);
-    let errors = read(&changed("\"60s\"", "\"0s\"")).unwrap_err();
-    finds(&errors, 23, "sources.orders.max_retry_interval", &["zero"]);
-    for key in ["connect_timeout", "request_timeout", "settle"] {
-        let text = changed("[clusters.west]", &format!("{key} = \"0s\"\n[clusters.west]"));
-        refuses(&text, 10, &format!("clusters.east.{key}"), &["zero"]);
-    }
-    let text = changed("shards = \"auto\"", "drain_timeout = \"0s\"");
-    refuses(&text, 3, "daemon.drain_timeout", &["zero"]);
-    read(&with_source_key("state_interval = \"0s\"")).unwrap();
-}
-
-#[test]
-fn the_first_retry_is_no_longer_than_the_longest() {
-    refuses(
-        &changed("\"1s\"", "\"2m\""),
-        22,
-        "sources.orders.retry_interval",
-        &["retry_interval is 2m, max_retry_interval is 1m", "raise"],
-    );
-    let text = changed(
-        "retry_interval = \"1s\"\nmax_retry_interval = \"60s\"",
-        "max_retry_interval = \"500ms\"",
-    );
-    refuses(&text, 22, "sources.orders.max_retry_interval", &["retry_interval is 1s", "500ms"]);
-}
-
-#[test]
-fn batch_sizes_stay_within_a_frame() {
-    for size in ["61MiB", "4095", "0", "99999MiB"] {
-        refuses(
-            &with_source_key(&format!("max_batch_bytes = \"{size}\"")),
-            24,
-            "sources.orders.max_batch_bytes",
-            &["4KiB to 60MiB"],
-        );
-    }
-    refuses(
-        &with_source_key("max_batch_bytes = \"8MB\""),
-        24,
-        "sources.orders.max_batch_bytes",
-        &["\"8MB\"", "KiB, MiB or GiB"],
-    );
-    refuses(
-        &with_source_key("max_batch_bytes = 8388608"),
-        24,
-        "sources.orders.max_batch_bytes",
-        &["the integer 8388608", "as a string"],
-    );
-}
-
-#[test]
-fn a_budget_that_cannot_work_is_refused_with_the_figures() {
-    refuses(
-        &changed("shards = \"auto\"", "shards = 2\nmax_buffered_bytes = \"16MiB\""),
-        4,
-        "daemon.max_buffered_bytes",
-        &[
-            "16MiB split over 2 shards",
-            "at least 16896KiB",
-            "8MiB in reserve",
-            "256KiB",
-            "\"16896KiB\"",
-        ],
-    );
-    let enough = "shards = 2\nmax_buffered_bytes = \"16896KiB\"";
-    read(&changed("shards = \"auto\"", enough)).unwrap();
-    refuses(
-        &changed("shards = \"auto\"", "shards = 64"),
-        1,
-        "daemon.max_buffered_bytes",
-        &["128MiB split over 64 shards", "fewer shards"],
-    );
-}
-
-#[test]
-fn the_admin_address_must_be_on_loopback_or_behind_a_token() {
-    for address in ["0.0.0.0:8099", "192.168.1.5:8099", "[::]:8099"] {
-        let text = changed("127.0.0.1:8099", address);
-        refuses(&text, 5, "admin.listen", &[address, "loopback", "127.0.0.1:8099"]);
-    }
-    for address in ["[::1]:8099", "127.0.0.2:8099", "[::ffff:127.0.0.1]:8099"] {
-        read(&changed("127.0.0.1:8099", address)).unwrap();
-    }
-    let admin = |lines: &str| changed("listen = \"127.0.0.1:8099\"", lines);
-    let exposed = read(&admin("listen = \"0.0.0.0:8099\"\ntoken = \"s3same\"")).unwrap();
-    let exposed = exposed.admin.unwrap();
-    let token = exposed.token.as_ref().unwrap();
-    assert!(token.matches("s3same") && !token.matches("s3sam") && !token.matches(""));
-    assert!(!format!("{exposed:?}").contains("s3same"), "a token is never shown");
-    let socket = read(&admin("listen = \"unix:/run/tidegate/admin.sock\"")).unwrap();
-    assert_eq!(socket.admin.unwrap().listen.to_string(), "unix:/run/tidegate/admin.sock");
-    let relative = admin("listen = \"unix:admin.sock\"");
-    refuses(&relative, 5, "admin.listen", &["unix:admin.sock", "absolute path"]);
-    let empty = admin("listen = \"127.0.0.1:1\"\ntoken = \"\"");
-    refuses(&empty, 6, "admin.token", &["empty", "not shown"]);
-    let text = changed("127.0.0.1:8099", "localhost:8099");
-    refuses(&text, 5, "admin.listen", &["\"localhost:8099\"", "for localhost write 127.0.0.1"]);
-    refuses(&changed("listen = \"127.0.0.1:8099\"\n", ""), 4, "admin.listen", &["missing"]);
 }
 
 #[test]
@@ -846,13 +492,4 @@ fn unreadable_configuration_files_are_explained() {
     std::fs::File::create(&binary).unwrap().write_all(b"[daemon]\nx = \"\xff\"\n").unwrap();
     let shown = load(&binary).unwrap_err().to_string();
     assert!(shown.contains("binary.toml:2:6: bytes that are not UTF-8"), "{shown}");
-}
-
-#[test]
-fn a_secret_file_of_unbounded_size_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = dir.path().join("tidegate.toml");
-    std::fs::write(&config, changed("/run/secrets/west", "/dev/zero")).unwrap();
-    let shown = load(&config).unwrap_err().to_string();
-    assert!(shown.contains("\"/dev/zero\" is larger than 65536 bytes"), "{shown}");
 }

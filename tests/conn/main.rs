@@ -2,6 +2,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test owns its clocks, files and threads")]
 
+#[path = "../support/port.rs"]
+#[allow(dead_code)]
+mod port;
+
+mod dial;
+mod silence;
+
 use std::future::Future;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -18,8 +25,8 @@ use tidegate::shard::driver::resolve::{Resolver, ResolverThread};
 use tidegate::shard::driver::runtime::{IoDriver, Runtimes};
 use tidegate::shard::event::{ConnError, ConnId, Event, Failure, Ticket};
 
-const LOGIN_REPLY: &[u8] = include_bytes!("golden/iggy/raw_010_c1_rep_op1_status0.bin");
-const BAD_LOGIN: &[u8] = include_bytes!("golden/iggy/raw_006_c1_evict9.bin");
+const LOGIN_REPLY: &[u8] = include_bytes!("../golden/iggy/raw_010_c1_rep_op1_status0.bin");
+const BAD_LOGIN: &[u8] = include_bytes!("../golden/iggy/raw_006_c1_evict9.bin");
 const LONG: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(150);
 
@@ -207,7 +214,7 @@ impl Client {
 /// A send with the record of a recorded poll reply.
 fn sample_send() -> Request {
     use tidegate::iggy_wire::record::{Verify, scan};
-    let golden: &[u8] = include_bytes!("golden/iggy/raw_046_c1_rep_op2_status0.bin");
+    let golden: &[u8] = include_bytes!("../golden/iggy/raw_046_c1_rep_op2_status0.bin");
     let records = scan(&golden[256 + 16..].to_vec().into(), Verify::Full).expect("good records");
     Request::Send {
         stream: "s".into(),
@@ -377,218 +384,6 @@ fn a_reply_over_its_limit_is_not_read_and_ends_the_connection() {
 }
 
 #[test]
-fn a_lost_read_costs_a_ping_and_its_late_reply_is_a_stray() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            let lost = peer.frame();
-            let ping = peer.frame();
-            assert!(ping.is_ping());
-            peer.reply(&ping, &[]);
-            peer.reply(&lost, &polled(200_000));
-            let next = peer.frame();
-            assert!(!next.is_ping());
-            peer.reply(&next, &polled(1));
-        });
-        let client = Client::up(&address).await;
-        let asked = Instant::now();
-        client.poll(1, 1 << 20, SHORT);
-        assert_eq!(client.replied(1).await.expect_err("no reply"), Failure::TimedOut);
-        assert!(asked.elapsed() >= SHORT && asked.elapsed() < 4 * SHORT);
-        client.poll(2, 1 << 20, LONG);
-        assert!(client.replied(2).await.is_ok());
-        assert_eq!(client.conn.strays(), 1);
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn an_unanswered_ping_after_a_lost_read_ends_the_connection() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            peer.frame();
-            assert!(peer.frame().is_ping());
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        client.poll(1, 4096, SHORT);
-        assert_eq!(client.replied(1).await.expect_err("no reply"), Failure::TimedOut);
-        assert_eq!(client.down().await, ConnError::Silent(SHORT));
-        server.join().expect("reset");
-    });
-}
-
-/// Writes `bytes` in `pieces` pieces over about `span`.
-fn trickle(peer: &mut Peer, bytes: &[u8], pieces: usize, span: Duration) {
-    for piece in bytes.chunks(bytes.len().div_ceil(pieces)) {
-        peer.write(piece);
-        thread::sleep(span / pieces as u32);
-    }
-}
-
-#[test]
-fn what_waits_behind_a_slow_large_reply_does_not_time_out() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            let lost = peer.frame();
-            let polls = [peer.frame(), peer.frame(), peer.frame()];
-            let ping = peer.frame();
-            assert!(ping.is_ping(), "the read that was never answered costs one");
-            let large = reply_bytes(polls[0].number(), 2, 0, &polled(1 << 20));
-            trickle(&mut peer, &large, 60, 8 * SHORT);
-            peer.reply(&polls[1], &polled(1));
-            peer.reply(&polls[2], &polled(2));
-            peer.reply(&ping, &[]);
-            let next = peer.frame();
-            assert!(!next.is_ping() && next.number() > lost.number(), "and no second one");
-            peer.reply(&next, &polled(3));
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        client.poll(0, 4096, SHORT);
-        for ticket in 1..=3 {
-            client.poll(ticket, 2 << 20, 3 * SHORT);
-        }
-        assert_eq!(client.replied(0).await.expect_err("no reply"), Failure::TimedOut);
-        let asked = Instant::now();
-        for ticket in 1..=3 {
-            assert!(client.replied(ticket).await.is_ok(), "{ticket}");
-        }
-        assert!(asked.elapsed() > 6 * SHORT, "the reply was not slow");
-        client.poll(4, 4096, LONG);
-        assert!(client.replied(4).await.is_ok());
-        client.conn.close();
-        assert_eq!(client.down().await, ConnError::Closed);
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn a_large_reply_that_stops_coming_ends_the_connection_as_silent() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            let polls = [peer.frame(), peer.frame()];
-            let large = reply_bytes(polls[0].number(), 2, 0, &polled(1 << 20));
-            trickle(&mut peer, &large[..1 << 19], 30, 3 * SHORT);
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        let asked = Instant::now();
-        client.poll(1, 2 << 20, SHORT);
-        client.poll(2, 2 << 20, SHORT);
-        assert_eq!(client.replied(2).await.expect_err("stopped"), Failure::TimedOut);
-        assert!(asked.elapsed() > 3 * SHORT, "bytes came until then");
-        // Not before its buffer is gone: with its end goes back what it reserved (G6).
-        assert_eq!(client.replied(1).await.expect_err("stopped"), Failure::Lost);
-        assert_eq!(client.down().await, ConnError::Silent(SHORT));
-        server.join().expect("reset");
-    });
-}
-
-#[test]
-fn a_busy_connection_does_not_hide_a_read_that_is_never_answered() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            let lost = peer.frame();
-            while let Some(frame) = peer.try_frame() {
-                assert!(frame.number() > lost.number());
-                thread::sleep(SHORT / 10);
-                let reply = reply_bytes(frame.number(), frame.operation(), 0, &polled(1));
-                let reply = if frame.is_ping() { &reply[..0] } else { &reply };
-                if peer.stream.write_all(reply).is_err() {
-                    return;
-                }
-            }
-        });
-        let client = Client::up(&address).await;
-        let asked = Instant::now();
-        client.poll(0, 4096, SHORT);
-        let mut last = 1;
-        client.poll(last, 4096, LONG);
-        loop {
-            assert!(asked.elapsed() < 20 * SHORT, "never timed out");
-            match client.next().await {
-                Event::Replied { ticket: Ticket(0), result } => {
-                    assert_eq!(result.expect_err("no reply"), Failure::TimedOut);
-                    break;
-                }
-                Event::Replied { ticket: Ticket(seen), result } if seen == last => {
-                    assert!(result.is_ok());
-                    last += 1;
-                    client.poll(last, 4096, LONG);
-                }
-                other => panic!("{other:?}"),
-            }
-        }
-        client.conn.close();
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn a_send_that_times_out_closes_its_connection_without_a_ping() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            assert_eq!(peer.frame().operation(), 160);
-            assert!(!peer.frame().is_ping());
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        client.send(1, SHORT);
-        client.poll(2, 4096, LONG);
-        assert_eq!(client.replied(1).await.expect_err("unknown"), Failure::TimedOut);
-        assert_eq!(client.replied(2).await.expect_err("lost"), Failure::Lost);
-        assert_eq!(client.down().await, ConnError::Silent(SHORT));
-        server.join().expect("reset");
-    });
-}
-
-#[test]
-fn a_peer_that_stops_reading_is_noticed_while_writing() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            thread::sleep(8 * SHORT);
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        client.conn.request(Ticket(0), &large_send(48 << 20), 4096, SHORT);
-        assert_eq!(client.replied(0).await.expect_err("stuck"), Failure::TimedOut);
-        assert_eq!(client.down().await, ConnError::Silent(SHORT));
-        server.join().expect("reset");
-    });
-}
-
-#[test]
-fn a_half_open_peer_is_noticed_when_idle() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            let first = peer.frame();
-            assert!(first.is_ping());
-            peer.reply(&first, &[]);
-            assert!(peer.frame().is_ping());
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::up(&address).await;
-        let up = Instant::now();
-        match monoio::time::timeout(Duration::from_secs(14), client.events.next()).await {
-            Ok(Event::ConnDown { cause, .. }) => {
-                assert_eq!(cause, ConnError::Silent(Duration::from_millis(200)));
-            }
-            other => panic!("{other:?}"),
-        }
-        assert!(up.elapsed() > Duration::from_secs(10), "one ping was answered");
-        server.join().expect("reset");
-    });
-}
-
-#[test]
 fn an_eviction_fails_what_is_outstanding_first() {
     on_both(|| async {
         let (address, server) = serve_one(|mut peer| {
@@ -690,154 +485,6 @@ fn a_request_on_a_closed_connection_is_lost_at_once() {
     });
 }
 
-#[test]
-fn a_wrong_password_is_a_login_error() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.frame();
-            peer.write(BAD_LOGIN);
-        });
-        let client = Client::open(cluster(&[&address]));
-        let cause = client.down().await;
-        assert!(matches!(&cause, ConnError::Login { why, .. } if why.contains("credentials")));
-        assert!(!cause.to_string().contains("iggy"), "{cause}");
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn a_server_of_another_version_is_refused_unless_allowed() {
-    let newer = || {
-        let mut reply = LOGIN_REPLY[..LOGIN_REPLY.len() - 12].to_vec();
-        reply.extend_from_slice(b"0.10.0-next1");
-        reply
-    };
-    on_both(|| async move {
-        for allowed in [false, true] {
-            let (address, server) = serve_one(move |mut peer| {
-                peer.frame();
-                peer.write(&newer());
-                peer.ended_by_reset();
-            });
-            let mut plan = cluster(&[&address]);
-            plan.allow_untested_server = allowed;
-            let client = Client::open(plan);
-            match client.next().await {
-                Event::ConnUp { server_version, .. } if allowed => {
-                    assert_eq!(server_version, "0.10.0-next1");
-                    client.conn.close();
-                    client.down().await;
-                }
-                Event::ConnDown { cause: ConnError::UntestedServer { seen, .. }, .. }
-                    if !allowed =>
-                {
-                    assert_eq!(seen, "0.10.0-next1");
-                }
-                other => panic!("{other:?}"),
-            }
-            server.join().expect("served");
-        }
-    });
-}
-
-#[test]
-fn the_next_address_is_tried_when_one_refuses() {
-    on_both(|| async {
-        let closed = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let refused = closed.local_addr().expect("bound").to_string();
-        drop(closed);
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            peer.ended_by_reset();
-        });
-        let by_name = address.replace("127.0.0.1", "localhost");
-        let client = Client::open(cluster(&[&refused, &by_name]));
-        client.expect_up().await;
-        client.conn.close();
-        client.down().await;
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn an_unknown_name_is_a_resolve_error_and_blocks_nothing() {
-    on_both(|| async {
-        let client = Client::open(cluster(&["no-such-host.invalid:8090"]));
-        monoio::time::sleep(Duration::from_millis(5)).await;
-        assert!(matches!(client.down().await, ConnError::Resolve { .. } | ConnError::Dial { .. }));
-    });
-}
-
-#[test]
-fn a_silent_server_ends_the_dial_in_time() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.frame();
-            assert!(peer.ended_by_reset());
-        });
-        let mut plan = cluster(&[&address]);
-        plan.connect_timeout = SHORT;
-        let started = Instant::now();
-        let client = Client::open(plan);
-        let cause = client.down().await;
-        assert!(matches!(cause, ConnError::Dial { .. }), "{cause}");
-        assert!(started.elapsed() < 4 * SHORT);
-        server.join().expect("reset");
-    });
-}
-
-/// A listener whose queue is full drops every further SYN.
-fn full_listener() -> (String, Vec<socket2::Socket>) {
-    use socket2::{Domain, Socket, Type};
-    let listener = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let any: std::net::SocketAddr = "127.0.0.1:0".parse().expect("an address");
-    listener.bind(&any.into()).expect("a port");
-    listener.listen(0).expect("listening");
-    let address = listener.local_addr().expect("bound").as_socket().expect("IPv4");
-    let mut sockets = vec![listener];
-    for _ in 0..4 {
-        let filler = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        filler.set_nonblocking(true).expect("a socket");
-        let _ = filler.connect(&address.into());
-        sockets.push(filler);
-    }
-    (address.to_string(), sockets)
-}
-
-#[test]
-fn a_connect_that_is_never_answered_ends_in_time() {
-    on_both(|| async {
-        let (address, _sockets) = full_listener();
-        let mut plan = cluster(&[&address]);
-        plan.connect_timeout = SHORT;
-        let started = Instant::now();
-        let client = Client::open(plan);
-        let cause = client.down().await;
-        assert!(matches!(cause, ConnError::Dial { .. }), "{cause}");
-        assert!(started.elapsed() >= SHORT && started.elapsed() < 4 * SHORT);
-        let client = Client::open(cluster(&[&address]));
-        monoio::time::sleep(Duration::from_millis(20)).await;
-        client.conn.close();
-        assert_eq!(client.down().await, ConnError::Closed);
-        assert!(started.elapsed() < 6 * SHORT);
-    });
-}
-
-#[test]
-fn a_close_ends_a_dial_at_once() {
-    on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
-            peer.frame();
-            assert!(peer.ended_by_reset());
-        });
-        let client = Client::open(cluster(&[&address]));
-        monoio::time::sleep(Duration::from_millis(20)).await;
-        client.conn.close();
-        assert_eq!(client.down().await, ConnError::Closed);
-        server.join().expect("reset");
-    });
-}
-
 fn open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").expect("proc").count()
 }
@@ -906,78 +553,4 @@ async fn connect_and_close_200_times() {
     let after = open_descriptors();
     // The listener and the last accepted socket of the server are gone by now.
     assert!(after <= before, "{before} descriptors became {after}");
-}
-
-/// One name for several socket addresses.
-fn resolved_to(found: &[&str]) -> Rc<Resolver> {
-    let found: Vec<std::net::SocketAddr> =
-        found.iter().map(|address| address.parse().expect("an address")).collect();
-    let thread = ResolverThread::with(move |_| Ok(found.clone()));
-    Resolver::new(thread).expect("a mailbox")
-}
-
-#[test]
-fn an_address_that_swallows_everything_does_not_hide_the_one_that_answers_m14() {
-    on_both(|| async {
-        let swallows = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let hole = swallows.local_addr().expect("an address").to_string();
-        let (address, server) = serve_one(|mut peer| {
-            peer.login();
-            peer.ended_by_reset();
-        });
-        let mut plan = cluster(&["broker:1"]);
-        plan.connect_timeout = Duration::from_secs(1);
-        let resolver = resolved_to(&[&hole, &hole, &address]);
-        let client = Client::with(plan, Rc::new(EventQueue::default()), resolver);
-        client.expect_up().await;
-        client.conn.close();
-        client.down().await;
-        server.join().expect("served");
-    });
-}
-
-#[test]
-fn a_node_of_an_untested_version_does_not_hide_the_others_m14() {
-    on_both(|| async {
-        for resolved in [false, true] {
-            for alive in [false, true] {
-                let (untested, first) = serve_one(|mut peer| {
-                    peer.frame();
-                    peer.write(&LOGIN_REPLY[..LOGIN_REPLY.len() - 12]);
-                    peer.write(b"0.10.0-next1");
-                    peer.ended_by_reset();
-                });
-                let (good, second) = serve_one(|mut peer| {
-                    peer.login();
-                    peer.ended_by_reset();
-                });
-                let dead = dead_port();
-                let other = if alive { good.as_str() } else { dead.as_str() };
-                let events = Rc::new(EventQueue::default());
-                let client = if resolved {
-                    let resolver = resolved_to(&[&untested, other]);
-                    Client::with(cluster(&["broker:1"]), events, resolver)
-                } else {
-                    Client::open(cluster(&[&untested, other]))
-                };
-                if alive {
-                    client.expect_up().await;
-                    client.conn.close();
-                    client.down().await;
-                    second.join().expect("served");
-                } else {
-                    // What stays is reported, not what may pass.
-                    let cause = client.down().await;
-                    assert!(matches!(cause, ConnError::UntestedServer { .. }), "{cause:?}");
-                }
-                first.join().expect("served");
-            }
-        }
-    });
-}
-
-/// An address that nobody listens at.
-fn dead_port() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("an address").to_string()
 }

@@ -1,0 +1,284 @@
+//! `tidegate bench strain`: what a mirror keeps of its rate when something is against it.
+//!
+//! ```text
+//! easy    the mirror as it likes it best ─┐
+//! strain  the same, one thing changed     ├ in turns, figures side by side
+//! ```
+//!
+//! Two of the strains have no easy side: a long way is held against what its round trip allows, and
+//! a destination that stops against the memory that is allowed.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use super::super::error::BenchError;
+use super::super::figures::{Spread, rounded};
+use super::super::wait::Patience;
+use super::super::{build, procfs};
+use super::brokers::{Destination, Upstream};
+use super::figures::Ran;
+use super::side::{Side, Who};
+use super::{Bench, RUNS_WORTH, Setting, Shape, few};
+use crate::cli::Exit;
+use crate::cli::report;
+
+const WAIT: Duration = Duration::from_secs(300);
+/// Payload bytes of every message here.
+const SIZE: u32 = 1_000;
+/// Messages of a record that a poll reply holds several of.
+const RECORD: u32 = 1_000;
+/// Of one that no reply holds: each but the first part of it has lost its head.
+const LONG_RECORD: u32 = 50_000;
+const MANY_PARTITIONS: u32 = 1_024;
+/// Of a sync, where the disk is slow.
+const SYNC: Duration = Duration::from_millis(5);
+/// There and back, where the way is long.
+const ROUND_TRIP: Duration = Duration::from_millis(80);
+/// Partitions of a destination that stops: more than fill the buffers.
+const STALLED_PARTITIONS: u32 = 32;
+/// How long it stands still.
+const STALL: Duration = Duration::from_secs(8);
+/// Sources that save this rarely save at start and at the end alone.
+const NEVER: Duration = Duration::from_secs(3_600);
+const MIB: f64 = 1_048_576.0;
+
+/// Arguments of `tidegate bench strain`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Messages have 1,000 bytes and come 1,000 to a record unless the strain is another one. Easy and
+strained runs take turns; kept is the strained median over the easy one.")]
+pub struct StrainArgs {
+    /// What is against the mirror
+    #[arg(value_enum)]
+    pub strain: Strain,
+    /// Messages of a run
+    #[arg(long, value_name = "N", default_value_t = 4_000_000,
+          value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub messages: u64,
+    /// Runs of each side
+    #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
+          value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub runs: u32,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// What is against it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Strain {
+    /// Every record arrives without its first messages and is renumbered
+    Cut,
+    /// A sync of the state directory's disk takes 5 ms; easy: nothing is saved on the way
+    Disk,
+    /// 1,024 partitions; easy: one
+    Partitions,
+    /// The round trip is 80 ms; against `max_batch_bytes` for each
+    Far,
+    /// The destination stops answering; against `max_buffered_bytes`
+    Stall,
+}
+
+/// Measures and prints.
+pub fn run(args: &StrainArgs) -> Exit {
+    match perform(args) {
+        Ok(text) => {
+            report::out(&text);
+            Exit::Ok
+        }
+        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
+    }
+}
+
+fn perform(args: &StrainArgs) -> Result<String, BenchError> {
+    let patience = Patience::new(WAIT).map_err(BenchError::machine("signals"))?;
+    let figures = match Contest::of(args.strain) {
+        Some(contest) => turns(args, contest, &patience)?,
+        None => stalled(args, &patience)?,
+    };
+    Ok(match args.json {
+        true => json(args, &figures).to_string(),
+        false => text(args, &figures),
+    })
+}
+
+/// One measure in the words of the report, and what it came to.
+struct Figure {
+    name: &'static str,
+    what: &'static str,
+    easy: Option<Spread>,
+    strained: Spread,
+}
+
+/// All of a strain; the last one is what counts.
+struct Figures {
+    all: Vec<Figure>,
+    kept: f64,
+    /// What `kept` is a part of.
+    of: &'static str,
+}
+
+fn setting(partitions: u32, record: u32) -> Setting {
+    Setting { shape: Shape { size: SIZE, record, partitions }, ..Setting::usual() }
+}
+
+/// Runs that take turns, and what counts of them.
+struct Contest {
+    /// Nothing is against it. None where the figures are held against a bound.
+    easy: Option<Setting>,
+    strained: Setting,
+    round_trip: Duration,
+    counts: Counts,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Counts {
+    Rate,
+    Cpu,
+    /// The rate, against what the round trip allows.
+    RoundTrips,
+}
+
+impl Contest {
+    /// None of a strain that is no contest.
+    fn of(strain: Strain) -> Option<Contest> {
+        let usual = || setting(1, RECORD);
+        let (easy, strained, counts) = match strain {
+            Strain::Cut => (Some(usual()), setting(1, LONG_RECORD), Counts::Rate),
+            Strain::Disk => {
+                let easy = Setting { state_interval: Some(NEVER), ..usual() };
+                (Some(easy), Setting { sync: Some(SYNC), ..usual() }, Counts::Rate)
+            }
+            Strain::Partitions => (Some(usual()), setting(MANY_PARTITIONS, RECORD), Counts::Cpu),
+            Strain::Far => (None, usual(), Counts::RoundTrips),
+            Strain::Stall => return None,
+        };
+        let is_far = counts == Counts::RoundTrips;
+        let round_trip = if is_far { ROUND_TRIP } else { Duration::ZERO };
+        Some(Contest { easy, strained, round_trip, counts })
+    }
+}
+
+fn turns(args: &StrainArgs, contest: Contest, patience: &Patience) -> Result<Figures, BenchError> {
+    let Contest { easy, strained, round_trip, counts } = contest;
+    let bench = |setting: Setting| Bench {
+        setting,
+        peer: None,
+        real: None,
+        round_trip,
+        messages: args.messages,
+        duration: None,
+        patience: patience.clone(),
+    };
+    let filled = |setting: Setting| {
+        let bench = bench(setting);
+        bench.upstream().map(|upstream| (bench, upstream, Vec::new()))
+    };
+    let mut easy = easy.map(filled).transpose()?;
+    let mut strained = filled(strained)?;
+    for turn in 0..args.runs {
+        let both = [easy.as_mut(), Some(&mut strained)];
+        let mut both: Vec<_> = both.into_iter().flatten().collect();
+        if !turn.is_multiple_of(2) {
+            both.reverse();
+        }
+        for (bench, upstream, runs) in both {
+            runs.push(bench.measure(Who::Ours, upstream)?);
+        }
+    }
+    let runs: (Vec<Ran>, Vec<Ran>) = (easy.map(|easy| easy.2).unwrap_or_default(), strained.2);
+    Ok(compared(counts, &runs.0, &runs.1))
+}
+
+fn compared(counts: Counts, easy: &[Ran], strained: &[Ran]) -> Figures {
+    let figure = |name, what, of: fn(&Ran) -> f64| Figure {
+        name,
+        what,
+        easy: (!easy.is_empty()).then(|| Spread::of(easy.iter().map(of))),
+        strained: Spread::of(strained.iter().map(of)),
+    };
+    let rate = figure("messages_per_second", "messages a second", Ran::rate);
+    let cpu = figure("cpu_seconds_per_million", "CPU s per million messages", Ran::cpu_per_million);
+    let over = |figure: &Figure| match figure.easy {
+        Some(easy) if easy.median > 0.0 => figure.strained.median / easy.median,
+        _ => 0.0,
+    };
+    let (kept, of) = match counts {
+        Counts::Cpu => (over(&cpu), "of the CPU per message with one partition"),
+        Counts::RoundTrips => {
+            let bound = Setting::usual().max_batch_bytes as f64 / ROUND_TRIP.as_secs_f64();
+            let rate = rate.strained.median * f64::from(SIZE) / bound;
+            (rate, "of max_batch_bytes for each round trip")
+        }
+        Counts::Rate => (over(&rate), "of the rate without it"),
+    };
+    Figures { all: vec![rate, cpu], kept, of }
+}
+
+/// The largest memory of a mirror whose destination stopped while it copied.
+fn stalled(args: &StrainArgs, patience: &Patience) -> Result<Figures, BenchError> {
+    let setting = setting(STALLED_PARTITIONS, RECORD);
+    let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
+    let expected = upstream.fill(args.messages)?;
+    let mut peaks = Vec::new();
+    for _ in 0..args.runs {
+        let mut destination: Destination = upstream.destination()?;
+        let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
+        let first = expected / 8;
+        side.until(patience, "the copy", || Ok(destination.acked()?.messages >= first))?;
+        destination.stand_still(true);
+        side.rest(patience, STALL)?;
+        peaks.push(side.peak_memory() as f64 / MIB);
+        destination.stand_still(false);
+        side.stop()?;
+    }
+    let strained = Spread::of(peaks.into_iter());
+    let (name, what) = ("peak_memory_mib", "largest memory, MiB");
+    let kept = strained.median - setting.buffers() as f64 / MIB;
+    let all = vec![Figure { name, what, easy: None, strained }];
+    Ok(Figures { all, kept, of: "MiB above max_buffered_bytes" })
+}
+
+fn json(args: &StrainArgs, figures: &Figures) -> Value {
+    let side = |of: fn(&Figure) -> Option<Spread>| {
+        let mut side = json!({});
+        for (figure, spread) in figures.all.iter().filter_map(|each| Some((each, of(each)?))) {
+            side[figure.name] = rounded(spread.median).into();
+            side["spread"][figure.name] = json!([rounded(spread.least), rounded(spread.most)]);
+        }
+        if side == json!({}) { Value::Null } else { side }
+    };
+    let (model, cpus, kernel) = procfs::machine();
+    let strain = args.strain.to_possible_value().map(|value| value.get_name().to_owned());
+    let mut report = json!({
+        "strain": strain,
+        "easy": side(|figure| figure.easy),
+        "strained": side(|figure| Some(figure.strained)),
+        "kept": rounded(figures.kept),
+        "of": figures.of,
+        "runs": args.runs,
+        "machine": {
+            "cpu": model, "cpus": cpus, "kernel": kernel, "build": build(),
+            "version": env!("CARGO_PKG_VERSION"), "messages": args.messages, "size": SIZE,
+        },
+    });
+    if let Some(note) = few(args.runs as usize) {
+        report["note"] = note.into();
+    }
+    report
+}
+
+fn text(args: &StrainArgs, figures: &Figures) -> String {
+    let line = |figure: &Figure| {
+        let digits = if figure.strained.median < 10.0 { 3 } else { 0 };
+        let easy = figure.easy.map_or_else(|| "-".to_owned(), |easy| easy.shown(digits));
+        vec![figure.what.to_owned(), easy, figure.strained.shown(digits)]
+    };
+    let lines: Vec<Vec<String>> = figures.all.iter().map(line).collect();
+    let table = report::table(&["median (least to most)", "easy", "strained"], &lines);
+    let note = few(args.runs as usize).unwrap_or_default();
+    let (kept, of) = (figures.kept, figures.of);
+    format!("{table}kept: {kept:.3} {of}\n{note}").trim_end().to_owned()
+}

@@ -1,0 +1,140 @@
+//! What an operator gives up, and no more than that.
+
+use super::*;
+
+fn line(at: u64, text: &str) -> Vec<u8> {
+    wire::data(Lsn(at), text.as_bytes())
+}
+
+/// The same as [`transaction`], as test_decoding says it: one row after the other, and the end of
+/// the commit record alone.
+fn lines(xid: u32, end: u64, rows: usize) -> Vec<Vec<u8>> {
+    let text = "table public.orders: INSERT: id[integer]:1 note[text]:'a'";
+    let mut all = vec![line(0, &format!("BEGIN {xid}"))];
+    all.extend((0..rows).map(|_| line(0, text)));
+    all.push(line(end, &format!("COMMIT {xid} (at 2024-03-01 00:00:00+00)")));
+    all
+}
+
+#[test]
+fn giving_up_a_transaction_of_lines_ends_with_it() {
+    let mut db = Fake::set_up();
+    db.slot.as_mut().expect("a slot")[0].1 = Some("test_decoding".into());
+    db.columns.retain(|_| true);
+    let plan = plan("shop", "decoder = \"test_decoding\"\n");
+    let mut world = World::new(db, std::slice::from_ref(&plan));
+    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+    // So long that the batch is closed in the middle of it, with no room for the rest.
+    let final_lsn = Lsn(0x4000);
+    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").sink.given_up =
+        Some(final_lsn);
+    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").passing =
+        Some(give_up::Passing { order: 1, final_lsn });
+    world.bring(0, &lines(7, 0x4000, 3));
+    let Some(Ok(words)) = world.answers.pop() else { panic!("{:?}", world.answers) };
+    assert!(words.contains("0/4000"), "{words}");
+    world.bring(0, &lines(8, 0x4100, 1));
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4100)), "the next one waits");
+    assert_eq!(world.capture(0).entry.end_lsn, 0x4000);
+}
+
+#[test]
+fn never_more_is_given_up_than_was_asked_c5() {
+    let mut world = World::streaming(&plan("shop", ""));
+    let commits: Vec<u64> = (0..50).map(|n| 0x3800 + n * 0x40).collect();
+    world.bring(0, &transactions(&commits));
+    let (first, last) = (commits[0], commits[49] + 0x20);
+    for through in [first, first + 0x20, commits[48] + 0x20] {
+        let answer = world.abandon(0, Some(through)).expect("an answer");
+        let Err(crate::shard::order::Refused::Conflict(why)) = answer else { panic!("{answer:?}") };
+        assert!(why.contains(&Lsn(last).to_string()), "{why}");
+    }
+    assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
+    world.abandon(0, Some(last)).expect("an answer").expect("the end that was named");
+    assert_eq!(world.capture(0).entry.end_lsn, last);
+}
+
+#[test]
+fn a_transaction_of_several_batches_is_given_up_without_those_behind_it_c5() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[table(), begin(0x4000), row(b"a")]);
+    world.pass(1_000);
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)), "one of its batches");
+    let mut rest = vec![row(b"b"), commit(0x4000, 0x4020)];
+    rest.extend([0x4100, 0x4200].into_iter().flat_map(transaction));
+    world.bring(0, &rest);
+    world.pass(1_000);
+    world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
+    assert_eq!(world.capture(0).entry.end_lsn, 0x4020);
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4220)), "the others still wait");
+}
+
+#[test]
+fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
+    let mut world = World::streaming(&plan("shop", ""));
+    let mut bodies = transactions(&[0x3800]);
+    bodies.extend([begin(0x4000), row(b"b")]);
+    world.bring(0, &bodies);
+    assert_eq!(world.abandon(0, None), None, "its end is not read yet");
+    world.lose(0);
+    let answer = world.answers.pop().expect("an answer");
+    assert!(matches!(answer, Err(crate::shard::order::Refused::Conflict(_))), "{answer:?}");
+    world.pass(60_000);
+    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "nothing was given up");
+    world.bring(0, &transactions(&[0x3800, 0x4000, 0x4100]));
+    assert_eq!(world.capture(0).progress.read_until().end_lsn, Lsn(0x4120));
+    assert!(world.capture(0).progress.pending() > 0);
+}
+
+#[test]
+fn a_change_that_no_message_holds_is_given_up_with_its_transaction_alone_c5() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &transactions(&[0x3800]));
+    world.bring(0, &[begin(0x4000), row(b"a")]);
+    let too_large = |world: &mut World| {
+        world.granted.clear();
+        let event = PgEvent::TooLarge { size: 70_000_000 };
+        world.events.push(Event::Pg { conn: PgConnId(1), event });
+        world.pass(1_000);
+    };
+    too_large(&mut world);
+    assert!(matches!(world.capture(0).stage, Stage::Streaming), "what came before is not acked");
+    world.abandon(0, Some(0x3820)).expect("an answer").expect("given up, as if it were acked");
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)));
+    // Of its own rows some wait for the destination, and it cannot be read to its end.
+    let half = world.abandon(0, None).expect("an answer");
+    assert!(half.is_err(), "nothing is given up half: {half:?}");
+    assert!(world.capture(0).is_ended() && world.reason(0) == "row_too_large");
+    assert_eq!(world.capture(0).snapshot(Now::default()).oldest_pending, Some(0x4000));
+    assert_eq!(world.capture(0).entry.end_lsn, 0x3820);
+
+    let beyond = world.abandon(0, Some(0x4001)).expect("an answer");
+    assert!(matches!(beyond, Err(crate::shard::order::Refused::Conflict(_))), "{beyond:?}");
+    let starts = world.starts.len();
+    let words = world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
+    assert!(words.contains("0/3820 to 0/4001"), "{words}");
+    let saved = &world.saved.as_ref().expect("a save").captures[0];
+    let gap = saved.gaps.last().expect("a gap");
+    assert_eq!((saved.end_lsn, gap.first, gap.last), (0x4001, 0x3820, 0x4001));
+    // The server skips what was committed before that.
+    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+    assert_eq!(world.starts.len(), starts + 1);
+    assert!(world.starts[starts].contains(" 0/4001 "), "{}", world.starts[starts]);
+    world.bring(0, &transactions(&[0x4100]));
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4120)));
+}
+
+#[test]
+fn a_restart_after_a_change_too_large_tries_it_again_and_gives_nothing_up() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[table(), begin(0x4000)]);
+    world.granted.clear();
+    let event = PgEvent::TooLarge { size: 70_000_000 };
+    world.events.push(Event::Pg { conn: PgConnId(1), event });
+    world.run();
+    assert_eq!(world.reason(0), "row_too_large");
+    world.restart(0);
+    assert!(matches!(world.capture(0).stage, Stage::Streaming));
+    assert_eq!(world.capture(0).oldest_pending(), None, "it has not been read again");
+    assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
+}

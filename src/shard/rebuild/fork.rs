@@ -1,0 +1,52 @@
+//! Where both sides agree last, if upstream lost the end of its log and wrote others there.
+//!
+//! ```text
+//! destination  a b c d e f │ x y z        copied before upstream lost them
+//! upstream     a b c d e f │ g h i j …    written since
+//! ```
+//!
+//! Up to the fork every message equals its counterpart, behind it none does. So it is looked for
+//! from the destination's end, in steps that double until a message is equal, then by halving.
+
+/// The search, in destination offsets.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Fork {
+    /// All below are equal or gone.
+    low: u64,
+    /// All from here on differ.
+    high: u64,
+    step: u64,
+    equal: Option<u64>,
+}
+
+impl Fork {
+    /// The fork lies in a copy that begins at `first` and ends at `end`.
+    pub fn between(first: u64, end: u64) -> Fork {
+        Fork { low: first, high: end, step: 1, equal: None }
+    }
+
+    /// The message to compare next; `None` once the fork is known.
+    pub fn at(&self) -> Option<u64> {
+        let left = self.high.checked_sub(self.low).filter(|left| *left > 0)?;
+        Some(self.high - self.step.min(left.div_ceil(2)))
+    }
+
+    /// What came of [`Fork::at`]; `None` if a side has that message no more. Retention takes the
+    /// oldest first, so the fork lies above it.
+    pub fn saw(&mut self, is_equal: Option<bool>) {
+        let Some(at) = self.at() else { return };
+        if is_equal == Some(false) {
+            self.high = at;
+            self.step = self.step.saturating_mul(2);
+            return;
+        }
+        self.low = at + 1;
+        self.equal = is_equal.map(|_| at);
+    }
+
+    /// The first destination offset behind the newest message that both sides have; `None` if no
+    /// message right before it could be compared.
+    pub fn found(&self) -> Option<u64> {
+        self.equal.map(|at| at + 1)
+    }
+}

@@ -1,0 +1,141 @@
+//! Why no position follows from what both sides show, in words, and what the operator can do.
+
+use super::matching::{Place, Stretch};
+use super::{COMPARE_LEAST, Side};
+
+/// Why no position follows.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Refusal {
+    /// No place.
+    #[error(
+        "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
+         in the upstream log, which begins at {first} and ends at {upstream_end}{}",
+        near(.nearest, *.end, *.tail)
+    )]
+    Nowhere {
+        /// Where the destination ends.
+        end: u64,
+        /// Messages compared.
+        tail: u64,
+        /// First upstream offset.
+        first: u64,
+        /// Where upstream ends.
+        upstream_end: u64,
+        /// What comes nearest.
+        nearest: Option<Stretch>,
+    },
+    /// Both sides agree up to a place and hold other messages behind it.
+    #[error(
+        "both sides agree up to upstream offset {}; the {surplus} messages that the destination \
+         has behind that, up to its end at offset {end}, are not upstream",
+        .position - 1
+    )]
+    Forked {
+        /// Where the destination ends.
+        end: u64,
+        /// The first upstream offset behind the place.
+        position: u64,
+        /// Messages that the destination alone has.
+        surplus: u64,
+    },
+    /// More than one place.
+    #[error(
+        "the destination, which ends at offset {end}, could belong to two places upstream: \
+         behind offset {} ({} equal messages) and behind offset {} ({} equal messages)",
+        .first.offset, .first.compared, .second.offset, .second.compared
+    )]
+    TwoPlaces {
+        /// Where the destination ends.
+        end: u64,
+        /// The first place.
+        first: Place,
+        /// The next one; there may be more.
+        second: Place,
+    },
+    /// One place, on too thin a ground.
+    #[error(
+        "only {} messages can be compared, at least {COMPARE_LEAST} decide; they put the \
+         destination, which ends at offset {end}, behind upstream offset {}",
+        .place.compared, .place.offset
+    )]
+    TooFew {
+        /// Where the destination ends.
+        end: u64,
+        /// The place.
+        place: Place,
+    },
+    /// The operator's place does not exist.
+    #[error("upstream offset {position} lies behind the end of the upstream log, {upstream_end}")]
+    BehindEnd {
+        /// Named by the operator.
+        position: u64,
+        /// Where upstream ends.
+        upstream_end: u64,
+    },
+    /// A side never gave a usable answer.
+    #[error("{}: {why}", side_name(*.side))]
+    NoAnswer {
+        /// Which side.
+        side: Side,
+        /// The last answer.
+        why: String,
+    },
+}
+
+impl Refusal {
+    /// What the operator can do.
+    pub fn advice(&self) -> String {
+        match self {
+            Refusal::Nowhere { nearest: Some(near), .. } => format!(
+                "compare both sides there; if the copy goes on behind upstream offset {}, say so \
+                 with --accept-tail {}",
+                near.offset,
+                near.offset + 1
+            ),
+            Refusal::Nowhere { nearest: None, .. } => {
+                "compare both sides and name the next upstream offset to copy with --accept-tail"
+                    .to_owned()
+            }
+            Refusal::Forked { position, .. } => format!(
+                "if upstream lost its last messages in a crash, or others wrote to the \
+                 destination, go on there with --accept-tail {position}: what upstream has from \
+                 there on comes behind what the destination holds, and nothing is copied twice"
+            ),
+            Refusal::TwoPlaces { first, second, .. } => format!(
+                "compare more of both sides, then name the right one: --accept-tail {} or \
+                 --accept-tail {}",
+                first.offset + 1,
+                second.offset + 1
+            ),
+            Refusal::TooFew { place, .. } => {
+                format!("if that is the place, say so with --accept-tail {}", place.offset + 1)
+            }
+            Refusal::BehindEnd { upstream_end, .. } => {
+                format!("name an offset up to {upstream_end}")
+            }
+            Refusal::NoAnswer { .. } => {
+                "wait until the server has started, or see its log; then run the same command \
+                 again"
+                    .to_owned()
+            }
+        }
+    }
+}
+
+fn side_name(side: Side) -> &'static str {
+    match side {
+        Side::Upstream => "upstream",
+        Side::Destination => "the destination",
+    }
+}
+
+/// The nearest stretch in the words of an error.
+fn near(nearest: &Option<Stretch>, end: u64, tail: u64) -> String {
+    let Some(near) = nearest else { return String::new() };
+    let there = end - tail + near.index as u64;
+    format!(
+        "; nearest: {} messages up to destination offset {there} equal those up to upstream \
+         offset {}",
+        near.len, near.offset
+    )
+}

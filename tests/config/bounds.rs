@@ -1,0 +1,114 @@
+//! Values that are well written and cannot work.
+
+use super::*;
+
+#[test]
+fn zero_durations_are_refused_where_they_make_no_sense() {
+    for key in ["reset_grace", "discovery_interval", "degraded_after"] {
+        refuses(
+            &with_source_key(&format!("{key} = \"0s\"")),
+            24,
+            &format!("sources.orders.{key}"),
+            &["a duration of zero", "longer"],
+        );
+    }
+    refuses(&changed("\"1s\"", "\"0ms\""), 22, "sources.orders.retry_interval", &["zero"]);
+    let errors = read(&changed("\"60s\"", "\"0s\"")).unwrap_err();
+    finds(&errors, 23, "sources.orders.max_retry_interval", &["zero"]);
+    for key in ["connect_timeout", "request_timeout", "settle"] {
+        let text = changed("[clusters.west]", &format!("{key} = \"0s\"\n[clusters.west]"));
+        refuses(&text, 10, &format!("clusters.east.{key}"), &["zero"]);
+    }
+    let text = changed("shards = \"auto\"", "drain_timeout = \"0s\"");
+    refuses(&text, 3, "daemon.drain_timeout", &["zero"]);
+    read(&with_source_key("state_interval = \"0s\"")).unwrap();
+}
+
+#[test]
+fn the_first_retry_is_no_longer_than_the_longest() {
+    refuses(
+        &changed("\"1s\"", "\"2m\""),
+        22,
+        "sources.orders.retry_interval",
+        &["retry_interval is 2m, max_retry_interval is 1m", "raise"],
+    );
+    let text = changed(
+        "retry_interval = \"1s\"\nmax_retry_interval = \"60s\"",
+        "max_retry_interval = \"500ms\"",
+    );
+    refuses(&text, 22, "sources.orders.max_retry_interval", &["retry_interval is 1s", "500ms"]);
+}
+
+#[test]
+fn batch_sizes_stay_within_a_frame() {
+    for size in ["61MiB", "4095", "0", "99999MiB"] {
+        refuses(
+            &with_source_key(&format!("max_batch_bytes = \"{size}\"")),
+            24,
+            "sources.orders.max_batch_bytes",
+            &["4KiB to 60MiB"],
+        );
+    }
+    refuses(
+        &with_source_key("max_batch_bytes = \"8MB\""),
+        24,
+        "sources.orders.max_batch_bytes",
+        &["\"8MB\"", "KiB, MiB or GiB"],
+    );
+    refuses(
+        &with_source_key("max_batch_bytes = 8388608"),
+        24,
+        "sources.orders.max_batch_bytes",
+        &["the integer 8388608", "as a string"],
+    );
+}
+
+#[test]
+fn a_budget_that_cannot_work_is_refused_with_the_figures() {
+    refuses(
+        &changed("shards = \"auto\"", "shards = 2\nmax_buffered_bytes = \"16MiB\""),
+        4,
+        "daemon.max_buffered_bytes",
+        &[
+            "16MiB split over 2 shards",
+            "at least 16896KiB",
+            "8MiB in reserve",
+            "256KiB",
+            "\"16896KiB\"",
+        ],
+    );
+    let enough = "shards = 2\nmax_buffered_bytes = \"16896KiB\"";
+    read(&changed("shards = \"auto\"", enough)).unwrap();
+    refuses(
+        &changed("shards = \"auto\"", "shards = 64"),
+        1,
+        "daemon.max_buffered_bytes",
+        &["128MiB split over 64 shards", "fewer shards"],
+    );
+}
+
+#[test]
+fn the_admin_address_must_be_on_loopback_or_behind_a_token() {
+    for address in ["0.0.0.0:8099", "192.168.1.5:8099", "[::]:8099"] {
+        let text = changed("127.0.0.1:8099", address);
+        refuses(&text, 5, "admin.listen", &[address, "loopback", "127.0.0.1:8099"]);
+    }
+    for address in ["[::1]:8099", "127.0.0.2:8099", "[::ffff:127.0.0.1]:8099"] {
+        read(&changed("127.0.0.1:8099", address)).unwrap();
+    }
+    let admin = |lines: &str| changed("listen = \"127.0.0.1:8099\"", lines);
+    let exposed = read(&admin("listen = \"0.0.0.0:8099\"\ntoken = \"s3same\"")).unwrap();
+    let exposed = exposed.admin.unwrap();
+    let token = exposed.token.as_ref().unwrap();
+    assert!(token.matches("s3same") && !token.matches("s3sam") && !token.matches(""));
+    assert!(!format!("{exposed:?}").contains("s3same"), "a token is never shown");
+    let socket = read(&admin("listen = \"unix:/run/tidegate/admin.sock\"")).unwrap();
+    assert_eq!(socket.admin.unwrap().listen.to_string(), "unix:/run/tidegate/admin.sock");
+    let relative = admin("listen = \"unix:admin.sock\"");
+    refuses(&relative, 5, "admin.listen", &["unix:admin.sock", "absolute path"]);
+    let empty = admin("listen = \"127.0.0.1:1\"\ntoken = \"\"");
+    refuses(&empty, 6, "admin.token", &["empty", "not shown"]);
+    let text = changed("127.0.0.1:8099", "localhost:8099");
+    refuses(&text, 5, "admin.listen", &["\"localhost:8099\"", "for localhost write 127.0.0.1"]);
+    refuses(&changed("listen = \"127.0.0.1:8099\"\n", ""), 4, "admin.listen", &["missing"]);
+}

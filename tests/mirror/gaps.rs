@@ -1,0 +1,92 @@
+//! What retention took before it was copied: a gap, recorded once.
+
+use super::*;
+
+#[test]
+fn retention_past_the_position_is_a_gap_recorded_once_h28() {
+    let mut w = world(1);
+    w.write(true, 0, 0, 100);
+    w.start(1);
+    w.until("copied", |w| copied(w, 0, 100));
+    w.drain();
+    w.until("drained", |w| w.is_drained());
+    w.kill();
+    w.write(true, 0, 100, 200);
+    w.write(true, 0, 300, 200);
+    w.up.core.log("orders", "events", 0).unwrap().retain_from(300);
+    w.start(1);
+    w.until("copied", |w| copied(w, 0, 500));
+    let feed = w.feed(0);
+    assert_eq!(feed.gaps.len(), 1);
+    assert_eq!((feed.gaps[0].first, feed.gaps[0].last), (100, 299));
+    assert_eq!((feed.counters.gaps, feed.counters.gap_messages), (1, 200));
+    assert_eq!(feed.delta, -200);
+    let down = w.read(false, 0);
+    assert_eq!((down.len(), down[100].1.as_str()), (300, "message 300"));
+    // The gap is behind us: a kill changes nothing.
+    w.run(2 * SECOND);
+    w.kill();
+    w.write(true, 0, 500, 5);
+    w.start(1);
+    w.until("copied", |w| copied(w, 0, 505));
+    assert_eq!(w.read(false, 0).len(), 305);
+    assert_eq!(w.feed(0).gaps.len(), 1);
+}
+
+#[test]
+fn retention_with_policy_fail_stops_that_partition_only_h28() {
+    let fail = MirrorPlan { on_offset_expired: OnOffsetExpired::Fail, ..plan() };
+    let mut w = world_with(fail, 2);
+    for partition in 0..2 {
+        w.write(true, partition, 0, 100);
+    }
+    w.start(2);
+    w.until("copied", |w| copied(w, 0, 100) && copied(w, 1, 100));
+    w.cut(true, false);
+    w.write(true, 0, 100, 200);
+    w.write(true, 0, 300, 10);
+    w.write(true, 1, 100, 10);
+    w.up.core.log("orders", "events", 0).unwrap().retain_from(300);
+    w.cut(true, true);
+    w.until("stopped", |w| w.feed(0).condition.reason == "offset_expired");
+    w.until("the other goes on", |w| copied(w, 1, 110));
+    assert_eq!(w.read(false, 0).len(), 100);
+}
+
+#[test]
+fn a_gap_while_the_queue_is_full_keeps_order_and_survives_a_kill() {
+    for at in (0..400).step_by(7) {
+        let mut w = world(1);
+        w.write(true, 0, 0, 100);
+        w.start(1);
+        w.until("copied", |w| copied(w, 0, 100));
+        w.cut(true, false);
+        w.write(true, 0, 100, 200);
+        w.write(true, 0, 300, 10);
+        w.up.core.log("orders", "events", 0).unwrap().retain_from(300);
+        w.cut(true, true);
+        w.run(Duration::from_millis(1200 + at));
+        w.kill();
+        w.start(1);
+        w.until("copied", |w| copied(w, 0, 310));
+        assert_eq!(w.read(false, 0).len(), 110, "killed at {at}");
+        assert_eq!(w.feed(0).counters.gap_messages, 200);
+    }
+}
+
+#[test]
+fn a_gap_before_large_messages_is_crossed() {
+    let mut w = world(2);
+    w.grant_large_slot = true;
+    w.write_sized(true, 0, &[2 << 20; 8]);
+    w.start(2);
+    w.until("copied", |w| copied(w, 0, 8));
+    w.cut(true, false);
+    w.write_sized(true, 0, &[2 << 20; 8]);
+    w.up.core.log("orders", "events", 0).unwrap().retain_from(12);
+    w.write(true, 1, 0, 10);
+    w.cut(true, true);
+    w.until("crossed", |w| copied(w, 0, 16) && copied(w, 1, 10));
+    assert_eq!(w.feed(0).counters.gap_messages, 4);
+    assert_eq!(w.read(false, 0).len(), 12);
+}

@@ -1,0 +1,55 @@
+//! Partitions with nothing to copy are watched together.
+
+use super::*;
+
+#[test]
+fn many_idle_partitions_are_watched_together() {
+    let mut w = world(32);
+    w.start(32);
+    w.run(2 * SECOND);
+    let before = w.polls(32);
+    w.run(10 * SECOND);
+    let idle = w.polls(32) - before;
+    assert!(idle <= 32 * 4, "{idle} polls in 10 s of idling");
+    w.write(true, 17, 0, 5);
+    let at = w.now;
+    w.until("woken", |w| copied(w, 17, 5));
+    assert!(w.now - at <= 120, "{} ms from write to ack", w.now - at);
+}
+
+#[test]
+fn many_idle_topics_are_listed_together_and_the_one_with_news_is_found() {
+    let topic = |number: u32| {
+        let name = TopicName::new("orders", &format!("topic-{number}"));
+        TopicPlan { upstream: name.clone(), downstream: name }
+    };
+    let mut w = World::new(MirrorPlan { topics: (0..40).map(topic).collect(), ..plan() });
+    w.start_topics();
+    w.run(10 * SECOND);
+    let before = w.asked().topics;
+    w.run(10 * SECOND);
+    let looks = w.asked().topics - before;
+    assert!(looks <= 40, "{looks} looks in 10 s of idling; one by one they are 8,000");
+    w.write(true, 0, 0, 5);
+    let at = w.now;
+    w.until("woken", |w| copied(w, 0, 5));
+    assert!(w.now - at <= 200, "{} ms from write to ack", w.now - at);
+}
+
+/// The reserve has room for eight lists at once: every stream has its turn.
+#[test]
+fn idle_topics_of_many_streams_are_all_listed() {
+    let topic = |number: u32| {
+        let name = TopicName::new(&format!("stream-{}", 20 - number / 5), &number.to_string());
+        TopicPlan { upstream: name.clone(), downstream: name }
+    };
+    let mut w = World::new(MirrorPlan { topics: (0..100).map(topic).collect(), ..plan() });
+    w.start_topics();
+    for round in 0..5 {
+        w.run(10 * SECOND);
+        w.write(true, 0, round, 1);
+        let at = w.now;
+        w.until("woken", |w| copied(w, 0, round + 1));
+        assert!(w.now - at <= 400, "{} ms from write to ack", w.now - at);
+    }
+}

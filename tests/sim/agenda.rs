@@ -1,0 +1,128 @@
+//! Virtual time, and everything that is due in it, in one order.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
+
+use tidegate::shard::event::Event;
+use tidegate::time::{Millis, Now, UnixMicros};
+
+use crate::{cluster, disk, postgres, wire};
+
+/// Wall time at virtual 0, µs.
+pub const EPOCH: u64 = 1_700_000_000_000_000;
+
+/// Part of the daemon that hears of things.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    Shard(u16),
+    /// The control thread's work for a source, by number.
+    Control(usize),
+}
+
+/// What happens when its time has come.
+#[derive(Debug)]
+pub enum Due {
+    /// News for the running daemon.
+    News(Owner, Event),
+    /// On a connection of the running daemon.
+    Wire(wire::Due),
+    /// The next operation of a save.
+    Disk(disk::SaveId),
+    /// Inside a cluster, whoever runs.
+    Cluster(cluster::Due),
+    /// Inside a database, whoever runs.
+    Postgres(postgres::Due),
+}
+
+impl Due {
+    /// It ends with the process.
+    fn is_of_the_daemon(&self) -> bool {
+        matches!(self, Due::News(..) | Due::Wire(_) | Due::Disk(_))
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    at: u64,
+    order: u64,
+    due: Due,
+}
+
+#[derive(Debug, Default)]
+pub struct Agenda {
+    now: u64,
+    order: u64,
+    entries: BinaryHeap<Reverse<Entry>>,
+}
+
+impl Agenda {
+    /// Milliseconds since the beginning.
+    pub fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// Wall time, µs.
+    pub fn wall(&self) -> u64 {
+        EPOCH + self.now * 1000
+    }
+
+    /// Time as the daemon is told it.
+    pub fn clock(&self) -> Now {
+        Now { mono: Millis(self.now), wall: UnixMicros(self.wall()) }
+    }
+
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// What is put down later for the same time happens later.
+    pub fn later(&mut self, millis: u64, due: Due) {
+        self.order += 1;
+        let at = self.now.saturating_add(millis);
+        self.entries.push(Reverse(Entry { at, order: self.order, due }));
+    }
+
+    pub fn next_at(&self) -> Option<u64> {
+        self.entries.peek().map(|Reverse(entry)| entry.at)
+    }
+
+    pub fn pass_to(&mut self, at: u64) {
+        self.now = self.now.max(at);
+    }
+
+    /// The next thing, if its time has come.
+    pub fn take(&mut self) -> Option<Due> {
+        let is_due = self.next_at().is_some_and(|at| at <= self.now);
+        is_due.then(|| self.entries.pop().expect("one was seen").0.due)
+    }
+
+    /// The process is gone, and with it whatever would have reached it.
+    pub fn forget_the_daemon(&mut self) {
+        self.entries.retain(|Reverse(entry)| !entry.due.is_of_the_daemon());
+    }
+
+    /// Drops what a server forgets in a crash.
+    pub fn forget(&mut self, is_lost: impl Fn(&Due) -> bool) {
+        self.entries.retain(|Reverse(entry)| !is_lost(&entry.due));
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Entry) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Entry {}
+
+impl PartialOrd for Entry {
+    fn partial_cmp(&self, other: &Entry) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Entry {
+    fn cmp(&self, other: &Entry) -> Ordering {
+        (self.at, self.order).cmp(&(other.at, other.order))
+    }
+}

@@ -1,0 +1,225 @@
+//! Captures: what the application does to its database, what an operator does about captures, and
+//! what must come of it.
+
+mod operator;
+mod oracle;
+mod policy;
+
+use tidegate::shard::snapshot::{CaptureSnapshot, Condition, Status};
+
+use self::operator::Operator;
+use self::oracle::Expected;
+use self::policy::Policy;
+use crate::daemon::Daemon;
+use crate::faults::Fault;
+use crate::postgres::{Change, Op, TABLES};
+use crate::world::World;
+
+/// Every capture of a seed, and what is expected of it.
+#[derive(Default)]
+pub struct Captures {
+    all: Vec<Capture>,
+    operator: Operator,
+    /// Transactions that the application has not ended.
+    open: Vec<usize>,
+}
+
+struct Capture {
+    policy: Policy,
+    expected: Expected,
+}
+
+impl Captures {
+    /// The captures of a seed, with their part of the configuration: `[sources.…]` tables.
+    pub fn new(rng: &mut fastrand::Rng) -> (Captures, String) {
+        let policies = (0..[1, 1, 2, 0][rng.usize(0..4)]).map(|number| Policy::new(rng, number));
+        let all: Vec<Capture> =
+            policies.map(|policy| Capture { policy, expected: Expected::default() }).collect();
+        let text = all.iter().map(|capture| capture.policy.text()).collect();
+        (Captures { all, ..Captures::default() }, text)
+    }
+
+    /// One thing that the application does.
+    pub fn write(&mut self, world: &mut World) {
+        if self.all.is_empty() {
+            return;
+        }
+        match world.rng.u8(0..20) {
+            0 => world.postgres.checkpoint(),
+            1..=2 => world.postgres.log.noise(0x100),
+            3 if self.open.len() < 3 => {
+                let transaction = world.postgres.log.begin();
+                self.open.push(transaction);
+            }
+            4..=9 if !self.open.is_empty() => self.go_on(world),
+            _ => {
+                let transaction = world.postgres.log.begin();
+                change(world, transaction, 6);
+                self.commit(world, transaction);
+            }
+        }
+        let World { postgres, agenda, .. } = world;
+        postgres.wake(agenda);
+    }
+
+    /// An open transaction has more to do, or ends.
+    fn go_on(&mut self, world: &mut World) {
+        let at = world.rng.usize(0..self.open.len());
+        let transaction = self.open[at];
+        match world.rng.u8(0..8) {
+            0..=4 => return change(world, transaction, 40),
+            5 => world.postgres.log.abort(transaction),
+            _ => self.commit(world, transaction),
+        }
+        self.open.swap_remove(at);
+    }
+
+    fn commit(&mut self, world: &mut World, transaction: usize) {
+        // The server may have started anew meanwhile.
+        if !world.postgres.log.is_open(transaction) {
+            return;
+        }
+        let now = world.agenda.now();
+        world.postgres.log.commit(transaction, now);
+        for capture in &mut self.all {
+            capture.expected.committed(&capture.policy, &world.postgres, transaction);
+        }
+    }
+
+    /// Checked after every step.
+    pub fn check(&mut self, world: &mut World) {
+        if !std::mem::take(&mut world.postgres.has_told) {
+            return;
+        }
+        for Capture { policy, expected } in &mut self.all {
+            let Some(slot) = world.postgres.slots.get(&policy.slot) else { continue };
+            let told = slot.told;
+            expected.check(policy, world, told);
+        }
+    }
+
+    /// Everything works again.
+    pub fn heal(&mut self, world: &mut World) {
+        for transaction in std::mem::take(&mut self.open) {
+            self.commit(world, transaction);
+        }
+        let World { postgres, agenda, .. } = world;
+        postgres.be_another(agenda, false);
+        postgres.wake(agenda);
+    }
+
+    /// An operator looks at the captures, and does what is to be done.
+    pub fn operate(&mut self, world: &mut World, daemon: &mut Daemon) {
+        let shown = shown(world, daemon);
+        shown.iter().for_each(|capture| breakers(world, capture));
+        self.operator.act(world, daemon, &shown);
+    }
+
+    /// The daemon is to be started again with `--accept-gap`.
+    pub fn accepts_gap(&mut self) -> bool {
+        std::mem::take(&mut self.operator.accepts_gap)
+    }
+
+    /// Something befalls the database or the way to it.
+    pub fn strike(&mut self, world: &mut World, fault: Fault) {
+        // What is not saved anywhere cannot be missed.
+        let is_known = |capture: &Capture| world.disk.capture(&capture.policy.slot).is_some();
+        let is_known = self.all.iter().all(is_known);
+        let World { postgres, agenda, .. } = world;
+        match fault {
+            Fault::DatabaseStops => postgres.stop(agenda),
+            Fault::DatabaseDies => postgres.crash(agenda),
+            Fault::SessionLost => postgres.lose_one(agenda),
+            Fault::SessionMute => postgres.cut_one(agenda),
+            Fault::SessionEnded => postgres.terminate_one(agenda),
+            Fault::SlotTaken => postgres.take_slots(agenda),
+            _ if !is_known => {}
+            Fault::DatabaseAnother => postgres.be_another(agenda, true),
+            Fault::SlotLost => postgres.lose_slot(agenda),
+            Fault::SlotDropped => postgres.drop_slot(),
+            Fault::DatabasePromoted => {
+                let fork = postgres.promote(agenda);
+                self.all.iter_mut().for_each(|capture| capture.expected.forget_behind(fork));
+            }
+            _ => unreachable!("{fault:?} is not about databases"),
+        }
+    }
+
+    /// All that was written is where it belongs, and nothing moves.
+    pub fn is_at_rest(&self, world: &World, daemon: &Daemon) -> bool {
+        let shown = shown(world, daemon);
+        let is_done = |Capture { policy, expected }: &Capture| {
+            let found = shown.iter().find(|capture| *capture.source == *policy.slot);
+            let Some(found) = found else { return false };
+            let last = expected.last_end();
+            found.condition.status == Status::Running
+                && found.pending_batches == 0
+                && found.durable_position >= last
+        };
+        self.all.iter().all(is_done)
+    }
+
+    /// How they are, in a line each.
+    pub fn describe(&self, world: &World, daemon: &Daemon) -> String {
+        let line = |shown: CaptureSnapshot| {
+            let capture = self.all.iter().find(|capture| *capture.policy.slot == *shown.source);
+            let wanted = capture.map_or(0, |capture| capture.expected.last_end());
+            let (source, position, pending) =
+                (shown.source, shown.durable_position, shown.pending_batches);
+            let Condition { status, reason, detail, .. } = shown.condition;
+            format!(
+                "{source} {status:?} {reason} {detail:?} at {position:x} of {wanted:x}, \
+                 {pending} pending, held by {:?}; ",
+                shown.held_by
+            )
+        };
+        shown(world, daemon).into_iter().map(line).collect()
+    }
+
+    /// Judges what is there at rest.
+    pub fn judge(&mut self, world: &mut World, daemon: &Daemon) {
+        let shown = shown(world, daemon);
+        for Capture { policy, expected } in &mut self.all {
+            let found = shown.iter().find(|capture| *capture.source == *policy.slot);
+            expected.judge(policy, world, found.expect("it is at rest"));
+        }
+    }
+}
+
+fn shown(world: &World, daemon: &Daemon) -> Vec<CaptureSnapshot> {
+    let clock = world.agenda.clock();
+    daemon.shards.iter().flat_map(|shard| shard.pipeline.captures(clock)).collect()
+}
+
+/// A6: a breaker opens for what its destination did.
+fn breakers(world: &World, shown: &CaptureSnapshot) {
+    for destination in shown.destinations.iter().filter(|destination| destination.trips > 0) {
+        let is_blamed = world.blame.is_blamed(&destination.topic);
+        assert!(is_blamed, "A6: a breaker opened without a failure of its own: {destination:?}");
+    }
+}
+
+/// Up to `most` changes of a transaction.
+fn change(world: &mut World, transaction: usize, most: u64) {
+    let World { rng, postgres, .. } = world;
+    if !postgres.log.is_open(transaction) {
+        return;
+    }
+    let undone = rng.u8(0..8) == 0;
+    let changes: Vec<Change> = (0..rng.u64(1..=most))
+        .map(|_| {
+            let table = rng.usize(0..TABLES.len());
+            let op = match rng.u8(0..20) {
+                0 => Op::Truncate(Some(rng.usize(0..TABLES.len())).filter(|other| *other != table)),
+                1..=3 => Op::Delete,
+                4..=6 => Op::Update(None),
+                7 => Op::Update(Some(rng.u32(0..50))),
+                _ => Op::Insert,
+            };
+            let (key, kind, mark) = (rng.u32(0..50), rng.u8(0..4), postgres.log.mark());
+            let filler = if rng.u8(0..16) == 0 { rng.u32(0..600) } else { 0 };
+            Change { table, op, key, kind, mark, filler, undone }
+        })
+        .collect();
+    postgres.log.change(transaction, &changes);
+}

@@ -1,0 +1,81 @@
+//! What a person does about captures: begins them again, accepts what is gone, gives up what is
+//! stuck.
+
+use tidegate::pg_wire::Lsn;
+use tidegate::shard::event::FromControl;
+use tidegate::shard::order::Abandon;
+use tidegate::shard::snapshot::{CaptureSnapshot, Status};
+
+use crate::control::tell;
+use crate::daemon::{Daemon, Shard};
+use crate::world::World;
+
+#[derive(Default)]
+pub struct Operator {
+    /// Numbers of orders, and whose they are.
+    orders: Vec<(u64, String)>,
+    last: u64,
+    /// The daemon is to be started again with `--accept-gap`.
+    pub accepts_gap: bool,
+}
+
+impl Operator {
+    /// Looks at what status shows, and does one thing about each capture that needs it.
+    pub fn act(&mut self, world: &mut World, daemon: &mut Daemon, shown: &[CaptureSnapshot]) {
+        self.read_answers(world);
+        for capture in shown {
+            match capture.condition.status {
+                Status::Error => self.obey(world, daemon, capture),
+                Status::Degraded => self.give_up(world, daemon, capture),
+                _ => {}
+            }
+        }
+    }
+
+    /// Does what the advice of a stopped capture says.
+    fn obey(&mut self, world: &mut World, daemon: &mut Daemon, capture: &CaptureSnapshot) {
+        let reason = capture.condition.reason;
+        let is_excused = world.postgres.excuses.contains(reason);
+        assert!(is_excused, "stopped without a cause: {capture:#?}");
+        if reason == "other_system" {
+            return daemon.control.restart(world, &capture.source);
+        }
+        if reason == "slot_lost" {
+            world.postgres.slots.remove(&*capture.slot);
+        }
+        self.accepts_gap = true;
+    }
+
+    /// Gives up what is stuck, up to the end that status shows or all of it.
+    fn give_up(&mut self, world: &mut World, daemon: &Daemon, capture: &CaptureSnapshot) {
+        let Some(oldest) = capture.oldest_pending else { return };
+        if capture.condition.reason != "destination_refused" {
+            return;
+        }
+        self.last += 1;
+        self.orders.push((self.last, capture.source.to_string()));
+        let through = [None, Some(oldest)][world.rng.usize(0..2)];
+        let range = Abandon { oldest, through };
+        let clock = world.agenda.clock();
+        let is_home = |shard: &Shard| {
+            shard.pipeline.captures(clock).iter().any(|other| other.id == capture.id)
+        };
+        let shard = daemon.shards.iter().position(is_home).expect("it is shown");
+        let shard = u16::try_from(shard).expect("few shards");
+        tell(world, shard, FromControl::Abandon { feed: capture.id, order: self.last, range });
+    }
+
+    /// C5: what was given up is on disk, with its gap, before that is said.
+    fn read_answers(&mut self, world: &mut World) {
+        for (order, answer) in std::mem::take(&mut world.answers) {
+            let order = self.orders.iter().find(|(number, _)| *number == order);
+            let (Some((_, source)), Ok(words)) = (order, answer) else { continue };
+            let end = words.rsplit(' ').next().and_then(|end| end.parse().ok());
+            let Lsn(end) = end.unwrap_or_else(|| panic!("no position in {words:?}"));
+            let entry = world.disk.capture(source).expect("it was saved");
+            assert!(entry.end_lsn >= end, "C5: {words}, on disk is {}", Lsn(entry.end_lsn));
+            let is_told = entry.gaps.iter().any(|gap| gap.last == end);
+            assert!(is_told, "C5: {words}, the gaps are {:?}", entry.gaps);
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! What the control thread does for the shards: reads the state files, has topics found and made,
+//! places feeds, lends the large slot. The decisions are the product's own; this is their wiring.
+
+use std::sync::Arc;
+
+use tidegate::batch::{FeedId, SourceKey};
+use tidegate::config::{ClusterPlan, MirrorPlan, Plan};
+use tidegate::iggy_wire::Request;
+use tidegate::shard::event::{CaptureSpec, ConnId, Event, Failure, FromControl, Ticket, ToControl};
+use tidegate::shard::large_slot::LargeSlot;
+use tidegate::shard::placement::{first_capture, first_topics, place};
+use tidegate::shard::provision::{NewFeed, Next, Output, Provisioner, Side, Trouble};
+use tidegate::shard::saved::{
+    CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
+};
+use tidegate::shard::snapshot::FeedSnapshot;
+use tidegate::statefile::inspect::FoundFile;
+use tidegate::statefile::{SourceState, format};
+use tidegate::time::Millis;
+
+use crate::agenda::{Due, Owner};
+use crate::wire::Wires;
+use crate::world::World;
+
+/// Largest reply to a question of the control thread.
+const REPLY_LIMIT: u32 = 1 << 20;
+const REQUEST: Ticket = Ticket(0);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Line {
+    Down,
+    Dialling,
+    Up,
+}
+
+/// One mirror.
+struct Source {
+    plan: Arc<MirrorPlan>,
+    first_topic: usize,
+    /// Files of feeds that moved, to be written before anything else.
+    moved: Vec<SourceState>,
+    saved: SavedSource,
+    machine: Option<Provisioner>,
+    lines: [Line; 2],
+    /// The last node refused to change anything: the next one is the leader.
+    wants_leader: [bool; 2],
+    asked: Option<(Side, Request)>,
+    wake: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Home {
+    shard: u16,
+    /// Source and topic of a mirror.
+    mirror: Option<(usize, usize)>,
+}
+
+pub struct Control {
+    shards: u16,
+    sources: Vec<Source>,
+    homes: Vec<Home>,
+    large: LargeSlot,
+    /// Sources whose state cannot be read.
+    pub broken: Vec<SourceKey>,
+    drained: u16,
+    pub is_draining: bool,
+}
+
+impl Control {
+    pub fn start(world: &mut World, plan: &Plan, shards: u16) -> Control {
+        let found = world.disk.settle();
+        let large = LargeSlot::default();
+        let mut control = Control {
+            shards,
+            sources: Vec::new(),
+            homes: Vec::new(),
+            large,
+            broken: Vec::new(),
+            drained: 0,
+            is_draining: false,
+        };
+        for (mirror, first_topic) in plan.sources.iter().zip(first_topics(plan)) {
+            control.recall_pause(world, &mirror.key);
+            let now = world.agenda.clock().wall;
+            let start = source_start(mirror, first_topic, &found, shards, now);
+            let saved = match start {
+                SourceStart::Ready(saved) => saved,
+                SourceStart::Broken(_) => {
+                    control.broken.push(mirror.key.clone());
+                    SavedSource::default()
+                }
+            };
+            control.sources.push(Source {
+                plan: mirror.clone(),
+                first_topic,
+                moved: saved.moved.clone(),
+                saved,
+                machine: None,
+                lines: [Line::Down; 2],
+                wants_leader: [false; 2],
+                asked: None,
+                wake: u64::MAX,
+            });
+            control.begin(world, control.sources.len() - 1);
+        }
+        control.start_captures(world, plan, &found);
+        control
+    }
+
+    fn start_captures(&mut self, world: &mut World, plan: &Plan, found: &[FoundFile]) {
+        for (number, capture) in (first_capture(plan)..).zip(&plan.captures) {
+            self.recall_pause(world, &capture.key);
+            let CaptureStart::Ready(saved) = capture_start(capture, found) else {
+                self.broken.push(capture.key.clone());
+                continue;
+            };
+            let SavedCapture { entry: saved, carried, generation, .. } = *saved;
+            let shard = place(number, 0, self.shards);
+            let id = self.add_home(shard, None);
+            let (plan, accept_gap) = (capture.clone(), world.accept_gap);
+            let spec = CaptureSpec { id, plan, saved, carried, generation, accept_gap };
+            tell(world, shard, FromControl::AddCapture(Box::new(spec)));
+        }
+    }
+
+    /// Writes what moved, then lets the feeds begin.
+    fn begin(&mut self, world: &mut World, index: usize) {
+        let source = &mut self.sources[index];
+        if self.broken.contains(&source.plan.key) {
+            return;
+        }
+        if let Some(state) = source.moved.first() {
+            let file = (state.source.clone(), state.shard, state.generation);
+            let image = format::encode(state);
+            return world.disk.save(&mut world.agenda, Owner::Control(index), file, image);
+        }
+        for (shard, entries) in &source.saved.carried {
+            let (plan, generation) = (source.plan.clone(), source.saved.generation);
+            let carry = FromControl::Carry { plan, generation, entries: entries.clone() };
+            tell(world, *shard, carry);
+        }
+        let (now, seed) = (world.agenda.clock(), world.rng.u64(..));
+        let mut machine = Provisioner::new(now, source.plan.clone(), &source.saved.feeds, seed);
+        if world.paused.contains(&source.plan.key) {
+            machine.rest(now, true);
+        }
+        source.machine = Some(machine);
+        source.wake = 0;
+    }
+
+    fn recall_pause(&mut self, world: &mut World, source: &SourceKey) {
+        if world.paused.contains(source) {
+            self.tell_pause(world, source, true);
+        }
+    }
+
+    /// An operator's order, remembered first.
+    pub fn pause(&mut self, world: &mut World, source: &SourceKey, paused: bool) {
+        match paused {
+            true => drop(world.paused.insert(source.clone())),
+            false => drop(world.paused.remove(source)),
+        }
+        self.tell_pause(world, source, paused);
+    }
+
+    fn tell_pause(&mut self, world: &mut World, source: &SourceKey, paused: bool) {
+        for shard in 0..self.shards {
+            tell(world, shard, FromControl::Pause { source: source.clone(), paused });
+        }
+        let now = world.agenda.clock();
+        for mirror in self.sources.iter_mut().filter(|mirror| mirror.plan.key == *source) {
+            mirror.machine.iter_mut().for_each(|machine| machine.rest(now, paused));
+            mirror.wake = 0;
+        }
+    }
+
+    /// An operator wants the source to begin again.
+    pub fn restart(&mut self, world: &mut World, source: &SourceKey) {
+        for shard in 0..self.shards {
+            tell(world, shard, FromControl::Restart { source: source.clone() });
+        }
+        let now = world.agenda.clock();
+        for mirror in self.sources.iter_mut().filter(|mirror| mirror.plan.key == *source) {
+            mirror.machine.iter_mut().for_each(|machine| machine.begin_again(now));
+            mirror.wake = 0;
+        }
+    }
+
+    /// When something is due by itself.
+    pub fn wake(&self) -> u64 {
+        if self.is_draining {
+            return u64::MAX;
+        }
+        let waiting = self.sources.iter().filter(|source| source.asked.is_none());
+        waiting.map(|source| source.wake).min().unwrap_or(u64::MAX)
+    }
+
+    pub fn is_drained(&self) -> bool {
+        self.drained == self.shards
+    }
+
+    /// A letter of a shard.
+    pub fn letter(&mut self, world: &mut World, shard: u16, letter: ToControl) {
+        let now = world.agenda.clock();
+        match letter {
+            ToControl::EnsureDestination { feed } => {
+                self.with_machine(feed, |machine, topic| machine.ensure(now, topic, feed));
+            }
+            ToControl::DestinationReleased { feed } => {
+                self.with_machine(feed, |machine, topic| machine.released(now, topic, feed));
+            }
+            ToControl::LargeSlotWanted { feed } => {
+                let next = self.large.wanted(shard, feed);
+                grant(world, next);
+            }
+            ToControl::LargeSlotReleased { feed } => {
+                let next = self.large.released(shard, feed);
+                grant(world, next);
+            }
+            ToControl::Drained => self.drained += 1,
+            ToControl::Note { source, text, .. } => {
+                world.story.tell(|| format!("{source}: {text}"))
+            }
+            ToControl::Abandoned { order, answer } => {
+                world.story.tell(|| format!("order {order}: {answer:?}"));
+                world.answers.push((order, answer));
+            }
+        }
+    }
+
+    fn with_machine(&mut self, feed: FeedId, act: impl FnOnce(&mut Provisioner, usize)) {
+        let home = self.homes.get(feed.0 as usize).and_then(|home| home.mirror);
+        let Some((source, topic)) = home else { return };
+        let source = &mut self.sources[source];
+        source.wake = 0;
+        if let Some(machine) = &mut source.machine {
+            act(machine, topic);
+        }
+    }
+
+    /// News of the control thread's own connections and saves.
+    pub fn take(
+        &mut self,
+        world: &mut World,
+        wires: &mut Wires,
+        (index, event): (usize, Event),
+        feeds: impl Fn() -> Vec<FeedSnapshot>,
+    ) {
+        let now = world.agenda.clock();
+        let source = &mut self.sources[index];
+        let answer = match event {
+            Event::Persisted { result, .. } => {
+                if result.is_ok() {
+                    source.moved.remove(0);
+                }
+                return self.begin(world, index);
+            }
+            Event::ConnUp { conn, .. } => {
+                source.lines[conn.0 as usize] = Line::Up;
+                return self.ask(world, wires, index);
+            }
+            Event::ConnDown { conn, cause } => {
+                let line = std::mem::replace(&mut source.lines[conn.0 as usize], Line::Down);
+                if line != Line::Dialling {
+                    return;
+                }
+                Err(Trouble::Unreachable(cause))
+            }
+            Event::Replied { result, .. } => {
+                if let (Err(Failure::Refused(58)), Some((side, _))) = (&result, &source.asked) {
+                    source.wants_leader[*side as usize] = true;
+                    wires.close(world, Owner::Control(index), ConnId(*side as u32));
+                }
+                result.map_err(Trouble::Failed)
+            }
+            other => panic!("the control thread hears {other:?}"),
+        };
+        if let Err(trouble) = &answer {
+            world.story.tell(|| format!("the control thread's {:?}: {trouble:?}", source.asked));
+        }
+        source.asked = None;
+        source.wake = 0;
+        let Some(machine) = &mut source.machine else { return };
+        if machine.lacks_partitions(&answer) {
+            let home = |feed: &FeedSnapshot| {
+                let (source, topic) = self.homes.get(feed.id.0 as usize)?.mirror?;
+                (source == index && feed.counters.messages > 0).then_some((topic, feed.partition))
+            };
+            machine.copied(feeds().iter().filter_map(home));
+        }
+        machine.answer(now, answer);
+    }
+
+    /// Does what is due.
+    pub fn turn(&mut self, world: &mut World, wires: &mut Wires) {
+        let now = world.agenda.clock();
+        for index in 0..self.sources.len() {
+            let is_busy = self.is_draining || self.sources[index].asked.is_some();
+            if is_busy || self.sources[index].wake > now.mono.0 {
+                continue;
+            }
+            let Some(machine) = &mut self.sources[index].machine else {
+                self.sources[index].wake = u64::MAX;
+                continue;
+            };
+            let (next, outputs) = (machine.next(now), machine.take_outputs());
+            for output in outputs {
+                self.carry_out(world, index, output);
+            }
+            self.sources[index].wake = match next {
+                Next::Ask { side, request } => {
+                    self.sources[index].asked = Some((side, request));
+                    self.ask(world, wires, index);
+                    u64::MAX
+                }
+                Next::Sleep(Millis(until)) => until,
+            };
+        }
+    }
+
+    fn carry_out(&mut self, world: &mut World, index: usize, output: Output) {
+        match output {
+            Output::Add(feed) => self.add_feed(world, index, *feed),
+            Output::Ready { feed, result } => {
+                let shard = self.homes[feed.0 as usize].shard;
+                tell(world, shard, FromControl::DestinationReady { feed, result });
+            }
+            Output::Release { topic } => {
+                self.to_feeds(world, (index, topic), |feed| FromControl::ReleaseDestination {
+                    feed,
+                });
+            }
+            Output::LookAgain { topic, created_at } => {
+                self.to_feeds(world, (index, topic), |feed| FromControl::LookAgain {
+                    feed,
+                    created_at,
+                });
+            }
+            Output::Notice(notice) => world.story.tell(|| format!("{notice:?}")),
+        }
+    }
+
+    fn to_feeds(
+        &self,
+        world: &mut World,
+        wanted: (usize, usize),
+        message: impl Fn(FeedId) -> FromControl,
+    ) {
+        for (id, home) in (0..).zip(&self.homes) {
+            if home.mirror == Some(wanted) {
+                tell(world, home.shard, message(FeedId(id)));
+            }
+        }
+    }
+
+    fn add_home(&mut self, shard: u16, mirror: Option<(usize, usize)>) -> FeedId {
+        self.homes.push(Home { shard, mirror });
+        FeedId(u32::try_from(self.homes.len() - 1).expect("few feeds"))
+    }
+
+    fn add_feed(&mut self, world: &mut World, index: usize, feed: NewFeed) {
+        let source = &self.sources[index];
+        let shard = place(source.first_topic + feed.topic, feed.partition, self.shards);
+        let (plan, generation) = (source.plan.clone(), source.saved.generation);
+        let id = self.add_home(shard, Some((index, feed.topic)));
+        let spec = feed.spec(id, plan, generation);
+        tell(world, shard, FromControl::AddFeed(Box::new(spec)));
+    }
+
+    /// Sends the question that waits, over a new connection if there is none.
+    fn ask(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
+        let source = &mut self.sources[index];
+        let Some((side, request)) = &source.asked else { return };
+        let (side, conn) = (*side as usize, ConnId(*side as u32));
+        let cluster: &ClusterPlan = [&source.plan.from, &source.plan.to][side];
+        let to = (Owner::Control(index), conn);
+        match source.lines[side] {
+            Line::Up => {
+                let timeout = cluster.request_timeout;
+                wires.request(world, to, (REQUEST, request), REPLY_LIMIT, timeout);
+            }
+            Line::Dialling => {}
+            Line::Down => {
+                source.lines[side] = Line::Dialling;
+                let number = world.cluster(&cluster.key);
+                let wants_leader = std::mem::take(&mut source.wants_leader[side]);
+                // The first node leads the metadata, whoever leads the partitions.
+                let leader = wants_leader.then(|| world.clusters[number].nodes[0].address.clone());
+                wires.connect(world, to, (number, cluster), leader.as_deref());
+            }
+        }
+    }
+}
+
+/// A letter to a shard.
+pub fn tell(world: &mut World, shard: u16, letter: FromControl) {
+    world.agenda.later(0, Due::News(Owner::Shard(shard), Event::Control(letter)));
+}
+
+fn grant(world: &mut World, next: Option<(u16, FeedId)>) {
+    if let Some((shard, feed)) = next {
+        tell(world, shard, FromControl::LargeSlotGranted { feed });
+    }
+}

@@ -1,0 +1,129 @@
+//! Which fault met a feed in which state, counted over all seeds: what CI never tries is not
+//! proven by it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use tidegate::shard::reason;
+use tidegate::shard::snapshot::{Condition, Status};
+
+use crate::faults::Fault;
+
+/// Hits that a possible pair needs over the seeds of CI.
+const LEAST: u64 = 20;
+
+/// How a feed is when something befalls it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// No daemon runs.
+    Down,
+    Connecting,
+    /// Lets lost requests pass.
+    Settling,
+    /// Reads both ends and compares.
+    Resuming,
+    /// Caught up.
+    Idle,
+    Copying,
+    /// Cannot go on for now.
+    Waiting,
+    /// By an operator's word.
+    Paused,
+    /// By an error.
+    Stopped,
+}
+
+impl State {
+    pub const ALL: [State; 9] = [
+        State::Down,
+        State::Connecting,
+        State::Settling,
+        State::Resuming,
+        State::Idle,
+        State::Copying,
+        State::Waiting,
+        State::Paused,
+        State::Stopped,
+    ];
+
+    pub fn of(condition: &Condition, is_busy: bool) -> State {
+        match condition.status {
+            Status::Starting if condition.reason == reason::SETTLING.code => State::Settling,
+            Status::Starting if condition.reason == reason::CONNECTING.code => State::Connecting,
+            Status::Starting => State::Resuming,
+            Status::Running if is_busy => State::Copying,
+            Status::Running => State::Idle,
+            Status::Degraded | Status::Stopping => State::Waiting,
+            Status::Stopped => State::Paused,
+            Status::Error => State::Stopped,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Coverage {
+    hits: BTreeMap<(Fault, State), u64>,
+}
+
+impl Coverage {
+    pub fn hit(&mut self, fault: Fault, state: State) {
+        *self.hits.entry((fault, state)).or_default() += 1;
+    }
+
+    pub fn add(&mut self, other: &Coverage) {
+        for (pair, hits) in &other.hits {
+            *self.hits.entry(*pair).or_default() += hits;
+        }
+    }
+
+    pub fn hits(&self, fault: Fault, state: State) -> u64 {
+        self.hits.get(&(fault, state)).copied().unwrap_or_default()
+    }
+
+    /// Pairs with too few hits.
+    pub fn findings(&self) -> Vec<String> {
+        let pairs = Fault::ALL.iter().flat_map(|fault| State::ALL.map(|state| (*fault, state)));
+        let finding = |(fault, state)| {
+            let hits = self.hits(fault, state);
+            let is_rare = excuse(fault, state).is_none() && hits < LEAST;
+            is_rare.then(|| format!("{fault:?} met {state:?} {hits} times only"))
+        };
+        pairs.filter_map(finding).collect()
+    }
+}
+
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:24}", "")?;
+        State::ALL.iter().try_for_each(|state| write!(f, "{:>11}", format!("{state:?}")))?;
+        for fault in Fault::ALL {
+            write!(f, "\n{:24}", format!("{fault:?}"))?;
+            for state in State::ALL {
+                let hits = self.hits(*fault, state);
+                let mark = if excuse(*fault, state).is_some() { "-" } else { "" };
+                write!(f, "{:>11}", format!("{hits}{mark}"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Why a pair is not asked for.
+fn excuse(fault: Fault, state: State) -> Option<&'static str> {
+    use State::*;
+    let is_send = (Fault::SendDropped..=Fault::SendSlow).contains(&fault);
+    let is_poll = (Fault::PollUnanswered..=Fault::PollCut).contains(&fault);
+    let is_look = fault == Fault::LookUnanswered;
+    match state {
+        Down if fault.is_about_requests() => Some("nobody asks for anything"),
+        Down if fault.needs_a_daemon() => Some("it befalls a daemon"),
+        Idle | Copying if is_look => Some("the destination is read before the copy only"),
+        Copying | Waiting => None,
+        _ if is_send => Some("a feed that sends is copying"),
+        Connecting | Settling | Paused | Stopped if is_poll || is_look => {
+            Some("nothing is read then, but for what was asked just before")
+        }
+        Settling | Paused if fault.is_of_a_database() => Some("only mirrors settle, or are paused"),
+        _ => None,
+    }
+}

@@ -1,0 +1,199 @@
+//! One process: its shards, each a real pipeline, its control thread and its connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tidegate::batch::{FeedId, TopicName};
+use tidegate::config::Plan;
+use tidegate::iggy_wire::{Request, SendTo};
+use tidegate::ingest::postgres_cdc::Spill;
+use tidegate::shard::event::{Command, Event, FromControl};
+use tidegate::shard::pipeline::{Pipeline, PipelineConfig};
+use tidegate::shard::snapshot::FeedSnapshot;
+
+use crate::agenda::{Due, Owner};
+use crate::control::{Control, tell};
+use crate::invariants;
+use crate::wire::Wires;
+use crate::world::World;
+
+/// Commands of one turn at most: what a shard does at once has a bound (I5).
+const MOST_COMMANDS: usize = 4096;
+
+pub struct Shard {
+    pub pipeline: Pipeline,
+    /// In this step.
+    pub has_turned: bool,
+    events: Vec<Event>,
+    wake: u64,
+    spills: BTreeMap<(FeedId, u32), Vec<u8>>,
+}
+
+pub struct Daemon {
+    pub plan: Arc<Plan>,
+    pub shards: Vec<Shard>,
+    pub control: Control,
+    pub wires: Wires,
+}
+
+impl Daemon {
+    /// Starts from what the disk holds.
+    pub fn start(world: &mut World, plan: Arc<Plan>, shards: u16) -> Daemon {
+        let shard = |number| {
+            let seed = world.rng.u64(..);
+            let buffer_limit = plan.daemon.max_buffered_bytes / u64::from(shards);
+            let config = PipelineConfig { shard: number, buffer_limit, seed };
+            let (events, spills) = (Vec::new(), BTreeMap::new());
+            Shard { pipeline: Pipeline::new(config), has_turned: false, events, wake: 0, spills }
+        };
+        let all = (0..shards).map(shard).collect();
+        let control = Control::start(world, &plan, shards);
+        Daemon { plan, shards: all, control, wires: Wires::default() }
+    }
+
+    /// The process dies at once; what it had sent is on its way.
+    pub fn die(mut self, world: &mut World) {
+        self.wires.die(world);
+        world.agenda.forget_the_daemon();
+        world.postgres.daemon_died(&mut world.agenda);
+        world.disk.close_all();
+    }
+
+    /// Asks for an orderly stop.
+    pub fn drain(&mut self, world: &mut World) {
+        self.control.is_draining = true;
+        for shard in 0..self.shards.len() {
+            tell(world, u16::try_from(shard).expect("few shards"), FromControl::Drain);
+        }
+    }
+
+    /// When something is due by itself.
+    pub fn wake(&self) -> u64 {
+        let shards = self.shards.iter().map(|shard| match shard.events.is_empty() {
+            true => shard.wake,
+            false => 0,
+        });
+        shards.chain([self.control.wake()]).min().unwrap_or(u64::MAX)
+    }
+
+    /// Something of the daemon's is due.
+    pub fn happen(&mut self, world: &mut World, due: Due) {
+        match due {
+            Due::News(Owner::Shard(shard), event) => {
+                if let Event::Replied { ticket, result } = &event {
+                    world.blame.answered((shard, *ticket), result);
+                }
+                self.shards[usize::from(shard)].events.push(event);
+            }
+            Due::News(Owner::Control(source), event) => {
+                let (shards, clock) = (&self.shards, world.agenda.clock());
+                let feeds = || shards.iter().flat_map(|s| s.pipeline.snapshot(clock)).collect();
+                self.control.take(world, &mut self.wires, (source, event), feeds);
+            }
+            Due::Wire(due) => self.wires.happen(world, due),
+            Due::Disk(save) => world.disk.happen(&mut world.agenda, &mut world.rng, save),
+            Due::Cluster(_) | Due::Postgres(_) => unreachable!("not the daemon's"),
+        }
+    }
+
+    /// Lets everybody act who has a reason to; how many shards did.
+    pub fn turn(&mut self, world: &mut World) -> u64 {
+        let clock = world.agenda.clock();
+        self.control.turn(world, &mut self.wires);
+        let mut turns = 0;
+        for number in 0..self.shards.len() {
+            let shard = &mut self.shards[number];
+            shard.has_turned = !shard.events.is_empty() || shard.wake <= clock.mono.0;
+            if !shard.has_turned {
+                continue;
+            }
+            turns += 1;
+            let mut out = Vec::new();
+            let wake = shard.pipeline.step(clock, &mut shard.events, &mut out);
+            shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
+            assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
+            for command in out {
+                self.perform(world, u16::try_from(number).expect("few shards"), command);
+            }
+        }
+        turns
+    }
+
+    /// Every mirror feed that runs.
+    pub fn feeds(&self, world: &World) -> Vec<FeedSnapshot> {
+        let clock = world.agenda.clock();
+        self.shards.iter().flat_map(|shard| shard.pipeline.snapshot(clock)).collect()
+    }
+
+    fn perform(&mut self, world: &mut World, shard: u16, command: Command) {
+        let owner = Owner::Shard(shard);
+        match command {
+            Command::Connect { conn, cluster, node } => {
+                let plan = self.plan.clone();
+                let number = world.cluster(&cluster);
+                let cluster = &plan.clusters[&cluster];
+                self.wires.connect(world, (owner, conn), (number, cluster), node.as_deref());
+            }
+            Command::Close { conn } => self.wires.close(world, owner, conn),
+            Command::Request { conn, ticket, request, reply_limit, timeout } => {
+                // Another node refuses the send, and the end is read again.
+                if self.wires.leads(world, owner, conn) {
+                    self.check_send(world, shard, &request);
+                }
+                world.blame.asked((shard, ticket), &request);
+                let (to, what) = ((owner, conn), (ticket, &request));
+                self.wires.request(world, to, what, reply_limit, timeout);
+            }
+            Command::Persist { source, generation, image } => {
+                let file = (source, shard, generation);
+                world.disk.save(&mut world.agenda, owner, file, image);
+            }
+            Command::Pg { conn, command } => {
+                world.postgres.command(&mut world.agenda, (shard, conn), command);
+            }
+            Command::Spill { feed, op } => {
+                let result = self.shards[usize::from(shard)].spill(feed, op);
+                let spilled = Event::Spilled { feed, result: Ok(result) };
+                world.agenda.later(1, Due::News(owner, spilled));
+            }
+            Command::Control(letter) => self.control.letter(world, shard, letter),
+        }
+    }
+}
+
+impl Daemon {
+    fn check_send(&self, world: &mut World, shard: u16, request: &Request) {
+        let Request::Send { stream, topic, to: SendTo::Partition(partition), record } = request
+        else {
+            return;
+        };
+        let is_it = |name: &TopicName| name.stream == *stream && name.topic == *topic;
+        let mut mirrors = self.plan.sources.iter();
+        let mirror = mirrors.find(|plan| plan.topics.iter().any(|t| is_it(&t.downstream)));
+        if let Some(mirror) = mirror {
+            let to = (&**stream, &**topic, *partition);
+            invariants::check_send(world, (&mirror.key, shard), to, record.first_offset());
+        }
+    }
+}
+
+impl Shard {
+    fn spill(&mut self, feed: FeedId, op: Spill) -> Vec<u8> {
+        match op {
+            Spill::Append { xid, offset, bytes } => {
+                let file = self.spills.entry((feed, xid)).or_default();
+                file.truncate(usize::try_from(offset).expect("a small file"));
+                file.extend(bytes);
+                Vec::new()
+            }
+            Spill::Read { xid, offset, length } => {
+                let offset = usize::try_from(offset).expect("a small file");
+                self.spills[&(feed, xid)][offset..offset + length].to_vec()
+            }
+            Spill::Drop { xid } => {
+                self.spills.remove(&(feed, xid));
+                Vec::new()
+            }
+        }
+    }
+}

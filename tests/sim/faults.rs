@@ -1,0 +1,373 @@
+//! What goes wrong: by name, so that it can be counted against what the feeds were doing.
+//!
+//! Faults of single requests are armed here and act when such a request comes by; the others
+//! happen at once, and some last until they are mended.
+
+use std::time::Duration;
+
+use tidegate::iggy_wire::Request;
+use tidegate::loopback::{AppliedFault, EvictionReason, Fault as Named, Op, Scope, Times};
+
+use crate::agenda::Due;
+use crate::disk::{Fault as FileFault, Trouble};
+use crate::scenario::{EAST, Topic, WEST};
+use crate::shadow::Line;
+use crate::sim::Sim;
+use crate::world::World;
+
+macro_rules! faults {
+    ($($name:ident,)*) => {
+        /// One thing that goes wrong.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Fault { $($name,)* }
+
+        impl Fault {
+            pub const ALL: &[Fault] = &[$(Fault::$name,)*];
+        }
+    };
+}
+
+faults! {
+    SendDropped,
+    SendAnswerLost,
+    SendAnswerEmpty,
+    SendRefused,
+    SendLate,
+    SendSlow,
+    PollUnanswered,
+    PollDamaged,
+    PollElsewhere,
+    PollRefused,
+    PollSlow,
+    PollCut,
+    StrayReply,
+    LookUnanswered,
+    QuestionUnanswered,
+    Evicted,
+    UpstreamCut,
+    UpstreamAway,
+    UpstreamMute,
+    UpstreamStarts,
+    UpstreamRetention,
+    UpstreamForks,
+    UpstreamAnew,
+    PartitionsAdded,
+    DestinationCut,
+    DestinationAway,
+    DestinationMute,
+    DestinationStarts,
+    DestinationLosesTail,
+    DestinationAnew,
+    NodeAway,
+    LeaderMoves,
+    NodeLags,
+    NodeMisnames,
+    SyncFails,
+    FileFails,
+    DiskFull,
+    DiskSlow,
+    StateDamaged,
+    DatabaseStops,
+    DatabaseDies,
+    DatabasePromoted,
+    DatabaseAnother,
+    SessionLost,
+    SessionMute,
+    SessionEnded,
+    SlotTaken,
+    SlotLost,
+    SlotDropped,
+    Killed,
+    PowerLost,
+    StoppedInOrder,
+    Paused,
+}
+
+impl Fault {
+    /// The name of what a broker did to a request.
+    pub fn of(cluster: usize, applied: &AppliedFault) -> Fault {
+        match (applied.op, applied.fault) {
+            (_, Named::StrayReply) => Fault::StrayReply,
+            (_, Named::Evict(_)) => Fault::Evicted,
+            (Op::Send, Named::DropRequest) => Fault::SendDropped,
+            (Op::Send, Named::EmptyConfirmation) => Fault::SendAnswerEmpty,
+            (Op::Send, Named::Reject { .. }) => Fault::SendRefused,
+            (Op::Send, Named::LateAppend { .. }) => Fault::SendLate,
+            (Op::Send, Named::Slow(_)) => Fault::SendSlow,
+            (Op::Send, _) => Fault::SendAnswerLost,
+            (Op::Poll, _) if cluster == WEST => Fault::LookUnanswered,
+            (Op::Poll, Named::CorruptRecord { .. } | Named::CorruptChecksum) => Fault::PollDamaged,
+            (Op::Poll, Named::WrongRange { .. }) => Fault::PollElsewhere,
+            (Op::Poll, Named::Reject { .. }) => Fault::PollRefused,
+            (Op::Poll, Named::Slow(_)) => Fault::PollSlow,
+            (Op::Poll, Named::CutMidFrame { .. }) => Fault::PollCut,
+            (Op::Poll, _) => Fault::PollUnanswered,
+            _ => Fault::QuestionUnanswered,
+        }
+    }
+
+    /// It is about the process, or what the process is told.
+    pub fn needs_a_daemon(self) -> bool {
+        use Fault::*;
+        matches!(self, Killed | StateDamaged | StoppedInOrder | Paused)
+    }
+
+    /// It waits for a request that it is about.
+    pub fn is_about_requests(self) -> bool {
+        (Fault::SendDropped..=Fault::Evicted).contains(&self)
+    }
+
+    pub fn is_of_a_database(self) -> bool {
+        (Fault::DatabaseStops..=Fault::SlotDropped).contains(&self)
+    }
+
+    /// What a broker is told to do, where it is about single requests.
+    fn named(self, rng: &mut fastrand::Rng) -> Option<(usize, Named, Scope)> {
+        let millis = |rng: &mut fastrand::Rng, most| Duration::from_millis(rng.u64(1..most));
+        let send = |named| (WEST, named, Scope::sends());
+        let poll = |named| (EAST, named, Scope::polls());
+        Some(match self {
+            Fault::SendDropped => send(Named::DropRequest),
+            Fault::SendAnswerLost => send(Named::DropReply),
+            Fault::SendAnswerEmpty => send(Named::EmptyConfirmation),
+            Fault::SendRefused if rng.bool() => send(Named::Reject { code: 58, applied: false }),
+            Fault::SendRefused => send(Named::Reject { code: 57, applied: rng.bool() }),
+            Fault::SendLate => send(Named::LateAppend { after: millis(rng, SETTLE) }),
+            Fault::SendSlow => send(Named::Slow(millis(rng, 3000))),
+            Fault::PollUnanswered => poll(Named::DropReply),
+            Fault::PollDamaged if rng.bool() => poll(Named::CorruptChecksum),
+            Fault::PollDamaged => poll(Named::CorruptRecord { offset: rng.u64(0..300) }),
+            Fault::PollElsewhere => poll(Named::WrongRange { from: rng.u64(0..300) }),
+            Fault::PollRefused => poll(Named::Reject { code: 58, applied: false }),
+            Fault::PollSlow => poll(Named::Slow(millis(rng, 3000))),
+            Fault::PollCut => poll(Named::CutMidFrame { after: 100 }),
+            Fault::StrayReply => (rng.usize(0..2), Named::StrayReply, Scope::any()),
+            Fault::LookUnanswered => (WEST, Named::DropReply, Scope::polls()),
+            Fault::QuestionUnanswered => {
+                let lost = [Named::DropReply, Named::DropRequest][rng.usize(0..2)];
+                (rng.usize(0..2), lost, [Scope::others(), Scope::logins()][rng.usize(0..2)].clone())
+            }
+            Fault::Evicted => {
+                (rng.usize(0..2), Named::Evict(EvictionReason::NoSession), Scope::any())
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// Least time that `settle` gives a lost request, milliseconds.
+pub const SETTLE: u64 = 500;
+
+/// Ends everything that lasts.
+pub fn mend(world: &mut World) {
+    for cluster in &mut world.clusters {
+        cluster.core.faults().clear_all();
+        cluster.core.starting_until(0);
+        // Followers go on lagging.
+        (0..cluster.nodes.len()).for_each(|node| cluster.core.nodes().set_named(node, None));
+        cluster.mute = false;
+        cluster.nodes.iter_mut().for_each(|node| node.up = true);
+    }
+    world.disk.mend();
+}
+
+impl Sim {
+    /// Has `fault` happen, now or with the next request that it is about.
+    pub fn strike(&mut self, fault: Fault) {
+        let rng = &mut self.rng;
+        if let Some((cluster, named, scope)) = fault.named(rng) {
+            // Three unanswered sends of one message are a verdict, not a fault, and so is a message
+            // that is damaged twice. A log that twice shows no message before one begins there.
+            let is_believed = matches!(fault, Fault::PollDamaged | Fault::PollElsewhere);
+            let times = if is_believed { 1 } else { 2 };
+            self.world.story.tell(|| format!("the next {scope:?} meets {named:?}"));
+            let faults = self.world.clusters[cluster].core.faults();
+            faults.clear_all();
+            faults.set(named, scope, Times::Next(rng.u32(1..=times)));
+            return;
+        }
+        self.note(fault, None);
+        match fault {
+            Fault::UpstreamCut => self.cut(EAST),
+            Fault::DestinationCut => self.cut(WEST),
+            Fault::UpstreamAway => self.away(EAST),
+            Fault::DestinationAway => self.away(WEST),
+            Fault::UpstreamMute => self.world.clusters[EAST].mute = true,
+            Fault::DestinationMute => self.world.clusters[WEST].mute = true,
+            Fault::UpstreamStarts => self.starts(EAST),
+            Fault::DestinationStarts => self.starts(WEST),
+            Fault::UpstreamRetention => self.retention(),
+            Fault::UpstreamForks => self.fork(),
+            Fault::UpstreamAnew => self.make_anew(EAST),
+            Fault::DestinationAnew => self.make_anew(WEST),
+            Fault::PartitionsAdded => self.add_partition(),
+            Fault::DestinationLosesTail => self.lose_tail(),
+            Fault::NodeAway | Fault::LeaderMoves | Fault::NodeLags | Fault::NodeMisnames => {
+                self.unsettle_nodes(fault);
+            }
+            Fault::SyncFails => self.file_fails("sync"),
+            Fault::FileFails => {
+                let steps = ["open", "write", "close", "rename", "sync_dir"];
+                let step = steps[self.rng.usize(0..steps.len())];
+                self.file_fails(step);
+            }
+            Fault::DiskFull => self.world.disk.full = true,
+            Fault::DiskSlow => self.world.disk.pace = [20, 200, 1000][self.rng.usize(0..3)],
+            Fault::PowerLost if self.daemon.is_none() => {
+                self.world.disk.lose_power(&mut self.rng);
+                self.world.disk.assert_promises();
+            }
+            Fault::Killed | Fault::PowerLost | Fault::StateDamaged => self.crash(fault),
+            fault if fault.is_of_a_database() => self.captures.strike(&mut self.world, fault),
+            Fault::StoppedInOrder => self.stop_in_order(),
+            Fault::Paused => self.pause(true),
+            _ => unreachable!("{fault:?} is about single requests"),
+        }
+    }
+
+    fn cut(&mut self, cluster: usize) {
+        if let Some(daemon) = &mut self.daemon {
+            daemon.wires.cut(&mut self.world, cluster, None);
+        }
+    }
+
+    fn away(&mut self, cluster: usize) {
+        self.world.clusters[cluster].nodes.iter_mut().for_each(|node| node.up = false);
+        self.cut(cluster);
+    }
+
+    /// A server restarts and answers for a while as if it held nothing.
+    fn starts(&mut self, cluster: usize) {
+        let until = self.world.agenda.wall() + self.rng.u64(0..GRACE * 1000 / 2);
+        self.world.clusters[cluster].core.starting_until(until);
+        self.forget_late(cluster);
+        self.cut(cluster);
+    }
+
+    /// A crash also ends what was still on its way in.
+    fn forget_late(&mut self, cluster: usize) {
+        let is_there = |due: &Due| matches!(due, Due::Cluster(due) if due.is_at(cluster));
+        self.world.agenda.forget(is_there);
+    }
+
+    fn any_line(&mut self) -> (usize, Topic) {
+        let line = self.rng.usize(0..self.lines.len());
+        (line, self.topics[self.lines[line].topic].clone())
+    }
+
+    fn retention(&mut self) {
+        let (line, topic) = self.any_line();
+        let partition = self.lines[line].partition;
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let Some(log) = self.world.clusters[EAST].log(place, partition) else { return };
+        let (first, end) = (log.earliest(), log.next());
+        if end < 2 {
+            // An empty log says the same as one that lost its only message.
+            return;
+        }
+        let first = self.rng.u64(first..=end);
+        log.retain_from(first);
+        self.world.story.tell(|| format!("{}/{partition} begins at {first} now", topic.name));
+    }
+
+    /// A crash loses the last messages, and others are written in their place.
+    fn fork(&mut self) {
+        let (line, topic) = self.any_line();
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let partition = self.lines[line].partition;
+        let Some(log) = self.world.clusters[EAST].log(place, partition) else { return };
+        log.lose_tail(self.rng.u64(1..10));
+        let end = log.next();
+        self.world.story.tell(|| format!("{}/{partition} ends at {end} upstream", topic.name));
+        self.lines[line].upstream_changed();
+        self.cut(EAST);
+        let count = self.rng.u64(1..20);
+        self.write(line, count);
+    }
+
+    fn lose_tail(&mut self) {
+        let (line, topic) = self.any_line();
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let partition = self.lines[line].partition;
+        self.forget_late(WEST);
+        self.cut(WEST);
+        let Some(log) = self.world.clusters[WEST].log(place, partition) else { return };
+        log.lose_tail(self.rng.u64(1..30));
+        let end = log.next();
+        self.world.story.tell(|| format!("{}/{partition} ends at {end} there", topic.name));
+        self.lines[line].destination_lost_tail();
+    }
+
+    /// Somebody deletes a topic; upstream it is created again at once.
+    fn make_anew(&mut self, cluster: usize) {
+        let number = self.rng.usize(0..self.topics.len());
+        let Topic { name, partitions } = self.topics[number].clone();
+        self.forget_late(cluster);
+        if !self.world.clusters[cluster].core.forget_topic(&name.stream, &name.topic) {
+            return;
+        }
+        let of_it = self.lines.iter_mut().filter(|line| line.topic == number);
+        match cluster {
+            EAST => of_it.for_each(Line::upstream_changed),
+            _ => {
+                of_it.for_each(Line::destination_replaced);
+                self.world.replaced.insert(name.clone(), self.world.agenda.wall());
+            }
+        }
+        let is_made = cluster == EAST || self.rng.bool();
+        self.world.story.tell(|| format!("{name} is deleted; made again: {is_made}"));
+        if is_made {
+            let (stream, topic) = (name.stream, name.topic);
+            let create = Request::CreateTopic { stream, topic, partitions, options: Vec::new() };
+            // One creation time on both sides would mean one topic.
+            let now = self.world.agenda.wall() + 1 + cluster as u64;
+            self.world.clusters[cluster].administer(now, &[create]);
+        }
+    }
+
+    fn add_partition(&mut self) {
+        let number = self.rng.usize(0..self.topics.len());
+        let Topic { name, partitions } = &mut self.topics[number];
+        if *partitions >= MOST_PARTITIONS {
+            return;
+        }
+        let (stream, topic) = (name.stream.clone(), name.topic.clone());
+        let grow = Request::CreatePartitions { stream, topic, add: 1 };
+        let now = self.world.agenda.wall();
+        self.world.clusters[EAST].administer(now, &[grow]);
+        self.lines.push(Line::new(number, *partitions));
+        *partitions += 1;
+    }
+
+    fn unsettle_nodes(&mut self, fault: Fault) {
+        let cluster = &mut self.world.clusters[WEST];
+        let node = self.rng.usize(0..cluster.nodes.len());
+        match fault {
+            Fault::LeaderMoves => cluster.core.nodes().set_primary(Some(node)),
+            Fault::NodeLags => cluster.core.nodes().set_lag(node, self.rng.u64(0..40)),
+            Fault::NodeMisnames => {
+                let named = self.rng.bool().then(|| self.rng.usize(0..cluster.nodes.len()));
+                cluster.core.nodes().set_named(node, named);
+            }
+            _ => {
+                cluster.nodes[node].up = false;
+                if let Some(daemon) = &mut self.daemon {
+                    daemon.wires.cut(&mut self.world, WEST, Some(node));
+                }
+            }
+        }
+    }
+
+    fn file_fails(&mut self, step: &'static str) {
+        let errno = [libc::EIO, libc::ENOSPC][self.rng.usize(0..2)];
+        // A file that failed to open is not open, nor is a failed sync half a sync.
+        let may_happen = !matches!(step, "open" | "sync") && self.rng.bool();
+        let fault =
+            if may_happen { FileFault::HappensAndFails(errno) } else { FileFault::Fails(errno) };
+        self.world.disk.trouble.push(Trouble { step, fault });
+    }
+}
+
+/// `reset_grace`, milliseconds.
+pub const GRACE: u64 = 5000;
+const MOST_PARTITIONS: u32 = 4;

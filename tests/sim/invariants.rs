@@ -1,0 +1,93 @@
+//! What must hold after every step (I1 to I5); ARCHITECTURE.md says it in words.
+
+use tidegate::batch::{OffsetMap, SourceKey, TopicName};
+use tidegate::config::budget::SHARD_RESERVE;
+use tidegate::shard::pipeline::budget::LARGE_SLOT;
+use tidegate::shard::snapshot::{FeedSnapshot, Status};
+
+use crate::daemon::{Daemon, Shard};
+use crate::scenario::{Topic, WEST};
+use crate::shadow::Line;
+use crate::world::World;
+
+/// Things on the agenda at most: whatever is asked for is bounded (I5).
+const MOST_DUE: usize = 2000;
+
+/// Checks every shard that took a turn.
+pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
+    assert!(world.agenda.len() < MOST_DUE, "I5: {} things are due", world.agenda.len());
+    for (number, shard) in (0..).zip(&daemon.shards) {
+        if !shard.has_turned {
+            continue;
+        }
+        buffers(shard);
+        for feed in shard.pipeline.snapshot(world.agenda.clock()) {
+            positions(world, number, &feed);
+            stops(topics, lines, &feed);
+        }
+    }
+}
+
+/// G6: what is held, reserved or lent has its bound.
+fn buffers(shard: &Shard) {
+    let (held, limit) = shard.pipeline.buffered();
+    assert!(held <= limit + LARGE_SLOT, "G6: {held} bytes are held, {limit} are allowed");
+    let (lent, _) = shard.pipeline.reserve();
+    assert!(lent <= SHARD_RESERVE, "G6: {lent} bytes of the reserve are lent");
+}
+
+/// I1: durable ≤ watermark, and what is called durable is on disk.
+fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
+    let (durable, position) = (feed.durable_position, feed.position);
+    assert!(durable <= position, "I1: {durable} is durable of {position}");
+    let entry = world.disk.entry(&feed.source, shard, &feed.upstream, feed.partition);
+    let saved =
+        entry.map_or(0, |entry| if entry.epoch == feed.epoch { entry.position } else { durable });
+    assert!(durable <= saved, "I1: {durable} is called durable, {saved} is on disk: {feed:?}");
+}
+
+/// No feed stops for good without a reason that the world gave it.
+fn stops(topics: &[Topic], lines: &[Line], feed: &FeedSnapshot) {
+    if feed.condition.status != Status::Error {
+        return;
+    }
+    let is_it =
+        |line: &&Line| topics[line.topic].name == feed.upstream && line.partition == feed.partition;
+    let line = lines.iter().find(is_it).expect("a partition that is written to");
+    let is_excused = line.excuses.contains(feed.condition.reason);
+    assert!(is_excused, "stopped without a cause: {feed:#?}");
+}
+
+/// What is on disk must lead to the message about to be sent, whether the send is applied or not:
+/// this is what makes a kill at this instant harmless (G3).
+pub fn check_send(
+    world: &mut World,
+    (source, shard): (&SourceKey, u16),
+    (stream, topic, partition): (&str, &str, u32),
+    first: u64,
+) {
+    let Some(end) = world.clusters[WEST].log((stream, topic), partition).map(|log| log.next())
+    else {
+        return;
+    };
+    let name = TopicName::new(stream, topic);
+    let entry = world.disk.entry(source, shard, &name, partition);
+    let replaced_at = world.replaced.get(&name).copied().unwrap_or_default();
+    if entry.is_some_and(|entry| entry.downstream_created_at <= replaced_at) {
+        // Nobody can know yet that this is another topic.
+        return;
+    }
+    let which = format!("upstream offset {first} to {name}/{partition}");
+    let entry = entry.unwrap_or_else(|| panic!("I1: {which} is sent without a saved state"));
+    assert!(!entry.clean_stop, "I1: {which} is sent while the disk says that all was in order");
+    let leads_to = OffsetMap::from_pieces(entry.deltas.clone()).upstream(end);
+    assert_eq!(leads_to, Some(first), "I1: {which} at {end}, the disk leads elsewhere");
+}
+
+/// Nothing is held for nobody.
+pub fn check_rest(daemon: &Daemon) {
+    for shard in &daemon.shards {
+        let (lent, waiting) = shard.pipeline.reserve();
+        assert!(waiting == 0, "G6: {lent} bytes stay lent, {waiting} wait");
+    }
+}

@@ -1,0 +1,69 @@
+//! The whole daemon on virtual time: every decision is the product's own, everything around it is
+//! a model that may fail. One seed decides everything.
+//!
+//! ```text
+//! cargo test --release --test sim            CI's seeds
+//! SEED=n cargo test --release --test sim     replays one and tells its story
+//! SEEDS=n FIRST_SEED=m …                     others, for a night
+//! ```
+#![allow(clippy::disallowed_methods)] // threads and the clock of the tests themselves
+
+mod agenda;
+mod blame;
+mod capture;
+mod cluster;
+mod control;
+mod coverage;
+mod daemon;
+mod disk;
+mod faults;
+mod invariants;
+mod oracle;
+mod postgres;
+mod sabotage;
+mod scenario;
+mod seeds;
+mod shadow;
+mod sim;
+mod story;
+mod wire;
+mod workload;
+mod world;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Seeds that once found a fault of the program. Where scenarios come to be drawn otherwise they
+/// tell another story: a unit test keeps what can be kept of the first one.
+const REGRESSIONS: [u64; 5] = [
+    37,   // a start relied on a file that a power loss took back
+    504, // a probe was repeated without a pause: `a_probe_that_is_not_accepted_waits_like_any_send`
+    757, // a deleted topic was not missed: `feeds_are_told_once_that_their_destination_is_gone`
+    951, // as 37
+    1217, // nor made again: `a_topic_that_nothing_was_copied_to_is_made_again`
+];
+
+#[test]
+fn every_seed_ends_with_nothing_lost_and_nothing_twice() {
+    if let Some(seed) = seeds::variable("SEED") {
+        let figures = sim::run(seed, true);
+        eprintln!("seed {seed}: {} steps, {} faults", figures.steps, figures.faults);
+        return;
+    }
+    seeds::run_all();
+}
+
+#[test]
+fn seeds_that_found_something_find_nothing_more() {
+    for seed in REGRESSIONS {
+        seeds::run_one(seed);
+    }
+}
+
+#[test]
+fn a_seed_decides_everything() {
+    for seed in 0..20 {
+        let [one, two] = [(); 2].map(|()| sim::run(seed, false));
+        assert_eq!((one.digest, one.steps), (two.digest, two.steps), "seed {seed}");
+    }
+}

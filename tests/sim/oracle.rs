@@ -1,0 +1,95 @@
+//! What must be so when everything works again and nothing moves: nothing lost, order kept, nothing
+//! twice without an excuse, gaps and counters true (G2, G3, G4, G7).
+
+use std::collections::BTreeSet;
+
+use tidegate::shard::reason;
+use tidegate::shard::snapshot::{FeedSnapshot, Status};
+
+use crate::scenario::{EAST, Topic, WEST};
+use crate::shadow::Line;
+use crate::workload::number;
+use crate::world::World;
+
+/// All that is upstream is copied, and that is on disk; the destination ends where the feed
+/// believes, or the feed will notice. One that nobody can help has stopped.
+pub fn is_at_rest(
+    world: &mut World,
+    topics: &[Topic],
+    lines: &[Line],
+    feeds: &[FeedSnapshot],
+) -> bool {
+    lines.iter().all(|line| {
+        let name = &topics[line.topic].name;
+        let place = (&*name.stream, &*name.topic);
+        let [up, down] = [EAST, WEST]
+            .map(|side| world.clusters[side].log(place, line.partition).map(|log| log.next()));
+        let end = up.unwrap_or(0);
+        find(feeds, topics, line).is_some_and(|feed| {
+            is_beyond_help(feed)
+                || feed.condition.status == Status::Running
+                    && (feed.position, feed.durable_position, feed.lag_messages) == (end, end, 0)
+                    && down == end.checked_add_signed(feed.delta)
+        })
+    })
+}
+
+/// Both sides were changed by others: an operator has to say what is to be there.
+fn is_beyond_help(feed: &FeedSnapshot) -> bool {
+    feed.condition.reason == reason::DIVERGED.code
+}
+
+/// It stopped, and its advice says what to set.
+pub fn can_be_helped(feed: &FeedSnapshot) -> bool {
+    feed.condition.status == Status::Error && !is_beyond_help(feed)
+}
+
+fn find<'a>(feeds: &'a [FeedSnapshot], topics: &[Topic], line: &Line) -> Option<&'a FeedSnapshot> {
+    let name = &topics[line.topic].name;
+    feeds.iter().find(|feed| feed.upstream == *name && feed.partition == line.partition)
+}
+
+/// Judges one partition at rest.
+pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnapshot]) {
+    let name = &topics[line.topic].name;
+    let place = (&*name.stream, &*name.topic);
+    let [up, down] = [EAST, WEST].map(|side| {
+        let found = world.clusters[side].read(place, line.partition);
+        found.iter().map(number).collect::<Vec<u64>>()
+    });
+    let which = format!("{name}/{}", line.partition);
+    let runs: Vec<&[u64]> = down.chunk_by(|one, next| one < next).collect();
+    let most = 1 + line.repeats as usize;
+    assert!(
+        runs.len() <= most,
+        "G3, G4: {which} holds messages twice or out of order: {runs:?}, upstream {up:?}"
+    );
+    let feed = find(feeds, topics, line).expect("it is at rest");
+    if is_beyond_help(feed) {
+        return;
+    }
+    let last: BTreeSet<u64> = runs.last().copied().unwrap_or_default().iter().copied().collect();
+    let lost: Vec<u64> = up.iter().copied().filter(|number| !last.contains(number)).collect();
+    assert!(lost.is_empty(), "G2: {which} lacks {lost:?}, holds {runs:?}");
+    if line.repeats > 0 {
+        return;
+    }
+    // Upstream had removed the messages before these when the copy began.
+    let told = feed.gaps.iter().map(|gap| gap.first);
+    let began = told.chain(down.first().copied()).min().unwrap_or(line.next);
+    let missing: BTreeSet<u64> = (began..line.next).filter(|n| !last.contains(n)).collect();
+    let told: BTreeSet<u64> = feed.gaps.iter().flat_map(|gap| gap.first..=gap.last).collect();
+    assert!(
+        told == missing,
+        "G7: {which} lacks {missing:?}, its gap records say {:?}; there are {runs:?}",
+        feed.gaps
+    );
+    let (messages, gaps) = (feed.counters.messages, feed.counters.gap_messages);
+    let (there, missing) = (down.len() as u64, missing.len() as u64);
+    // Some may have been copied before both sides lost them.
+    let is_true = gaps == missing && (there..=there + missing).contains(&messages);
+    assert!(
+        is_true,
+        "{which}: counted {messages} and {gaps} missing, {there} and {missing} are so"
+    );
+}

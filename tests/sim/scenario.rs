@@ -1,0 +1,137 @@
+//! What a seed begins with: clusters, topics, and the configuration as an operator would write it.
+
+use std::fmt::Write;
+use std::sync::Arc;
+
+use tidegate::batch::TopicName;
+use tidegate::config::{Plan, SecretError, Secrets, parse};
+use tidegate::iggy_wire::Request;
+
+use crate::agenda::EPOCH;
+use crate::cluster::Cluster;
+use crate::faults::{GRACE, SETTLE};
+
+/// Number of the cluster that is copied from.
+pub const EAST: usize = 0;
+/// Number of the one that is written to.
+pub const WEST: usize = 1;
+
+const STREAM: &str = "shop";
+const NODES: [&str; 3] = ["10.2.0.1:1", "10.2.0.2:1", "10.2.0.3:1"];
+
+/// A topic that is mirrored.
+#[derive(Clone, Debug)]
+pub struct Topic {
+    pub name: TopicName,
+    pub partitions: u32,
+}
+
+/// What the mirror does when a log is not the one it knew.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    Stop,
+    GoOn,
+}
+
+pub struct Scenario {
+    pub topics: Vec<Topic>,
+    pub policy: Policy,
+    nodes: usize,
+    /// Those that the configuration names.
+    named: &'static [usize],
+    state_interval: u64,
+    /// Captures, as their part of the configuration.
+    sources: String,
+}
+
+struct NoSecrets;
+
+impl Secrets for NoSecrets {
+    fn env(&self, _: &str) -> Result<String, SecretError> {
+        Err(SecretError::Unset)
+    }
+
+    fn file(&self, _: &str) -> Result<String, SecretError> {
+        Err(SecretError::Absent)
+    }
+}
+
+impl Scenario {
+    /// `sources`: `[sources.…]` tables of captures.
+    pub fn new(rng: &mut fastrand::Rng, sources: String) -> Scenario {
+        let topic = |number: u32| Topic {
+            name: TopicName::new(STREAM, &format!("t{number}")),
+            partitions: 1 + number % 2,
+        };
+        let mut topics: Vec<Topic> = (0..rng.u32(1..3)).map(topic).collect();
+        if rng.u8(0..20) == 0 {
+            // More than the reserve compares at once.
+            topics[0].partitions = 16;
+        }
+        let nodes = [1, 1, 3][rng.usize(0..3)];
+        let named: [&[usize]; 4] = [&[0], &[0, 1, 2], &[1, 2], &[2, 0, 1]];
+        Scenario {
+            topics,
+            policy: [Policy::Stop, Policy::GoOn][rng.usize(0..2)],
+            nodes,
+            named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
+            state_interval: [0, 50, 500][rng.usize(0..3)],
+            sources,
+        }
+    }
+
+    /// The clusters, with the topics upstream.
+    pub fn clusters(&self, rng: &mut fastrand::Rng) -> Vec<Cluster> {
+        let mut east = Cluster::new("east", &["10.1.0.1:1"]);
+        let mut west = Cluster::new("west", &NODES[..self.nodes]);
+        east.latency = [0, 1, 1, 30][rng.usize(0..4)];
+        west.latency = [0, 1, 1, 30][rng.usize(0..4)];
+        west.core.nodes().set_routes(rng.bool());
+        let creations = self.topics.iter().map(|topic| Request::CreateTopic {
+            stream: STREAM.into(),
+            topic: topic.name.topic.clone(),
+            partitions: topic.partitions,
+            options: Vec::new(),
+        });
+        let stream = Request::CreateStream { stream: STREAM.into() };
+        east.administer(EPOCH - 1, &[stream].into_iter().chain(creations).collect::<Vec<_>>());
+        vec![east, west]
+    }
+
+    pub fn plan(&self, policy: Policy) -> Arc<Plan> {
+        let mut text = "[daemon]\nstate_dir = \"/state\"\n".to_owned();
+        let west: Vec<&str> = self.named.iter().map(|node| NODES[*node]).collect();
+        for (key, addresses) in [("east", &["10.1.0.1:1"][..]), ("west", &west)] {
+            let keys = "username = \"iggy\"\npassword = \"iggy\"\nrequest_timeout = \"2s\"";
+            let _ = writeln!(
+                text,
+                "[clusters.{key}]\naddresses = {addresses:?}\n{keys}\nsettle = \"{SETTLE}ms\""
+            );
+        }
+        let policies = match policy {
+            Policy::Stop => "",
+            Policy::GoOn => {
+                "on_history_changed = \"restart\"\non_destination_lost = \"refill\"\n\
+                 on_nonempty_destination = \"append\"\n"
+            }
+        };
+        let _ = write!(
+            text,
+            "[sources.mirror]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
+             retry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\n\
+             reset_grace = \"{GRACE}ms\"\nstate_interval = \"{}ms\"\n\
+             discovery_interval = \"2s\"\n{policies}",
+            self.state_interval
+        );
+        for topic in &self.topics {
+            let TopicName { stream, topic } = &topic.name;
+            let _ = write!(
+                text,
+                "[[sources.mirror.include]]\nstream = {stream:?}\ntopic = {topic:?}\n"
+            );
+        }
+        text.push_str(&self.sources);
+        let plan = parse(&text, "sim.toml", &NoSecrets);
+        Arc::new(plan.unwrap_or_else(|errors| panic!("{errors}\n{text}")))
+    }
+}

@@ -1,0 +1,139 @@
+//! Runs seeds on all cores and says what they were worth.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, Once};
+use std::time::Instant;
+
+use crate::coverage::Coverage;
+use crate::sim::{self, Figures};
+
+/// Seeds where nobody says how many, from 0 on: the same everywhere, so that what they cover is,
+/// too.
+const SEEDS: u64 = 20_000;
+
+/// A number from the environment.
+pub fn variable(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")))
+}
+
+pub enum Outcome {
+    Passed(Figures),
+    /// With these words.
+    Failed(String),
+}
+
+thread_local! {
+    static IS_ATTEMPT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a seed without a word.
+pub fn attempt(seed: u64) -> Outcome {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = take_hook();
+        set_hook(Box::new(move |info| {
+            if !IS_ATTEMPT.get() {
+                usual(info);
+            }
+        }));
+    });
+    IS_ATTEMPT.set(true);
+    let result = catch_unwind(AssertUnwindSafe(|| sim::run(seed, false)));
+    IS_ATTEMPT.set(false);
+    match result {
+        Ok(figures) => Outcome::Passed(figures),
+        Err(cause) => Outcome::Failed(words(&*cause)),
+    }
+}
+
+fn words(cause: &dyn Any) -> String {
+    let text = cause.downcast_ref::<String>().cloned();
+    text.or_else(|| cause.downcast_ref::<&str>().map(|&text| text.into())).unwrap_or_default()
+}
+
+/// Runs one that has to pass; a failure names it and says how to see more.
+pub fn run_one(seed: u64) -> Figures {
+    match attempt(seed) {
+        Outcome::Passed(figures) => figures,
+        Outcome::Failed(why) => {
+            panic!("{why}\nreplay it: SEED={seed} cargo test --release --test sim every_seed")
+        }
+    }
+}
+
+/// What `work` makes of each number below `count`, in order.
+pub fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= count {
+                        return;
+                    }
+                    let result = work(number);
+                    done.lock().expect("no failure under the lock").push((number, result));
+                }
+            });
+        }
+    });
+    let mut done = done.into_inner().expect("no failure under the lock");
+    done.sort_unstable_by_key(|(number, _)| *number);
+    done.into_iter().map(|(_, result)| result).collect()
+}
+
+/// Runs CI's seeds, or those that the environment names, and checks what they were worth.
+pub fn run_all() {
+    let first = variable("FIRST_SEED").unwrap_or(0);
+    let count = variable("SEEDS").unwrap_or(SEEDS);
+    let started = Instant::now();
+    let number = usize::try_from(count).expect("a number of seeds");
+    let outcomes = on_all_cores(number, |n| (first + n as u64, attempt(first + n as u64)));
+    let took = started.elapsed().as_secs_f64();
+    let (mut steps, mut faults, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut coverage = Coverage::default();
+    for (seed, outcome) in outcomes {
+        match outcome {
+            Outcome::Passed(figures) => {
+                steps.push(figures.steps);
+                faults.push(figures.faults);
+                coverage.add(&figures.coverage);
+            }
+            Outcome::Failed(why) => {
+                failed.push(format!("SEED={seed}: {}", first_words(&why, 400)));
+            }
+        }
+    }
+    println!("{count} seeds in {took:.1} s: median of {} steps", median(&mut steps));
+    println!("and {} faults; {} failed\n{coverage}", median(&mut faults), failed.len());
+    assert!(
+        failed.is_empty(),
+        "{} seeds failed; replay one: SEED=n cargo test --release --test sim every_seed\n{}",
+        failed.len(),
+        failed.iter().take(SHOWN).cloned().collect::<Vec<_>>().join("\n")
+    );
+    assert!(median(&mut steps) >= 2000 && median(&mut faults) >= 3, "too little happens");
+    if first == 0 && count >= SEEDS {
+        let findings = coverage.findings();
+        assert!(findings.is_empty(), "{}", findings.join("\n"));
+    }
+}
+
+/// The beginning of a message, in one line.
+pub fn first_words(text: &str, most: usize) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(most).collect()
+}
+
+/// Failed seeds that are shown.
+const SHOWN: usize = 20;
+
+fn median(all: &mut [u64]) -> u64 {
+    all.sort_unstable();
+    all.get(all.len() / 2).copied().unwrap_or_default()
+}

@@ -1,0 +1,59 @@
+//! What must come of every mirrored partition, as far as the world decides it: what was written,
+//! and which of the things that befell it excuse a stop, a repeat or a gap.
+
+use std::collections::BTreeSet;
+
+use tidegate::shard::reason;
+
+use crate::scenario::Topic;
+
+/// One mirrored partition.
+#[derive(Clone, Debug)]
+pub struct Line {
+    pub topic: usize,
+    pub partition: u32,
+    /// Number of the next message; it is its upstream offset as long as nothing `repeats`.
+    pub next: u64,
+    /// How often there was a reason to copy everything again, behind what is there.
+    pub repeats: u32,
+    /// Reasons that a feed may stop for.
+    pub excuses: BTreeSet<&'static str>,
+}
+
+/// The lines of these topics.
+pub fn lines(topics: &[Topic]) -> Vec<Line> {
+    let of = |(topic, t): (usize, &Topic)| (0..t.partitions).map(move |p| Line::new(topic, p));
+    topics.iter().enumerate().flat_map(of).collect()
+}
+
+impl Line {
+    pub fn new(topic: usize, partition: u32) -> Line {
+        Line { topic, partition, next: 0, repeats: 0, excuses: BTreeSet::new() }
+    }
+
+    /// Upstream is another log now, from some message on.
+    pub fn upstream_changed(&mut self) {
+        self.repeats += 1;
+        // Behind an unknown outcome nobody can tell which side it was.
+        self.excuses.extend([reason::HISTORY_CHANGED.code, reason::DIVERGED.code]);
+    }
+
+    /// A message may have been seen damaged on two connections.
+    pub fn damaged_twice(&mut self) {
+        self.excuses.insert(reason::BAD_RECORD.code);
+    }
+
+    /// The destination is another topic now: what was on its way may come to stand there first.
+    pub fn destination_replaced(&mut self) {
+        self.repeats += 1;
+        self.excuses.extend([reason::DESTINATION_LOST.code, reason::NONEMPTY_DESTINATION.code]);
+    }
+
+    /// The destination lost its last messages.
+    pub fn destination_lost_tail(&mut self) {
+        if self.repeats > 0 {
+            // Perhaps also some that stood there before this copy began: nobody can fill them in.
+            self.excuses.insert(reason::DIVERGED.code);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! What happened, for whoever replays a seed.
+
+use std::collections::BTreeMap;
+
+use tidegate::shard::snapshot::Condition;
+
+use crate::daemon::Daemon;
+
+#[derive(Default)]
+pub struct Story {
+    is_told: bool,
+    now: u64,
+    /// What every feed and capture said last.
+    shown: BTreeMap<String, String>,
+}
+
+impl Story {
+    pub fn new(is_told: bool) -> Story {
+        Story { is_told, ..Story::default() }
+    }
+
+    pub fn pass_to(&mut self, now: u64) {
+        self.now = now;
+    }
+
+    pub fn tell(&self, line: impl FnOnce() -> String) {
+        if self.is_told {
+            eprintln!("{:>9} ms  {}", self.now, line());
+        }
+    }
+
+    /// Tells whose status is another one now.
+    pub fn look(&mut self, daemon: &Daemon, clock: tidegate::time::Now) {
+        if !self.is_told {
+            return;
+        }
+        let words = |condition: &Condition| {
+            let Condition { status, reason, detail, .. } = condition;
+            format!("{status:?} {reason} {detail}")
+        };
+        for (number, shard) in daemon.shards.iter().enumerate() {
+            let feeds = shard.pipeline.snapshot(clock).into_iter().map(|feed| {
+                let place = format!("to {}, delta {}", feed.position, feed.delta);
+                (format!("{}/{}", feed.upstream, feed.partition), feed.condition, place)
+            });
+            let captures = shard.pipeline.captures(clock).into_iter().map(|capture| {
+                let place = format!("to {:x}", capture.position);
+                (capture.source.to_string(), capture.condition, place)
+            });
+            for (name, condition, place) in feeds.chain(captures).collect::<Vec<_>>() {
+                let words = words(&condition);
+                if self.shown.get(&name) != Some(&words) {
+                    self.tell(|| format!("    {name} on shard {number}: {words} ({place})"));
+                    self.shown.insert(name, words);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! All that the daemon has around it, and what befalls it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidegate::batch::{SourceKey, TopicName};
+use tidegate::shard::order::Answer;
+use tidegate::statefile::model_disk::Direct;
+
+use crate::agenda::{Agenda, Due};
+use crate::blame::Blame;
+use crate::cluster::{self, Cluster};
+use crate::disk::Disk;
+use crate::faults::Fault;
+use crate::postgres::Postgres;
+use crate::story::Story;
+
+/// Stream, topic and partition.
+pub type Place = (String, String, u32);
+
+pub struct World {
+    pub rng: fastrand::Rng,
+    pub agenda: Agenda,
+    pub clusters: Vec<Cluster>,
+    pub postgres: Postgres,
+    pub disk: Disk,
+    /// Sources that rest by an operator's word.
+    pub paused: BTreeSet<SourceKey>,
+    /// The daemon is started with `--accept-gap`.
+    pub accept_gap: bool,
+    pub story: Story,
+    /// Destination topics that somebody replaced, and when, µs.
+    pub replaced: BTreeMap<TopicName, u64>,
+    /// Topics that gave a reason to be left alone.
+    pub blame: Blame,
+    /// What became of orders to captures, by number.
+    pub answers: Vec<(u64, Answer)>,
+    /// Faults of single requests that acted since the last step.
+    pub struck: Vec<(Fault, Option<Place>)>,
+}
+
+impl World {
+    pub fn new(seed: u64, clusters: Vec<Cluster>, is_told: bool) -> World {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let direct = [Direct::Works, Direct::RefusedAtOpen, Direct::RefusedAtWrite];
+        let disk = Disk::new(direct[rng.usize(0..direct.len())]);
+        World {
+            rng,
+            agenda: Agenda::default(),
+            clusters,
+            postgres: Postgres::new(seed),
+            disk,
+            paused: BTreeSet::new(),
+            accept_gap: false,
+            story: Story::new(is_told),
+            replaced: BTreeMap::new(),
+            blame: Blame::default(),
+            answers: Vec::new(),
+            struck: Vec::new(),
+        }
+    }
+
+    /// Number of the cluster with this key.
+    pub fn cluster(&self, key: &str) -> usize {
+        self.clusters.iter().position(|cluster| *cluster.key == *key).expect("a cluster")
+    }
+
+    pub fn pass_to(&mut self, at: u64) {
+        self.agenda.pass_to(at);
+        self.story.pass_to(self.agenda.now());
+    }
+
+    /// Something that happens whether or not a daemon runs.
+    pub fn happen(&mut self, due: Due) {
+        match due {
+            Due::Cluster(cluster::Due::Late { cluster, late }) => {
+                let now = self.agenda.wall();
+                self.clusters[cluster].core.late_append(late, now);
+            }
+            Due::Postgres(due) => self.postgres.happen(&mut self.agenda, due),
+            Due::News(..) | Due::Wire(_) | Due::Disk(_) => {
+                unreachable!("it ended with the daemon")
+            }
+        }
+    }
+}

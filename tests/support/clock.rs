@@ -1,0 +1,50 @@
+//! A wall clock that one process alone sees, to be set at will.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::skipped;
+
+/// Lives in a file; who was started with its environment sees it.
+pub struct Clock {
+    library: PathBuf,
+    ahead: PathBuf,
+}
+
+impl Clock {
+    /// `None`, with the reason printed, where nothing can be put before the C library.
+    pub fn new(dir: &Path) -> Option<Clock> {
+        let clock = Clock { library: dir.join("clock.so"), ahead: dir.join("clock") };
+        clock.step_to(0);
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/clock.c");
+        let built = Command::new("cc")
+            .args(["-shared", "-fPIC", "-O1", "-D_GNU_SOURCE", "-o"])
+            .args([&clock.library, Path::new(source)])
+            .output();
+        let why = match built {
+            Ok(output) if output.status.success() => return Some(clock),
+            Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
+            Err(error) => error.to_string(),
+        };
+        skipped("steps of the clock", &format!("cc: {why}"));
+        None
+    }
+
+    /// What a process needs to see it.
+    pub fn environment(&self) -> [(&str, &str); 2] {
+        [
+            ("LD_PRELOAD", self.library.to_str().expect("text")),
+            ("TIDEGATE_TEST_CLOCK", self.ahead.to_str().expect("text")),
+        ]
+    }
+
+    /// From now on it is this many seconds ahead of the machine's, or behind.
+    pub fn step_to(&self, seconds: i64) {
+        let file = File::options().create(true).truncate(false).write(true).open(&self.ahead);
+        // Always of one length, so that nothing has to be cut off.
+        let text = format!("{seconds:+020}");
+        file.and_then(|file| file.write_all_at(text.as_bytes(), 0)).expect("a file");
+    }
+}

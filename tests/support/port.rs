@@ -1,0 +1,34 @@
+//! Ports that stay free for whom they are meant.
+
+use std::net::SocketAddr;
+
+use socket2::{Domain, Socket, Type};
+
+/// A port of 127.0.0.1. While it is held nobody is given it by chance, callers are refused, and a
+/// server that is told its number may listen there, any number of times.
+pub struct Port {
+    // Bound and never listening, which keeps no listener away where both may reuse the address.
+    _held: Socket,
+    address: SocketAddr,
+}
+
+impl Port {
+    /// Any.
+    pub fn hold() -> Port {
+        let held = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        held.set_reuse_address(true).expect("a socket option");
+        held.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a port");
+        let address = held.local_addr().expect("an address");
+        Port { _held: held, address: address.as_socket().expect("an IP address") }
+    }
+
+    /// With 127.0.0.1.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Its number.
+    pub fn number(&self) -> u16 {
+        self.address.port()
+    }
+}
