@@ -101,6 +101,7 @@ struct Run {
 impl Run {
     fn take(&mut self, item: Item<'_, '_>) -> Option<Vec<u8>> {
         match item {
+            Item::TooLarge { size, .. } => panic!("a change of {size} bytes"),
             Item::Row(row) => self.row(&row),
             Item::TransactionEnd { .. } => self.ends += 1,
             Item::Spill(Spill::Append { xid, offset, bytes }) => {

@@ -61,6 +61,17 @@ pub fn plain_insert(data: &[u8]) -> Option<(u32, Tuple<'_>)> {
     Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::whole(tuple)?))
 }
 
+/// Of the beginning of an Insert, Update or Delete: its transaction if `streamed`, and its table.
+pub fn change_head(head: &[u8], streamed: bool) -> Result<(Option<u32>, u32), DecodeError> {
+    let mut reader = Reader::new(head);
+    let mut read = || {
+        reader.u8("tag")?;
+        let xid = streamed.then(|| reader.u32("transaction")).transpose()?;
+        Ok((xid, reader.u32("relation")?))
+    };
+    read().map_err(|problem| failed(head, reader, problem))
+}
+
 #[cold]
 fn failed(data: &[u8], reader: Reader<'_>, problem: PgWireError) -> DecodeError {
     let tag = data.first().copied().map_or('\0', char::from);

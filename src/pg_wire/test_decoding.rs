@@ -37,9 +37,26 @@ pub struct LineError {
 
 /// Reads one line.
 pub fn parse(line: &[u8]) -> Result<Line<'_>, LineError> {
+    read(line, parse_line)
+}
+
+/// Reads the beginning of the line of a changed row, up to its columns.
+pub fn change_head(head: &[u8]) -> Result<Change<'_>, LineError> {
+    read(head, |cursor| {
+        cursor.need(b"table ", "the line of a changed row")?;
+        let (schema, table) = table_name(cursor)?;
+        cursor.need(b": ", "a colon behind the table's name")?;
+        Ok(Change { schema, table, op: operation(cursor)?, old: None, new: None })
+    })
+}
+
+fn read<'a, T>(
+    line: &'a [u8],
+    part: impl FnOnce(&mut Cursor<'a>) -> Result<T, Expected>,
+) -> Result<T, LineError> {
     const SHOWN: usize = 48;
     let mut cursor = Cursor::new(line);
-    parse_line(&mut cursor).map_err(|expected| {
+    part(&mut cursor).map_err(|expected| {
         let rest = cursor.rest();
         LineError {
             offset: line.len().saturating_sub(rest.len()),
@@ -104,20 +121,23 @@ fn table_line<'a>(cursor: &mut Cursor<'a>) -> Result<Line<'a>, Expected> {
     if tables != 1 {
         return Err("TRUNCATE: behind several tables");
     }
-    let change = |op, old, new| Ok(Line::Change(Change { schema, table, op, old, new }));
-    if cursor.eat(b"INSERT:") {
-        return change(Op::Insert, None, last_fields(cursor)?);
-    }
-    if cursor.eat(b"DELETE:") {
-        return change(Op::Delete, last_fields(cursor)?, None);
-    }
-    cursor.need(b"UPDATE:", "INSERT:, UPDATE:, DELETE: or TRUNCATE:")?;
-    let mut old = None;
-    if cursor.eat(b" old-key:") {
-        old = Some(fields(cursor, b" new-tuple:")?);
-        cursor.need(b" new-tuple:", "the new row behind the old key")?;
-    }
-    change(Op::Update, old, last_fields(cursor)?)
+    let op = operation(cursor)?;
+    let (old, new) = match op {
+        Op::Delete => (last_fields(cursor)?, None),
+        Op::Update if cursor.eat(b" old-key:") => {
+            let old = fields(cursor, b" new-tuple:")?;
+            cursor.need(b" new-tuple:", "the new row behind the old key")?;
+            (Some(old), last_fields(cursor)?)
+        }
+        Op::Insert | Op::Update => (None, last_fields(cursor)?),
+    };
+    Ok(Line::Change(Change { schema, table, op, old, new }))
+}
+
+fn operation(cursor: &mut Cursor<'_>) -> Result<Op, Expected> {
+    let words = [(b"INSERT:", Op::Insert), (b"UPDATE:", Op::Update), (b"DELETE:", Op::Delete)];
+    let found = words.into_iter().find(|(word, _)| cursor.eat(*word));
+    found.map(|(_, op)| op).ok_or("INSERT:, UPDATE:, DELETE: or TRUNCATE:")
 }
 
 /// The row that ends a line.

@@ -168,6 +168,9 @@ pub fn json_least(form: Form, value: Column<'_>) -> usize {
         Codec::Bytea if is_text => bytes.len() / 2,
         Codec::Bytea | Codec::Json => bytes.len(),
         Codec::Jsonb if is_text => bytes.len(),
+        Codec::Array(element) if matches!(codec(element), Codec::Text | Codec::Opaque) => {
+            array::strings_least(bytes, is_text)
+        }
         // Numbers and elements may be shorter than their other form.
         _ if is_text => bytes.len() / 2,
         _ => 0,

@@ -125,6 +125,8 @@ pub enum PgCommand {
         /// Messages larger than this are not read: [`PgEvent::TooLarge`].
         largest: u32,
     },
+    /// A grant after [`PgEvent::TooLarge`]: pass that message over → [`PgEvent::Skipped`].
+    Skip,
     /// In a copy: whole messages to send, in order, whether or not anything is read.
     Write(Vec<u8>),
     /// From now on a granted read that brings no byte for this long ends the connection as
@@ -212,6 +214,13 @@ pub enum PgEvent {
     TooLarge {
         /// Its size, header included.
         size: u32,
+    },
+    /// A message is passed over, and never in memory as a whole; uses up a grant.
+    Skipped {
+        /// Its size, header included.
+        size: u32,
+        /// The beginning of its body, which says whose change it is.
+        head: Bytes,
     },
 }
 

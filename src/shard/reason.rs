@@ -170,11 +170,6 @@ reasons! {
     /// P4.
     PAYLOAD_COLUMN = Error "payload_column",
         "correct payload_column or payload_format, then restart the source";
-    /// A change larger than any message.
-    ROW_TOO_LARGE = Error "row_too_large",
-        "give the transaction up with abandon-batch: its rows are lost; without a commit yet, set \
-         streaming = \"off\" and restart first; leave the column out of the publication for rows \
-         to come";
     /// A4.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "correct the routing, admit the destination or raise max_destinations, or abandon the \

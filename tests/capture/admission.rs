@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::stage::{Stage, limit};
-use super::support::{Daemon, eventually, soak, throughout};
+use super::support::{Daemon, Postgres, eventually, soak, throughout};
 use super::switches::row_ids;
 
 const EVENTS: &str = "create table events (id bigint primary key, kind text)";
@@ -206,5 +206,39 @@ fn a_message_that_fits_no_frame_is_refused_before_it_is_sent() {
     assert_eq!(letters[0].text("tidegate_reason"), "too_large");
     assert_eq!(letters[0].text("tidegate_topic"), "events");
     assert_eq!((letters[0].raw.as_slice(), letters[0].text("op")), (b"null".as_slice(), "I"));
+    daemon.stop();
+}
+
+#[test]
+fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row_a7() {
+    let tables = "create table events (id bigint primary key, kind text, body text); \
+                  create table other (body text); create publication everything for all tables";
+    let pg = Postgres::start_with(&[("logical_decoding_work_mem", "64kB")]);
+    let mut stage = Stage::on(pg, tables, &source("shop", DROP));
+    let ways = [
+        ("whole", "publication = \"everything\""),
+        ("pieces", "publication = \"everything\"\nstreaming = \"on\""),
+        ("lines", "decoder = \"test_decoding\""),
+    ];
+    for (key, way) in ways {
+        stage.add_source(key, &format!("{way}\n{}", source(key, LETTERS)));
+    }
+    let mut daemon = stage.all_streaming(1 + ways.len());
+    stage.pg.sql(
+        "begin; insert into events values (1, 'a', ''); \
+         insert into other values (repeat('x', 68000000)); \
+         savepoint s; insert into events select 9, 'a', body from other; rollback to s; \
+         insert into events select 2, 'a', body from other; \
+         insert into events values (3, 'a', ''); commit",
+    );
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "a", 2)), [1, 3]);
+    for (key, _) in ways {
+        arrived(&stage, &mut daemon, key, "a", &[1, 3]);
+        stage.wait_confirmed_of(&mut daemon, key);
+        let letters = stage.got_of(key, "dead");
+        let said =
+            letters.iter().map(|got| ["tidegate_reason", "table", "op"].map(|h| got.text(h)));
+        assert_eq!(said.collect::<Vec<_>>(), [["too_large", "public.events", "I"]], "{key}");
+    }
     daemon.stop();
 }

@@ -152,6 +152,7 @@ struct Rows {
 impl Rows {
     fn take(&mut self, item: Item<'_, '_>) -> Option<Vec<u8>> {
         match item {
+            Item::TooLarge { size, .. } => panic!("a change of {size} bytes"),
             Item::Row(row) => {
                 assert_eq!(row.op, Op::Insert);
                 let tidegate::pg_wire::pgoutput::Column::Text(text) =

@@ -493,7 +493,8 @@ fn a_value_of_many_megabytes_passes_and_one_that_fits_no_message_is_given_up() {
     let before = stage.confirmed();
     stage.pg.sql("insert into orders values (4, repeat('x', 70000000))");
     insert(&stage.pg, 5..=5);
-    let stuck = ends_with(&stage, &mut daemon, "row_too_large", &["700000"]);
+    stage.degraded(&mut daemon, "shop", &["destination_refused", "too_large", "700000"]);
+    let stuck = stage.source(&daemon).expect("the source");
     assert!(stage.confirmed() < stage.insert_lsn() && stage.confirmed() >= before);
     assert_eq!(stage.got("orders").len(), 3);
     let oldest = &stuck["capture"]["pending"]["oldest"];

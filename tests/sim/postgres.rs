@@ -136,6 +136,7 @@ impl Postgres {
                 session.grant = Some((most, largest));
                 self.feed(agenda, number);
             }
+            PgCommand::Skip => panic!("no change of this database is too large for a message"),
             PgCommand::Write(bytes) => self.heard(agenda, number, &bytes),
             PgCommand::Watch(silence) => {
                 let millis = |d: std::time::Duration| u64::try_from(d.as_millis()).expect("short");

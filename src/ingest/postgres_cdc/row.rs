@@ -111,6 +111,13 @@ impl<'a> Row<'_, 'a> {
 pub enum Item<'s, 'a> {
     /// A change to deliver.
     Row(Row<'s, 'a>),
+    /// One that no message holds.
+    TooLarge {
+        /// All but its values, which were not read.
+        row: Row<'s, 'a>,
+        /// Bytes that the server sent of it.
+        size: u32,
+    },
     /// A transaction is complete, whether it had rows for us or not.
     TransactionEnd {
         /// Behind its commit record: the position, once all its rows are done.

@@ -7,6 +7,8 @@
 //! Refuses what does not follow the protocol's order. A row has its number before any filter; a
 //! repeat yields nothing; relations of a piece wait with its rows and count from the commit on.
 
+mod oversized;
+
 use super::StreamError;
 use super::filter::{Filter, Numbered};
 use super::position::Position;
@@ -147,14 +149,6 @@ impl Stream {
         matches!(self.inside, Inside::Nothing) && !self.has_more()
     }
 
-    /// The transaction that is being received whole, if one is.
-    pub fn transaction(&self) -> Option<TxHead> {
-        match self.inside {
-            Inside::Transaction(tx) => Some(tx.head),
-            _ => None,
-        }
-    }
-
     /// Whether [`Stream::more`] has something to give before the next message.
     #[inline]
     pub fn has_more(&self) -> bool {
@@ -221,6 +215,9 @@ impl Stream {
         match replay.step()? {
             ReplayStep::Read(read) => Ok(Some(Item::Spill(read))),
             ReplayStep::Message(range) => match self.options.decoder {
+                _ if replay.bytes().get(range.start) == Some(&oversized::MARK) => {
+                    self.replayed_head(range).map(Some)
+                }
                 Decoder::PgOutput => self.replayed(range).map(Some),
                 Decoder::TestDecoding => self.replayed_line(range).map(Some),
             },

@@ -192,6 +192,25 @@ fn pieces(inside: &[u8], mut each: impl FnMut(&[u8])) {
     each(inside.get(start..).unwrap_or_default());
 }
 
+/// Bytes that the JSON of an array of strings has at least.
+pub(super) fn strings_least(bytes: &[u8], is_text: bool) -> usize {
+    if is_text {
+        // Quotes and backslashes are escaped already, as JSON has them.
+        let between = without_bounds(bytes).unwrap_or(bytes).split(|byte| b"\"\\".contains(byte));
+        return between.map(string::escaped_len).sum();
+    }
+    let dimensions = bytes.first_chunk().map_or(0, |count| wide(u32::from_be_bytes(*count)));
+    let mut rest = bytes.get(dimensions.saturating_mul(8).saturating_add(12)..).unwrap_or_default();
+    let elements = std::iter::from_fn(|| {
+        let (length, behind) = rest.split_first_chunk()?;
+        let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
+        let (element, behind) = behind.split_at_checked(length)?;
+        rest = behind;
+        Some(element)
+    });
+    elements.map(string::escaped_len).sum()
+}
+
 pub(super) fn from_binary(
     out: &mut Vec<u8>,
     element: u32,

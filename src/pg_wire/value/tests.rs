@@ -52,6 +52,19 @@ fn the_least_length_of_a_value_is_never_above_its_own() {
 }
 
 #[test]
+fn what_strings_grow_by_is_known_inside_of_arrays_too() {
+    let element = [1; 1_000];
+    let as_text = [b"[2:3]={NULL,", &element[..], b"}"].concat();
+    let head = [1, 1, oid::TEXT, 2, 2, u32::MAX, 1_000].map(u32::to_be_bytes).concat();
+    let as_binary = [&head, &element[..]].concat();
+    let long = text(1009, &as_text).len();
+    for value in [Column::Text(&as_text), Column::Binary(&as_binary)] {
+        let least = json_least(1009.into(), value);
+        assert!((6_000..=long).contains(&least), "{least} of {long}");
+    }
+}
+
+#[test]
 fn a_value_without_its_form_is_an_error_that_names_it() {
     assert_eq!(
         refused(oid::INT4, b"12a").to_string(),

@@ -213,6 +213,7 @@ impl Database {
                 assert!(most > 0);
                 self.granted = self.streaming == Some(conn);
             }
+            PgCommand::Skip => panic!("no message was said to be too large"),
             PgCommand::Write(bytes) if self.streaming == Some(conn) => self.hear(&bytes),
             PgCommand::Write(_) | PgCommand::Watch(_) => {}
             PgCommand::Close => self.lose(conn, PgConnError::Closed),

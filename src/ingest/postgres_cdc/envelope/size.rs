@@ -5,7 +5,7 @@ use super::column::column_least;
 use super::{Envelope, Row};
 use crate::config::EnvelopePlan;
 use crate::iggy_wire::frame::MAX_REQUEST;
-use crate::pg_wire::pgoutput::Tuple;
+use crate::pg_wire::pgoutput::{Column, Tuple};
 use crate::pg_wire::value::json_least;
 
 /// Rows of less than this need no look.
@@ -49,8 +49,12 @@ impl Envelope {
     }
 }
 
-fn object_least(row: &Row<'_, '_>, tuple: Tuple<'_>, strip: &[usize]) -> usize {
+fn object_least<'a>(row: &Row<'_, 'a>, tuple: Tuple<'a>, strip: &[usize]) -> usize {
     let columns = tuple.iter().zip(&row.relation.columns).enumerate();
     let kept = columns.filter(|(index, _)| !strip.contains(index));
-    kept.map(|(_, (value, column))| json_least(column.form, value)).sum()
+    let sent = |index, value| match value {
+        Column::Unchanged => row.old_value(index).unwrap_or(value),
+        value => value,
+    };
+    kept.map(|(index, (value, column))| json_least(column.form, sent(index, value))).sum()
 }

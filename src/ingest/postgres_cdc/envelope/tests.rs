@@ -297,6 +297,18 @@ fn a_row_that_fits_no_frame_is_told_before_it_is_written() {
 }
 
 #[test]
+fn an_unchanged_value_is_as_large_as_the_old_one_that_stands_in_for_it() {
+    let row = |body| tuple(&[text("1"), text("a"), body, text("\\x00"), text("2")]);
+    let value = vec![1; 12 << 20];
+    let (new, old) = (row(Column::Unchanged), row(Column::Text(&value)));
+    let case = Case { op: Op::Update, new: Some(&new), old: Some((OldKind::Full, &old)) };
+    let (mut out, relations) = (Vec::new(), relations(false));
+    let rendered = envelope(EnvelopePlan::Flat).render(&mut out, &case.row(&relations), &[]);
+    assert!(matches!(rendered, Ok(Rendered::TooLarge { .. })), "{rendered:?}");
+    assert_eq!(out.capacity(), 0, "nothing was built");
+}
+
+#[test]
 fn of_a_row_with_a_payload_column_only_that_column_has_to_fit() {
     // Escaped, each of these would be 80 MB.
     let (large, half) = ("\n".repeat(40 << 20), format!("\\x{}", "00".repeat(40 << 20)));

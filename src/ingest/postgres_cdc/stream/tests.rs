@@ -114,7 +114,7 @@ fn note(
     log: &mut Vec<Seen>,
 ) -> Option<Vec<u8>> {
     match item {
-        Item::Row(row) => log.push(seen(&row)),
+        Item::Row(row) | Item::TooLarge { row, .. } => log.push(seen(&row)),
         Item::TransactionEnd { end_lsn, .. } => log.push(Seen::End(end_lsn.0)),
         Item::Keepalive { wal_end, reply_requested } => {
             log.push(Seen::Keepalive(wal_end.0, reply_requested));

@@ -82,6 +82,13 @@ enum Phase {
     CopyOver,
 }
 
+/// What may be taken from the socket next.
+#[derive(Clone, Copy)]
+enum Grant {
+    Read { most: u32, largest: u32 },
+    Skip,
+}
+
 #[derive(Default)]
 struct State {
     phase: Phase,
@@ -90,8 +97,7 @@ struct State {
     collector: Collector,
     /// Remarks since the last other event; further ones than [`MOST_NOTICES`] are left out.
     notices: usize,
-    /// Bytes of a chunk and of a message at most.
-    grant: Option<(u32, u32)>,
+    grant: Option<Grant>,
     unsent: Vec<u8>,
     is_writing: bool,
     /// Our side of the copy is over.
@@ -134,6 +140,7 @@ impl PgConn {
             PgCommand::Connect { .. } => {}
             PgCommand::Query(sql) => self.query(&sql),
             PgCommand::Read { most, largest } => self.read(most, largest),
+            PgCommand::Skip => self.grant(Grant::Skip),
             PgCommand::Write(bytes) => self.write(&bytes),
             PgCommand::Watch(silence) => self.watch(silence),
             PgCommand::Close => self.close(),
@@ -155,7 +162,11 @@ impl PgConn {
 
     /// See [`PgCommand::Read`].
     pub fn read(&self, most: u32, largest: u32) {
-        self.shared.state.borrow_mut().grant = Some((most, largest));
+        self.grant(Grant::Read { most, largest });
+    }
+
+    fn grant(&self, grant: Grant) {
+        self.shared.state.borrow_mut().grant = Some(grant);
         self.shared.wake();
     }
 
@@ -294,12 +305,16 @@ impl Shared {
             };
             let front = match (phase, grant) {
                 (Phase::Copying, None) => return Ok(Wants::Grant),
-                (Phase::Copying, Some((most, largest))) => intake.chunk(most, largest),
+                (Phase::Copying, Some(Grant::Read { most, largest })) => {
+                    intake.chunk(most, largest)
+                }
+                (Phase::Copying, Some(Grant::Skip)) => intake.skip(),
                 _ => intake.message(u32::try_from(MOST_ANSWER_BYTES).unwrap_or(u32::MAX)),
             };
             match front.map_err(|error| PgConnError::Protocol(error.to_string()))? {
                 Front::Cut(need) => return Ok(Wants::Bytes(need)),
                 Front::Chunk(bytes) => self.granted(PgEvent::Chunk(bytes)),
+                Front::Skipped(size, head) => self.granted(PgEvent::Skipped { size, head }),
                 Front::TooLarge(size) if phase == Phase::Copying => {
                     self.granted(PgEvent::TooLarge { size });
                 }

@@ -8,7 +8,7 @@
 //! The buffer has [`BUFFER`] bytes, more only for a single message that needs more, and goes back
 //! to that size behind it.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 use crate::pg_wire::PgWireError;
 use crate::pg_wire::frame::HEADER;
@@ -19,6 +19,8 @@ pub const BUFFER: usize = 256 * 1024;
 const LEAST_ROOM: usize = 64 * 1024;
 /// Nothing but data is larger than this while a copy runs.
 const LARGEST_REMARK: u32 = 1 << 20;
+/// Bytes that are kept of a message that is passed over: enough for any schema and table name.
+const HEAD: usize = 1024;
 /// CopyData.
 const DATA: u8 = b'd';
 
@@ -28,6 +30,8 @@ pub struct Intake {
     buffer: BytesMut,
     /// Size of the memory behind the buffer, chunks that share it included.
     allocated: usize,
+    /// Bytes still to come of a message that is passed over.
+    unwanted: usize,
 }
 
 /// What is in front.
@@ -41,6 +45,8 @@ pub enum Front {
     Cut(usize),
     /// A message of this size, more than allowed; it stays in front.
     TooLarge(u32),
+    /// Size and beginning of the body of a message that is passed over.
+    Skipped(u32, Bytes),
 }
 
 impl Intake {
@@ -93,6 +99,20 @@ impl Intake {
         Ok(Front::Chunk(self.buffer.split_to(end).freeze()))
     }
 
+    /// Passes the next message over: all but its beginning is dropped as it arrives.
+    pub fn skip(&mut self) -> Result<Front, PgWireError> {
+        let size = match self.size_at(0)? {
+            Ok(size) => size,
+            Err(cut) => return Ok(cut),
+        };
+        let kept = size.min(HEAD);
+        let Some(head) = self.buffer.get(HEADER..kept) else { return Ok(Front::Cut(kept)) };
+        let head = Bytes::copy_from_slice(head);
+        self.unwanted = size;
+        self.drop_unwanted();
+        Ok(Front::Skipped(narrow(size), head))
+    }
+
     /// The byte in front, zero if there is none, and whether more came with it. All of it goes.
     pub fn take_first(&mut self) -> (u8, bool) {
         let first = self.buffer.first().copied().unwrap_or_default();
@@ -126,6 +146,7 @@ impl Intake {
     /// Takes the buffer back.
     pub fn put_back(&mut self, buffer: BytesMut) {
         self.buffer = buffer;
+        self.drop_unwanted();
     }
 
     /// Appends decrypted bytes, with room for a message of `need` bytes in front.
@@ -135,6 +156,13 @@ impl Intake {
             self.buffer = self.lend(need.max(behind));
         }
         self.buffer.extend_from_slice(bytes);
+        self.drop_unwanted();
+    }
+
+    fn drop_unwanted(&mut self) {
+        let here = self.unwanted.min(self.buffer.len());
+        self.buffer.advance(here);
+        self.unwanted -= here;
     }
 
     /// Makes the buffer `capacity` bytes large, in the memory it has if no chunk shares it.
@@ -215,6 +243,27 @@ mod tests {
     }
 
     #[test]
+    fn a_message_that_is_passed_over_takes_no_memory_however_it_arrives() {
+        let bytes = [message(DATA, 4 * BUFFER), message(DATA, 9)].concat();
+        for (step, is_decrypted) in [(3, false), (3, true), (50_000, false), (50_000, true)] {
+            let (mut intake, mut skipped) = (Intake::default(), None);
+            for piece in bytes.chunks(step) {
+                match is_decrypted {
+                    true => intake.append(piece, HEADER),
+                    false => arrives(&mut intake, piece),
+                }
+                if matches!(skipped, None | Some(Front::Cut(_))) {
+                    skipped = intake.skip().ok();
+                }
+                assert!(intake.allocated <= BUFFER);
+            }
+            let head = vec![DATA; HEAD - HEADER].into();
+            assert_eq!(skipped, Some(Front::Skipped(narrow(HEADER + 4 * BUFFER), head)));
+            assert_eq!(intake.chunk(99, 99).unwrap(), Front::Chunk(message(DATA, 9).into()));
+        }
+    }
+
+    #[test]
     fn a_chunk_is_a_run_of_data_and_ends_at_anything_else() {
         let mut intake = Intake::default();
         let run = [message(b'd', 10), message(b'd', 20), message(b'N', 3), message(b'd', 1)];
@@ -253,7 +302,7 @@ mod tests {
                             assert!(need > intake.buffer.len(), "cut at {cut}");
                             break;
                         }
-                        Front::TooLarge(_) => panic!("cut at {cut}"),
+                        Front::TooLarge(_) | Front::Skipped(..) => panic!("cut at {cut}"),
                     }
                 }
             }

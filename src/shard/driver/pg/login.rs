@@ -271,7 +271,7 @@ impl Attempt<'_> {
                     return startup.message(tag, &body).map_err(|error| self.refused(error));
                 }
                 Front::Cut(need) => self.read(source, need).await?,
-                Front::TooLarge(size) => {
+                Front::TooLarge(size) | Front::Skipped(size, _) => {
                     return Err(self.protocol(&format!("a message of {size} bytes at login")));
                 }
                 Front::Chunk(_) => return Err(self.protocol(&"data at login")),

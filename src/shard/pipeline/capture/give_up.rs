@@ -82,9 +82,6 @@ impl Capture {
             return Err(format!("the stuck position is {oldest}, not {asked} any more"));
         }
         let through = range.through.map(Lsn);
-        if let Some(final_lsn) = self.too_large {
-            return self.skip_too_large(ctx, order, final_lsn, through);
-        }
         self.submit(ctx);
         let Some(Boundary { batch, end, takes_more }) = self.progress.boundary(through) else {
             return self.pass_over(ctx, order, through);
@@ -122,25 +119,6 @@ impl Capture {
         self.progress.pass_over(&self.entry);
         self.sink.given_up = Some(final_lsn);
         self.passing = Some(Passing { order, final_lsn });
-        Ok(())
-    }
-
-    /// Never reads the transaction that has a change too large for any message: the server skips
-    /// what was committed before the position that it is asked for.
-    fn skip_too_large(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        order: u64,
-        final_lsn: Lsn,
-        through: Option<Lsn>,
-    ) -> Result<(), String> {
-        if through.is_some_and(|through| through > final_lsn) {
-            return Err("the transaction that holds that position has not been read yet".into());
-        }
-        let (first, end) = (Lsn(self.entry.end_lsn), Lsn(final_lsn.0.saturating_add(1)));
-        self.set_position(Position::at(end));
-        self.give_up(ctx, order, first, end);
-        self.begin_again(ctx);
         Ok(())
     }
 

@@ -67,7 +67,6 @@ impl Capture {
         if self.draining || matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. }) {
             return;
         }
-        self.too_large = None;
         self.forget(ctx);
         self.end_sessions(ctx);
         self.backoff.reset();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::sink::RowError;
 use super::{Capture, Stage};
 use crate::fanout::linger::{Linger, Open};
-use crate::ingest::postgres_cdc::{Item, Spill, Stream, StreamError, TxHead};
+use crate::ingest::postgres_cdc::{Item, Spill, Stream, StreamError};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::frame::Messages;
 use crate::shard::event::{Command, PgCommand, ToControl};
@@ -158,9 +158,10 @@ impl Capture {
             }
             if self.has_more() {
                 self.read_more(ctx);
-                if !matches!(self.stage, Stage::Streaming) {
-                    return;
-                }
+            }
+            // The next stream may begin further back: nothing more of this one counts.
+            if !matches!(self.stage, Stage::Streaming) {
+                return;
             }
             if self.has_more() || self.is_short(ctx) {
                 self.intake.chunk = Some(chunk.slice(at..)).filter(|rest| !rest.is_empty());
@@ -287,6 +288,8 @@ impl Capture {
                 self.obey(ctx, verdict);
             }
             After::Spill(op) => self.spill(ctx, op),
+            // Its transaction then ends a batch too, and can be given up with nothing behind it.
+            After::TooLarge => self.submit(ctx),
         }
     }
 
@@ -304,17 +307,18 @@ impl Capture {
         if self.intake.spilling == 0 {
             self.intake.spill_bytes = 0;
         }
+        // The stream that asked may have ended since, and another one begun.
+        if !matches!(self.stage, Stage::Streaming) {
+            return;
+        }
         match (result, &mut self.intake.stream) {
-            (Ok(bytes), Some(stream)) if !bytes.is_empty() => {
+            (Ok(bytes), Some(stream)) if !bytes.is_empty() && stream.has_more() => {
                 if let Err(error) = stream.spilled(&bytes) {
                     self.stream_failed(ctx, Trouble::Stream(error));
                 }
             }
             (Ok(_), _) => {}
-            (Err(why), _) if matches!(self.stage, Stage::Streaming) => {
-                self.hold(ctx, reason::SPILL_FAILED, why);
-            }
-            (Err(_), _) => {}
+            (Err(why), _) => self.hold(ctx, reason::SPILL_FAILED, why),
         }
     }
 
@@ -422,14 +426,12 @@ impl Capture {
         if self.has_most_batches() || ctx.lane.failing() {
             return;
         }
+        let conn = self.sessions.replication.conn;
         let largest = match self.intake.large {
             None => LARGEST_PLAIN,
-            // What came before it is delivered first: giving it up then loses nothing else.
             Some(size) if u64::from(size) > LARGE_SLOT => {
-                if self.sink.outlet.is_empty() && self.progress.pending() == 0 {
-                    self.far_too_large(ctx, size);
-                }
-                return;
+                (self.intake.reading, self.intake.granted) = (true, 0);
+                return ctx.out.push(Command::Pg { conn, command: PgCommand::Skip });
             }
             Some(size) => size,
         };
@@ -452,24 +454,20 @@ impl Capture {
         self.intake.reading = true;
         self.intake.granted = wanted;
         let read = PgCommand::Read { most: READ_BYTES, largest };
-        let conn = self.sessions.replication.conn;
         ctx.out.push(Command::Pg { conn, command: read });
     }
 
-    fn far_too_large(&mut self, ctx: &mut Ctx<'_>, size: u32) {
-        let tx = self.intake.stream.as_ref().and_then(Stream::transaction);
-        let place = match tx {
-            Some(TxHead { xid, final_lsn, .. }) => {
-                format!("transaction {xid}, committed at {final_lsn}")
-            }
-            None => format!("a transaction behind {} without a commit yet", self.progress.ended),
+    /// The beginning of a message that no message of Iggy holds.
+    pub(super) fn skipped(&mut self, ctx: &mut Ctx<'_>, head: &[u8], size: u32) {
+        (self.intake.reading, self.intake.large) = (false, None);
+        let (Stage::Streaming, Some(stream)) = (&self.stage, &mut self.intake.stream) else {
+            return;
         };
-        let detail = format!(
-            "a change of {size} bytes in {place}; at most {LARGE_SLOT} fit a message of Iggy"
-        );
-        let stopped = condition(reason::ROW_TOO_LARGE, detail, ctx.now);
-        self.fail(ctx, stopped);
-        self.too_large = tx.map(|tx| tx.final_lsn);
+        let item = stream.skipped(head, size).map_err(Trouble::Stream);
+        match item.and_then(|item| self.sink.item(item)) {
+            Ok(after) => self.after(ctx, after),
+            Err(trouble) => self.stream_failed(ctx, trouble),
+        }
     }
 
     /// The daemon-wide slot is ours, if it still is of use.
@@ -505,6 +503,7 @@ pub(super) enum After {
         reply_requested: bool,
     },
     Spill(Spill),
+    TooLarge,
 }
 
 /// Why reading cannot go on.
@@ -529,6 +528,10 @@ impl super::sink::Sink {
             Item::Row(row) => {
                 self.row(&row).map_err(Trouble::Row)?;
                 After::Nothing
+            }
+            Item::TooLarge { row, size } => {
+                self.too_large(&row, size).map_err(Trouble::Row)?;
+                After::TooLarge
             }
             Item::TransactionEnd { end_lsn, final_lsn, .. } => {
                 After::Ended { final_lsn, end_lsn, rows: self.last.take().is_some() }

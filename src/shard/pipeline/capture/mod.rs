@@ -36,7 +36,6 @@ use super::feed::{Ctx, condition};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::ingest::postgres_cdc::setup::Setup;
-use crate::pg_wire::Lsn;
 use crate::shard::event::{CaptureSpec, Command, ConnError, ConnId, PgConnId, PgEvent, ToControl};
 use crate::shard::reason::{self, Reason};
 use crate::shard::snapshot::Condition;
@@ -93,8 +92,6 @@ pub(super) struct Capture {
     /// Orders to be answered when their outcome is on disk.
     given_up: Vec<give_up::GivenUp>,
     passing: Option<give_up::Passing>,
-    /// Stopped at a transaction, committed there, that has a change too large for any message.
-    too_large: Option<Lsn>,
 }
 
 impl Capture {
@@ -134,7 +131,6 @@ impl Capture {
             unreachable: None,
             given_up: Vec::new(),
             passing: None,
-            too_large: None,
             entry,
             spec,
         }

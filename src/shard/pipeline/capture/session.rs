@@ -364,6 +364,7 @@ impl Capture {
             PgEvent::Notice(notice) => self.noticed(ctx, &notice),
             PgEvent::Chunk(chunk) => self.intake.arrived(chunk),
             PgEvent::TooLarge { size } => self.intake.too_large(size),
+            PgEvent::Skipped { size, head } => self.skipped(ctx, &head, size),
             PgEvent::CopyEnded(error) => self.copy_ended(ctx, error),
         }
     }

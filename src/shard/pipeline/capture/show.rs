@@ -10,9 +10,6 @@ use crate::time::Now;
 impl Capture {
     /// The oldest position that waits for an ack: the end of what the oldest batch belongs to.
     pub(super) fn oldest_pending(&self) -> Option<Lsn> {
-        if self.too_large.is_some() {
-            return self.too_large;
-        }
         let oldest = self.progress.oldest()?;
         Some(oldest.unfinished.map_or(oldest.end_lsn, |unfinished| unfinished.final_lsn))
     }

@@ -114,7 +114,35 @@ impl Sink {
     /// Takes a row in that does not just go to a partition of its destination.
     #[inline(never)]
     fn elsewhere(&mut self, row: &Row<'_, '_>, routed: Routed) -> Result<(), RowError> {
-        let (dest, choice, dead) = match routed {
+        let Some((dest, choice, dead)) = self.place_of(row, routed) else { return Ok(()) };
+        self.write(row, dest, choice, dead)
+    }
+
+    /// Refuses a row of `size` bytes whose values were not read, where one without any would go.
+    #[cold]
+    pub fn too_large(&mut self, row: &Row<'_, '_>, size: u32) -> Result<(), RowError> {
+        if self.given_up == Some(row.tx.final_lsn) {
+            return Ok(());
+        }
+        self.turn_to(row.relation)?;
+        let Some((_, bound)) = &self.current else { return Ok(()) };
+        let routed = self.outlet.route(bound, &RowText(row));
+        if let Some((dest, choice, _)) = self.place_of(row, routed) {
+            self.begin(row, dest, choice);
+            let written = self.outlet.refuse(size as usize);
+            self.written(row, written);
+        }
+        self.last = Some((row.tx, row.ordinal));
+        Ok(())
+    }
+
+    /// Where a row is written unless it is dropped, and why if that is a dead letter.
+    fn place_of(
+        &mut self,
+        row: &Row<'_, '_>,
+        routed: Routed,
+    ) -> Option<(DestId, KeyChoice, Option<Reason>)> {
+        Some(match routed {
             Routed::Destination(dest, choice) => (dest, choice, None),
             // An outage ends by itself: nobody has to decide about that row.
             Routed::Held(dest, choice, Reason::CircuitOpen) => (dest, choice, None),
@@ -129,9 +157,8 @@ impl Sink {
             Routed::DeadLetter(dest, reason) => {
                 (dest, self.outlet.any_partition(dest), Some(reason))
             }
-            Routed::Dropped(_) => return Ok(()),
-        };
-        self.write(row, dest, choice, dead)
+            Routed::Dropped(_) => return None,
+        })
     }
 
     /// Makes this relation version the current one.
@@ -186,10 +213,8 @@ impl Sink {
         choice: KeyChoice,
         dead: Option<Reason>,
     ) -> Result<(), RowError> {
+        self.begin(row, dest, choice);
         let Some((_, bound)) = &self.current else { return Ok(()) };
-        let id = self.ids.id(row.tx.final_lsn, row.ordinal);
-        let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
-        self.outlet.begin(dest, choice, id, origin);
         match self.envelope.render(self.outlet.body(), row, bound.stripped()) {
             Ok(Rendered::Payload { odd_values }) => self.odd_values += u64::from(odd_values),
             Ok(Rendered::TooLarge { least }) => {
@@ -212,6 +237,13 @@ impl Sink {
         Ok(())
     }
 
+    #[inline(always)]
+    fn begin(&mut self, row: &Row<'_, '_>, dest: DestId, choice: KeyChoice) {
+        let id = self.ids.id(row.tx.final_lsn, row.ordinal);
+        let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
+        self.outlet.begin(dest, choice, id, origin);
+    }
+
     /// User headers, and those of a dead letter.
     fn end(&mut self, row: &Row<'_, '_>, dead: Option<Reason>) {
         let Some((_, bound)) = &self.current else { return };
@@ -225,15 +257,12 @@ impl Sink {
 
     /// What becomes of a message that fits no frame.
     fn written(&mut self, row: &Row<'_, '_>, written: Written) {
-        let Some((_, bound)) = &self.current else { return };
         if let Written::Held(dest) = written {
             self.outlet.name_kept(dest, || place(row));
         }
         if let Written::DeadLetter(letters) = written {
-            let choice = self.outlet.any_partition(letters);
-            let id = self.ids.id(row.tx.final_lsn, row.ordinal);
-            let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
-            self.outlet.begin(letters, choice, id, origin);
+            self.begin(row, letters, self.outlet.any_partition(letters));
+            let Some((_, bound)) = &self.current else { return };
             // The payload is what did not fit; Iggy takes no empty one.
             self.outlet.body().extend_from_slice(b"null");
             self.outlet.end_payload();

@@ -25,6 +25,7 @@ use crate::time::UnixMicros;
 
 const VERSION: u32 = 150_018;
 const OID: u32 = 16_400;
+const OVERSIZED: u32 = 70_000_000;
 const NOON: i64 = 1_709_251_200_000_000;
 
 struct NoSecrets;
@@ -252,6 +253,7 @@ impl World {
                 self.granted.retain(|granted| *granted != conn);
                 return self.granted.push(conn);
             }
+            PgCommand::Skip => PgEvent::Skipped { size: OVERSIZED, head: row(b"a").into() },
             PgCommand::Close => {
                 self.granted.retain(|granted| *granted != conn);
                 PgEvent::Down(PgConnError::Closed)

@@ -86,55 +86,61 @@ fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
     assert!(world.capture(0).progress.pending() > 0);
 }
 
+/// Has read the transaction at 0x4000, with a change that no message holds, and one behind it.
+fn behind_a_change_too_large() -> World {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[table(), begin(0x4000)]);
+    world.granted.clear();
+    let event = PgEvent::TooLarge { size: OVERSIZED };
+    world.events.push(Event::Pg { conn: PgConnId(1), event });
+    world.run();
+    world.bring(0, &[vec![commit(0x4000, 0x4020)], transaction(0x4100)].concat());
+    world.pass(1_000);
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)));
+    world
+}
+
 #[test]
 fn a_change_that_no_message_holds_is_given_up_with_its_transaction_alone_c5() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &transactions(&[0x3800]));
-    world.bring(0, &[begin(0x4000), row(b"a")]);
-    let too_large = |world: &mut World| {
-        world.granted.clear();
-        let event = PgEvent::TooLarge { size: 70_000_000 };
-        world.events.push(Event::Pg { conn: PgConnId(1), event });
-        world.pass(1_000);
-    };
-    too_large(&mut world);
-    assert!(matches!(world.capture(0).stage, Stage::Streaming), "what came before is not acked");
-    world.abandon(0, Some(0x3820)).expect("an answer").expect("given up, as if it were acked");
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)));
-    // Of its own rows some wait for the destination, and it cannot be read to its end.
-    let half = world.abandon(0, None).expect("an answer");
-    assert!(half.is_err(), "nothing is given up half: {half:?}");
-    assert!(world.capture(0).is_ended() && world.reason(0) == "row_too_large");
-    assert_eq!(world.capture(0).snapshot(Now::default()).oldest_pending, Some(0x4000));
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3820);
-
-    let beyond = world.abandon(0, Some(0x4001)).expect("an answer");
-    assert!(matches!(beyond, Err(crate::shard::order::Refused::Conflict(_))), "{beyond:?}");
-    let starts = world.starts.len();
-    let words = world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
-    assert!(words.contains("0/3820 to 0/4001"), "{words}");
+    let mut world = behind_a_change_too_large();
+    world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
     let saved = &world.saved.as_ref().expect("a save").captures[0];
     let gap = saved.gaps.last().expect("a gap");
-    assert_eq!((saved.end_lsn, gap.first, gap.last), (0x4001, 0x3820, 0x4001));
-    // The server skips what was committed before that.
-    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
-    assert_eq!(world.starts.len(), starts + 1);
-    assert!(world.starts[starts].contains(" 0/4001 "), "{}", world.starts[starts]);
-    world.bring(0, &transactions(&[0x4100]));
+    assert_eq!((saved.end_lsn, gap.first, gap.last), (0x4020, 0x3000, 0x4020));
     assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4120)));
 }
 
 #[test]
 fn a_restart_after_a_change_too_large_tries_it_again_and_gives_nothing_up() {
-    let mut world = World::streaming(&plan("shop", ""));
-    world.bring(0, &[table(), begin(0x4000)]);
-    world.granted.clear();
-    let event = PgEvent::TooLarge { size: 70_000_000 };
-    world.events.push(Event::Pg { conn: PgConnId(1), event });
-    world.run();
-    assert_eq!(world.reason(0), "row_too_large");
+    let mut world = behind_a_change_too_large();
     world.restart(0);
     assert!(matches!(world.capture(0).stage, Stage::Streaming));
     assert_eq!(world.capture(0).oldest_pending(), None, "it has not been read again");
     assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
+}
+
+#[test]
+fn what_follows_the_end_of_a_session_in_its_last_read_moves_nothing() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[transactions(&[0x3800]), vec![begin(0x4000), row(b"a")]].concat());
+    assert_eq!(world.abandon(0, None), None, "its end is not read yet");
+    let capture = world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture");
+    capture.progress.confirm.as_mut().expect("a stream").server_stops(world.now);
+    world.now = Millis(world.now.0 + 20_000);
+    world.bring(0, &[wire::keepalive(Lsn(0x4020), true), commit(0x4000, 0x4020)]);
+    assert_eq!(world.reason(0), "upstream_stopping");
+    world.pass(100);
+    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "its rows come again");
+}
+
+#[test]
+fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
+    let mut world = World::streaming(&plan("shop", ""));
+    for reason in ["", "table_not_published"] {
+        world.events.push(Event::Spilled { feed: FeedId(0), result: Ok(vec![7; 64]) });
+        world.run();
+        assert_eq!(world.reason(0), reason);
+        world.db.published.clear();
+        world.pass(10_000);
+    }
 }
