@@ -32,6 +32,34 @@ impl fmt::Display for TopicName {
     }
 }
 
+/// A table that was captured under a name. Names change hands; its number stays (P6).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownTable {
+    /// Its number in the database.
+    pub oid: u32,
+    /// Schema, without quotes.
+    pub schema: String,
+    /// Name in it, without quotes.
+    pub name: String,
+    /// The earliest LSN at which it is known to have been captured, under any name.
+    pub since: u64,
+    /// What its rows under a name that is not configured come to.
+    pub custody: Custody,
+}
+
+/// What became of a [`KnownTable`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Custody {
+    /// Nothing: its rows are owed.
+    Captured,
+    /// It is captured under another name, from this LSN on at the latest.
+    Succeeded(u64),
+    /// The capture stopped because it has a name that is not configured.
+    Disputed,
+    /// An operator then let it go.
+    Released,
+}
+
 /// What tells one message from another without keeping it (M5, M6). Two messages with equal
 /// fingerprints are taken for the same message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

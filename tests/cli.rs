@@ -303,6 +303,7 @@ fn capture() -> CaptureState {
             why: "slot \"tidegate_shop\" was gone".into(),
         }],
         last_abandon_at: 0,
+        tables: Vec::new(),
         routed: vec![RoutedTable {
             schema: "public".into(),
             name: "orders".into(),

@@ -27,7 +27,8 @@ pub struct RunArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Go on behind changes that Postgres no longer has, and record what is missing as a gap
+    /// Go on behind changes that Postgres no longer has, or without a table that was renamed, and
+    /// record what is missing as a gap
     #[arg(long)]
     pub accept_gap: bool,
     /// For `tidegate bench` alone.

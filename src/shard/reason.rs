@@ -165,8 +165,8 @@ reasons! {
          were written without the column stay without it; put it back for the rows to come";
     /// P1: rows under a name that nobody asks for would be left out without a word.
     TABLE_RENAMED = Error "table_renamed",
-        "name the table as it is called now in `tables` to have its rows, then restart the source; \
-         a restart without that leaves them out";
+        "name the table as it is called now in `tables` to have its rows, and start again; or \
+         start with --accept-gap to leave them out for good";
     /// P4.
     PAYLOAD_COLUMN = Error "payload_column",
         "correct payload_column or payload_format, then restart the source";

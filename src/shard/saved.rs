@@ -332,6 +332,7 @@ mod tests {
                 gaps: Vec::new(),
                 last_abandon_at: 0,
                 routed: Vec::new(),
+                tables: Vec::new(),
             });
         }
         assert!(matches!(

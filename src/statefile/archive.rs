@@ -9,10 +9,18 @@ use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
     SourceState, UnfinishedState,
 };
-use crate::batch::{DeltaPiece, Fingerprint, Gap, Repeat, TopicName};
+use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
 #[derive(Archive, Serialize)]
 pub(super) struct Body {
+    third: BodyV3,
+    /// Of each capture, in their order.
+    tables: Vec<Vec<Table>>,
+}
+
+/// The body of version 3, which knew tables by their names alone.
+#[derive(Archive, Serialize)]
+pub(super) struct BodyV3 {
     source: String,
     shard: u16,
     saved_at: u64,
@@ -133,6 +141,23 @@ struct Capture {
 }
 
 #[derive(Archive, Serialize)]
+struct Table {
+    oid: u32,
+    schema: String,
+    name: String,
+    since: u64,
+    custody: Kept,
+}
+
+#[derive(Archive, Serialize)]
+enum Kept {
+    Captured,
+    Succeeded(u64),
+    Disputed,
+    Released,
+}
+
+#[derive(Archive, Serialize)]
 struct Routed {
     schema: String,
     name: String,
@@ -167,7 +192,27 @@ struct LsnHole {
 
 impl From<&SourceState> for Body {
     fn from(state: &SourceState) -> Body {
-        Body {
+        let tables = |capture: &CaptureState| capture.tables.iter().map(Table::from).collect();
+        Body { third: BodyV3::from(state), tables: state.captures.iter().map(tables).collect() }
+    }
+}
+
+impl From<&KnownTable> for Table {
+    fn from(table: &KnownTable) -> Table {
+        let KnownTable { oid, schema, name, since, custody } = table.clone();
+        let custody = match custody {
+            Custody::Captured => Kept::Captured,
+            Custody::Succeeded(at) => Kept::Succeeded(at),
+            Custody::Disputed => Kept::Disputed,
+            Custody::Released => Kept::Released,
+        };
+        Table { oid, schema, name, since, custody }
+    }
+}
+
+impl From<&SourceState> for BodyV3 {
+    fn from(state: &SourceState) -> BodyV3 {
+        BodyV3 {
             source: state.source.to_string(),
             shard: state.shard,
             saved_at: state.saved_at,
@@ -180,7 +225,7 @@ impl From<&SourceState> for Body {
 #[cfg(test)]
 impl From<&SourceState> for BodyV2 {
     fn from(state: &SourceState) -> BodyV2 {
-        let Body { source, shard, saved_at, feeds, captures } = Body::from(state);
+        let BodyV3 { source, shard, saved_at, feeds, captures } = BodyV3::from(state);
         let feeds = feeds.into_iter().map(|started| started.copied).collect();
         BodyV2 { source, shard, saved_at, feeds, captures }
     }
@@ -312,6 +357,33 @@ impl From<&CaptureState> for Capture {
 
 impl ArchivedBody {
     pub(super) fn to_state(&self, generation: u64) -> SourceState {
+        let mut state = self.third.to_state(generation);
+        for (capture, tables) in state.captures.iter_mut().zip(self.tables.iter()) {
+            capture.tables = tables.iter().map(ArchivedTable::to_table).collect();
+        }
+        state
+    }
+}
+
+impl ArchivedTable {
+    fn to_table(&self) -> KnownTable {
+        KnownTable {
+            oid: self.oid.to_native(),
+            schema: self.schema.as_str().to_owned(),
+            name: self.name.as_str().to_owned(),
+            since: self.since.to_native(),
+            custody: match self.custody {
+                ArchivedKept::Captured => Custody::Captured,
+                ArchivedKept::Succeeded(at) => Custody::Succeeded(at.to_native()),
+                ArchivedKept::Disputed => Custody::Disputed,
+                ArchivedKept::Released => Custody::Released,
+            },
+        }
+    }
+}
+
+impl ArchivedBodyV3 {
+    pub(super) fn to_state(&self, generation: u64) -> SourceState {
         SourceState {
             source: self.source.as_str().into(),
             shard: self.shard.to_native(),
@@ -387,6 +459,7 @@ impl ArchivedCapture {
             gaps: gaps.collect(),
             last_abandon_at: self.last_abandon_at.to_native(),
             routed: self.routed.iter().map(ArchivedRouted::to_table).collect(),
+            tables: Vec::new(),
         }
     }
 }

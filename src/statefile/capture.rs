@@ -5,6 +5,7 @@
 
 use super::MAX_GAPS;
 use super::format::Fault;
+use crate::batch::KnownTable;
 
 /// One replication slot and where its copy stands.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,6 +41,9 @@ pub struct CaptureState {
     /// Routing columns that tables had, at most [`MAX_ROUTED`] tables: one that is gone later
     /// stops the capture, also after a restart (P6).
     pub routed: Vec<RoutedTable>,
+    /// Tables that were captured, by their numbers: none is missed when it is renamed (P6). Empty
+    /// in files older than version 4.
+    pub tables: Vec<KnownTable>,
 }
 
 /// A table and the columns of it that rows were routed by.

@@ -6,7 +6,7 @@ use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
     SourceState, UnfinishedState,
 };
-use crate::batch::{DeltaPiece, Fingerprint, Gap, Repeat, TopicName};
+use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
 /// One feed with a value of its own in every field.
 pub(super) fn full_feed() -> FeedState {
@@ -105,7 +105,21 @@ pub(super) fn full_capture() -> CaptureState {
             name: "örders".into(),
             columns: vec!["region".into(), "tenant".into()],
         }],
+        tables: known_tables(0x1_0000_0100),
     }
+}
+
+/// One in each custody.
+fn known_tables(since: u64) -> Vec<KnownTable> {
+    let all = [Custody::Captured, Custody::Succeeded(!since), Custody::Disputed, Custody::Released];
+    let table = |(oid, custody)| KnownTable {
+        oid,
+        schema: "public".into(),
+        name: format!("örders_{oid}"),
+        since,
+        custody,
+    };
+    (16_400..).zip(all).map(table).collect()
 }
 
 /// A capture before its first transaction.
@@ -123,6 +137,7 @@ pub(super) fn fresh_capture() -> CaptureState {
         gaps: Vec::new(),
         last_abandon_at: 0,
         routed: Vec::new(),
+        tables: Vec::new(),
         ..full_capture()
     }
 }
@@ -136,8 +151,15 @@ pub(super) fn mirror_state() -> SourceState {
 
 /// The content of the golden file of version 2.
 pub(super) fn second_state() -> SourceState {
-    let mut state = full_state();
+    let mut state = third_state();
     state.feeds.iter_mut().for_each(|feed| feed.first_count = None);
+    state
+}
+
+/// That of version 3.
+pub(super) fn third_state() -> SourceState {
+    let mut state = full_state();
+    state.captures.iter_mut().for_each(|capture| capture.tables.clear());
     state
 }
 
@@ -221,6 +243,7 @@ fn any_capture() -> impl Strategy<Value = CaptureState> {
                     gaps,
                     last_abandon_at: at,
                     routed,
+                    tables: known_tables(end).split_off(timeline as usize % 5),
                 }
             },
         )

@@ -12,6 +12,7 @@ mod nodes;
 mod orders;
 mod outages;
 mod progress;
+mod renames;
 mod routing;
 mod rows;
 mod second;

@@ -54,7 +54,7 @@ pub(super) fn ends_with(stage: &Stage, daemon: &mut Daemon, code: &str, words: &
 }
 
 /// The only gap that is recorded.
-fn gap(daemon: &Daemon) -> Value {
+pub(super) fn gap(daemon: &Daemon) -> Value {
     let source = named(daemon, "shop").expect("the source");
     assert_eq!(source["capture"]["gaps"], 1, "{source:#}");
     source["capture"]["recent_gaps"][0].clone()

@@ -109,6 +109,8 @@ pub enum StreamError {
          transaction at {lsn}"
     )]
     Renamed {
+        /// Its number.
+        oid: u32,
         /// Its name before.
         was: String,
         /// Its name now.

@@ -40,10 +40,7 @@ impl Filter<'_> {
             Op::Delete => self.options.operations.delete,
             Op::Truncate => self.options.operations.truncate,
         };
-        if !wanted || !relation.captured {
-            if wanted && let Some(former) = &relation.former {
-                relation.check_name(former, tx.final_lsn)?;
-            }
+        if !wanted || !(relation.captured || relation.is_owed(tx.final_lsn)?) {
             self.counters.filtered_rows += 1;
             return Ok(Item::Nothing);
         }

@@ -3,7 +3,7 @@
 //! [`Setup`] checks or makes slot and publication; [`Stream`] turns replication messages
 //! into [`Row`]s; [`Envelope`] writes a row as a message; [`confirm::Confirm`] decides what the
 //! server is told. The rest is what these share: [`position`], [`relation`], [`spill`],
-//! [`test_lines`], [`ids`], [`coalesce`].
+//! [`lineage`], [`test_lines`], [`ids`], [`coalesce`].
 
 pub mod coalesce;
 pub mod confirm;
@@ -11,6 +11,7 @@ pub mod envelope;
 mod error;
 mod filter;
 pub mod ids;
+pub mod lineage;
 pub mod position;
 pub mod relation;
 pub mod row;

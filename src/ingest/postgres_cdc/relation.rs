@@ -9,8 +9,9 @@ use std::cell::Cell;
 use hashbrown::HashMap;
 
 use super::StreamError;
+use super::lineage::{Claim, Claims};
 use super::test_lines::TableFact;
-use crate::config::Tables;
+use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::RelationBody;
 use crate::pg_wire::value::{Form, has_binary_codec, json_string};
@@ -41,17 +42,8 @@ pub struct Relation {
     pub identity: u8,
     /// Whether the configuration asks for this table.
     pub captured: bool,
-    /// The captured table that it was before it got this name, which nobody asks for.
-    pub former: Option<Former>,
-}
-
-/// What a table was.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Former {
-    /// `schema.name`.
-    pub table: String,
-    /// It still was at this end of the log.
-    pub as_of: Lsn,
+    /// It does not under this name, and does under another that the table had or will have.
+    pub claim: Option<Claim>,
 }
 
 /// Bytes of a key that are copied at once: most are shorter.
@@ -93,8 +85,7 @@ pub struct Relations {
     snake_case: bool,
     /// Columns that name a row, by schema, NUL and table, as set-up found them.
     row_keys: HashMap<String, Vec<String>>,
-    /// Captured tables by their numbers, as set-up found them.
-    found: HashMap<u32, Former>,
+    claims: Claims,
     known: Vec<Relation>,
     /// Their places by number.
     places: HashMap<u32, usize>,
@@ -110,7 +101,7 @@ impl Relations {
             tables,
             snake_case,
             row_keys: HashMap::new(),
-            found: HashMap::new(),
+            claims: Claims::default(),
             known: Vec::new(),
             places: HashMap::new(),
             recent: Cell::new(0),
@@ -121,14 +112,13 @@ impl Relations {
     /// A connection begins, as set-up left it: nothing is known but the versions given out.
     pub fn restart(&mut self, facts: &[TableFact]) {
         self.row_keys = row_keys(facts);
-        let captured = facts.iter().filter(|fact| self.tables.includes(&fact.schema, &fact.name));
-        self.found = captured
-            .map(|TableFact { schema, name, oid, as_of, .. }| {
-                (*oid, Former { table: format!("{schema}.{name}"), as_of: *as_of })
-            })
-            .collect();
         self.known.clear();
         self.places.clear();
+    }
+
+    /// Before the first description: what is owed under names that are not configured.
+    pub fn owe(&mut self, claims: Claims) {
+        self.claims = claims;
     }
 
     /// The server describes a relation, whose values come in `binary` form or as text.
@@ -145,7 +135,7 @@ impl Relations {
         });
         self.define(body.id, schema, body.name, body.identity, columns)?;
         match self.get(body.id) {
-            Some(relation) if binary && relation.captured => relation.check_binary(),
+            Some(relation) if binary && relation.may_be_wanted() => relation.check_binary(),
             _ => Ok(()),
         }
     }
@@ -153,7 +143,10 @@ impl Relations {
     /// With REPLICA IDENTITY FULL the server marks every column, so that a row that changes would
     /// be another one. What tells it apart is its primary key, if that is published whole.
     fn row_key(&self, schema: &str, body: &RelationBody<'_>) -> Option<Vec<String>> {
-        let names = self.row_keys.get(&full_name(schema, body.name));
+        let names = self.row_keys.get(&full_name(schema, body.name)).or_else(|| {
+            let TableName { schema, name } = &self.claims.by_oid.get(&body.id)?.table;
+            self.row_keys.get(&full_name(schema, name))
+        });
         let names = names.filter(|_| body.identity == b'f')?;
         let is_there = |name: &String| body.columns().any(|column| column.name == name);
         names.iter().all(is_there).then(|| names.clone())
@@ -187,20 +180,12 @@ impl Relations {
         let mut table_json = Vec::with_capacity(table.len() + 2);
         json_string(&mut table_json, table.as_bytes());
         let captured = self.tables.includes(schema, name);
-        let before = known.and_then(|place| self.known.get(place));
-        let former = match before {
-            _ if captured => None,
-            Some(known) if known.captured => {
-                Some(Former { table: known.table.clone(), as_of: Lsn::INVALID })
-            }
-            Some(known) => known.former.clone(),
-            None => self.found.get(&oid).cloned(),
-        };
+        let claim = if captured { None } else { self.claim(oid, schema, name) };
         let relation = Relation {
             oid,
             version,
             captured,
-            former,
+            claim,
             schema: schema.to_owned(),
             name: name.to_owned(),
             table,
@@ -216,6 +201,23 @@ impl Relations {
             }
         }
         Ok(())
+    }
+
+    /// Of a relation that is about to be described under a name that is not configured.
+    pub fn claim(&self, oid: u32, schema: &str, name: &str) -> Option<Claim> {
+        let named =
+            |schema: &str, name: &str| TableName { schema: schema.into(), name: name.into() };
+        let Claims { by_oid, by_name } = &self.claims;
+        let known = by_oid.get(&oid).or_else(|| by_name.get(&named(schema, name))).cloned();
+        match self.get(oid) {
+            Some(before) if before.captured => {
+                let claim =
+                    known.unwrap_or_else(|| Claim::lost(named(&before.schema, &before.name)));
+                Some(Claim { since: Lsn::INVALID, ..claim })
+            }
+            Some(before) => before.claim.clone(),
+            None => known,
+        }
     }
 
     /// The latest description of a relation.
@@ -275,14 +277,30 @@ impl Relation {
         }
     }
 
-    /// Its rows up to then were of a name that nobody asked for all the time.
-    #[cold]
-    pub fn check_name(&self, former: &Former, lsn: Lsn) -> Result<(), StreamError> {
-        if lsn <= former.as_of {
-            return Ok(());
+    /// Whether any of its rows can be.
+    pub fn may_be_wanted(&self) -> bool {
+        self.captured || self.claim.is_some()
+    }
+
+    /// Schema and name by which the configuration knows it.
+    pub fn configured(&self) -> (&str, &str) {
+        match &self.claim {
+            Some(Claim { table, .. }) => (&table.schema, &table.name),
+            None => (&self.schema, &self.name),
         }
-        let (was, table) = (former.table.clone(), self.table.clone());
-        Err(StreamError::Renamed { was, table, lsn })
+    }
+
+    /// Whether a row committed at `lsn` is delivered although this name is not configured. An
+    /// error if an operator has to say.
+    pub fn is_owed(&self, lsn: Lsn) -> Result<bool, StreamError> {
+        match self.claim.as_ref().filter(|claim| lsn >= claim.since) {
+            Some(claim) if lsn <= claim.as_of => Ok(true),
+            Some(claim) if claim.holds => {
+                let (was, table) = (claim.table.to_string(), self.table.clone());
+                Err(StreamError::Renamed { oid: self.oid, was, table, lsn })
+            }
+            _ => Ok(false),
+        }
     }
 
     fn check_binary(&self) -> Result<(), StreamError> {
@@ -351,7 +369,6 @@ fn snake_case(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TableName;
     use crate::ingest::postgres_cdc::test_lines::FactColumn;
     use crate::ingest::postgres_cdc::wire;
     use crate::pg_wire::pgoutput::{self, Message};

@@ -38,7 +38,7 @@ use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
 
 pub use finding::{Finding, Level, Refusal};
-pub use names::Names;
+pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
 pub use step::{Ask, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, Trouble, of_notice, of_passing_login, of_stream_error};

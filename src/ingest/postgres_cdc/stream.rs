@@ -11,11 +11,13 @@ mod oversized;
 
 use super::StreamError;
 use super::filter::{Filter, Numbered};
+use super::lineage::Claims;
 use super::position::Position;
 use super::relation::Relations;
 use super::row::{Item, Op, Row, Spill, TxHead};
 use super::spill::{Replay, ReplayStep, Spool};
 use super::test_lines::{Lines, TableFact};
+use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, Tables};
 use crate::ingest::{Mode, Source};
 use crate::pg_wire::Lsn;
@@ -142,6 +144,12 @@ impl Stream {
         self.inside = Inside::Nothing;
         self.truncated.clear();
         files
+    }
+
+    /// Before the first message of a connection: the tables of [`super::lineage::review`].
+    pub fn remember(&mut self, known: &[KnownTable]) {
+        let has_oids = self.options.decoder == Decoder::PgOutput;
+        self.relations.owe(Claims::new(known, &self.options.facts, has_oids));
     }
 
     /// Whether no transaction is half received: see [`super::confirm::Confirm::keepalive`].

@@ -7,7 +7,7 @@
 use hashbrown::HashMap;
 
 use super::StreamError;
-use super::relation::{ColumnDraft, Relations};
+use super::relation::{ColumnDraft, Relation, Relations};
 use super::row::Op;
 use crate::pg_wire::pgoutput::{Full, OldKind, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
@@ -70,7 +70,7 @@ pub struct Known {
     pub oid: u32,
     /// What happened.
     pub op: Op,
-    /// Whether the table is wanted.
+    /// Whether rows of the table can be wanted.
     pub captured: bool,
 }
 
@@ -97,16 +97,20 @@ impl Lines {
         if let Some(table) = self.tables.get(&self.name) {
             return Ok(table.oid);
         }
-        let fact = self.facts.get(&self.name);
+        let oid = u32::try_from(self.tables.len()).unwrap_or(u32::MAX).saturating_add(1);
+        let (schema, name) = (schema.name(), name.name());
+        let fact = self.facts.get(&self.name).or_else(|| {
+            let today = relations.claim(oid, &schema, &name)?.table;
+            self.facts.get(&key(&today.schema, &today.name))
+        });
         let table = Table {
-            oid: u32::try_from(self.tables.len()).unwrap_or(u32::MAX).saturating_add(1),
-            schema: schema.name(),
-            name: name.name(),
+            oid,
+            schema,
+            name,
             full: fact.is_some_and(|fact| fact.full),
             columns: fact.map_or_else(Vec::new, |fact| fact.columns.clone()),
         };
         table.define(relations)?;
-        let oid = table.oid;
         self.tables.insert(self.name.clone(), table);
         Ok(oid)
     }
@@ -144,7 +148,7 @@ impl Lines {
         if changed {
             table.define(relations)?;
         }
-        let captured = relations.get(oid).is_some_and(|relation| relation.captured);
+        let captured = relations.get(oid).is_some_and(Relation::may_be_wanted);
         Ok(Known { oid, op, captured })
     }
 

@@ -2,10 +2,10 @@
 //! when one of them leaves the publication: its rows just do not come any more.
 
 use super::facts::{Answer, Record};
-use super::finding::{Finding, Level};
+use super::finding::Finding;
 use super::{judge, sql};
+use crate::batch::{Custody, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
-use crate::ingest::postgres_cdc::test_lines::TableFact;
 use crate::pg_wire::query::Rows;
 
 /// The tables that the configuration names, and by what their changes come.
@@ -19,31 +19,49 @@ pub struct Names<'a> {
     pub publication: &'a str,
 }
 
+/// A table whose rows do not come any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Missed {
+    /// The server does not send them.
+    Unpublished(Finding),
+    /// It sends them under a name that is not configured.
+    Renamed {
+        /// The table's number.
+        oid: u32,
+        /// Its configured name.
+        was: TableName,
+        /// Its name now.
+        now: TableName,
+    },
+}
+
 impl Names<'_> {
-    /// The question about the tables of `facts`; `None` if every table is captured.
-    pub fn sql(&self, facts: &[TableFact]) -> Option<String> {
+    /// The question about those of `known` whose rows are owed; `None` without any.
+    pub fn sql(&self, known: &[KnownTable]) -> Option<String> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
-        let is_asked = matches!(self.tables, Tables::List(_)) && !facts.is_empty();
-        is_asked.then(|| sql::names(facts, publication))
+        let is_owed =
+            |table: &&KnownTable| matches!(table.custody, Custody::Captured | Custody::Disputed);
+        let owed: Vec<&KnownTable> = known.iter().filter(is_owed).collect();
+        (!owed.is_empty()).then(|| sql::names(&owed, publication))
     }
 
     /// The first table whose rows do not come any more.
-    pub fn missed(&self, answer: &[Rows]) -> Result<Option<Finding>, Finding> {
+    pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
         let found = Answer::new("captured tables", answer).read(|row| self.judge(row))?;
         Ok(found.into_iter().flatten().next())
     }
 
-    fn judge(&self, row: Record<'_>) -> Result<Option<Finding>, Finding> {
+    fn judge(&self, row: Record<'_>) -> Result<Option<Missed>, Finding> {
         let table = row.table("schema", "name")?;
         let now = row.value("now_name").map(|_| row.table("now_schema", "now_name")).transpose()?;
         let now = now.filter(|now| !self.tables.includes(&now.schema, &now.name));
         // One that was dropped has no rows to miss.
         if row.flag("is_there")? && !row.flag("is_published")? {
-            return Ok(Some(self.unpublished(&table, now.as_ref())));
+            return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
         }
         // pgoutput tells of a new name with the first row that comes under it.
         let now = now.filter(|_| self.decoder == Decoder::TestDecoding);
-        Ok(now.map(|now| renamed(&table, &now)))
+        now.map(|now| Ok(Missed::Renamed { oid: row.parsed("id")?, was: table, now })).transpose()
     }
 
     fn unpublished(&self, table: &TableName, now: Option<&TableName>) -> Finding {
@@ -56,15 +74,4 @@ impl Names<'_> {
         );
         finding
     }
-}
-
-fn renamed(table: &TableName, now: &TableName) -> Finding {
-    Finding::new(
-        Level::Refusal,
-        "table_renamed",
-        format!("{table} was renamed to {now}, which `tables` does not name"),
-        "tables that keep their names: rows under another one are left out",
-        "name it in `tables` as well, or leave its rows out, and restart; copy by hand what was \
-         written to it in between",
-    )
 }

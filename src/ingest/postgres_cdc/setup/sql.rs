@@ -3,8 +3,8 @@
 
 use std::fmt::Write;
 
+use crate::batch::KnownTable;
 use crate::config::{Operations, TableName};
-use crate::ingest::postgres_cdc::test_lines::TableFact;
 use crate::pg_wire::query::{quote_identifier, quote_literal};
 
 /// About the server and the role. One row.
@@ -203,17 +203,14 @@ pub fn watch(slot: &str, version: u32) -> String {
     )
 }
 
-/// What became of the tables of `facts`: what is called so now, and whether that is in the
+/// What became of these tables: what is called so now, and whether that is in the
 /// publication, if one is asked for. A publication that is gone is told by the stream.
-pub fn names(facts: &[TableFact], publication: Option<&str>) -> String {
-    let table = |fact: &TableFact| {
-        let (schema, name) = (quote_literal(&fact.schema), quote_literal(&fact.name));
-        format!(
-            "({}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)",
-            fact.oid
-        )
+pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
+    let table = |KnownTable { oid, schema, name, .. }: &KnownTable| {
+        let (schema, name) = (quote_literal(schema), quote_literal(name));
+        format!("({oid}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)")
     };
-    let tables: Vec<String> = facts.iter().map(table).collect();
+    let tables: Vec<String> = known.iter().copied().map(table).collect();
     let is_published = publication.map(quote_literal).map_or("true".to_owned(), |publication| {
         format!(
             "NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname = {publication}) \
@@ -223,12 +220,12 @@ pub fn names(facts: &[TableFact], publication: Option<&str>) -> String {
     });
     format!(
         "WITH known (id, schema, name) AS (VALUES {}) \
-         SELECT k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
+         SELECT k.id, k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
          EXISTS (SELECT FROM pg_catalog.pg_class t JOIN pg_catalog.pg_namespace s \
          ON s.oid = t.relnamespace WHERE s.nspname = k.schema AND t.relname = k.name) AS is_there, \
          {is_published} AS is_published \
          FROM known k LEFT JOIN pg_catalog.pg_class c ON c.oid = k.id \
-         LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 1, 2",
+         LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 2, 3",
         tables.join(", ")
     )
 }

@@ -497,8 +497,11 @@ fn rows_of_a_captured_table_under_a_name_that_nobody_asks_for_end_the_stream() {
     };
     let read = |facts: Vec<TableFact>, names: &[&str], at: u64| {
         let tables = Tables::List(vec![name("t")]);
+        let mut known = Vec::new();
+        super::super::lineage::review(&mut known, &tables, &facts, Lsn(0));
         let options = StreamOptions { tables, facts, ..options() };
         let mut stream = Stream::new(options, Position::default());
+        stream.remember(&known);
         let mut all = vec![wire::begin(Lsn(at), NOON, 7)];
         for name in names {
             all.push(wire::relation(None, 5, "public", name, b'd', &[]));

@@ -15,7 +15,6 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, ToControl};
 use crate::shard::order::{Abandon, Answer, Refused};
 use crate::shard::pipeline::feed::Ctx;
-use crate::statefile::LsnGap;
 
 /// An order that was carried out, before that is on disk.
 pub(super) struct GivenUp {
@@ -124,10 +123,8 @@ impl Capture {
 
     /// Records what is lost; the position stands behind it already.
     fn give_up(&mut self, ctx: &mut Ctx<'_>, order: u64, first: Lsn, end: Lsn) {
-        let found_at = ctx.now.wall.0;
-        let why = "given up by the operator".into();
-        self.entry.record_gap(LsnGap { first: first.0, last: end.0, found_at, why });
-        self.entry.last_abandon_at = found_at;
+        self.missing(ctx, first, end, "given up by the operator".into());
+        self.entry.last_abandon_at = ctx.now.wall.0;
         let generation = self.save_first(ctx);
         let words = format!("gave up what was not acked of {first} to {end}");
         self.given_up.push(GivenUp { order, generation, words });

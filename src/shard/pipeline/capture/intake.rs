@@ -329,12 +329,11 @@ impl Capture {
                 self.intake.no_binary |= matches!(error, StreamError::NoBinaryForm { .. });
                 self.stream_broken(ctx, &error.to_string());
             }
+            Trouble::Stream(error @ StreamError::Renamed { oid, .. }) => {
+                self.dispute(ctx, oid, error.to_string());
+            }
             Trouble::Stream(error) => {
-                let reason = match error {
-                    StreamError::Renamed { .. } => reason::TABLE_RENAMED,
-                    _ => reason::UPSTREAM_UNSUITED,
-                };
-                let stopped = condition(reason, error.to_string(), ctx.now);
+                let stopped = condition(reason::UPSTREAM_UNSUITED, error.to_string(), ctx.now);
                 self.fail(ctx, stopped);
             }
             Trouble::Row(error) => {
@@ -423,7 +422,7 @@ impl Capture {
         if !matches!(self.stage, Stage::Streaming) || busy || self.has_more() {
             return;
         }
-        if self.has_most_batches() || ctx.lane.failing() {
+        if self.has_most_batches() || ctx.lane.failing() || self.sessions.named_at.is_none() {
             return;
         }
         let conn = self.sessions.replication.conn;

@@ -21,6 +21,7 @@ mod progress;
 mod session;
 mod show;
 mod sink;
+mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -36,10 +37,11 @@ use super::feed::{Ctx, condition};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::ingest::postgres_cdc::setup::Setup;
+use crate::pg_wire::Lsn;
 use crate::shard::event::{CaptureSpec, Command, ConnError, ConnId, PgConnId, PgEvent, ToControl};
 use crate::shard::reason::{self, Reason};
 use crate::shard::snapshot::Condition;
-use crate::statefile::CaptureState;
+use crate::statefile::{CaptureState, LsnGap};
 use crate::time::{Millis, Now};
 
 /// Where a capture stands.
@@ -235,6 +237,12 @@ impl Capture {
         ctx.lane.mark();
     }
 
+    /// Records a gap.
+    fn missing(&mut self, ctx: &Ctx<'_>, first: Lsn, last: Lsn, why: String) {
+        let found_at = ctx.now.wall.0;
+        self.entry.record_gap(LsnGap { first: first.0, last: last.0, found_at, why });
+    }
+
     /// Something for the log.
     fn note(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
         let source = self.spec.plan.key.clone();
@@ -283,5 +291,6 @@ fn fresh_entry(spec: &CaptureSpec) -> CaptureState {
         gaps: Vec::new(),
         last_abandon_at: 0,
         routed: Vec::new(),
+        tables: Vec::new(),
     }
 }

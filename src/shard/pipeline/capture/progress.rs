@@ -304,6 +304,7 @@ impl Capture {
         if let Some(routed) = self.sink.rerouted() {
             self.entry.routed = routed;
         }
+        self.meet_tables();
         self.progress.saving(&self.entry)
     }
 
@@ -423,6 +424,7 @@ mod tests {
             gaps: Vec::new(),
             last_abandon_at: 0,
             routed: Vec::new(),
+            tables: Vec::new(),
         };
         Progress::new(&entry, now)
     }

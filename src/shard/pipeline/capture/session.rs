@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{Capture, Stage};
 use crate::batch::FeedId;
-use crate::config::{CapturePlan, PartitionBy};
+use crate::config::{Decoder, PartitionBy};
 use crate::ingest::postgres_cdc::confirm::ConfirmOptions;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::setup::{
-    Finding, Names, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone,
-    SetupOptions, Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error, watch_sql,
+    Finding, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone, SetupOptions,
+    Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error, watch_sql,
 };
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamOptions};
 use crate::pg_wire::query::Rows;
@@ -20,7 +20,6 @@ use crate::shard::event::{Command, PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::shard::pipeline::feed::{Ctx, condition};
 use crate::shard::reason;
 use crate::shard::snapshot::Condition;
-use crate::statefile::LsnGap;
 use crate::time::Millis;
 
 /// Time between two looks at what the slot retains.
@@ -35,6 +34,8 @@ pub(super) struct Sessions {
     pub query: Session,
     pub replication: Session,
     pub wal: Option<Watch>,
+    /// The position when tables last were known to have their names. Nothing is read without it.
+    pub named_at: Option<Lsn>,
     watch_at: Millis,
     done: Option<SetupDone>,
     /// What the last set-up remarked.
@@ -86,6 +87,7 @@ impl Sessions {
             query: session(0),
             replication: session(1),
             wal: None,
+            named_at: None,
             watch_at: Millis(0),
             done: None,
             noted: BTreeSet::new(),
@@ -213,7 +215,7 @@ impl Capture {
         self.set_up(ctx, step);
     }
 
-    fn refused(&mut self, ctx: &mut Ctx<'_>, finding: &Finding) {
+    pub(super) fn refused(&mut self, ctx: &mut Ctx<'_>, finding: &Finding) {
         let refusal = Refusal(Box::new(finding.clone()));
         let detail = format!("{}: {finding}", refusal.code());
         if refusal.is_transient() {
@@ -241,11 +243,11 @@ impl Capture {
         if !is_other && !self.follow(ctx, &done) {
             return;
         }
-        let entry = &mut self.entry;
         if let Some(gap) = &done.gap {
-            let (first, last, why) = (gap.first.0, gap.last.0, gap.why.clone());
-            entry.record_gap(LsnGap { first, last, found_at: ctx.now.wall.0, why });
+            self.missing(ctx, gap.first, gap.last, gap.why.clone());
         }
+        let has_other_tables = self.review_tables(ctx, &done);
+        let entry = &mut self.entry;
         if is_other || !self.started {
             // What waits belongs to a position that counts no longer.
             entry.epoch += u64::from(self.started);
@@ -258,6 +260,7 @@ impl Capture {
         // Rows that were counted in another way count no longer.
         entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);
         let changed = is_other
+            || has_other_tables
             || !self.started
             || entry.timeline != done.timeline
             || entry.clean_stop
@@ -322,6 +325,14 @@ impl Capture {
         };
         for xid in files {
             self.spill(ctx, Spill::Drop { xid });
+        }
+        if let Some(stream) = &mut self.intake.stream {
+            stream.remember(&self.entry.tables);
+        }
+        self.sessions.named_at = Some(position.end_lsn);
+        // Its lines would not tell that a table was renamed while nobody read: that is asked first.
+        if self.spec.plan.decoder == Decoder::TestDecoding && !self.entry.tables.is_empty() {
+            (self.sessions.named_at, self.sessions.watch_at) = (None, ctx.now.mono);
         }
         self.progress.streaming(ConfirmOptions::new(timeout), wal_end, ctx.now.mono);
         let watch = PgCommand::Watch(timeout.map(|timeout| timeout * 2));
@@ -389,12 +400,7 @@ impl Capture {
                     self.stream_refused(ctx, &error);
                 }
             }
-            Some(Asked::Names) => {
-                let missed = answer.ok().and_then(|rows| self.names().missed(&rows).ok().flatten());
-                if let Some(finding) = missed.filter(|_| matches!(self.stage, Stage::Streaming)) {
-                    self.refused(ctx, &finding);
-                }
-            }
+            Some(Asked::Names) => self.named(ctx, &answer.unwrap_or_default()),
             Some(Asked::Wal) => {
                 let wal = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
                 self.watched(ctx, wal);
@@ -415,11 +421,6 @@ impl Capture {
             self.progress.log_ends(wal.wal_end);
         }
         self.sessions.wal = wal;
-    }
-
-    fn names(&self) -> Names<'_> {
-        let CapturePlan { tables, decoder, publication, .. } = &*self.spec.plan;
-        Names { tables, decoder: *decoder, publication }
     }
 
     /// START_REPLICATION was refused, or the stream ended with an error of the server.
@@ -522,7 +523,7 @@ impl Capture {
         }
         self.sessions.watch_at = Millis(ctx.now.mono.0 + WAL_INTERVAL_MS);
         self.wake(Some(self.sessions.watch_at));
-        let names = self.sessions.done.as_ref().and_then(|done| self.names().sql(&done.facts));
+        let names = self.names().sql(&self.entry.tables);
         let session = &mut self.sessions.query;
         match session.state {
             State::Up(ref server) if session.asked.is_empty() => {

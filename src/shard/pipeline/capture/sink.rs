@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::config::CapturePlan;
+use crate::batch::{Custody, KnownTable};
+use crate::config::{CapturePlan, Decoder};
 use crate::fanout::admission::Reason;
 use crate::fanout::destinations::DestId;
 use crate::fanout::outlet::{Outlet, Written};
@@ -36,6 +37,9 @@ pub(super) struct Sink {
     wants_rows_named: bool,
     /// What tables are routed by has changed since it was last saved.
     rerouted: bool,
+    /// Tables that rows came from since then, if the decoder tells their numbers.
+    pub met: Vec<KnownTable>,
+    has_oids: bool,
     /// Rows of the transaction with this final LSN are passed over.
     pub given_up: Option<Lsn>,
     /// The last row that was taken: its transaction and its number.
@@ -79,6 +83,8 @@ impl Sink {
             current: None,
             wants_rows_named: plan.operations.update || plan.operations.delete,
             rerouted: false,
+            met: Vec::new(),
+            has_oids: plan.decoder == Decoder::PgOutput,
             given_up: None,
             last: None,
             without_payload: 0,
@@ -94,7 +100,7 @@ impl Sink {
             return Ok(());
         }
         if self.current.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
-            self.turn_to(row.relation)?;
+            self.turn_to(row.relation, row.tx.final_lsn)?;
         }
         let Some((_, bound)) = &self.current else { return Ok(()) };
         let taken = match self.outlet.route(bound, &RowText(row)) {
@@ -124,7 +130,7 @@ impl Sink {
         if self.given_up == Some(row.tx.final_lsn) {
             return Ok(());
         }
-        self.turn_to(row.relation)?;
+        self.turn_to(row.relation, row.tx.final_lsn)?;
         let Some((_, bound)) = &self.current else { return Ok(()) };
         let routed = self.outlet.route(bound, &RowText(row));
         if let Some((dest, choice, _)) = self.place_of(row, routed) {
@@ -161,23 +167,28 @@ impl Sink {
         })
     }
 
-    /// Makes this relation version the current one.
-    fn turn_to(&mut self, relation: &Relation) -> Result<(), RouteError> {
+    /// Makes this relation version the current one, for a row committed at `lsn`.
+    fn turn_to(&mut self, relation: &Relation, lsn: Lsn) -> Result<(), RouteError> {
         let bound = match self.bound.get(&relation.version) {
             Some(bound) => bound.clone(),
-            None => self.bind(relation)?,
+            None => self.bind(relation, lsn)?,
         };
         self.current = Some((relation.version, bound));
         Ok(())
     }
 
-    fn bind(&mut self, relation: &Relation) -> Result<Arc<BoundRoute>, RouteError> {
+    fn bind(&mut self, relation: &Relation, lsn: Lsn) -> Result<Arc<BoundRoute>, RouteError> {
         if self.bound.len() >= MAX_BOUND {
             self.bound.clear();
         }
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
-        let bound = self.outlet.bind(&relation.schema, &relation.name, &columns)?;
+        let (schema, name) = relation.configured();
+        let bound = self.outlet.bind(schema, name, &columns)?;
+        if self.has_oids {
+            let (schema, name, custody) = (schema.into(), name.into(), Custody::Captured);
+            self.met.push(KnownTable { oid: relation.oid, schema, name, since: lsn.0, custody });
+        }
         let bound = Arc::new(bound);
         self.bound.insert(relation.version, bound.clone());
         self.rerouted = true;

@@ -1,0 +1,175 @@
+//! Which tables were captured under which names, over all connections and restarts (P6, G7).
+//!
+//! The configuration names tables as they are called today, the log as they were called then. A
+//! table that was captured once is owed whatever it is called: its rows are delivered if it has a
+//! configured name again later on, and stop the capture if not, until an operator lets it go.
+
+use hashbrown::HashMap;
+
+use super::test_lines::TableFact;
+use crate::batch::{Custody, KnownTable};
+use crate::config::{TableName, Tables};
+use crate::pg_wire::Lsn;
+
+/// Tables that are remembered beside the configured ones (I5); the oldest make room.
+pub const MAX_FORMER: usize = 256;
+
+/// What rows of a table come to while it has a name that is not configured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// Its configured name, by which they are routed.
+    pub table: TableName,
+    /// Commits before this were made before it was captured.
+    pub since: Lsn,
+    /// It had that name here: commits up to this are delivered.
+    pub as_of: Lsn,
+    /// Later ones stop the capture; else they are left out.
+    pub holds: bool,
+}
+
+impl Claim {
+    /// Of a table that is not known to get its name back.
+    pub fn lost(table: TableName) -> Claim {
+        Claim { table, since: Lsn::INVALID, as_of: Lsn::INVALID, holds: true }
+    }
+}
+
+/// All claims of a connection.
+#[derive(Debug, Default)]
+pub struct Claims {
+    /// For a decoder that tells numbers.
+    pub by_oid: HashMap<u32, Claim>,
+    /// For one that tells names alone: by those that tables had before.
+    pub by_name: HashMap<TableName, Claim>,
+}
+
+impl Claims {
+    /// Of tables as [`review`] left them with these `facts`.
+    pub fn new(known: &[KnownTable], facts: &[TableFact], has_oids: bool) -> Claims {
+        let facts = by_oid(facts);
+        let mut claims = Claims::default();
+        for table in known {
+            let name = TableName { schema: table.schema.clone(), name: table.name.clone() };
+            let (since, holds) = (Lsn(table.since), table.custody != Custody::Released);
+            let mut claim = Claim { since, holds, ..Claim::lost(name.clone()) };
+            if let Some(TableFact { schema, name, as_of, .. }) = facts.get(&table.oid) {
+                claim.table = TableName { schema: schema.clone(), name: name.clone() };
+                claim.as_of = *as_of;
+            }
+            if has_oids {
+                claims.by_oid.insert(table.oid, claim);
+            } else if let Custody::Succeeded(at) = table.custody {
+                claims.by_name.insert(name, Claim { as_of: Lsn(at), holds: false, ..claim });
+            }
+        }
+        claims
+    }
+}
+
+/// Takes in that a table has a configured name.
+pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
+    let Tables::List(listed) = tables else { return };
+    let mut is_new = true;
+    for table in known.iter_mut().filter(|table| table.oid == met.oid) {
+        met.since = met.since.min(table.since);
+        table.since = met.since;
+        is_new &= (&table.schema, &table.name) != (&met.schema, &met.name);
+    }
+    if !is_new {
+        return;
+    }
+    known.push(met);
+    if known.len() > listed.len() + MAX_FORMER {
+        let has_heir = |at: &usize| {
+            let KnownTable { schema, name, .. } = &known[*at];
+            known[at + 1..].iter().any(|later| later.schema == *schema && later.name == *name)
+        };
+        let oldest = (0..known.len()).find(has_heir).unwrap_or(0);
+        known.remove(oldest);
+    }
+}
+
+/// Takes in what set-up found, for a stream that starts at `position`.
+pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact], position: Lsn) {
+    if *tables == Tables::All {
+        return known.clear();
+    }
+    for TableFact { oid, schema, name, as_of, .. } in facts {
+        let (schema, name, custody) = (schema.clone(), name.clone(), Custody::Captured);
+        meet(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
+    }
+    let facts = by_oid(facts);
+    known.retain_mut(|table| {
+        table.custody = match (facts.get(&table.oid), table.custody) {
+            (Some(now), _) if now.schema == table.schema && now.name == table.name => {
+                Custody::Captured
+            }
+            (Some(_), Custody::Succeeded(at)) => return position.0 < at,
+            (Some(now), _) => Custody::Succeeded(now.as_of.0),
+            (None, Custody::Succeeded(_)) => return false,
+            // A name that is taken out of the configuration takes its tables along.
+            (None, _) => return tables.includes(&table.schema, &table.name),
+        };
+        true
+    });
+}
+
+fn by_oid(facts: &[TableFact]) -> HashMap<u32, &TableFact> {
+    facts.iter().map(|fact| (fact.oid, fact)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(name: &str) -> TableName {
+        TableName { schema: "public".into(), name: name.into() }
+    }
+
+    /// A set-up at `as_of` of a configuration that names these tables.
+    fn set_up(known: &mut Vec<KnownTable>, tables: &[(u32, &str)], as_of: u64) -> Vec<TableFact> {
+        let fact = |(oid, name): &(u32, &str)| {
+            let TableName { schema, name } = named(name);
+            TableFact { schema, name, oid: *oid, as_of: Lsn(as_of), full: false, columns: vec![] }
+        };
+        let facts: Vec<TableFact> = tables.iter().map(fact).collect();
+        let listed = Tables::List(tables.iter().map(|(_, name)| named(name)).collect());
+        review(known, &listed, &facts, Lsn(as_of - 50));
+        facts
+    }
+
+    #[test]
+    fn an_earlier_name_counts_until_the_position_has_passed_it() {
+        let mut known = Vec::new();
+        set_up(&mut known, &[(5, "t")], 100);
+        set_up(&mut known, &[(5, "u")], 200);
+        let facts = set_up(&mut known, &[(5, "u")], 220);
+        let claim = Claim { table: named("u"), since: Lsn(100), as_of: Lsn(220), holds: true };
+        assert_eq!(Claims::new(&known, &facts, true).by_oid[&5], claim);
+        let of_name = Claim { as_of: Lsn(200), holds: false, ..claim };
+        assert_eq!(Claims::new(&known, &facts, false).by_name[&named("t")], of_name);
+        let facts = set_up(&mut known, &[(5, "u")], 250);
+        assert!(Claims::new(&known, &facts, false).by_name.is_empty());
+    }
+
+    #[test]
+    fn a_replaced_table_is_owed_for_as_long_as_its_name_is_configured() {
+        let mut known = Vec::new();
+        set_up(&mut known, &[(5, "t"), (7, "u")], 100);
+        let facts = set_up(&mut known, &[(6, "t"), (7, "u")], 200);
+        let claim = Claim { since: Lsn(100), ..Claim::lost(named("t")) };
+        assert_eq!(Claims::new(&known, &facts, true).by_oid[&5], claim);
+        set_up(&mut known, &[(7, "u")], 300);
+        assert_eq!(known.iter().map(|table| table.oid).collect::<Vec<_>>(), [7]);
+    }
+
+    #[test]
+    fn a_table_that_is_made_anew_without_end_pushes_no_other_out() {
+        let mut known = Vec::new();
+        for oid in 100..1_000 {
+            set_up(&mut known, &[(5, "steady"), (oid, "t")], u64::from(oid));
+        }
+        assert_eq!(known.len(), 2 + MAX_FORMER);
+        assert_eq!((known[0].oid, known[0].since), (5, 100));
+    }
+}

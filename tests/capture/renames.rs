@@ -1,0 +1,99 @@
+//! Tables under other names than the configured ones: no row is missed in silence (P6, G7).
+
+use super::servers::{BOUND, ORDERS, SLOT, ends_with, gap, insert};
+use super::stage::Stage;
+use super::switches::row_ids;
+
+const DECODERS: [&str; 2] = ["", "decoder = \"test_decoding\"\n"];
+const REPLACE: &str = "alter table orders rename to old; \
+                       create table orders (like old including all)";
+
+fn publish() -> String {
+    format!("alter publication {SLOT} add table orders")
+}
+
+#[test]
+fn rows_under_both_names_of_a_table_go_where_its_new_name_says() {
+    let source = "tables = [\"public.orders\"]\n[sources.shop.routing.by_table]\n\
+                  \"public.orders\" = { stream = \"$stream\", topic = \"all\" }\n";
+    for decoder in DECODERS {
+        let mut stage = Stage::new(ORDERS, &format!("{decoder}{source}"));
+        stage.streaming().stop();
+        insert(&stage.pg, 1..=1);
+        stage.pg.sql("alter table orders rename to sales; insert into sales values (2)");
+        stage.source = stage.source.replace("public.orders", "public.sales");
+        let mut daemon = stage.streaming();
+        stage.wait_confirmed_of(&mut daemon, "shop");
+        let got = stage.got("all");
+        assert_eq!(row_ids(&got), [1, 2], "{decoder}");
+        assert_eq!([0, 1].map(|n| got[n].text("table")), ["public.orders", "public.sales"]);
+        daemon.stop();
+    }
+}
+
+#[test]
+fn rows_under_a_name_that_a_table_had_for_a_while_arrive() {
+    let stage = Stage::new(ORDERS, BOUND);
+    stage.streaming().stop();
+    stage.pg.sql(
+        "alter table orders rename to aside; insert into aside values (1); \
+         alter table aside rename to orders; insert into orders values (2)",
+    );
+    let mut daemon = stage.streaming();
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    assert_eq!(row_ids(&stage.got("orders")), [1, 2]);
+    daemon.stop();
+}
+
+#[test]
+fn a_table_that_was_replaced_meanwhile_is_left_out_only_by_the_operators_word() {
+    for (decoder, publish) in DECODERS.into_iter().zip([publish(), String::new()]) {
+        let stage = Stage::new(ORDERS, &format!("{decoder}{BOUND}"));
+        stage.streaming().stop();
+        stage.pg.sql(&format!(
+            "begin; insert into orders values (1); {REPLACE}; {publish}; \
+             insert into old values (2); commit; insert into orders values (3)"
+        ));
+        for _ in 0..2 {
+            let mut daemon = stage.start();
+            ends_with(&stage, &mut daemon, "table_renamed", &["public.orders ", "public.old"]);
+            daemon.stop();
+        }
+        let mut daemon = stage.start_accepting();
+        assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 2)), [1, 3], "{decoder}");
+        stage.wait_confirmed_of(&mut daemon, "shop");
+        daemon.stop();
+        stage.pg.sql("insert into old values (4); insert into orders values (5)");
+        let mut daemon = stage.streaming();
+        assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 3)), [1, 3, 5], "for good");
+        stage.running(&mut daemon, "shop");
+        assert!(gap(&daemon)["why"].as_str().is_some_and(|why| why.contains("public.orders")));
+        daemon.stop();
+    }
+}
+
+#[test]
+fn a_table_that_only_the_stream_has_told_of_is_remembered_too() {
+    let stage = Stage::new(ORDERS, BOUND);
+    let mut daemon = stage.streaming();
+    stage.pg.sql(&format!("begin; drop table orders; {ORDERS}; {}; commit", publish()));
+    insert(&stage.pg, 1..=1);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    daemon.stop();
+    stage.pg.sql(&format!("{REPLACE}; {}; insert into old values (2)", publish()));
+    let mut daemon = stage.start();
+    ends_with(&stage, &mut daemon, "table_renamed", &["public.old"]);
+    daemon.stop();
+}
+
+#[test]
+fn lines_that_were_passed_over_under_a_new_name_are_a_gap() {
+    let stage = Stage::new(ORDERS, &format!("{}{BOUND}", DECODERS[1]));
+    let mut daemon = stage.streaming();
+    insert(&stage.pg, 1..=1);
+    stage.wait_for(&mut daemon, "orders", 1);
+    stage.pg.sql("begin; alter table orders rename to old; insert into old values (2); commit");
+    stage.reason(&mut daemon, "table_renamed");
+    assert!(gap(&daemon)["why"].as_str().is_some_and(|why| why.contains("public.old")));
+    daemon.stop();
+}
