@@ -224,3 +224,23 @@ fn the_highest_protocol_of_version_18_says_the_same() {
     assert_eq!(rows.ids, (1..=401).collect::<Vec<_>>());
     assert!(rows.ends.is_sorted() && rows.file.is_empty());
 }
+
+#[test]
+fn generated_columns_of_version_18_come_only_if_stored_and_published() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let table = "create table orders (id int primary key, kind text, \
+                 kept int generated always as (id * 2) stored, \
+                 computed int generated always as (id * 3) virtual)";
+    let stage = Stage::on(pg, table, ROUTED);
+    let mut daemon = stage.streaming();
+    stage.pg.sql(&format!(
+        "insert into orders values (1, 'a'); \
+         alter publication {SLOT} set (publish_generated_columns = stored); \
+         insert into orders values (2, 'a')"
+    ));
+    let got = stage.wait_for(&mut daemon, "a", 2);
+    assert_eq!(got[0].payload["data"], json!({"id": 1, "kind": "a"}));
+    assert_eq!(got[1].payload["data"], json!({"id": 2, "kind": "a", "kept": 4}));
+    assert!(daemon.lines().iter().any(|line| line.contains("generated_columns")));
+    daemon.stop();
+}

@@ -525,3 +525,17 @@ fn a_server_that_is_still_starting_or_already_stopping_is_tried_again() {
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 3)), [1, 2, 3]);
     daemon.stop();
 }
+
+#[test]
+fn a_slot_that_is_temporary_or_decodes_two_phases_is_refused() {
+    for (code, flags) in [("slot_temporary", "true, false"), ("slot_two_phase", "false, true")] {
+        let stage = Stage::new(ORDERS, BOUND);
+        let mut owner = stage.pg.session("postgres");
+        owner.sql(&format!(
+            "select pg_create_logical_replication_slot('{SLOT}', 'pgoutput', {flags})"
+        ));
+        let mut daemon = stage.start();
+        ends_with(&stage, &mut daemon, code, &[SLOT]);
+        daemon.stop();
+    }
+}

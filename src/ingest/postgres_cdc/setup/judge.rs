@@ -477,7 +477,7 @@ pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) 
         } else {
             "compute them downstream, or use columns filled by a trigger"
         };
-        let found = format!("generated columns are not part of changes: {}", few(&generated));
+        let found = format!("by default changes lack generated columns: {}", few(&generated));
         findings.push(Finding::new(Level::Info, "generated_columns", found, "", fix));
     }
     findings
