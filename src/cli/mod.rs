@@ -12,6 +12,7 @@ pub mod check_online;
 pub mod demo;
 mod exit;
 pub mod log;
+pub mod loopback;
 pub mod null_sink;
 pub mod report;
 pub mod route;
@@ -54,6 +55,8 @@ pub enum Command {
     Check(check::CheckArgs),
     /// Mirror a million messages between two built-in brokers, killing the mirror on the way
     Demo(demo::DemoArgs),
+    /// Stand in for an Iggy server, in memory, and print what arrives
+    Loopback(loopback::LoopbackArgs),
     /// Ask where rows of captured tables would go
     #[command(subcommand)]
     Route(route::RouteCommand),
@@ -92,6 +95,7 @@ fn dispatch(arguments: Arguments) -> ExitCode {
         Command::Bench(command) => with_logs(level, command.json(), || bench::run(&command)),
         Command::Check(args) => with_logs(level, args.json, || check::run(&args)),
         Command::Demo(args) => with_logs(level, args.json, || demo::run(&args)),
+        Command::Loopback(args) => with_logs(level, false, || loopback::run(&args)),
         Command::Route(command) => with_logs(level, command.json(), || route::run(&command)),
         Command::State(command) => with_logs(level, command.json(), || state::run(&command)),
     }

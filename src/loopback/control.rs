@@ -299,6 +299,18 @@ impl Control {
         self.with_topic(stream, topic, |topic| topic.created_at)
     }
 
+    /// Stream, topic and number of every partition.
+    pub fn all_partitions(&self) -> Vec<(String, String, u32)> {
+        let mut all = Vec::new();
+        for (_, stream_name, stream) in self.core().streams.iter() {
+            for (_, name, topic) in stream.topics.iter() {
+                let place = |n| (stream_name.as_str().to_owned(), name.as_str().to_owned(), n);
+                all.extend((0..topic.width()).map(place));
+            }
+        }
+        all
+    }
+
     /// Number of partitions of a topic.
     pub fn partitions(&self, stream: &str, topic: &str) -> Result<u32, ControlError> {
         self.with_topic(stream, topic, |topic| topic.width())

@@ -22,4 +22,5 @@ mod stage;
 mod surroundings;
 mod switches;
 mod tape;
+mod trial;
 mod values;
