@@ -166,7 +166,8 @@ reasons! {
     /// P1: rows under a name that nobody asks for would be left out without a word.
     TABLE_RENAMED = Error "table_renamed",
         "name the table as it is called now in `tables` to have its rows, and start again; or \
-         start with --accept-gap to leave them out for good";
+         leave them out for good: take the old name out of `tables`, or if another table has it \
+         now, start with --accept-gap";
     /// P4.
     PAYLOAD_COLUMN = Error "payload_column",
         "correct payload_column or payload_format, then restart the source";

@@ -59,6 +59,10 @@ fn a_table_that_was_replaced_meanwhile_is_left_out_only_by_the_operators_word() 
             ends_with(&stage, &mut daemon, "table_renamed", &["public.orders ", "public.old"]);
             daemon.stop();
         }
+        let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        let said = check.args(["check", "--config"]).arg(stage.home.config_file()).output();
+        let said = String::from_utf8(said.expect("the program").stdout).expect("text");
+        assert!(said.contains("finding: sources.shop: table_renamed"), "{said}");
         let mut daemon = stage.start_accepting();
         assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 2)), [1, 3], "{decoder}");
         stage.wait_confirmed_of(&mut daemon, "shop");
@@ -96,4 +100,66 @@ fn lines_that_were_passed_over_under_a_new_name_are_a_gap() {
     stage.reason(&mut daemon, "table_renamed");
     assert!(gap(&daemon)["why"].as_str().is_some_and(|why| why.contains("public.old")));
     daemon.stop();
+}
+
+/// Has stopped for a row of `old`, which was `orders`; `other` is captured too.
+fn disputed(decoder: &str) -> Stage {
+    let source = BOUND.replace('[', "[\"public.other\", ");
+    let tables = format!("{ORDERS}; create table other (like orders including all)");
+    let stage = Stage::new(&tables, &format!("{decoder}{source}"));
+    stage.streaming().stop();
+    let publish = if decoder.is_empty() { publish() } else { String::new() };
+    stage.pg.sql(&format!("{REPLACE}; {publish}; insert into old values (1)"));
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "table_renamed");
+    daemon.stop();
+    stage
+}
+
+#[test]
+fn held_rows_are_never_let_go_without_a_gap_record() {
+    let mut unlisted = disputed(DECODERS[0]);
+    unlisted.source = unlisted.source.replace(", \"public.orders\"", "");
+    let back = disputed(DECODERS[1]);
+    back.pg.sql("drop table orders; alter table old rename to orders");
+    for stage in [unlisted, back] {
+        let mut daemon = stage.streaming();
+        stage.running(&mut daemon, "shop");
+        gap(&daemon);
+        daemon.stop();
+    }
+    let dropped = disputed(DECODERS[1]);
+    dropped.pg.sql("drop table old");
+    ends_with(&dropped, &mut dropped.start(), "table_renamed", &["dropped"]);
+}
+
+#[test]
+fn a_routing_column_is_missed_under_the_new_name_too() {
+    let source = "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"note\"\n\
+                  default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n";
+    let mut stage = Stage::new(ORDERS, source);
+    let mut daemon = stage.streaming();
+    insert(&stage.pg, 1..=1);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    daemon.stop();
+    stage
+        .pg
+        .sql("alter table orders rename to u; alter table u drop note; insert into u values (2)");
+    stage.source = stage.source.replace("public.orders", "public.u");
+    ends_with(&stage, &mut stage.start(), "routing_column_missing", &["note"]);
+}
+
+#[test]
+fn a_table_that_is_partitioned_all_at_once_stops_the_capture() {
+    let started = DECODERS.map(|decoder| {
+        let stage = Stage::new(ORDERS, &format!("{decoder}{BOUND}"));
+        (stage.streaming(), stage)
+    });
+    for (_, stage) in &started {
+        stage.pg.sql(&format!("drop table orders; {ORDERS} partition by range (id)"));
+    }
+    for (mut daemon, stage) in started {
+        stage.reason(&mut daemon, "partition_root");
+        daemon.stop();
+    }
 }

@@ -66,6 +66,7 @@ fn options(plan: &CapturePlan, saved: Option<CaptureState>) -> SetupOptions {
         streaming: plan.streaming,
         binary: plan.binary,
         row_keys: plan.routing.partition_by == PartitionBy::Identity,
+        known: saved.iter().flat_map(|entry| entry.tables.clone()).collect(),
         database: saved.map(|entry| entry.database),
         saved: position,
         check: true,

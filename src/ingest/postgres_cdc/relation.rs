@@ -116,7 +116,7 @@ impl Relations {
         self.places.clear();
     }
 
-    /// Before the first description: what is owed under names that are not configured.
+    /// What is owed under names that are not configured, for descriptions to come.
     pub fn owe(&mut self, claims: Claims) {
         self.claims = claims;
     }

@@ -310,6 +310,7 @@ impl Setup {
                 ));
             }
         }
+        found.extend(names::disputes(&self.tables, &self.options));
         found.extend(judge::row_keys(&self.tables, &self.options));
         self.note(found)?;
         let lines = self.options.decoder == Decoder::TestDecoding;

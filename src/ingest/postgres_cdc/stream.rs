@@ -146,7 +146,7 @@ impl Stream {
         files
     }
 
-    /// Before the first message of a connection: the tables of [`super::lineage::review`].
+    /// The tables that were captured ([`super::lineage`]), for each connection and when they grow.
     pub fn remember(&mut self, known: &[KnownTable]) {
         let has_oids = self.options.decoder == Decoder::PgOutput;
         self.relations.owe(Claims::new(known, &self.options.facts, has_oids));

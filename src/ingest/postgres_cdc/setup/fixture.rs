@@ -202,15 +202,15 @@ impl Fake {
 
     /// What became of the tables.
     fn names(&self) -> Vec<Rows> {
-        let columns = ["schema", "name", "now_schema", "now_name", "is_there", "is_published"];
+        let columns = ["schema", "name", "now_schema", "now_name", "holder", "is_published"];
         let flag = |flag: bool| if flag { "t" } else { "f" }.to_owned();
         let names = self.tables.iter().map(|table| {
             let name = |column| table.iter().find(|(c, _)| *c == column).map(|(_, v)| v.clone());
-            let [schema, name] = ["schema", "name"].map(name);
+            let [schema, name, oid] = ["schema", "name", "oid"].map(name);
             let is_published = self.publications.is_empty()
                 || self.published.iter().any(|row| row[1] == schema && row[2] == name);
-            let flags = [true, is_published].map(flag).map(Some);
-            [schema.clone(), name.clone(), schema, name].into_iter().chain(flags).collect()
+            let rest = [oid, Some(flag(is_published))];
+            [schema.clone(), name.clone(), schema, name].into_iter().chain(rest).collect()
         });
         rows(&columns, names.collect())
     }

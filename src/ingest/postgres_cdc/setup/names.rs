@@ -1,11 +1,12 @@
 //! Whether the tables that are captured still are those that set-up found. The server says nothing
 //! when one of them leaves the publication: its rows just do not come any more.
 
-use super::facts::{Answer, Record};
+use super::facts::{Answer, Record, Table};
 use super::finding::Finding;
-use super::{judge, sql};
+use super::{SetupOptions, judge, sql};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
+use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 
 /// The tables that the configuration names, and by what their changes come.
@@ -22,7 +23,7 @@ pub struct Names<'a> {
 /// A table whose rows do not come any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Missed {
-    /// The server does not send them.
+    /// The server does not send them, or as those of its partitions.
     Unpublished(Finding),
     /// It sends them under a name that is not configured.
     Renamed {
@@ -51,12 +52,27 @@ impl Names<'_> {
         Ok(found.into_iter().flatten().next())
     }
 
+    /// The tables that have the configured names now, in a log that ends at `as_of`.
+    pub fn holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
+        let found = Answer::new("captured tables", answer).read(|row| {
+            let TableName { schema, name } = row.table("schema", "name")?;
+            let (since, custody) = (as_of.0, Custody::Captured);
+            Ok(row.optional("holder")?.map(|oid| KnownTable { oid, schema, name, since, custody }))
+        })?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
     fn judge(&self, row: Record<'_>) -> Result<Option<Missed>, Finding> {
         let table = row.table("schema", "name")?;
         let now = row.value("now_name").map(|_| row.table("now_schema", "now_name")).transpose()?;
         let now = now.filter(|now| !self.tables.includes(&now.schema, &now.name));
+        let is_published = row.flag("is_published")?;
+        let comes_as_root = is_published && self.decoder == Decoder::PgOutput;
+        if row.value("is_partitioned") == Some("t") && !comes_as_root {
+            return Ok(Some(Missed::Unpublished(partitioned(&table))));
+        }
         // One that was dropped has no rows to miss.
-        if row.flag("is_there")? && !row.flag("is_published")? {
+        if row.value("holder").is_some() && !is_published {
             return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
         }
         // pgoutput tells of a new name with the first row that comes under it.
@@ -74,4 +90,32 @@ impl Names<'_> {
         );
         finding
     }
+}
+
+fn partitioned(table: &TableName) -> Finding {
+    Finding::refusal(
+        "partition_root",
+        format!("{table} is partitioned, and its changes do not come under its name"),
+        "pgoutput and a publication that has it, with publish_via_partition_root = true",
+        "make it so or name the partitions in `tables`; then restart the source, and copy by hand \
+         what was written to it in between",
+    )
+}
+
+/// For `tidegate check`: tables for which the capture has stopped, and that nobody asks for yet.
+pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
+    let is_open = |known: &&KnownTable| {
+        known.custody == Custody::Disputed
+            && options.tables.includes(&known.schema, &known.name)
+            && tables.iter().all(|table| table.oid != known.oid)
+    };
+    let finding = |KnownTable { oid, schema, name, .. }: &KnownTable| {
+        Finding::refusal(
+            "table_renamed",
+            format!("the capture has stopped for the table that was {schema}.{name}"),
+            "its present name in `tables`",
+            format!("name it (SELECT {oid}::regclass), or leave its rows out with --accept-gap"),
+        )
+    };
+    options.known.iter().filter(is_open).map(finding).collect()
 }

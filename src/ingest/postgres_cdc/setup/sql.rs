@@ -221,11 +221,13 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     format!(
         "WITH known (id, schema, name) AS (VALUES {}) \
          SELECT k.id, k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
-         EXISTS (SELECT FROM pg_catalog.pg_class t JOIN pg_catalog.pg_namespace s \
-         ON s.oid = t.relnamespace WHERE s.nspname = k.schema AND t.relname = k.name) AS is_there, \
+         t.oid AS holder, t.relkind = 'p' AS is_partitioned, \
          {is_published} AS is_published \
          FROM known k LEFT JOIN pg_catalog.pg_class c ON c.oid = k.id \
-         LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace ORDER BY 2, 3",
+         LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+         LEFT JOIN pg_catalog.pg_namespace s ON s.nspname = k.schema \
+         LEFT JOIN pg_catalog.pg_class t ON t.relnamespace = s.oid AND t.relname = k.name \
+         ORDER BY 2, 3",
         tables.join(", ")
     )
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::finding::{Finding, Refusal};
 use super::resume::{Gap, Saved};
+use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, RoutingPlan, TableName, Tables};
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::test_lines::TableFact;
@@ -41,6 +42,8 @@ pub struct SetupOptions {
     pub accept_gap: bool,
     /// Look only.
     pub check: bool,
+    /// The saved tables, for a check: a start learns of them from the stream.
+    pub known: Vec<KnownTable>,
     /// How long another client of the slot is waited for, beyond wal_sender_timeout.
     pub active_slack: Duration,
     /// After which time somebody looks who holds a new slot up.
@@ -67,6 +70,7 @@ impl SetupOptions {
             saved: None,
             accept_gap: false,
             check: false,
+            known: Vec::new(),
             active_slack: Duration::from_secs(10),
             create_patience: Duration::from_secs(10),
             create_looks: 30,

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{Capture, Stage};
 use crate::batch::FeedId;
-use crate::config::{Decoder, PartitionBy};
+use crate::config::PartitionBy;
 use crate::ingest::postgres_cdc::confirm::ConfirmOptions;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::setup::{
@@ -331,7 +331,7 @@ impl Capture {
         }
         self.sessions.named_at = Some(position.end_lsn);
         // Its lines would not tell that a table was renamed while nobody read: that is asked first.
-        if self.spec.plan.decoder == Decoder::TestDecoding && !self.entry.tables.is_empty() {
+        if self.reads_lines() && !self.entry.tables.is_empty() {
             (self.sessions.named_at, self.sessions.watch_at) = (None, ctx.now.mono);
         }
         self.progress.streaming(ConfirmOptions::new(timeout), wal_end, ctx.now.mono);
@@ -357,6 +357,8 @@ impl Capture {
                 session.state = State::Up(info);
                 if let Some(confirm) = self.progress.confirm.as_mut().filter(|_| is_query) {
                     confirm.server_runs();
+                    // At once: whatever ended the last session may end idle ones.
+                    self.sessions.watch_at = ctx.now.mono;
                 }
                 if matches!(self.stage, Stage::Dialling) {
                     self.dial(ctx);
@@ -400,7 +402,7 @@ impl Capture {
                     self.stream_refused(ctx, &error);
                 }
             }
-            Some(Asked::Names) => self.named(ctx, &answer.unwrap_or_default()),
+            Some(Asked::Names) => self.named(ctx, answer),
             Some(Asked::Wal) => {
                 let wal = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
                 self.watched(ctx, wal);

@@ -203,6 +203,14 @@ impl Sink {
         Ok(bound)
     }
 
+    /// The routing columns that a table had are expected under its new name too.
+    pub fn renamed(&mut self, was: (&str, &str), (schema, name): (&str, &str)) {
+        let had = self.outlet.routed().find(|(table, _)| (&*table.0, &*table.1) == was);
+        let has = had.map(|(_, columns)| ((schema.to_owned(), name.to_owned()), columns));
+        self.outlet.remember(has);
+        self.rerouted = true;
+    }
+
     /// What tables are routed by, if that has to be saved. A row whose position is on disk was
     /// bound before, so its table is there as well.
     pub fn rerouted(&mut self) -> Option<Vec<RoutedTable>> {

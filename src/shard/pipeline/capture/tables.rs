@@ -1,13 +1,15 @@
 //! Tables that change their names or leave the publication (P6, G7): what is remembered of them
 //! with the position, and how a capture stops for one. The rules are those of [`lineage`].
 
+use hashbrown::HashSet;
+
 use super::{Capture, Stage};
-use crate::batch::Custody;
-use crate::config::CapturePlan;
-use crate::ingest::postgres_cdc::setup::{Missed, Names};
+use crate::batch::{Custody, KnownTable};
+use crate::config::{CapturePlan, Decoder};
+use crate::ingest::postgres_cdc::setup::{Finding, Missed, Names};
 use crate::ingest::postgres_cdc::{SetupDone, lineage};
-use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
+use crate::pg_wire::{Lsn, ServerError};
 use crate::shard::pipeline::feed::{Ctx, condition};
 use crate::shard::reason;
 
@@ -21,23 +23,58 @@ impl Capture {
 
     /// Remembers those that set-up found, and lets go of what the operator accepts to miss. Gives
     /// whether anything changed.
-    pub(super) fn review_tables(&mut self, ctx: &Ctx<'_>, done: &SetupDone) -> bool {
-        let before = self.entry.tables.clone();
+    pub(super) fn review_tables(&mut self, ctx: &mut Ctx<'_>, done: &SetupDone) -> bool {
+        let has_met = !self.sink.met.is_empty();
         self.meet_tables();
-        let (known, durable) = (&mut self.entry.tables, self.progress.durable.end_lsn);
-        lineage::review(known, &self.spec.plan.tables, &done.facts, durable);
-        let mut released = Vec::new();
-        for table in known {
-            if self.spec.accept_gap && table.custody == Custody::Disputed {
-                table.custody = Custody::Released;
-                released.push(format!("{}.{}", table.schema, table.name));
+        let before = self.entry.tables.clone();
+        let durable = self.progress.durable.end_lsn;
+        lineage::review(&mut self.entry.tables, &self.spec.plan.tables, &done.facts, durable);
+        for was in &before {
+            let now = done.facts.iter().find(|fact| fact.oid == was.oid);
+            let new_name = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));
+            let is_left_out = match (was.custody, now) {
+                (Custody::Disputed, None) => self.release(was),
+                // It has its name back, and lines under the other one are not known as its own.
+                (Custody::Disputed, Some(_)) => new_name.is_none() && self.reads_lines(),
+                _ => false,
+            };
+            if is_left_out {
+                let why =
+                    format!("rows of what was {}.{}, under another name", was.schema, was.name);
+                self.missing(ctx, done.start_at, done.wal_end, why);
+            }
+            if let (Custody::Captured | Custody::Disputed, Some(now)) = (was.custody, new_name) {
+                self.succeed(ctx, was, &now.schema, &now.name);
             }
         }
-        for was in released {
-            let why = format!("rows of the table that was {was}, and all its later ones");
-            self.missing(ctx, done.start_at, done.wal_end, why);
+        has_met || before != self.entry.tables
+    }
+
+    /// Whether a disputed table is let go: by `--accept-gap`, or with its configured name.
+    fn release(&mut self, was: &KnownTable) -> bool {
+        match self.entry.tables.iter_mut().find(|table| *table == was) {
+            Some(table) if self.spec.accept_gap => {
+                table.custody = Custody::Released;
+                true
+            }
+            kept => kept.is_none(),
         }
-        before != self.entry.tables
+    }
+
+    /// A table is captured under a new name.
+    fn succeed(&mut self, ctx: &mut Ctx<'_>, was: &KnownTable, schema: &str, name: &str) {
+        self.sink.renamed((&was.schema, &was.name), (schema, name));
+        let mut text = format!("{}.{} is captured as {schema}.{name} now", was.schema, was.name);
+        if self.reads_lines() {
+            text += "; test_decoding passed over what it read under that name before: unless the \
+                     daemon was stopped for the rename, copy those rows by hand";
+        }
+        self.note(ctx, self.reads_lines(), text);
+    }
+
+    /// The decoder names tables, and does not tell their numbers.
+    pub(super) fn reads_lines(&self) -> bool {
+        self.spec.plan.decoder == Decoder::TestDecoding
     }
 
     /// Stops for a table that has a name which is not configured.
@@ -57,13 +94,26 @@ impl Capture {
     }
 
     /// The database has said what the tables are called now.
-    pub(super) fn named(&mut self, ctx: &mut Ctx<'_>, answer: &[Rows]) {
+    pub(super) fn named(&mut self, ctx: &mut Ctx<'_>, answer: Result<Vec<Rows>, ServerError>) {
         if !matches!(self.stage, Stage::Streaming) {
             return;
         }
+        let read = answer.map_err(|error| error.to_string());
+        let missed = match read
+            .and_then(|rows| self.read_names(ctx, &rows).map_err(|odd| odd.to_string()))
+        {
+            Ok(missed) => missed,
+            Err(why) => {
+                let detail = format!("query_failed: asking what the tables are called: {why}");
+                return match self.sessions.named_at {
+                    Some(_) => self.note(ctx, true, detail),
+                    None => self.hold(ctx, reason::CAPTURE_WAITING, detail),
+                };
+            }
+        };
         let position = Lsn(self.entry.end_lsn);
         let sure_until = self.sessions.named_at.replace(position);
-        match self.names().missed(answer).ok().flatten() {
+        match missed {
             Some(Missed::Unpublished(finding)) => self.refused(ctx, &finding),
             Some(Missed::Renamed { oid, was, now }) => {
                 let mut detail =
@@ -75,7 +125,33 @@ impl Capture {
                 }
                 self.dispute(ctx, oid, detail);
             }
+            None if self.reads_lines() => self.dispute_dropped(ctx),
             None => {}
+        }
+    }
+
+    /// Remembers tables that have taken a configured name since set-up.
+    fn read_names(&mut self, ctx: &mut Ctx<'_>, rows: &[Rows]) -> Result<Option<Missed>, Finding> {
+        let known: HashSet<u32> = self.entry.tables.iter().map(|table| table.oid).collect();
+        let mut holders = Names::holders(rows, self.progress.wal_end)?;
+        holders.retain(|holder| !known.contains(&holder.oid));
+        if !holders.is_empty() {
+            self.sink.met.extend(holders);
+            self.meet_tables();
+            self.touch(ctx);
+            if let Some(stream) = &mut self.intake.stream {
+                stream.remember(&self.entry.tables);
+            }
+        }
+        self.names().missed(rows)
+    }
+
+    /// A disputed table of which the database says nothing is dropped; its lines may still come.
+    fn dispute_dropped(&mut self, ctx: &mut Ctx<'_>) {
+        let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
+        if let Some(KnownTable { oid, schema, name, .. }) = disputed {
+            let detail = format!("{schema}.{name} was renamed, and is dropped by now");
+            self.dispute(ctx, *oid, detail);
         }
     }
 }

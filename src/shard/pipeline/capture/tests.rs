@@ -516,6 +516,29 @@ fn a_table_that_leaves_the_publication_stops_the_capture_with_the_statement_that
 }
 
 #[test]
+fn tables_are_looked_at_although_no_session_may_stay_idle() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.db.published.clear();
+    let event = PgEvent::Down(PgConnError::Lost("idle".into()));
+    world.events.push(Event::Pg { conn: PgConnId(0), event });
+    world.run();
+    world.pass(3_000);
+    assert_eq!(world.reason(0), "table_not_published");
+}
+
+#[test]
+fn a_new_table_under_the_name_is_owed_before_it_had_a_row() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.db.tables[0].iter_mut().find(|(name, _)| *name == "oid").expect("a number").1 =
+        "9".into();
+    world.pass(10_000);
+    let renamed = [wire::relation(None, 9, "public", "old", b'd', &[]), wire::insert(None, 9, &[])];
+    let [table, row] = renamed.map(|body| wire::data(Lsn(0), &body));
+    world.bring(0, &[begin(0x5800), table, row]);
+    assert_eq!(world.reason(0), "table_renamed");
+}
+
+#[test]
 fn rows_under_another_name_are_held_and_the_position_stays() {
     let mut world = World::streaming(&plan("shop", ""));
     let renamed = wire::relation(None, OID, "public", "orders_old", b'd', &[("id", 23, true)]);
