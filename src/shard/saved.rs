@@ -105,12 +105,25 @@ pub fn source_start(
         shard,
         generation: saved.generation,
         saved_at: now.0,
-        feeds: carried.get(&shard).cloned().unwrap_or_default(),
+        feeds: kept(&saved.feeds, &files, shard, home),
         captures: Vec::new(),
     });
     saved.moved = moved.collect();
     saved.carried = carried.into_iter().collect();
     SourceStart::Ready(saved)
+}
+
+/// What is written for a shard that feeds move to. A kill may come before the next such file, so
+/// the feeds that leave it stay in it until its first own save.
+fn kept(
+    feeds: &[FeedState],
+    files: &[&SourceState],
+    shard: u16,
+    home: impl Fn(&FeedState) -> Option<u16>,
+) -> Vec<FeedState> {
+    let old = files.iter().find(|file| file.shard == shard);
+    let leaves = |feed: &FeedState| old.is_some_and(|file| file.feeds.contains(feed));
+    feeds.iter().filter(|feed| home(feed) == Some(shard) || leaves(feed)).cloned().collect()
 }
 
 /// How a capture starts.
@@ -288,6 +301,18 @@ mod tests {
         let [moved] = &saved.moved[..] else { panic!("{:?}", saved.moved) };
         assert_eq!((moved.shard, moved.generation), (1, 5));
         assert_eq!(moved.feeds, [entry(1, 5), entry(3, 2)]);
+    }
+
+    #[test]
+    fn a_kill_between_the_files_of_moved_feeds_loses_none_s4() {
+        let plan = plan(OnCorruptState::Fail);
+        let old = |shard: u16| vec![entry(shard.into(), 1), entry(u32::from(shard) + 2, 1)];
+        let mut found = vec![file(0, 4, old(0)), file(1, 4, old(1))];
+        for moved in ready(start(&plan, &found, 3)).moved {
+            found.retain(|file| file.shard != moved.shard);
+            found.push(file(moved.shard, moved.generation, moved.feeds));
+            assert_eq!(ready(start(&plan, &found, 3)).feeds.len(), 4);
+        }
     }
 
     #[test]
