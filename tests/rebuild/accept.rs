@@ -47,6 +47,25 @@ fn a_foreign_writer_is_refused_and_accepting_its_tail_goes_on_behind_it() {
 }
 
 #[test]
+fn a_batch_between_foreign_messages_is_not_copied_again_unsaid_m6() {
+    let pair = Pair::start();
+    for (behind, named) in [(1, 150), (40, 150), (40, 100)] {
+        let rig = Rig::copied(&pair, 1, 100);
+        rig.write_all(100..200);
+        rig.write_foreign(0, 1);
+        rig.write(&*pair.down, 0, 100..150);
+        rig.write_foreign(0, behind);
+        let refused = &rig.rebuild(&["--yes", "--json"]).exits(1).json()["partitions"][0];
+        assert_eq!(refused["candidates"], serde_json::json!([150]), "{refused:#}");
+        assert!(text(&refused["advice"]).contains("--accept-tail 150"), "{refused:#}");
+        let accepted = &rig.accept(named).exits(0).json()["partitions"][0];
+        assert_eq!(accepted["gap"], Value::Null);
+        let repeats = ["first", "last"].map(|end| accepted["repeats"][end].as_u64());
+        assert_eq!(repeats, if named == 100 { [Some(100), Some(149)] } else { [None; 2] });
+    }
+}
+
+#[test]
 fn an_upstream_that_lost_its_tail_and_grew_again_is_gone_on_with_where_both_sides_agree() {
     let test =
         "an_upstream_that_lost_its_tail_and_grew_again_is_gone_on_with_where_both_sides_agree";

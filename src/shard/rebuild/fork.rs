@@ -44,6 +44,11 @@ impl Fork {
         self.equal = is_equal.map(|_| at);
     }
 
+    /// The destination offset from which on nothing equals its counterpart.
+    pub fn parted(&self) -> u64 {
+        self.high
+    }
+
     /// The first destination offset behind the newest message that both sides have; `None` if no
     /// message right before it could be compared.
     pub fn found(&self) -> Option<u64> {

@@ -8,18 +8,21 @@
 //!
 //! [`matching`] finds the place in what goes by, [`entry`] makes the state of it. A tail that
 //! stands nowhere upstream, and a place that the operator names, are measured by the [`fork`], if a
-//! saved mapping tells which messages belong together. Memory is one reply, the fingerprints of the
-//! tail, and nothing that grows with the log. A reply that cannot be right (a log without the
-//! messages it counts, a jump) is asked for again on a new connection; a jump that stays is a hole.
+//! saved mapping tells which messages belong together, and by what [`sift`] finds of the copy
+//! behind it. Memory is a reply of each side, and nothing that grows with the log. A reply that
+//! cannot be right (a log without the messages it counts, a jump) is asked for again on a new
+//! connection; a jump that stays is a hole.
 
 pub mod entry;
 pub mod fork;
 pub mod matching;
 mod refusal;
+pub mod sift;
 
 use self::fork::Fork;
 use self::matching::{Matcher, Place};
 pub use self::refusal::Refusal;
+use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
@@ -98,7 +101,7 @@ pub enum Verdict {
         end: u64,
         /// Next upstream offset to copy.
         position: u64,
-        /// The upstream offset up to which both sides hold the same, if that could be seen.
+        /// The upstream offset up to which the destination holds the copy, if that could be seen.
         agreed: Option<u64>,
     },
     /// No position follows from what both sides show.
@@ -119,6 +122,7 @@ pub struct Search {
     /// Which offsets belonged together when the partition was saved.
     map: Option<OffsetMap>,
     fork: Fork,
+    sift: Sift,
     /// The destination's message whose counterpart is asked for.
     copy: Option<Fingerprint>,
     /// Next offset to read, on the side that is being read.
@@ -150,6 +154,8 @@ enum Stage {
     Copy,
     /// Its counterpart.
     Original,
+    /// What a side holds behind the fork.
+    Sift(Side),
 }
 
 impl Search {
@@ -166,6 +172,7 @@ impl Search {
             matcher: Matcher::new(Vec::new()),
             map,
             fork: Fork::default(),
+            sift: Sift::default(),
             copy: None,
             cursor: 0,
             first: None,
@@ -184,7 +191,9 @@ impl Search {
             Stage::End | Stage::UpstreamEnd => (PollFrom::Last, 1),
             // A log that begins above 0 must say so by itself.
             Stage::Scan if self.cursor == 0 && self.jump.is_some() => (PollFrom::First, self.count),
-            Stage::Tail | Stage::Scan => (PollFrom::Offset(self.cursor), self.count),
+            Stage::Tail | Stage::Scan | Stage::Sift(_) => {
+                (PollFrom::Offset(self.cursor), self.count)
+            }
             Stage::Copy | Stage::Original => (PollFrom::Offset(self.cursor), 1),
         };
         Ask { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
@@ -207,6 +216,7 @@ impl Search {
             Stage::UpstreamEnd => self.upstream_end(polled, &records),
             Stage::Scan => self.scanned(polled, &records),
             Stage::Copy | Stage::Original => self.one(&records),
+            Stage::Sift(side) => self.sifted(side, polled, &records),
         }
     }
 
@@ -233,6 +243,7 @@ impl Search {
         match self.stage {
             Stage::End | Stage::Tail | Stage::Copy => Side::Destination,
             Stage::UpstreamEnd | Stage::Scan | Stage::Original => Side::Upstream,
+            Stage::Sift(side) => side,
         }
     }
 
@@ -363,17 +374,55 @@ impl Search {
             }
             self.fork.saw(Some(false));
         }
-        let agreed = self.fork.found().and_then(|at| Some((at, self.counterpart(at)?)));
-        let end = self.end;
-        Step::Done(match (self.accept, agreed) {
-            (Some(position), agreed) => {
-                Verdict::Accepted { end, position, agreed: agreed.map(|(_, position)| position) }
-            }
-            (None, Some((at, position))) => {
-                Verdict::Refused(Refusal::Forked { end, position, surplus: end - at })
-            }
-            (None, None) => Verdict::Refused(self.nowhere()),
-        })
+        let at = self.fork.parted();
+        let Some(position) = self.counterpart(at) else { return self.conclude() };
+        self.sift = Sift::new(at, position);
+        self.sift_next()
+    }
+
+    fn sift_next(&mut self) -> Step {
+        let Some((side, from)) = self.sift.wants(self.end, self.upstream_end) else {
+            return self.conclude();
+        };
+        (self.cursor, self.jump) = (from, None);
+        self.enter(Stage::Sift(side))
+    }
+
+    /// Messages behind the fork. What a side has no more ends the search.
+    fn sifted(&mut self, side: Side, polled: &Polled, records: &[Record]) -> Step {
+        let from = self.cursor;
+        let end = if side == Side::Upstream { self.upstream_end } else { self.end };
+        let Some(first) = records.first().map(Record::first_offset) else {
+            return self.again(format!("no message from offset {from} on"));
+        };
+        if first > from && self.jump.replace((from, first)) == Some((from, first)) {
+            return self.conclude();
+        }
+        if first != from {
+            return self.again(format!("a jump from offset {from} to {first}"));
+        }
+        let messages = records.iter().flat_map(Record::messages).zip(from..end);
+        let unbroken = messages.take_while(|(message, offset)| message.offset == *offset);
+        self.sift.read(side, unbroken.map(|(message, _)| fingerprint(&message)).collect());
+        self.adapt(polled);
+        self.sift_next()
+    }
+
+    fn conclude(&self) -> Step {
+        let (end, at, Sift { position, met, .. }) = (self.end, self.fork.parted(), &self.sift);
+        let agreed = (self.fork.found().is_some() || *met > 0).then_some(*position);
+        if let Some(position) = self.accept {
+            return Step::Done(Verdict::Accepted { end, position, agreed });
+        }
+        // A batch behind a hole: going on before it would copy it twice.
+        let has_later = self.matcher.nearest().is_some_and(|near| {
+            near.offset >= *position && self.tail.get(near.index).is_some_and(|it| it.0 >= at)
+        });
+        Step::Done(Verdict::Refused(match (agreed.filter(|_| !has_later), *met) {
+            (None, _) => self.nowhere(),
+            (Some(position), 0) => Refusal::Forked { end, position, surplus: end - at },
+            (Some(position), met) => Refusal::Mingled { end, at, position, met },
+        }))
     }
 
     /// The upstream offset that belongs at this one of the destination.
@@ -446,7 +495,9 @@ impl Search {
     }
 
     fn no_answer(&self, why: String) -> Step {
-        if let (Some(position), Stage::Copy | Stage::Original) = (self.accept, self.stage) {
+        if let (Some(position), Stage::Copy | Stage::Original | Stage::Sift(_)) =
+            (self.accept, self.stage)
+        {
             // Only the records of what is skipped or repeated depend on it.
             return Step::Done(Verdict::Accepted { end: self.end, position, agreed: None });
         }

@@ -38,6 +38,22 @@ pub enum Refusal {
         /// Messages that the destination alone has.
         surplus: u64,
     },
+    /// The copy went on among messages that are none of it.
+    #[error(
+        "from offset {at} to its end at offset {end} the destination holds {met} messages of the \
+         copy, those up to upstream offset {}, among {} others",
+        .position - 1, .end - .at - .met
+    )]
+    Mingled {
+        /// Where the destination ends.
+        end: u64,
+        /// Destination offset of the first other message.
+        at: u64,
+        /// The first upstream offset that is not among them.
+        position: u64,
+        /// Messages of the copy from `at` on.
+        met: u64,
+    },
     /// More than one place.
     #[error(
         "the destination, which ends at offset {end}, could belong to two places upstream: \
@@ -100,6 +116,10 @@ impl Refusal {
                 "if upstream lost its last messages in a crash, or others wrote to the \
                  destination, go on there with --accept-tail {position}: what upstream has from \
                  there on comes behind what the destination holds, and nothing is copied twice"
+            ),
+            Refusal::Mingled { position, .. } => format!(
+                "stop whoever else writes there, and go on behind what was copied with \
+                 --accept-tail {position}"
             ),
             Refusal::TwoPlaces { first, second, .. } => format!(
                 "compare more of both sides, then name the right one: --accept-tail {} or \

@@ -436,6 +436,23 @@ fn what_a_destination_ends_with_says_more_than_where_both_sides_part() {
 }
 
 #[test]
+fn what_was_copied_among_foreign_messages_counts_as_copied() {
+    let (up, map) = (Shown::of(10, 0..3_000), || Some(OffsetMap::starting(0, 0)));
+    for (at, position, foreign) in [(100, 150, 1), (100, 2_900, 700), (0, 50, 20), (9, 3_000, 20)] {
+        let others = || 9_000..9_000 + foreign;
+        let down = Shown::of(7, (0..at).chain(others()).chain(at..position).chain(others()));
+        let (end, met) = (down.next, position - at);
+        let refused = refusal(known(&up, &down, None, map()).0);
+        assert_eq!(refused, Refusal::Mingled { end, at, position, met });
+        let accepted = Verdict::Accepted { end, position: at, agreed: Some(position) };
+        assert_eq!(known(&up, &down, Some(at), map()).0, accepted);
+    }
+    let behind_a_hole = Shown::of(7, (0..90).chain(100..150).chain([9_000]));
+    let refused = refusal(known(&up, &behind_a_hole, None, map()).0);
+    assert!(refused.advice().contains("--accept-tail 150"), "{refused}");
+}
+
+#[test]
 fn the_operators_place_is_taken_where_upstream_has_it() {
     let (up, down) = (Shown::of(1, 0..40), Shown::of(1, 900..930));
     for position in [0, 17, 40] {

@@ -153,7 +153,9 @@ impl Outcome {
                 self.advice = refusal.advice();
                 self.end = end_in(&refusal);
                 self.candidates = candidates(&refusal);
-                if let Refusal::Forked { position, .. } = refusal {
+                if let Refusal::Forked { position, .. } | Refusal::Mingled { position, .. } =
+                    refusal
+                {
                     self.agreed = Some(position);
                 }
             }
@@ -323,6 +325,7 @@ fn end_in(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::Nowhere { end, .. }
         | Refusal::Forked { end, .. }
+        | Refusal::Mingled { end, .. }
         | Refusal::TwoPlaces { end, .. }
         | Refusal::TooFew { end, .. } => Some(*end),
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => None,
@@ -334,7 +337,7 @@ fn candidates(refusal: &Refusal) -> Vec<u64> {
         Refusal::Nowhere { nearest, .. } => {
             nearest.iter().map(|nearest| nearest.offset + 1).collect()
         }
-        Refusal::Forked { position, .. } => vec![*position],
+        Refusal::Forked { position, .. } | Refusal::Mingled { position, .. } => vec![*position],
         Refusal::TwoPlaces { first, second, .. } => vec![first.offset + 1, second.offset + 1],
         Refusal::TooFew { place, .. } => vec![place.offset + 1],
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => Vec::new(),

@@ -1,0 +1,60 @@
+//! What the destination holds of the copy behind the place where both sides part.
+//!
+//! ```text
+//! destination  a b c │ X d e f Y Z        others wrote while the mirror ran
+//! upstream     a b c │ d e f g h …        the copy goes on with `g`
+//! ```
+//!
+//! The destination goes by once; each of its messages is the next one upstream, or none of the
+//! copy. Kept are the fingerprints of one reply of each side.
+
+use std::collections::VecDeque;
+
+use super::Side;
+use crate::batch::Fingerprint;
+
+/// Both logs, read on from where they part.
+#[derive(Debug, Default)]
+pub struct Sift {
+    /// Next destination offset to judge.
+    at: u64,
+    /// First upstream offset that was not met.
+    pub position: u64,
+    /// Messages of the copy that were met.
+    pub met: u64,
+    copies: VecDeque<Fingerprint>,
+    originals: VecDeque<Fingerprint>,
+}
+
+impl Sift {
+    /// Upstream offset `position` belongs at destination offset `at`, and is not there.
+    pub fn new(at: u64, position: u64) -> Sift {
+        Sift { at, position, ..Sift::default() }
+    }
+
+    /// Where to read on; `None` at the end of either log.
+    pub fn wants(&self, end: u64, upstream_end: u64) -> Option<(Side, u64)> {
+        (self.at < end && self.position < upstream_end).then_some(match self.originals.front() {
+            None => (Side::Upstream, self.position),
+            Some(_) => (Side::Destination, self.at),
+        })
+    }
+
+    /// The messages that [`Sift::wants`] named.
+    pub fn read(&mut self, side: Side, messages: VecDeque<Fingerprint>) {
+        match side {
+            Side::Upstream => self.originals = messages,
+            Side::Destination => self.copies = messages,
+        }
+        while let Some(original) = self.originals.front()
+            && let Some(copy) = self.copies.pop_front()
+        {
+            self.at += 1;
+            if copy == *original {
+                self.originals.pop_front();
+                self.position += 1;
+                self.met += 1;
+            }
+        }
+    }
+}
