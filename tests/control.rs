@@ -425,6 +425,24 @@ fn a_deleted_destination_stops_its_feeds_or_is_filled_again() {
 }
 
 #[test]
+fn a_destination_deleted_before_its_first_message_is_lost_for_topic_and_feeds_alike() {
+    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    brokers.up.create_topic("shop", "a", 1);
+    let mirror = mirror(&brokers, &["a"]);
+    let daemon = Daemon::start(plan(dir.path(), vec![mirror]), 1, IoDriver::Uring);
+    let is = |status| {
+        let shown = daemon.shown.lock().expect("not poisoned");
+        shown.0.iter().flat_map(|shard| &shard.feeds).any(|feed| feed.condition.status == status)
+    };
+    until("a feed that runs", || is(Status::Running));
+    brokers.down.delete_topic("copy", "a").expect("deleted");
+    until("a feed that stopped", || is(Status::Error));
+    until("the finding", || daemon.finding(Some("a")).is_some_and(|it| it.1 == "destination_lost"));
+    assert!(brokers.down.partitions("copy", "a").is_err(), "nothing was created");
+    assert_eq!(daemon.stop().ended, Ended::Drained);
+}
+
+#[test]
 fn a_destination_replaced_while_idle_is_noticed_before_anything_is_sent_to_it() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
         let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));

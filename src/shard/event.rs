@@ -451,7 +451,7 @@ pub enum FromControl {
         /// Creation time of the destination topic, or why there is none.
         result: Result<u64, String>,
     },
-    /// The destination topic is gone and about to be made again: send nothing more before
+    /// The destination topic is gone, or another one stands in its place: send nothing more before
     /// looking at it anew, and answer [`ToControl::DestinationReleased`].
     ReleaseDestination {
         /// Which feed.
@@ -497,6 +497,8 @@ pub enum ToControl {
     DestinationReleased {
         /// Which feed.
         feed: FeedId,
+        /// Creation time of the topic that it has a position in, if it has one.
+        began_in: Option<u64>,
     },
     /// A message needs more than this shard's share (G6).
     LargeSlotWanted {

@@ -206,8 +206,10 @@ impl Control {
             ToControl::EnsureDestination { feed } => {
                 self.with_machine(feed, |machine, topic| machine.ensure(now, topic, feed));
             }
-            ToControl::DestinationReleased { feed } => {
-                self.with_machine(feed, |machine, topic| machine.released(now, topic, feed));
+            ToControl::DestinationReleased { feed, began_in } => {
+                self.with_machine(feed, |machine, topic| {
+                    machine.released(now, topic, feed, began_in)
+                });
             }
             ToControl::LargeSlotWanted { feed } => {
                 let next = self.large.wanted(shard, feed);

@@ -502,11 +502,11 @@ impl Control {
                     source.ensure(self.clock.now(), topic, feed);
                 }
             }
-            FromShard::Control(ToControl::DestinationReleased { feed }) => {
+            FromShard::Control(ToControl::DestinationReleased { feed, began_in }) => {
                 if let Some(MirrorTopic { source, topic }) = self.mirror_of(feed)
                     && let Some(source) = self.sources.borrow().get(source)
                 {
-                    source.released(self.clock.now(), topic, feed);
+                    source.released(self.clock.now(), topic, feed, began_in);
                 }
             }
             FromShard::Control(ToControl::LargeSlotWanted { feed }) => {

@@ -83,9 +83,9 @@ impl Source {
     }
 
     /// A feed has let go of its destination.
-    pub(super) fn released(&self, now: Now, topic: usize, feed: FeedId) {
+    pub(super) fn released(&self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.released(now, topic, feed);
+            machine.released(now, topic, feed, began_in);
         }
         self.poke();
     }

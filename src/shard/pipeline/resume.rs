@@ -241,7 +241,8 @@ impl Feed {
             self.restart_resume(ctx);
         }
         let feed = self.spec.id;
-        ctx.out.push(Command::Control(ToControl::DestinationReleased { feed }));
+        let began_in = self.started.then_some(self.entry.downstream_created_at);
+        ctx.out.push(Command::Control(ToControl::DestinationReleased { feed, began_in }));
     }
 
     /// The control thread saw another destination topic, or none; a feed that identified it knows

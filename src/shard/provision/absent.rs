@@ -20,14 +20,14 @@ impl Provisioner {
             topic.downstream_created_at = 0;
         }
         if topic.is_untouched() || !topic.ensuring.is_empty() {
-            if self.plan.auto_create && !topic.may_create(now.mono) {
+            if !topic.may_create(now.mono) {
                 if !topic.is_released() {
                     self.outputs.push(Output::Release { topic: index });
                     topic.create_at = now.mono + self.plan.max_retry_interval;
                 }
                 topic.step = Step::FindUpstream;
                 topic.due = topic.create_at;
-                let detail = format!("{detail}; it is made again once nothing is on its way");
+                let detail = format!("{detail}; what is on its way there is waited for");
                 return topic.say(reason::WAITING_DESTINATION, detail, now);
             }
             if self.plan.auto_create {

@@ -183,12 +183,13 @@ impl Provisioner {
         }
     }
 
-    /// A feed has let go of a destination that will be made again.
-    pub fn released(&mut self, now: Now, topic: usize, feed: FeedId) {
+    /// A feed has let go of a destination that is gone. `began_in`: creation time of the topic
+    /// that it has a position in.
+    pub fn released(&mut self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
         let settle = self.settle(Side::Downstream);
         let is_asked = self.asked == Some(topic);
         let Some(topic) = self.topics.get_mut(topic) else { return };
-        topic.released.insert(feed);
+        topic.release(feed, began_in);
         if !topic.is_released() {
             return;
         }
@@ -403,6 +404,10 @@ impl Provisioner {
         if topic.is_another(info.created_at) {
             let created_at = info.created_at;
             self.outputs.push(Output::LookAgain { topic: index, created_at });
+            if !topic.has_begun && self.plan.on_destination_lost == OnDestinationLost::Fail {
+                // They say which one they began in: perhaps in this one, or not at all.
+                self.outputs.push(Output::Release { topic: index });
+            }
         }
         let is_old = changed || now.mono < topic.grow_at;
         let counts = !is_old && self.plan.partitions == Partitions::Preserve;

@@ -43,6 +43,8 @@ pub(super) struct Topic {
     pub(super) added: BTreeSet<u32>,
     /// Partitions that something was copied to, as far as it was told.
     pub(super) copied: BTreeSet<u32>,
+    /// A feed has a position in the destination: saved, or as it said when it let go.
+    pub(super) has_begun: bool,
     /// Partitions from this number on are late (M4): how many there were when the topic was first
     /// started; `None` until it is.
     known_count: Option<u32>,
@@ -141,6 +143,7 @@ impl Topic {
             is_gone: false,
             added: BTreeSet::new(),
             copied: BTreeSet::new(),
+            has_begun: false,
             known_count: None,
             saved_count: None,
             missing_at: None,
@@ -165,6 +168,7 @@ impl Topic {
         self.known_count = self.known_count.max(entry.first_count);
         self.downstream_created_at = self.downstream_created_at.max(entry.downstream_created_at);
         self.seen_created_at = self.downstream_created_at;
+        self.has_begun = true;
         self.added.insert(entry.partition);
         if entry.last.is_some() || entry.counters.messages > 0 {
             self.copied.insert(entry.partition);
@@ -208,6 +212,17 @@ impl Topic {
         at != 0 && at == info.created_at
     }
 
+    /// A feed has let go. The destination that counts is the oldest that one of them began in.
+    pub(super) fn release(&mut self, feed: FeedId, began_in: Option<u64>) {
+        self.released.insert(feed);
+        let known = self.has_begun.then_some(self.downstream_created_at);
+        match known.into_iter().chain(began_in).min() {
+            Some(oldest) => (self.has_begun, self.downstream_created_at) = (true, oldest),
+            None if self.is_released() => self.downstream_created_at = 0,
+            None => {}
+        }
+    }
+
     /// No feed can write to it before it looks at it anew.
     pub(super) fn is_released(&self) -> bool {
         self.released.len() >= self.added.len()
@@ -225,9 +240,9 @@ impl Topic {
         before != 0 && before != created_at && !self.added.is_empty()
     }
 
-    /// Nothing was ever copied there, as far as it was told: that it is gone is nobody's loss.
+    /// No feed has a position there, so none takes it for lost. Certain once it is released.
     pub(super) fn is_untouched(&self) -> bool {
-        self.added.is_empty() || self.saved_count.is_none() && self.copied.is_empty()
+        self.added.is_empty() || !self.has_begun && self.copied.is_empty()
     }
 
     /// Feeds run, and the destination is gone since this look-up.

@@ -85,7 +85,7 @@ fn feeds_are_told_once_that_their_destination_is_gone() {
 }
 
 #[test]
-fn a_topic_that_nothing_was_copied_to_is_made_again() {
+fn a_topic_that_no_feed_began_in_is_made_again() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
         let mut plan = plan(&["a"]);
         plan.on_destination_lost = policy;
@@ -97,11 +97,26 @@ fn a_topic_that_nothing_was_copied_to_is_made_again() {
         world.run(Duration::from_secs(6));
         // A feed may have something on its way there.
         assert_eq!((&world.changes[..], &world.releases[..]), (&[][..], &[0][..]), "{policy:?}");
-        world.machine.released(world.now(), 0, FeedId(0));
-        world.machine.released(world.now(), 0, FeedId(1));
+        world.machine.released(world.now(), 0, FeedId(0), None);
+        world.machine.released(world.now(), 0, FeedId(1), None);
         world.run(Duration::from_secs(61));
         assert_eq!(world.changes, ["stream copy", "topic copy/a x2"], "{policy:?}");
         assert_eq!((world.finding("a"), world.looks.len()), (None, 1), "{policy:?}");
+    }
+}
+
+#[test]
+fn a_replaced_destination_is_lost_only_if_a_feed_began_in_the_old_one() {
+    for began in [[None, None], [None, Some(777)], [Some(200), Some(777)], [Some(200), None]] {
+        let mut world = two_topics(OnDestinationLost::Fail);
+        world.down.put("copy", "a", 2, 777);
+        world.run(Duration::from_secs(6));
+        assert_eq!(world.releases, [1]);
+        for (feed, began_in) in (2..).zip(began) {
+            world.machine.released(world.now(), 1, FeedId(feed), began_in);
+        }
+        world.run(Duration::from_secs(61));
+        assert_eq!(world.finding("a").is_some(), began[0].is_some(), "{began:?}");
     }
 }
 
@@ -161,10 +176,10 @@ fn a_feed_that_refills_gets_its_topic_made_again() {
     world.settle();
     assert_eq!((&world.changes[..], &world.releases[..]), (&[][..], &[0][..]));
     // Nothing is made as long as a feed may still write there, or have something on its way.
-    world.machine.released(world.now(), 0, FeedId(4));
+    world.machine.released(world.now(), 0, FeedId(4), Some(200));
     world.run(Duration::from_secs(10));
     assert_eq!(world.changes, [""; 0]);
-    world.machine.released(world.now(), 0, FeedId(5));
+    world.machine.released(world.now(), 0, FeedId(5), Some(200));
     world.run(Duration::from_millis(1_900));
     assert_eq!(world.changes, [""; 0]);
     world.run(Duration::from_millis(200));
