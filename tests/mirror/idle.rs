@@ -1,5 +1,7 @@
 //! Partitions with nothing to copy are watched together.
 
+use tidegate::shard::event::Failure;
+
 use super::*;
 
 #[test]
@@ -51,5 +53,30 @@ fn idle_topics_of_many_streams_are_all_listed() {
         let at = w.now;
         w.until("woken", |w| copied(w, 0, round + 1));
         assert!(w.now - at <= 400, "{} ms from write to ack", w.now - at);
+    }
+}
+
+#[test]
+fn topics_are_looked_at_one_by_one_while_their_list_fails() {
+    let topic = |number: u32| {
+        let name = TopicName::new("orders", &format!("topic-{number}"));
+        TopicPlan { upstream: name.clone(), downstream: name }
+    };
+    for failure in [Failure::Refused(1), Failure::TimedOut, Failure::Malformed("a name".into())] {
+        let mut w = World::new(MirrorPlan { topics: (0..10).map(topic).collect(), ..plan() });
+        w.lists_fail = Some(failure);
+        w.start_topics();
+        for round in 0..3 {
+            w.run(7 * SECOND);
+            w.write(true, 0, round, 1);
+            let at = w.now;
+            w.until("woken", |w| copied(w, 0, round + 1));
+            assert!(w.now - at <= 200, "{} ms from write to ack", w.now - at);
+        }
+        w.lists_fail = None;
+        w.run(10 * SECOND);
+        let before = w.asked().topics;
+        w.run(10 * SECOND);
+        assert!(w.asked().topics - before <= 10, "the list stands in for them again");
     }
 }

@@ -112,6 +112,10 @@ pub struct World {
     pub poison: Option<&'static [u8]>,
     /// Somebody else writes to the destination: its end says nothing about ours.
     pub foreign: bool,
+    /// Upstream answers every poll without a message, whatever it has.
+    pub withholds: bool,
+    /// How every list of topics ends.
+    pub lists_fail: Option<Failure>,
     pub plan: Arc<MirrorPlan>,
     pub to_control: Vec<ToControl>,
     /// Answers a wish for the large slot at once, as long as nobody holds it.
@@ -165,6 +169,8 @@ impl World {
             latency: 1,
             poison: None,
             foreign: false,
+            withholds: false,
+            lists_fail: None,
             plan: Arc::new(plan),
             to_control: Vec::new(),
             grant_large_slot: false,

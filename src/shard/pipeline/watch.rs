@@ -38,6 +38,9 @@ const NEWS: Duration = Duration::from_millis(200);
 const LIST_REPLY: u64 = 1 << 20;
 /// A stream whose list is longer is looked at topic by topic.
 const LIST_MOST: u64 = 4 << 20;
+/// After so many failed lists in a row the topics are looked at one by one, and the list is tried
+/// every [`ASLEEP`].
+const LIST_TRIES: u32 = 2;
 const NEVER: Millis = Millis(u64::MAX);
 
 /// One watch per source and topic, and one list per source and stream.
@@ -73,12 +76,14 @@ struct Seen {
     size: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct List {
     asked: bool,
     asked_at: Millis,
     /// Bytes to reserve for it; above [`LIST_MOST`] it is not asked for.
     reply: u64,
+    /// In a row.
+    failures: u32,
 }
 
 /// What is due in one stream: topics, each with a feed that can ask.
@@ -195,19 +200,20 @@ impl Pipeline {
     /// Asks for the topics of a stream, unless that is under way; false if it cannot be had.
     fn list(&mut self, now: Now, key: &StreamKey, due: &Due, out: &mut Vec<Command>) -> bool {
         let list = self.watches.lists.entry(key.clone());
-        let list = list.or_insert(List { asked: false, asked_at: Millis(0), reply: LIST_REPLY });
-        if list.reply > LIST_MOST {
+        let list = list.or_insert(List { reply: LIST_REPLY, ..List::default() });
+        let works = list.failures < LIST_TRIES;
+        if list.reply > LIST_MOST || (!works && now.mono < list.asked_at + ASLEEP) {
             return false;
         }
         let feed = due.quiet.first().and_then(|id| self.feeds.get(id));
-        let Some(feed) = feed.filter(|_| !list.asked) else { return true };
+        let Some(feed) = feed.filter(|_| !list.asked) else { return works };
         if self.budget.reserve.borrow_now(feed.spec.id, Use::List, list.reply) {
             (list.asked, list.asked_at) = (true, now.mono);
             let waiter = Waiter { feed: feed.spec.id, round: feed.round, purpose: Purpose::List };
             let topics = Request::Topics { stream: key.1.clone() };
             self.conns.request(feed.up, topics, list.reply, waiter, out);
         }
-        true
+        works
     }
 
     /// What a list showed: topics that changed are looked at now.
@@ -233,9 +239,12 @@ impl Pipeline {
                 list.reply = u64::MAX;
                 return;
             }
-            // Anything else is for the feeds themselves to find out.
-            _ => return,
+            _ => {
+                list.failures = list.failures.saturating_add(1);
+                return;
+            }
         };
+        list.failures = 0;
         let shown: HashMap<&str, Seen> =
             topics.iter().map(|info| (info.name.as_str(), Seen::of(info))).collect();
         for ((source, _), watch) in &mut self.watches.topics {

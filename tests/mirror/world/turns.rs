@@ -276,7 +276,17 @@ impl World {
             self.events.push(Event::Replied { ticket, result: Err(Failure::Lost) });
             return;
         };
-        let (number, outgoing) = link.session.request(request).expect("request");
+        let mut bent = request.clone();
+        match (&mut bent, self.lists_fail.clone()) {
+            (Request::Poll { from, .. }, _) if self.withholds && link.upstream => {
+                *from = PollFrom::Offset(1 << 40);
+            }
+            (Request::Topics { .. }, Some(failure)) => {
+                return self.events.push(Event::Replied { ticket, result: Err(failure) });
+            }
+            _ => {}
+        }
+        let (number, outgoing) = link.session.request(&bent).expect("request");
         let sends = match request {
             Request::Send { .. } => Some(outgoing.parts().skip(1).cloned().collect()),
             _ => None,
