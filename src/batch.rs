@@ -83,14 +83,15 @@ impl Gap {
 }
 
 /// Upstream offsets that were copied before and are copied once more, because the operator said
-/// that the destination ends below them: it may hold them twice.
+/// that the destination ends below them, or because it shows its only message no more: its
+/// consumers may see them twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Repeat {
     /// First repeated upstream offset.
     pub first: u64,
     /// Last repeated upstream offset, inclusive.
     pub last: u64,
-    /// When the operator said so, microseconds since the Unix epoch.
+    /// When that was decided, microseconds since the Unix epoch.
     pub found_at: u64,
 }
 

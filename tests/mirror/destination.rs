@@ -174,3 +174,25 @@ fn a_destination_replaced_while_running_is_lost_and_not_diverged() {
     w.until("stopped", |w| w.feed(0).condition.status == Status::Error);
     assert_eq!(w.feed(0).condition.reason, "destination_lost");
 }
+
+#[test]
+fn a_restart_papers_over_no_foreign_message_m6() {
+    for elsewhere in [Some(3), Some(103), Some(900), None] {
+        let again = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
+        let mut w = world_with(again, 1);
+        copy(&mut w, 100);
+        w.kill();
+        w.foreign = true;
+        w.write(false, 0, 900, 1);
+        w.write(true, 0, 100, 5);
+        if let Some(from) = elsewhere {
+            w.up.core.faults().set(Fault::WrongRange { from }, Scope::polls(), Times::Next(1));
+        } else {
+            w.up.core.log("orders", "events", 0).unwrap().retain_from(100);
+        }
+        w.start(1);
+        w.run(30 * SECOND);
+        let seen = (w.feed(0).condition.reason, w.read(false, 0).len());
+        assert_eq!(seen, ("diverged", 101), "{elsewhere:?}");
+    }
+}

@@ -11,7 +11,7 @@ use tidegate::loopback::{Fault, Scope, Times};
 use tidegate::shard::event::FromControl;
 use tidegate::shard::snapshot::{FeedSnapshot, Status};
 
-use super::{SECOND, plan, world_with};
+use super::{SECOND, copied, plan, world, world_with};
 use crate::world::World;
 
 const FEEDS: u32 = 200;
@@ -328,4 +328,20 @@ fn a_wish_for_the_slot_survives_a_lost_connection_and_is_granted_once() {
     w.start(2);
     until(&mut w, "copied", |w| all(w, |feed| feed.position == 2));
     assert_equal(&mut w, 2);
+}
+
+/// Two such messages fit a poll, and with the one that proves the history they never would.
+#[test]
+fn no_poll_waits_for_more_room_than_there_is_g6() {
+    for size in (60_000..140_000).step_by(10_000) {
+        let mut w = world(1);
+        (w.limit, w.grant_large_slot) = (SHARD_RESERVE + 2 * FEED_SHARE, true);
+        w.kill();
+        w.write_sized(true, 0, &[size; 8]);
+        w.start(1);
+        w.until("copied", |w| copied(w, 0, 8));
+        w.write_sized(true, 0, &[size; 8]);
+        w.cut(false, true);
+        w.until(&format!("copied: {size}"), |w| copied(w, 0, 16));
+    }
 }

@@ -171,6 +171,28 @@ fn a_gap_needs_a_log_that_begins_behind_it_m5() {
     assert_eq!(w.feed(0).counters.gaps, 0);
 }
 
+#[test]
+fn a_log_that_counts_messages_and_shows_none_is_waited_for_m5() {
+    for is_first_start in [false, true] {
+        let mut w = world(1);
+        if is_first_start {
+            w.write(true, 0, 0, 100);
+            w.start(1);
+        } else {
+            copy(&mut w, 100);
+        }
+        w.withholds = true;
+        w.write(true, 0, 100, 100);
+        w.run(300 * SECOND);
+        let feed = w.feed(0);
+        assert!(feed.position <= 100 && feed.gaps.is_empty(), "{feed:?}");
+        w.until("it says so", |w| w.feed(0).condition.reason == "waiting_upstream");
+        w.withholds = false;
+        w.until("copied", |w| copied(w, 0, 200));
+        w.assert_equal(1);
+    }
+}
+
 /// An empty destination says the same whether it lost its only message or retention took it.
 #[test]
 fn a_destination_without_its_only_message_gets_it_again_and_goes_on_m6() {
@@ -200,6 +222,51 @@ fn a_destination_without_its_only_message_gets_it_again_and_goes_on_m6() {
             let feed = w.feed(0);
             assert_eq!(feed.condition.status, Status::Running, "{:?}", feed.condition);
             assert_eq!(feed.counters.gaps, 0);
+            let repeats: Vec<_> = feed.repeats.iter().map(|it| (it.first, it.last)).collect();
+            assert_eq!(repeats, if is_lost { vec![] } else { vec![(0, 0)] });
         }
+    }
+}
+
+/// One message was copied, and the destination shows it no more.
+fn emptied(is_lost: bool, is_upstream: bool) -> World {
+    let mut w = world(1);
+    copy(&mut w, 1);
+    if is_lost {
+        w.down.core.log("orders", "events", 0).unwrap().clear();
+    } else {
+        retain(&mut w, false, 1);
+    }
+    retain(&mut w, true, u64::from(!is_upstream));
+    w.cut(false, true);
+    w
+}
+
+#[test]
+fn the_doubt_about_an_only_message_outlives_connections_acks_and_the_daemon_m6() {
+    for case in 0..16 {
+        let [is_lost, is_upstream, killed, loses_ack] = [1, 2, 4, 8].map(|bit| case & bit > 0);
+        let mut w = emptied(is_lost, is_upstream);
+        if loses_ack {
+            w.down.core.faults().set(Fault::DropReply, Scope::sends(), Times::Next(1));
+        }
+        w.until("believed", |w| w.saved().unwrap().feeds[0].epoch == 1);
+        meanwhile(&mut w, killed, |w| w.cut(false, true));
+        w.write(true, 0, 1, 5);
+        w.until("appended", |w| !w.read(false, 0).is_empty());
+        meanwhile(&mut w, killed, |_| ());
+        w.until(&format!("copied: case {case}"), |w| copied(w, 0, 6));
+        w.write(true, 0, 6, 5);
+        w.until("copied", |w| copied(w, 0, 11));
+        let texts = (u64::from(!is_upstream)..11).map(|n| format!("message {n}"));
+        let expected: Vec<_> = (u64::from(!is_lost)..).zip(texts).collect();
+        assert_eq!(w.read(false, 0), expected, "case {case}");
+        let feed = w.feed(0);
+        assert_eq!(feed.condition.status, Status::Running, "{:?}", feed.condition);
+        let gaps: Vec<_> = feed.gaps.iter().map(|it| (it.first, it.last)).collect();
+        assert_eq!(gaps, vec![(0, 0); usize::from(is_lost && !is_upstream)], "case {case}");
+        let repeats: Vec<_> = feed.repeats.iter().map(|it| (it.first, it.last)).collect();
+        assert_eq!(repeats, vec![(0, 0); usize::from(!is_lost && is_upstream)], "case {case}");
+        assert!(!gaps.is_empty() || feed.counters.messages == 11, "case {case}: {feed:?}");
     }
 }

@@ -47,6 +47,9 @@ impl Feed {
             return self.compared(ctx, Compare { end, position, seen: Vec::new() }, None);
         }
         self.stage = Stage::Comparing(Compare { end, position, seen: Vec::new() });
+        if self.only_message().is_some() {
+            return self.ask_beginning(ctx);
+        }
         let count = u32::try_from(self.compare_count().min(end - ours_from)).unwrap_or(1);
         let from = PollFrom::Offset(end - u64::from(count));
         let poll = self.poll(&self.topic().downstream, from, count);
@@ -115,6 +118,14 @@ impl Feed {
         let Some(records) = self.readable(ctx, polled) else { return };
         let Stage::Comparing(compare) = &self.stage else { return };
         let compare = compare.clone();
+        // Retention shows in later messages than those asked for, never in earlier ones.
+        let asked = compare.seen.first().and_then(|(at, _)| self.map.upstream(*at));
+        if let Some((asked, got)) = asked.zip(records.first().map(Record::first_offset))
+            && got < asked
+        {
+            let detail = format!("asked upstream for offset {asked}, got {got}");
+            return self.hold(ctx, reason::WAITING_UPSTREAM, detail);
+        }
         let mut equal = None;
         for message in records.iter().flat_map(Record::messages) {
             let Some(there) = self.map.downstream(message.offset) else { continue };
@@ -144,6 +155,14 @@ impl Feed {
             let last = compare.seen.last().map(|(_, seen)| *seen);
             return self.compared(ctx, compare, last);
         }
+        let shown = records.first().map_or(0, |first| log_end.saturating_sub(first.first_offset()));
+        if !compare.seen.is_empty() && self.upstream_messages > shown {
+            let since = *self.lag.short_log.get_or_insert(ctx.now.mono);
+            if ctx.now.mono.since(since) < self.spec.plan.reset_grace {
+                let detail = "upstream shows nothing to compare, and fewer messages than it counts";
+                return self.look_later(ctx, reason::WAITING_UPSTREAM, detail);
+            }
+        }
         self.compare_with_saved(ctx, compare);
     }
 
@@ -156,7 +175,9 @@ impl Feed {
         };
         let mut messages = records.iter().flat_map(Record::messages);
         let upstream = messages.find(|message| message.offset == saved.offset);
-        compare.seen.iter().any(is_copy)
+        let has_expired = records.first().is_some_and(|first| first.first_offset() > saved.offset);
+        !has_expired
+            && compare.seen.iter().any(is_copy)
             && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint)
     }
 
@@ -206,6 +227,9 @@ impl Feed {
         let Some(records) = self.readable(ctx, polled) else { return };
         let Stage::Comparing(compare) = &self.stage else { return };
         let compare = compare.clone();
+        if self.only_message().is_some() {
+            return self.beginning(ctx, polled, &records, compare.end);
+        }
         let Some(saved) = self.entry.last else { return };
         let at = self.map.downstream(saved.offset).unwrap_or(0);
         match records.iter().flat_map(Record::messages).find(|message| message.offset == at) {
@@ -277,7 +301,9 @@ impl Feed {
         }
         // An empty log and one that retention took the only message from say the same.
         let known = self.map.downstream(self.entry.position);
-        self.was_emptied = end == 0 && known == Some(1);
+        if end == 0 && known == Some(1) {
+            self.doubt_only_message(ctx, position);
+        }
         // Not the distance upstream: a gap may lie between.
         let known = known.unwrap_or(end);
         if position < self.entry.position {

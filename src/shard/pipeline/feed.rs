@@ -160,8 +160,6 @@ pub(super) struct Feed {
     /// An ack named another offset than expected: the feed stops unless its destination turns out
     /// to be another topic.
     pub divergence: Option<String>,
-    /// The destination said that it is empty where one message was acked: lost, or retained away.
-    pub was_emptied: bool,
     /// Messages that were acked and that the destination did not show later; those that it acks or
     /// shows next are counted already.
     pub missed: u64,
@@ -242,7 +240,6 @@ impl Feed {
             leaving: false,
             short_tail: None,
             divergence: None,
-            was_emptied: false,
             missed: 0,
             lag: Lag::default(),
             upstream_created_at: spec.upstream_created_at,

@@ -48,6 +48,10 @@ impl Feed {
         };
         match earliest {
             Some(earliest) if earliest > cursor => self.expired(ctx, cursor, earliest),
+            None if self.upstream_messages > 0 => {
+                let counted = self.upstream_messages;
+                self.distrust(ctx, format!("no message in a partition that counts {counted}"));
+            }
             // Nothing is left: the log begins where it ends.
             None if found > cursor && end_of_empty_reply(polled) == found => {
                 self.expired(ctx, cursor, found);
@@ -102,17 +106,21 @@ impl Feed {
     pub(super) fn open_gap(&mut self, ctx: &mut Ctx<'_>) {
         let Some(to) = self.gap_to.take() else { return };
         let from = self.entry.position;
-        if to > from {
+        if to > from && !self.lacks_only_message(to) {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
-            self.error(format!("offsets {from} to {} are missing upstream", gap.last));
-            let missing = self.map.newly_missing(&gap);
-            self.entry.record_gap(gap, missing);
-            self.count_gone(missing);
+            self.record_gap(gap, self.map.newly_missing(&gap));
         }
         self.map.push(to, self.writer.next_offset());
         self.entry.position = to;
         self.reader.seek(to, None);
         self.wait_for_start();
         self.save_first(ctx);
+    }
+
+    /// `missing` of its offsets are in no earlier gap.
+    pub(super) fn record_gap(&mut self, gap: Gap, missing: u64) {
+        self.error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
+        self.entry.record_gap(gap, missing);
+        self.count_gone(missing);
     }
 }

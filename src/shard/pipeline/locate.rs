@@ -5,6 +5,7 @@
 //! `latest` nothing stands at it.
 
 use super::conns::Purpose;
+use super::emptied::forget_doubt;
 use super::feed::{Ctx, Feed, Restart, Stage};
 use crate::batch::OffsetMap;
 use crate::config::{InitialOffset, OnNonemptyDestination};
@@ -124,6 +125,7 @@ impl Feed {
         self.restart = Restart::No;
         self.entry.position = start;
         self.entry.last = None;
+        forget_doubt(&mut self.entry, end);
         self.entry.upstream_created_at = self.upstream_created_at;
         self.entry.downstream_created_at = self.downstream_created_at;
         self.settled(ctx, start, None, end);
@@ -139,11 +141,11 @@ impl Feed {
         }
     }
 
-    /// True once an upstream log that holds messages has answered none for `reset_grace`.
+    /// True once an upstream log has answered no message for `reset_grace`, and counts none.
     fn log_stays(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let now = ctx.now.mono;
         let since = *self.lag.short_log.get_or_insert(now);
-        if now.since(since) >= self.spec.plan.reset_grace {
+        if now.since(since) >= self.spec.plan.reset_grace && self.upstream_messages == 0 {
             return true;
         }
         let detail = "the upstream log answers no message although it has some; it may be starting";

@@ -14,6 +14,7 @@ mod captures;
 mod compare;
 pub mod conns;
 mod doubt;
+pub(super) mod emptied;
 mod feed;
 mod gap;
 mod halt;

@@ -120,6 +120,10 @@ impl Feed {
         let Some(mut ask) = self.reader.ask(ctx.now.mono, target) else {
             return self.wake_for(Some(self.reader.next_at()));
         };
+        if ask.reserve > ctx.budget.ceiling() {
+            // With the message that proves the history it would never fit: as few as can be.
+            ask = self.reader.ask(ctx.now.mono, 0).unwrap_or(ask);
+        }
         self.limit_to_bad(&mut ask);
         if self.large == LargeSlot::Held {
             ask.count = 1;
@@ -392,10 +396,8 @@ impl Feed {
         match self.writer.confirmed(base_offset) {
             Ack::Done(batch) => self.acked(ctx, &batch),
             Ack::Unknown => self.send_unknown(ctx, "an empty confirmation"),
-            Ack::Diverged { expected: 0, confirmed: 1 } if self.was_emptied => {
-                // Not lost: retention had taken the only message, and now it stands there again.
-                self.map.push(self.entry.position, 1);
-                self.barrier_owed = true;
+            Ack::Diverged { expected: 0, confirmed: 1 } if self.only_message().is_some() => {
+                self.only_message_had_expired();
                 self.restart_resume(ctx);
             }
             Ack::Diverged { expected, confirmed } => {
@@ -418,6 +420,7 @@ impl Feed {
         if batch.first_offset() != self.entry.position {
             return self.out_of_order(ctx, batch.first_offset());
         }
+        self.only_message_was_lost(ctx);
         let position = batch.next_offset();
         self.entry.position = position;
         self.entry.last = last_message(batch);
