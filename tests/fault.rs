@@ -55,7 +55,7 @@ enum Moment {
     Any,
 }
 
-/// So many kills in random order, more than a third of them on an unacked send.
+/// So many kills in random order, two in five on an unacked send and one at a step of a save.
 fn moments(kills: usize, rng: &mut Rng) -> Vec<Moment> {
     let (unacked, steps) = (kills * 2 / 5, kills / 5);
     let mut moments = vec![Moment::UnackedSend; unacked];
@@ -73,6 +73,8 @@ struct Arena {
     config: Config,
     rng: Rng,
     kills_with_unacked_sends: usize,
+    /// Times that a daemon at work was made to stand still.
+    freezes: usize,
     broker_restarts: usize,
 }
 
@@ -87,15 +89,20 @@ fn kills_at_any_moment_lose_duplicate_and_reorder_nothing() {
         let up = Arc::clone(&brokers.pair.up);
         Writer::start(up, &topic, PARTITIONS, PACE, rng.u64(..))
     });
-    let moments = moments(if soak() { 200 } else { 40 }, &mut rng);
+    let moments = moments(if soak() { 200 } else { 50 }, &mut rng);
     let mut arena = Arena::new(brokers, topic, rng);
     let begun = Instant::now();
     for (nth, moment) in moments.iter().enumerate() {
         arena.kill_at(nth, *moment);
     }
+    // A send may end between the look and the kill: a few that missed are made up for.
+    let (unacked, mut kills) = (moments.len() * 2 / 5, moments.len());
+    while arena.kills_with_unacked_sends < unacked && kills < moments.len() * 11 / 10 {
+        arena.kill_at(kills, Moment::UnackedSend);
+        kills += 1;
+    }
     println!(
-        "{} kills in {:.0?}, {} with unacked sends, {} broker restarts",
-        moments.len(),
+        "{kills} kills in {:.0?}, {} with unacked sends, {} broker restarts",
         begun.elapsed(),
         arena.kills_with_unacked_sends,
         arena.broker_restarts,
@@ -105,7 +112,8 @@ fn kills_at_any_moment_lose_duplicate_and_reorder_nothing() {
     let kinds = arena.faults_that_acted();
     println!("faults that acted: {kinds:?}");
     assert!(kinds.len() >= 8, "too few kinds of faults acted to prove anything");
-    assert!(arena.kills_with_unacked_sends >= moments.len() / 3);
+    assert!(arena.kills_with_unacked_sends >= unacked, "too many kills missed their send");
+    assert!(arena.freezes > 0);
     assert!(arena.broker_restarts > 0);
 }
 
@@ -122,6 +130,7 @@ impl Arena {
             config,
             rng,
             kills_with_unacked_sends: 0,
+            freezes: 0,
             broker_restarts: 0,
         }
     }
@@ -142,14 +151,13 @@ impl Arena {
         let environment = [("TIDEGATE_FAULT_FILES", rules.as_str())];
         let mut daemon = Daemon::start_with(&self.home, &self.config, &environment);
         println!("kill {nth}: {moment:?}, {mischief}");
-        if self.rng.u8(..4) == 0 {
-            daemon.signal(Signal::Stop);
-            std::thread::sleep(Duration::from_millis(self.rng.u64(..1_500)));
-            daemon.signal(Signal::Continue);
+        // A paused save may hold up what has to be durable before the first send.
+        let copies = !matches!(moment, Moment::SaveStep(_));
+        if copies && nth.is_multiple_of(4) {
+            self.freeze(&mut daemon);
         }
         if self.rng.u8(..4) == 0 {
-            // A paused save may hold up what has to be durable before the first send.
-            if self.rng.bool() && !matches!(moment, Moment::SaveStep(_)) {
+            if self.rng.bool() && copies {
                 self.wait_for_progress(&mut daemon);
             }
             self.restart_a_broker(!mischief.appends_late());
@@ -165,8 +173,8 @@ impl Arena {
             }
             Moment::Any => std::thread::sleep(Duration::from_millis(self.rng.u64(..900))),
         }
-        // A late append has lost its ack for good, whether it is already in the log or not.
-        let unacked = moment == Moment::UnackedSend || self.brokers.down.unacked_sends() > 0;
+        let down = &self.brokers.down;
+        let unacked = down.unacked_sends() + down.pending_late_appends() > 0;
         self.kills_with_unacked_sends += usize::from(unacked);
         daemon.kill();
         for broker in [&self.brokers.up, &self.brokers.down] {
@@ -179,6 +187,19 @@ impl Arena {
             self.restart_a_broker(true);
         }
         self.look_at_the_copy(nth);
+    }
+
+    /// The daemon stands still in the middle of its work, and takes it up again.
+    fn freeze(&mut self, daemon: &mut Daemon) {
+        let down = &self.brokers.down;
+        eventually(patience(), "late appends", || when(down.pending_late_appends() == 0));
+        self.wait_for_progress(daemon);
+        std::thread::sleep(Duration::from_micros(self.rng.u64(..50_000)));
+        daemon.signal(Signal::Stop);
+        std::thread::sleep(Duration::from_millis(self.rng.u64(..1_500)));
+        daemon.signal(Signal::Continue);
+        self.wait_for_progress(daemon);
+        self.freezes += 1;
     }
 
     /// Some kills hit the first send after a resume, some a later one.
