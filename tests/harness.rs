@@ -143,3 +143,15 @@ fn a_fault_on_a_built_in_broker_reaches_a_client() {
     assert_eq!(refused.map(|_| ()).map_err(|error| error.code), Err(58));
     assert!(client.ask(&Request::Streams).expect("an answer").is_ok());
 }
+
+#[test]
+fn a_test_that_passes_is_heard_when_it_skips_something() {
+    const INNER: &str = "TIDEGATE_TEST_SKIPS";
+    if std::env::var_os(INNER).is_some() {
+        return support::skipped("this", "that");
+    }
+    let mut inner = std::process::Command::new(std::env::current_exe().expect("a program"));
+    inner.arg("is_heard_when_it_skips").env(INNER, "1").env_remove("RUST_TEST_NOCAPTURE");
+    let said = inner.output().expect("it runs").stderr;
+    assert_eq!(String::from_utf8_lossy(&said), "skipped: this: that\n");
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::support::{Daemon, Home, Pair, eventually, skipped, soak, throughout, when};
+use super::support::{Daemon, Home, Pair, eventually, preload, skipped, soak, throughout, when};
 use super::{Rig, limit, number, ready};
 
 /// One copy, saved; a kill; one more copy; an orderly stop; and the files are read once more.
@@ -53,6 +53,29 @@ fn show(rig: &Rig) -> Value {
     let (code, out, err) = rig.home.run(&["state", "show", "--json", "--config", &file]);
     assert_eq!(code, 0, "{out}{err}");
     serde_json::from_str(&out).expect("JSON")
+}
+
+/// A kill may leave a file that readers see and a power loss takes back.
+#[test]
+fn a_start_relies_on_no_state_that_it_could_not_sync() {
+    let rig = Rig::new(&Pair::start(), 1).with(|config| config.daemon("shards", 1));
+    let Some(library) = preload(rig.home.path(), "fsync") else { return };
+    rig.write_all(0..100);
+    let mut daemon = rig.start();
+    durable(&mut daemon, &rig, 100);
+    daemon.kill();
+    rig.write_all(100..120);
+    for failing in [rig.home.state_dir().join("mirror.0.state"), rig.home.state_dir()] {
+        let environment = [("LD_PRELOAD", &library), ("TIDEGATE_TEST_FSYNC", &failing)];
+        let environment = environment.map(|(key, path)| (key, path.to_str().expect("text")));
+        let mut daemon = Daemon::start_with(&rig.home, &rig.config, &environment);
+        let ended = eventually(limit(), "an end", || {
+            assert_eq!(rig.down_end(0), 100, "it went on without a sync of {failing:?}");
+            daemon.try_wait()
+        });
+        assert_eq!(ended.status.code(), Some(3));
+        eventually(limit(), "its reason", || when(daemon.last_lines(5).contains("syncing")));
+    }
 }
 
 #[test]

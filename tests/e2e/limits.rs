@@ -4,16 +4,19 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use tidegate::loopback::Message;
+use tidegate::shard::driver::files::read_all;
 
 use super::support::{Clock, Daemon, Pair, eventually, skipped, soak, throughout, when};
 use super::{Rig, THEN, limit, loopbacks, number, ready, source};
 
 /// Between two moments of rest.
 const DESCRIPTORS: usize = 5;
+/// Bytes between two such moments: what the allocator keeps at hand.
+const GROWTH: u64 = 4 << 20;
 
 /// A rig whose daemon's descriptors may be counted by anybody.
 fn rig(pair: &Pair, partitions: u32) -> Rig {
@@ -163,6 +166,13 @@ fn at_rest(daemon: &mut Daemon) -> usize {
     })
 }
 
+/// What was freed goes back to the system within moments.
+#[track_caller]
+fn assert_no_growth(daemon: &Daemon, before: u64) {
+    let what = format!("{} bytes of memory to be {before} again", daemon.memory());
+    eventually(limit(), &what, || when(daemon.memory() <= before + GROWTH));
+}
+
 #[test]
 fn callers_that_hang_up_and_restarts_leave_no_descriptor_h36() {
     let rig = rig(&Pair::start(), 2);
@@ -171,6 +181,7 @@ fn callers_that_hang_up_and_restarts_leave_no_descriptor_h36() {
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     let before = at_rest(&mut daemon);
+    let memory = daemon.memory();
     for caller in 0..callers {
         let mut socket = TcpStream::connect(rig.home.admin()).expect("a connection");
         let request = b"GET /status HTTP/1.1\r\nHost: here\r\n\r\n";
@@ -187,6 +198,7 @@ fn callers_that_hang_up_and_restarts_leave_no_descriptor_h36() {
     rig.copied(&mut daemon);
     let after = at_rest(&mut daemon);
     assert!(before.abs_diff(after) <= DESCRIPTORS, "{before} descriptors became {after}");
+    assert_no_growth(&daemon, memory);
     daemon.stop();
     rig.assert_exact();
 }
@@ -224,13 +236,14 @@ fn dials_that_nobody_answers_leave_no_descriptor_h36() {
     for round in 0..if soak() { 200 } else { 15 } {
         rig.write_all(round * 10..round * 10 + 10);
         rig.copied(&mut daemon);
-        before = before.or_else(|| Some(at_rest(&mut daemon)));
+        before = before.or_else(|| Some((at_rest(&mut daemon), daemon.memory())));
         brokers.down.disconnect_all();
     }
     rig.write_all(20_000..20_010);
     rig.copied(&mut daemon);
-    let (before, after) = (before.expect("a first round"), at_rest(&mut daemon));
+    let ((before, memory), after) = (before.expect("a first round"), at_rest(&mut daemon));
     assert!(before.abs_diff(after) <= DESCRIPTORS, "{before} descriptors became {after}");
+    assert_no_growth(&daemon, memory);
     daemon.stop();
     drop(sockets);
     rig.assert_exact();
@@ -291,6 +304,12 @@ fn a_clock_that_is_set_moves_no_position_and_no_wait() {
         clock.step_to(ahead);
         rig.write_all(round * 100..round * 100 + 100);
         rig.copied(&mut daemon);
+        eventually(limit(), "a save that is dated by the clock as it was set", || {
+            let now = UNIX_EPOCH.elapsed().ok()?.as_secs().checked_add_signed(ahead)?;
+            let files = read_all(&rig.home.state_dir()).ok()?;
+            let mut states = files.into_iter().filter_map(|file| file.state.ok());
+            when(states.any(|state| (state.saved_at / 1_000_000).abs_diff(now) < 600))
+        });
         (0..2).for_each(|partition| drop(rig.reason(&mut daemon, partition, "")));
         ready(&mut daemon);
         throughout(Duration::from_millis(600), "it is ready", || {

@@ -105,6 +105,6 @@ fn a_daemon_that_crashes_leaves_no_core_unless_told_so() {
     let rig = rig.with(|config| config.daemon("core_dumps", true));
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
     if !dumps(&rig) {
-        eprintln!("half skipped: this system makes no core dumps ({})", pattern.trim());
+        skipped("a core that is asked for", &format!("none is made here ({})", pattern.trim()));
     }
 }

@@ -3,9 +3,8 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use super::skipped;
+use super::preload;
 
 /// Lives in a file; who was started with its environment sees it.
 pub struct Clock {
@@ -16,20 +15,9 @@ pub struct Clock {
 impl Clock {
     /// `None`, with the reason printed, where nothing can be put before the C library.
     pub fn new(dir: &Path) -> Option<Clock> {
-        let clock = Clock { library: dir.join("clock.so"), ahead: dir.join("clock") };
+        let clock = Clock { library: preload(dir, "clock")?, ahead: dir.join("clock") };
         clock.step_to(0);
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/clock.c");
-        let built = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O1", "-D_GNU_SOURCE", "-o"])
-            .args([&clock.library, Path::new(source)])
-            .output();
-        let why = match built {
-            Ok(output) if output.status.success() => return Some(clock),
-            Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
-            Err(error) => error.to_string(),
-        };
-        skipped("steps of the clock", &format!("cc: {why}"));
-        None
+        Some(clock)
     }
 
     /// What a process needs to see it.

@@ -320,9 +320,18 @@ impl Daemon {
     /// Largest resident set so far, bytes. What the kernel reports at its end counts the parent's
     /// too: a child is a copy of its parent before it becomes another program.
     pub fn most_memory(&self) -> u64 {
+        self.size("VmHWM:")
+    }
+
+    /// What is resident now and belongs to no file, bytes.
+    pub fn memory(&self) -> u64 {
+        self.size("RssAnon:")
+    }
+
+    fn size(&self, key: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id()));
         let status = status.expect("it runs");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line");
+        let line = status.lines().find_map(|line| line.strip_prefix(key)).expect("a line");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
         kib << 10
     }

@@ -16,9 +16,11 @@ pub mod pg_client;
 mod pooler;
 mod port;
 mod postgres;
+mod preload;
 mod proxy;
 mod writer;
 
+use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -34,6 +36,7 @@ pub use daemon::{ADMIN_TOKEN, Config, Daemon, Home};
 pub use pooler::Pooler;
 pub use port::Port;
 pub use postgres::{Postgres, ServerTls, Session, SqlRows, Stop};
+pub use preload::preload;
 pub use proxy::{Proxy, Toward};
 pub use writer::Writer;
 
@@ -118,5 +121,6 @@ pub fn seed(test: &str) -> u64 {
 
 /// Says why a test, or a part of it, is not run here.
 pub fn skipped(what: &str, why: &str) {
-    println!("skipped: {what}: {why}");
+    // Past the harness, which keeps to itself what a test that passes prints.
+    let _ = std::io::stderr().write_all(format!("skipped: {what}: {why}\n").as_bytes());
 }

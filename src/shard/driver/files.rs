@@ -308,6 +308,11 @@ mod tests {
         }
     }
 
+    /// Past the harness, which keeps to itself what a test that passes prints.
+    fn skipped(why: &str) {
+        let _ = io::Write::write_all(&mut io::stderr(), format!("skipped: {why}\n").as_bytes());
+    }
+
     fn on_legacy<F: Future>(work: F) -> F::Output {
         let runtime = monoio::RuntimeBuilder::<monoio::LegacyDriver>::new().enable_timer().build();
         runtime.unwrap().block_on(work)
@@ -319,7 +324,7 @@ mod tests {
         match builder.with_entries(64).enable_timer().build() {
             Ok(mut runtime) => Some(runtime.block_on(work)),
             Err(e) => {
-                println!("skipped on io_uring: {e}");
+                skipped(&format!("io_uring: {e}"));
                 None
             }
         }
@@ -356,7 +361,7 @@ mod tests {
         for root in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
             match tempfile::tempdir_in(&root) {
                 Ok(dir) => test(dir.path()),
-                Err(e) => println!("skipped in {}: {e}", root.display()),
+                Err(e) => skipped(&format!("{}: {e}", root.display())),
             }
         }
     }
@@ -483,7 +488,7 @@ mod tests {
         // A thread of its own may have mounts of its own; they go with it.
         let end = std::thread::spawn(move || tiny_disk::full_then_read_only(&path)).join();
         if let Err(reason) = end.unwrap() {
-            println!("skipped: {reason}");
+            skipped(&format!("a mount: {reason}"));
         }
     }
 
