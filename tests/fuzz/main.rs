@@ -75,6 +75,12 @@ fn choices_of_success_copy_everything() {
 }
 
 #[test]
+fn recordings_of_the_relay_reach_large_records() {
+    let seeds = corpus::seeds("iggy_relay");
+    assert!(seeds.iter().any(|seed| targets::iggy::sent_as_they_lie(seed) > 0));
+}
+
+#[test]
 fn inputs_that_once_broke_a_promise_do_not_any_more() {
     for target in TARGETS {
         for (file, input) in corpus::crashes(target.0) {

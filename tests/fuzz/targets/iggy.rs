@@ -5,7 +5,7 @@ use iggy_binary_protocol::batch::decode_batch_slice;
 use tidegate::iggy_wire::decode::{Expect, decode, decode_login};
 use tidegate::iggy_wire::frame::{HEADER_LEN, RequestHeader, ServerHeader};
 use tidegate::iggy_wire::record::{self, Message, build_record};
-use tidegate::iggy_wire::run::Limits;
+use tidegate::iggy_wire::run::{Limits, SMALL_RECORD};
 use tidegate::iggy_wire::{Polled, Record, Relay, Reply, Runs, Verify};
 use twox_hash::XxHash3_64;
 
@@ -96,40 +96,79 @@ fn merged(records: &[Record], as_is: &Bytes) {
     assert_eq!(at, until);
 }
 
-/// `data` as messages to build a record of, and where it is cut: what is sent on is the messages
-/// between the cuts, as the reference decoder reads them.
+/// `data` as replies to polls, where the first one is cut, and how much may go out at once: what
+/// a mirror sends on is the messages behind the cut, as the reference decoder reads them.
 pub fn relay(data: &[u8]) {
+    sent_as_they_lie(data);
+}
+
+/// The same; says how many large records went out whole, under the checksum found at their check.
+pub fn sent_as_they_lie(data: &[u8]) -> usize {
     let mut choices = Choices::new(data);
     let base = choices.number().min(u64::MAX / 2);
-    let begin = choices.number().min(u64::MAX / 2);
-    let (from, keep) = (choices.below(256), choices.below(256));
-    let count = 1 + choices.below(12);
-    let mut messages = Vec::new();
-    for _ in 0..count {
+    let limits = Limits {
+        bytes: [1 << 24, 2 * SMALL_RECORD][choices.below(2)],
+        merged: [1 << 24, 1 << 10, 0][choices.below(3)],
+        messages: [u32::MAX, u32::MAX, 1, 5][choices.below(4)],
+        large: [SMALL_RECORD, usize::MAX][choices.below(2)],
+    };
+    let verify = [Verify::Full, Verify::FramingOnly][choices.below(2)];
+    let from = if choices.flag() { choices.below(16) } else { 0 };
+    let (mut runs, mut made, mut large) = (Runs::default(), Vec::new(), Vec::new());
+    for _ in 0..=choices.below(3) {
+        let (before, mut records) = (made.len(), Vec::new());
+        for _ in 0..=choices.below(3) {
+            let messages = messages(&mut choices);
+            let built = build_record(&messages).expect("messages that are not too far apart");
+            if built.blob().len() > SMALL_RECORD {
+                large.push((made.len(), built.count()));
+            }
+            records.extend_from_slice(&built.stored(3, base + made.len() as u64, 1 << 50));
+            made.extend(messages);
+        }
+        let count = (made.len() - before) as u32;
+        let mut polled = Polled { partition: 3, current_offset: 0, count, records: records.into() };
+        let run = polled.take_run(verify).expect("records that were built").expect("some");
+        if let Some(run) = run.from_offset(base + from as u64) {
+            runs.push(run);
+        }
+    }
+    let (mut at, mut whole) = (from.min(made.len()), 0);
+    while let Some(batch) = runs.take(&limits).expect("no message is too large") {
+        let sent = bytes_of(batch.relay());
+        let read = decode_batch_slice(&sent).expect("a relay");
+        assert_eq!((batch.first_offset(), batch.count()), (base + at as u64, read.message_count()));
+        assert!(sent.len() <= limits.bytes && batch.count() <= limits.messages);
+        whole += usize::from(large.contains(&(at, batch.count())));
+        for (nth, (one, made)) in read.iter().zip(&made[at..]).enumerate() {
+            assert_eq!((one.header.offset_delta as usize, one.header.id), (nth, made.id));
+            assert_eq!((one.payload, one.user_headers), (made.payload, made.user_headers));
+            let time = read.header.origin_timestamp + u64::from(one.header.timestamp_delta);
+            assert_eq!(time, made.origin_timestamp);
+        }
+        at += batch.count() as usize;
+        let last = batch.last().expect("a message");
+        assert_eq!((last.id, last.payload), (made[at - 1].id, made[at - 1].payload));
+    }
+    assert_eq!(at, made.len());
+    whole
+}
+
+/// Those of one record. A large payload takes two bytes of the input.
+fn messages<'a>(choices: &mut Choices<'a>) -> Vec<Message<'a>> {
+    static FILLER: [u8; SMALL_RECORD] = [7; SMALL_RECORD];
+    let (begin, count) = (choices.number().min(u64::MAX / 2), 1 + choices.below(12));
+    let message = |_| {
         let origin_timestamp = begin + choices.number() % u64::from(u32::MAX);
         let id = u128::from(choices.number()) << 64 | u128::from(choices.number());
         let (payload, headers) = (choices.below(64), choices.below(16));
-        let (payload, user_headers) = (choices.bytes(payload), choices.bytes(headers));
-        messages.push(Message { id, origin_timestamp, payload, user_headers });
-    }
-    let built = build_record(&messages).expect("messages that are not too far apart");
-    let stored = built.stored(3, base, 1_700_000_000_000_000);
-    let mut records = record::scan(&stored, Verify::Full).expect("a record that was built");
-    let whole = records.pop().expect("one record");
-    assert!(records.is_empty());
-    let from = from % count;
-    let keep = 1 + keep % (count - from);
-    let offset = base + from as u64;
-    let cut = whole.from_offset(offset).expect("an offset inside").truncated(keep as u32);
-    let sent = bytes_of(&cut.relay());
-    let batch = decode_batch_slice(&sent).expect("a relay");
-    assert_eq!(batch.message_count() as usize, keep);
-    for (read, made) in batch.iter().zip(&messages[from..]) {
-        assert_eq!((read.header.id, read.payload), (made.id, made.payload));
-        assert_eq!(read.user_headers, made.user_headers);
-        let time = batch.header.origin_timestamp + u64::from(read.header.timestamp_delta);
-        assert_eq!(time, made.origin_timestamp);
-    }
+        let payload = match payload {
+            ..56 => choices.bytes(payload),
+            _ => &FILLER[choices.below(256)..],
+        };
+        Message { id, origin_timestamp, payload, user_headers: choices.bytes(headers) }
+    };
+    (0..count).map(message).collect()
 }
 
 fn walk(record: &Record) {

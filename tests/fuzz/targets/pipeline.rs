@@ -194,7 +194,12 @@ impl Driver {
         let (held, limit) = self.pipeline.buffered();
         assert!(held <= limit + LARGE_SLOT, "{held} bytes");
         for feed in self.pipeline.snapshot(now) {
-            assert!(feed.durable_position <= feed.position, "{feed:?}");
+            // I1, by the disk: status shows no more as durable than the position anyway.
+            let mut entries = self.disk.iter().flat_map(|state| &state.feeds);
+            let entry = entries.find(|entry| entry.partition == feed.partition);
+            let saved = entry.map_or((0, 0), |entry| (entry.epoch, entry.position));
+            assert!(saved <= (feed.epoch, feed.position), "{saved:?} is on disk: {feed:?}");
+            assert!(saved.0 < feed.epoch || feed.durable_position <= saved.1, "{feed:?}");
         }
     }
 
