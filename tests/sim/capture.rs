@@ -10,6 +10,7 @@ use tidegate::shard::snapshot::{CaptureSnapshot, Condition, Status};
 use self::operator::Operator;
 use self::oracle::Expected;
 use self::policy::Policy;
+use crate::coverage::Reach;
 use crate::daemon::Daemon;
 use crate::faults::Fault;
 use crate::postgres::{Change, Op, TABLES};
@@ -120,29 +121,32 @@ impl Captures {
         std::mem::take(&mut self.operator.accepts_gap)
     }
 
-    /// Something befalls the database or the way to it.
-    pub fn strike(&mut self, world: &mut World, fault: Fault) {
+    /// Something befalls the database or the way to it; `None` if that changed nothing.
+    pub fn strike(&mut self, world: &mut World, fault: Fault) -> Option<Reach> {
         // What is not saved anywhere cannot be missed.
         let is_known = |capture: &Capture| world.disk.capture(&capture.policy.slot).is_some();
         let is_known = self.all.iter().all(is_known);
         let World { postgres, agenda, .. } = world;
-        match fault {
+        let of = |slot: String| Reach::Source(slot.into());
+        let acted = match fault {
             Fault::DatabaseStops => postgres.stop(agenda),
             Fault::DatabaseDies => postgres.crash(agenda),
             Fault::SessionLost => postgres.lose_one(agenda),
             Fault::SessionMute => postgres.cut_one(agenda),
             Fault::SessionEnded => postgres.terminate_one(agenda),
             Fault::SlotTaken => postgres.take_slots(agenda),
-            _ if !is_known => {}
+            _ if !is_known => false,
             Fault::DatabaseAnother => postgres.be_another(agenda, true),
-            Fault::SlotLost => postgres.lose_slot(agenda),
-            Fault::SlotDropped => postgres.drop_slot(),
+            Fault::SlotLost => return postgres.lose_slot(agenda).map(of),
+            Fault::SlotDropped => return postgres.drop_slot().map(of),
             Fault::DatabasePromoted => {
                 let fork = postgres.promote(agenda);
                 self.all.iter_mut().for_each(|capture| capture.expected.forget_behind(fork));
+                true
             }
             _ => unreachable!("{fault:?} is not about databases"),
-        }
+        };
+        (acted && !self.all.is_empty()).then_some(Reach::Captures)
     }
 
     /// All that was written is where it belongs, and nothing moves.

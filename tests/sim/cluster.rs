@@ -38,6 +38,8 @@ pub struct Cluster {
     pub mute: bool,
     /// From a request to its reply, milliseconds.
     pub latency: u64,
+    /// Its nodes say who leads a partition.
+    pub routes: bool,
 }
 
 /// A message as a reader finds it.
@@ -64,7 +66,7 @@ impl Cluster {
         }
         let node = |address: &&str| Node { address: (*address).into(), up: true };
         let nodes = addresses.iter().map(node).collect();
-        Cluster { key: key.into(), core, nodes, mute: false, latency: 1 }
+        Cluster { key: key.into(), core, nodes, mute: false, latency: 1, routes: false }
     }
 
     /// Appends past the wire, as a writer of the application does.

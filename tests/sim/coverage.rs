@@ -1,16 +1,17 @@
 //! Which fault met a feed in which state, counted over all seeds: what CI never tries is not
 //! proven by it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use tidegate::batch::{SourceKey, TopicName};
 use tidegate::shard::reason;
 use tidegate::shard::snapshot::{Condition, Status};
 
 use crate::faults::Fault;
 
 /// Hits that a possible pair needs over the seeds of CI.
-const LEAST: u64 = 20;
+pub const LEAST: u64 = 20;
 
 /// How a feed is when something befalls it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,14 +61,57 @@ impl State {
     }
 }
 
+/// A feed as a fault finds it.
+pub struct Met {
+    pub source: SourceKey,
+    pub shard: u16,
+    /// Of a mirror.
+    pub partition: Option<(TopicName, u32)>,
+    pub state: State,
+}
+
+/// Whom a fault befell.
+pub enum Reach {
+    All,
+    Mirrors,
+    Captures,
+    Source(SourceKey),
+    /// The feeds of a source on a shard.
+    File(SourceKey, u16),
+    Topic(TopicName),
+    Partition(TopicName, u32),
+}
+
+impl Reach {
+    fn has(&self, feed: &Met) -> bool {
+        match (self, &feed.partition) {
+            (Reach::All, _) | (Reach::Mirrors, Some(_)) | (Reach::Captures, None) => true,
+            (Reach::Source(source), _) => *source == feed.source,
+            (Reach::File(source, shard), _) => (source, *shard) == (&feed.source, feed.shard),
+            (Reach::Topic(name), Some((own, _))) => name == own,
+            (Reach::Partition(name, number), Some(own)) => (name, *number) == (&own.0, own.1),
+            // A capture writes to a stream of its own name.
+            (Reach::Partition(name, _), None) => name.stream == feed.source,
+            _ => false,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
     hits: BTreeMap<(Fault, State), u64>,
 }
 
 impl Coverage {
-    pub fn hit(&mut self, fault: Fault, state: State) {
-        *self.hits.entry((fault, state)).or_default() += 1;
+    /// One fault counts once for each state of those it befell. `feeds`: `None` without a daemon.
+    pub fn hit(&mut self, fault: Fault, reach: &Reach, feeds: Option<&[Met]>) {
+        let states: BTreeSet<State> = match feeds {
+            Some(feeds) => feeds.iter().filter(|it| reach.has(it)).map(|it| it.state).collect(),
+            None => [State::Down].into(),
+        };
+        for state in states {
+            *self.hits.entry((fault, state)).or_default() += 1;
+        }
     }
 
     pub fn add(&mut self, other: &Coverage) {
@@ -114,16 +158,34 @@ fn excuse(fault: Fault, state: State) -> Option<&'static str> {
     let is_send = (Fault::SendDropped..=Fault::SendSlow).contains(&fault);
     let is_poll = (Fault::PollUnanswered..=Fault::PollCut).contains(&fault);
     let is_look = fault == Fault::LookUnanswered;
+    let is_save = matches!(fault, Fault::SyncFails | Fault::FileFails);
+    let is_session = (Fault::SessionLost..=Fault::SessionEnded).contains(&fault);
+    let is_cut = is_session || matches!(fault, Fault::UpstreamCut | Fault::DestinationCut);
     match state {
         Down if fault.is_about_requests() => Some("nobody asks for anything"),
         Down if fault.needs_a_daemon() => Some("it befalls a daemon"),
+        Down if is_save => Some("nobody saves"),
+        Down if is_cut => Some("nobody is connected"),
         Idle | Copying if is_look => Some("the destination is read before the copy only"),
+        Idle | Copying if matches!(fault, Fault::SlotTaken | Fault::SlotDropped) => {
+            Some("a slot that is read is nobody else's")
+        }
+        Paused if is_session => Some("a capture that rests has no session"),
         Copying | Waiting => None,
         _ if is_send => Some("a feed that sends is copying"),
         Connecting | Settling | Paused | Stopped if is_poll || is_look => {
             Some("nothing is read then, but for what was asked just before")
         }
-        Settling | Paused if fault.is_of_a_database() => Some("only mirrors settle, or are paused"),
+        Settling if fault.is_of_a_database() => Some("only mirrors settle"),
         _ => None,
     }
+}
+
+#[test]
+fn a_fault_counts_once_and_for_those_it_befell() {
+    let feed = |shard, state| Met { source: "a".into(), shard, partition: None, state };
+    let feeds = [feed(0, State::Idle), feed(0, State::Idle), feed(1, State::Paused)];
+    let mut coverage = Coverage::default();
+    coverage.hit(Fault::SyncFails, &Reach::File("a".into(), 0), Some(&feeds));
+    assert_eq!(coverage.hits, [((Fault::SyncFails, State::Idle), 1)].into());
 }

@@ -7,13 +7,15 @@ use tidegate::batch::{FeedId, TopicName};
 use tidegate::config::Plan;
 use tidegate::iggy_wire::{Request, SendTo};
 use tidegate::ingest::postgres_cdc::Spill;
-use tidegate::shard::event::{Command, Event, FromControl};
+use tidegate::shard::event::{Command, Event, FromControl, ToControl};
 use tidegate::shard::pipeline::{Pipeline, PipelineConfig};
 use tidegate::shard::snapshot::FeedSnapshot;
 
 use crate::agenda::{Due, Owner};
 use crate::control::{Control, tell};
+use crate::faults::Fault;
 use crate::invariants;
+use crate::memory::Memory;
 use crate::wire::Wires;
 use crate::world::World;
 
@@ -24,6 +26,7 @@ pub struct Shard {
     pub pipeline: Pipeline,
     /// In this step.
     pub has_turned: bool,
+    pub memory: Memory,
     events: Vec<Event>,
     wake: u64,
     spills: BTreeMap<(FeedId, u32), Vec<u8>>,
@@ -37,14 +40,21 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts from what the disk holds.
-    pub fn start(world: &mut World, plan: Arc<Plan>, shards: u16) -> Daemon {
+    /// Starts from what the disk holds; `tight`: what a shard may buffer, if not the usual.
+    pub fn start(world: &mut World, plan: Arc<Plan>, shards: u16, tight: Option<u64>) -> Daemon {
         let shard = |number| {
             let seed = world.rng.u64(..);
-            let buffer_limit = plan.daemon.max_buffered_bytes / u64::from(shards);
+            let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
             let config = PipelineConfig { shard: number, buffer_limit, seed };
             let (events, spills) = (Vec::new(), BTreeMap::new());
-            Shard { pipeline: Pipeline::new(config), has_turned: false, events, wake: 0, spills }
+            Shard {
+                pipeline: Pipeline::new(config),
+                has_turned: false,
+                memory: Memory::default(),
+                events,
+                wake: 0,
+                spills,
+            }
         };
         let all = (0..shards).map(shard).collect();
         let control = Control::start(world, &plan, shards);
@@ -91,7 +101,11 @@ impl Daemon {
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
             Due::Wire(due) => self.wires.happen(world, due),
-            Due::Disk(save) => world.disk.happen(&mut world.agenda, &mut world.rng, save),
+            Due::Disk(save) => match world.disk.happen(&mut world.agenda, &mut world.rng, save) {
+                Some(("sync", file)) => world.struck.push((Fault::SyncFails, file)),
+                Some((_, file)) => world.struck.push((Fault::FileFails, file)),
+                None => {}
+            },
             Due::Cluster(_) | Due::Postgres(_) => unreachable!("not the daemon's"),
         }
     }
@@ -109,9 +123,11 @@ impl Daemon {
             }
             turns += 1;
             let mut out = Vec::new();
+            shard.events.iter().for_each(|event| shard.memory.event(event));
             let wake = shard.pipeline.step(clock, &mut shard.events, &mut out);
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
+            out.iter().for_each(|command| shard.memory.command(command));
             for command in out {
                 self.perform(world, u16::try_from(number).expect("few shards"), command);
             }
@@ -127,6 +143,11 @@ impl Daemon {
 
     fn perform(&mut self, world: &mut World, shard: u16, command: Command) {
         let owner = Owner::Shard(shard);
+        match &command {
+            Command::Request { request: Request::Topics { .. }, .. } => world.lists += 1,
+            Command::Control(ToControl::LargeSlotWanted { .. }) => world.slots += 1,
+            _ => {}
+        }
         match command {
             Command::Connect { conn, cluster, node } => {
                 let plan = self.plan.clone();

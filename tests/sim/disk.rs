@@ -16,6 +16,7 @@ use tidegate::statefile::{CaptureState, FeedState, SourceState};
 pub use tidegate::statefile::model_disk::Fault;
 
 use crate::agenda::{Agenda, Due, Owner};
+use crate::coverage::Reach;
 
 const DIR: &str = "/state";
 
@@ -83,9 +84,14 @@ impl Disk {
         agenda.later(0, Due::Disk(SaveId(self.last)));
     }
 
-    /// The next operation of a save.
-    pub fn happen(&mut self, agenda: &mut Agenda, rng: &mut fastrand::Rng, id: SaveId) {
-        let Some(saving) = self.saving.get_mut(&id) else { return };
+    /// The next operation of a save; its name and its file if it met trouble.
+    pub fn happen(
+        &mut self,
+        agenda: &mut Agenda,
+        rng: &mut fastrand::Rng,
+        id: SaveId,
+    ) -> Option<(&'static str, Reach)> {
+        let saving = self.saving.get_mut(&id)?;
         let op = saving.save.next_op();
         let result = match op {
             Op::Done => Ok(()),
@@ -93,11 +99,14 @@ impl Disk {
             op => {
                 let fault = self.trouble.iter().position(|trouble| trouble.step == op.step());
                 let fault = fault.map(|at| self.trouble.remove(at).fault);
+                let met =
+                    fault.map(|_| (op.step(), Reach::File(saving.source.clone(), saving.shard)));
                 let is_full = self.full && matches!(op, Op::Write { .. });
                 let fault = fault.or(is_full.then_some(Fault::Fails(libc::ENOSPC)));
                 let result = self.files.perform(id.0, &op, saving.save.image(), fault);
                 saving.save.on_result(result);
-                return agenda.later(rng.u64(0..=self.pace), Due::Disk(id));
+                agenda.later(rng.u64(0..=self.pace), Due::Disk(id));
+                return met;
             }
         };
         let Saving { owner, source, shard, generation, save } =
@@ -111,6 +120,7 @@ impl Disk {
             assert!(generation > before, "I4: generation {generation} after {before}");
         }
         agenda.later(0, Due::News(owner, Event::Persisted { source, generation, result }));
+        None
     }
 
     /// The process dies; what was written is still there.

@@ -3,16 +3,20 @@
 //! Faults of single requests are armed here and act when such a request comes by; the others
 //! happen at once, and some last until they are mended.
 
+use std::mem::replace;
 use std::time::Duration;
 
+use tidegate::batch::TopicName;
 use tidegate::iggy_wire::Request;
 use tidegate::loopback::{AppliedFault, EvictionReason, Fault as Named, Op, Scope, Times};
 
 use crate::agenda::Due;
+use crate::coverage::Reach;
 use crate::disk::{Fault as FileFault, Trouble};
 use crate::scenario::{EAST, Topic, WEST};
 use crate::shadow::Line;
 use crate::sim::Sim;
+use crate::workload;
 use crate::world::World;
 
 macro_rules! faults {
@@ -57,7 +61,9 @@ faults! {
     DestinationMute,
     DestinationStarts,
     DestinationLosesTail,
+    DestinationRetention,
     DestinationAnew,
+    ForeignWriter,
     NodeAway,
     LeaderMoves,
     NodeLags,
@@ -155,6 +161,18 @@ impl Fault {
     }
 }
 
+/// Whom that befell which a broker did to a request.
+pub fn reach_of(cluster: usize, applied: &AppliedFault) -> Reach {
+    match &applied.place {
+        Some((stream, topic, number)) => Reach::Partition(TopicName::new(stream, topic), *number),
+        None => users_of(cluster),
+    }
+}
+
+fn users_of(cluster: usize) -> Reach {
+    if cluster == EAST { Reach::Mirrors } else { Reach::All }
+}
+
 /// Least time that `settle` gives a lost request, milliseconds.
 pub const SETTLE: u64 = 500;
 
@@ -186,62 +204,100 @@ impl Sim {
             faults.set(named, scope, Times::Next(rng.u32(1..=times)));
             return;
         }
-        self.note(fault, None);
+        self.world.story.tell(|| format!("{fault:?}"));
+        let met = self.met();
+        if let Some(reach) = self.befall(fault) {
+            self.note(fault, &reach, met);
+        }
+    }
+
+    /// Whom it befell; `None` if it changed nothing, or not yet.
+    fn befall(&mut self, fault: Fault) -> Option<Reach> {
         match fault {
             Fault::UpstreamCut => self.cut(EAST),
             Fault::DestinationCut => self.cut(WEST),
             Fault::UpstreamAway => self.away(EAST),
             Fault::DestinationAway => self.away(WEST),
-            Fault::UpstreamMute => self.world.clusters[EAST].mute = true,
-            Fault::DestinationMute => self.world.clusters[WEST].mute = true,
-            Fault::UpstreamStarts => self.starts(EAST),
-            Fault::DestinationStarts => self.starts(WEST),
+            Fault::UpstreamMute => self.mute(EAST),
+            Fault::DestinationMute => self.mute(WEST),
+            Fault::UpstreamStarts => Some(self.starts(EAST)),
+            Fault::DestinationStarts => Some(self.starts(WEST)),
             Fault::UpstreamRetention => self.retention(),
+            Fault::DestinationRetention => self.destination_retention(),
+            Fault::ForeignWriter => self.write_foreign(),
             Fault::UpstreamForks => self.fork(),
             Fault::UpstreamAnew => self.make_anew(EAST),
             Fault::DestinationAnew => self.make_anew(WEST),
             Fault::PartitionsAdded => self.add_partition(),
             Fault::DestinationLosesTail => self.lose_tail(),
             Fault::NodeAway | Fault::LeaderMoves | Fault::NodeLags | Fault::NodeMisnames => {
-                self.unsettle_nodes(fault);
+                self.unsettle_nodes(fault).then_some(Reach::All)
             }
-            Fault::SyncFails => self.file_fails("sync"),
+            Fault::SyncFails => {
+                self.file_fails("sync");
+                None
+            }
             Fault::FileFails => {
                 let steps = ["open", "write", "close", "rename", "sync_dir"];
                 let step = steps[self.rng.usize(0..steps.len())];
                 self.file_fails(step);
+                None
             }
-            Fault::DiskFull => self.world.disk.full = true,
-            Fault::DiskSlow => self.world.disk.pace = [20, 200, 1000][self.rng.usize(0..3)],
+            Fault::DiskFull => (!replace(&mut self.world.disk.full, true)).then_some(Reach::All),
+            Fault::DiskSlow => {
+                let pace = [20, 200, 1000][self.rng.usize(0..3)];
+                (replace(&mut self.world.disk.pace, pace) < pace).then_some(Reach::All)
+            }
             Fault::PowerLost if self.daemon.is_none() => {
                 self.world.disk.lose_power(&mut self.rng);
                 self.world.disk.assert_promises();
+                Some(Reach::All)
             }
-            Fault::Killed | Fault::PowerLost | Fault::StateDamaged => self.crash(fault),
+            Fault::Killed | Fault::PowerLost | Fault::StateDamaged => {
+                self.crash(fault).then_some(Reach::All)
+            }
             fault if fault.is_of_a_database() => self.captures.strike(&mut self.world, fault),
-            Fault::StoppedInOrder => self.stop_in_order(),
-            Fault::Paused => self.pause(true),
+            Fault::StoppedInOrder => {
+                self.stop_in_order();
+                Some(Reach::All)
+            }
+            Fault::Paused => {
+                let mut keys = self.sources();
+                let one = self.rng.bool().then(|| keys[self.rng.usize(0..keys.len())].clone());
+                keys.retain(|key| one.as_ref().is_none_or(|one| one == key));
+                keys.iter().for_each(|key| self.pause(key, true));
+                Some(one.map_or(Reach::All, Reach::Source))
+            }
             _ => unreachable!("{fault:?} is about single requests"),
         }
     }
 
-    fn cut(&mut self, cluster: usize) {
-        if let Some(daemon) = &mut self.daemon {
-            daemon.wires.cut(&mut self.world, cluster, None);
-        }
+    fn cut(&mut self, cluster: usize) -> Option<Reach> {
+        let wires = &mut self.daemon.as_mut()?.wires;
+        let is_used = wires.reach(cluster);
+        wires.cut(&mut self.world, cluster, None);
+        is_used.then(|| users_of(cluster))
     }
 
-    fn away(&mut self, cluster: usize) {
-        self.world.clusters[cluster].nodes.iter_mut().for_each(|node| node.up = false);
+    fn away(&mut self, cluster: usize) -> Option<Reach> {
+        let nodes = &mut self.world.clusters[cluster].nodes;
+        let was_there = nodes.iter().any(|node| node.up);
+        nodes.iter_mut().for_each(|node| node.up = false);
         self.cut(cluster);
+        was_there.then(|| users_of(cluster))
+    }
+
+    fn mute(&mut self, cluster: usize) -> Option<Reach> {
+        (!replace(&mut self.world.clusters[cluster].mute, true)).then(|| users_of(cluster))
     }
 
     /// A server restarts and answers for a while as if it held nothing.
-    fn starts(&mut self, cluster: usize) {
+    fn starts(&mut self, cluster: usize) -> Reach {
         let until = self.world.agenda.wall() + self.rng.u64(0..GRACE * 1000 / 2);
         self.world.clusters[cluster].core.starting_until(until);
         self.forget_late(cluster);
         self.cut(cluster);
+        users_of(cluster)
     }
 
     /// A crash also ends what was still on its way in.
@@ -255,27 +311,59 @@ impl Sim {
         (line, self.topics[self.lines[line].topic].clone())
     }
 
-    fn retention(&mut self) {
+    fn retention(&mut self) -> Option<Reach> {
         let (line, topic) = self.any_line();
         let partition = self.lines[line].partition;
         let place = (&*topic.name.stream, &*topic.name.topic);
-        let Some(log) = self.world.clusters[EAST].log(place, partition) else { return };
-        let (first, end) = (log.earliest(), log.next());
+        let log = self.world.clusters[EAST].log(place, partition)?;
+        let (before, end) = (log.earliest(), log.next());
         if end < 2 {
             // An empty log says the same as one that lost its only message.
-            return;
+            return None;
         }
-        let first = self.rng.u64(first..=end);
+        let first = self.rng.u64(before..=end);
         log.retain_from(first);
+        self.lines[line].blurred();
         self.world.story.tell(|| format!("{}/{partition} begins at {first} now", topic.name));
+        (log.earliest() > before).then_some(Reach::Partition(topic.name, partition))
+    }
+
+    /// What goes was there for its readers: the shadow keeps it.
+    fn destination_retention(&mut self) -> Option<Reach> {
+        let (line, topic) = self.any_line();
+        let partition = self.lines[line].partition;
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let mut gone = self.world.clusters[WEST].read(place, partition);
+        let log = self.world.clusters[WEST].log(place, partition)?;
+        let before = log.earliest();
+        // A server keeps the segment that it writes to.
+        log.retain_from(self.rng.choice(&gone)?.offset);
+        let first = log.earliest();
+        gone.retain(|found| found.offset < first);
+        self.lines[line].expired.extend(gone);
+        self.world.story.tell(|| format!("{}/{partition} begins at {first} there", topic.name));
+        (first > before).then_some(Reach::Partition(topic.name, partition))
+    }
+
+    /// Somebody else writes to the destination; the next message from upstream brings that out.
+    fn write_foreign(&mut self) -> Option<Reach> {
+        let (line, Topic { name, .. }) = self.any_line();
+        let partition = self.lines[line].partition;
+        self.world.clusters[WEST].log((&name.stream, &name.topic), partition)?;
+        self.world.story.tell(|| format!("a foreign message in {name}/{partition}"));
+        workload::write_foreign(&mut self.world, &name, partition);
+        self.lines[line].shared();
+        self.write(line, 1);
+        Some(Reach::Partition(name, partition))
     }
 
     /// A crash loses the last messages, and others are written in their place.
-    fn fork(&mut self) {
+    fn fork(&mut self) -> Option<Reach> {
         let (line, topic) = self.any_line();
         let place = (&*topic.name.stream, &*topic.name.topic);
         let partition = self.lines[line].partition;
-        let Some(log) = self.world.clusters[EAST].log(place, partition) else { return };
+        let log = self.world.clusters[EAST].log(place, partition)?;
+        let before = log.next();
         log.lose_tail(self.rng.u64(1..10));
         let end = log.next();
         self.world.story.tell(|| format!("{}/{partition} ends at {end} upstream", topic.name));
@@ -283,28 +371,33 @@ impl Sim {
         self.cut(EAST);
         let count = self.rng.u64(1..20);
         self.write(line, count);
+        (end < before).then_some(Reach::Partition(topic.name, partition))
     }
 
-    fn lose_tail(&mut self) {
+    fn lose_tail(&mut self) -> Option<Reach> {
         let (line, topic) = self.any_line();
         let place = (&*topic.name.stream, &*topic.name.topic);
         let partition = self.lines[line].partition;
         self.forget_late(WEST);
         self.cut(WEST);
-        let Some(log) = self.world.clusters[WEST].log(place, partition) else { return };
-        log.lose_tail(self.rng.u64(1..30));
+        let log = self.world.clusters[WEST].log(place, partition)?;
+        let before = log.next();
+        // What is old enough for retention is on disk, and so is the message behind it.
+        let most = log.messages() - u64::from(log.earliest() > 0);
+        log.lose_tail(self.rng.u64(1..30).min(most));
         let end = log.next();
         self.world.story.tell(|| format!("{}/{partition} ends at {end} there", topic.name));
         self.lines[line].destination_lost_tail();
+        (end < before).then_some(Reach::Partition(topic.name, partition))
     }
 
     /// Somebody deletes a topic; upstream it is created again at once.
-    fn make_anew(&mut self, cluster: usize) {
+    fn make_anew(&mut self, cluster: usize) -> Option<Reach> {
         let number = self.rng.usize(0..self.topics.len());
         let Topic { name, partitions } = self.topics[number].clone();
         self.forget_late(cluster);
         if !self.world.clusters[cluster].core.forget_topic(&name.stream, &name.topic) {
-            return;
+            return None;
         }
         let of_it = self.lines.iter_mut().filter(|line| line.topic == number);
         match cluster {
@@ -317,19 +410,20 @@ impl Sim {
         let is_made = cluster == EAST || self.rng.bool();
         self.world.story.tell(|| format!("{name} is deleted; made again: {is_made}"));
         if is_made {
-            let (stream, topic) = (name.stream, name.topic);
+            let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let create = Request::CreateTopic { stream, topic, partitions, options: Vec::new() };
             // One creation time on both sides would mean one topic.
             let now = self.world.agenda.wall() + 1 + cluster as u64;
             self.world.clusters[cluster].administer(now, &[create]);
         }
+        Some(Reach::Topic(name))
     }
 
-    fn add_partition(&mut self) {
+    fn add_partition(&mut self) -> Option<Reach> {
         let number = self.rng.usize(0..self.topics.len());
         let Topic { name, partitions } = &mut self.topics[number];
         if *partitions >= MOST_PARTITIONS {
-            return;
+            return None;
         }
         let (stream, topic) = (name.stream.clone(), name.topic.clone());
         let grow = Request::CreatePartitions { stream, topic, add: 1 };
@@ -337,23 +431,35 @@ impl Sim {
         self.world.clusters[EAST].administer(now, &[grow]);
         self.lines.push(Line::new(number, *partitions));
         *partitions += 1;
+        Some(Reach::Topic(name.clone()))
     }
 
-    fn unsettle_nodes(&mut self, fault: Fault) {
+    /// False where nobody can tell a difference.
+    fn unsettle_nodes(&mut self, fault: Fault) -> bool {
         let cluster = &mut self.world.clusters[WEST];
-        let node = self.rng.usize(0..cluster.nodes.len());
+        let (count, nodes) = (cluster.nodes.len(), cluster.core.nodes());
+        let (node, primary) = (self.rng.usize(0..count), nodes.primary().unwrap_or(0));
+        let follower = (primary + self.rng.usize(1..count.max(2))) % count;
         match fault {
-            Fault::LeaderMoves => cluster.core.nodes().set_primary(Some(node)),
-            Fault::NodeLags => cluster.core.nodes().set_lag(node, self.rng.u64(0..40)),
+            Fault::LeaderMoves => {
+                nodes.set_primary(Some(follower));
+                count > 1
+            }
+            Fault::NodeLags => {
+                let lag = self.rng.u64(0..40);
+                nodes.set_lag(follower, lag);
+                count > 1 && lag > 0
+            }
             Fault::NodeMisnames => {
-                let named = self.rng.bool().then(|| self.rng.usize(0..cluster.nodes.len()));
-                cluster.core.nodes().set_named(node, named);
+                nodes.set_named(node, Some(follower));
+                count > 1 && cluster.routes
             }
             _ => {
-                cluster.nodes[node].up = false;
+                let was_up = replace(&mut cluster.nodes[node].up, false);
                 if let Some(daemon) = &mut self.daemon {
                     daemon.wires.cut(&mut self.world, WEST, Some(node));
                 }
+                was_up
             }
         }
     }
@@ -365,9 +471,16 @@ impl Sim {
         let fault =
             if may_happen { FileFault::HappensAndFails(errno) } else { FileFault::Fails(errno) };
         self.world.disk.trouble.push(Trouble { step, fault });
+        // Feeds that rest, or begin again, hardly save: left to chance they would never meet it.
+        let key = self.sources().swap_remove(0);
+        match (self.rng.u8(0..8), &mut self.daemon) {
+            (0, _) => self.pause(&key, true),
+            (1, Some(daemon)) => daemon.control.restart(&mut self.world, &key),
+            _ => {}
+        }
     }
 }
 
 /// `reset_grace`, milliseconds.
 pub const GRACE: u64 = 5000;
-const MOST_PARTITIONS: u32 = 4;
+pub const MOST_PARTITIONS: u32 = 4;

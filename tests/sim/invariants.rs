@@ -1,7 +1,8 @@
-//! What must hold after every step (I1 to I5); ARCHITECTURE.md says it in words.
+//! What must hold after every step (I1 to I5); ARCHITECTURE.md says it in words. I6 is about
+//! threads, of which there are none here: `tests/tidy` and `clippy.toml` keep it.
 
 use tidegate::batch::{OffsetMap, SourceKey, TopicName};
-use tidegate::config::budget::SHARD_RESERVE;
+use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::shard::pipeline::budget::LARGE_SLOT;
 use tidegate::shard::snapshot::{FeedSnapshot, Status};
 
@@ -12,6 +13,8 @@ use crate::world::World;
 
 /// Things on the agenda at most: whatever is asked for is bounded (I5).
 const MOST_DUE: usize = 2000;
+/// One read, and the 32 spare buffers for its next rows, bytes.
+const CAPTURE_AT_REST: u64 = FEED_SHARE + 32 * (6 << 10);
 
 /// Checks every shard that took a turn.
 pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
@@ -31,16 +34,21 @@ pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
 /// G6: what is held, reserved or lent has its bound.
 fn buffers(shard: &Shard) {
     let (held, limit) = shard.pipeline.buffered();
-    assert!(held <= limit + LARGE_SLOT, "G6: {held} bytes are held, {limit} are allowed");
     let (lent, _) = shard.pipeline.reserve();
+    let most = limit - SHARD_RESERVE + lent + shard.memory.slot.map_or(0, |_| LARGE_SLOT);
+    assert!(held <= most, "G6: {held} bytes are held, {most} are allowed");
+    let seen = shard.memory.bytes();
+    assert!(seen <= held, "G6: {seen} bytes are on their way, {held} are in the books");
     assert!(lent <= SHARD_RESERVE, "G6: {lent} bytes of the reserve are lent");
 }
 
 /// I1: durable ≤ watermark, and what is called durable is on disk.
 fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
     let (durable, position) = (feed.durable_position, feed.position);
-    assert!(durable <= position, "I1: {durable} is durable of {position}");
     let entry = world.disk.entry(&feed.source, shard, &feed.upstream, feed.partition);
+    // By the disk: status shows no more as durable than the position anyway.
+    let on_disk = entry.map_or((0, 0), |entry| (entry.epoch, entry.position));
+    assert!(on_disk <= (feed.epoch, position), "I1: {on_disk:?} is on disk: {feed:?}");
     let saved =
         entry.map_or(0, |entry| if entry.epoch == feed.epoch { entry.position } else { durable });
     assert!(durable <= saved, "I1: {durable} is called durable, {saved} is on disk: {feed:?}");
@@ -80,11 +88,21 @@ pub fn check_send(
     let which = format!("upstream offset {first} to {name}/{partition}");
     let entry = entry.unwrap_or_else(|| panic!("I1: {which} is sent without a saved state"));
     assert!(!entry.clean_stop, "I1: {which} is sent while the disk says that all was in order");
+    if world.shared.contains(&(name, partition)) {
+        // Its end says nothing about the copy.
+        return;
+    }
     let leads_to = OffsetMap::from_pieces(entry.deltas.clone()).upstream(end);
     assert_eq!(leads_to, Some(first), "I1: {which} at {end}, the disk leads elsewhere");
 }
 
-/// Nothing is held for nobody.
+/// Bytes in the books beyond what requests may still bring, and what captures keep at hand.
+pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
+    let reads = shard.pipeline.captures(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
+    shard.pipeline.buffered().0.saturating_sub(shard.memory.bytes() + reads)
+}
+
+/// Nobody waits for the reserve.
 pub fn check_rest(daemon: &Daemon) {
     for shard in &daemon.shards {
         let (lent, waiting) = shard.pipeline.reserve();

@@ -18,6 +18,7 @@ mod daemon;
 mod disk;
 mod faults;
 mod invariants;
+mod memory;
 mod oracle;
 mod postgres;
 mod sabotage;
@@ -35,12 +36,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Seeds that once found a fault of the program. Where scenarios come to be drawn otherwise they
 /// tell another story: a unit test keeps what can be kept of the first one.
-const REGRESSIONS: [u64; 5] = [
-    37,   // a start relied on a file that a power loss took back
+const REGRESSIONS: [u64; 11] = [
+    37,    // a start relied on a file that a power loss took back
     504, // a probe was repeated without a pause: `a_probe_that_is_not_accepted_waits_like_any_send`
     757, // a deleted topic was not missed: `feeds_are_told_once_that_their_destination_is_gone`
     951, // as 37
-    1217, // nor made again: `a_topic_that_nothing_was_copied_to_is_made_again`
+    1217, // nor made again: `a_topic_that_no_feed_began_in_is_made_again`
+    567, // a wrong range passed for retention: `a_restart_papers_over_no_foreign_message_m6`
+    968, // and retention for another history: the same test
+    1994, // a feed starved: `no_poll_waits_for_more_room_than_there_is_g6`
+    2322, // a position in no file: `a_kill_between_the_files_of_moved_feeds_loses_none_s4`
+    18048, // as 567, by a server that was starting
+    18703, // `a_replaced_destination_is_lost_only_if_a_feed_began_in_the_old_one`
 ];
 
 #[test]

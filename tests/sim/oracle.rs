@@ -8,7 +8,7 @@ use tidegate::shard::snapshot::{FeedSnapshot, Status};
 
 use crate::scenario::{EAST, Topic, WEST};
 use crate::shadow::Line;
-use crate::workload::number;
+use crate::workload::{FOREIGN, number};
 use crate::world::World;
 
 /// All that is upstream is copied, and that is on disk; the destination ends where the feed
@@ -35,7 +35,7 @@ pub fn is_at_rest(
 }
 
 /// Both sides were changed by others: an operator has to say what is to be there.
-fn is_beyond_help(feed: &FeedSnapshot) -> bool {
+pub fn is_beyond_help(feed: &FeedSnapshot) -> bool {
     feed.condition.reason == reason::DIVERGED.code
 }
 
@@ -55,7 +55,8 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let place = (&*name.stream, &*name.topic);
     let [up, down] = [EAST, WEST].map(|side| {
         let found = world.clusters[side].read(place, line.partition);
-        found.iter().map(number).collect::<Vec<u64>>()
+        let expired = line.expired.iter().filter(|_| side == WEST);
+        expired.chain(&found).filter(|it| it.payload != FOREIGN).map(number).collect::<Vec<u64>>()
     });
     let which = format!("{name}/{}", line.partition);
     let runs: Vec<&[u64]> = down.chunk_by(|one, next| one < next).collect();

@@ -31,7 +31,7 @@ fn every_broken_program_is_caught() {
         match catch {
             Some((seed, why)) => {
                 let why = seeds::first_words(&why, 100);
-                println!("{:28} seed {seed:4}: {why}", format!("{sabotage:?}"));
+                seeds::show(&format!("{:28} seed {seed:4}: {why}", format!("{sabotage:?}")));
             }
             None => escaped.push(sabotage),
         }

@@ -4,19 +4,21 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use tidegate::batch::TopicName;
+use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::config::{Plan, SecretError, Secrets, parse};
 use tidegate::iggy_wire::Request;
 
 use crate::agenda::EPOCH;
 use crate::cluster::Cluster;
-use crate::faults::{GRACE, SETTLE};
+use crate::faults::{GRACE, MOST_PARTITIONS, SETTLE};
 
 /// Number of the cluster that is copied from.
 pub const EAST: usize = 0;
 /// Number of the one that is written to.
 pub const WEST: usize = 1;
 
-const STREAM: &str = "shop";
+/// Of every mirrored topic, on both sides.
+pub const STREAM: &str = "shop";
 const NODES: [&str; 3] = ["10.2.0.1:1", "10.2.0.2:1", "10.2.0.3:1"];
 
 /// A topic that is mirrored.
@@ -36,6 +38,8 @@ pub enum Policy {
 pub struct Scenario {
     pub topics: Vec<Topic>,
     pub policy: Policy,
+    /// Buffers are as small as they may be, and some messages large.
+    pub is_tight: bool,
     nodes: usize,
     /// Those that the configuration names.
     named: &'static [usize],
@@ -64,20 +68,33 @@ impl Scenario {
             partitions: 1 + number % 2,
         };
         let mut topics: Vec<Topic> = (0..rng.u32(1..3)).map(topic).collect();
-        if rng.u8(0..20) == 0 {
+        let kind = rng.u8(0..100);
+        match kind {
+            0 => topics = vec![Topic { partitions: MOST_PARTITIONS, ..topic(0) }],
+            // More than are looked at one by one.
+            1..=2 => topics = (0..10).map(|n| Topic { partitions: 1, ..topic(n) }).collect(),
             // More than the reserve compares at once.
-            topics[0].partitions = 16;
+            3..=7 => topics[0].partitions = 16,
+            _ => {}
         }
         let nodes = [1, 1, 3][rng.usize(0..3)];
         let named: [&[usize]; 4] = [&[0], &[0, 1, 2], &[1, 2], &[2, 0, 1]];
         Scenario {
             topics,
             policy: [Policy::Stop, Policy::GoOn][rng.usize(0..2)],
+            is_tight: kind == 0,
             nodes,
             named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
             state_interval: [0, 50, 500][rng.usize(0..3)],
             sources,
         }
+    }
+
+    /// What a shard may buffer where that is little: the shares, and one more for all of them.
+    pub fn tight_part(&self, shards: u16, captures: usize) -> Option<u64> {
+        let of = |feeds: u64| feeds.div_ceil(u64::from(shards));
+        let shares = of(u64::from(MOST_PARTITIONS)) + of(captures as u64) + 1;
+        self.is_tight.then_some(SHARD_RESERVE + shares * FEED_SHARE)
     }
 
     /// The clusters, with the topics upstream.
@@ -86,7 +103,8 @@ impl Scenario {
         let mut west = Cluster::new("west", &NODES[..self.nodes]);
         east.latency = [0, 1, 1, 30][rng.usize(0..4)];
         west.latency = [0, 1, 1, 30][rng.usize(0..4)];
-        west.core.nodes().set_routes(rng.bool());
+        west.routes = rng.bool();
+        west.core.nodes().set_routes(west.routes);
         let creations = self.topics.iter().map(|topic| Request::CreateTopic {
             stream: STREAM.into(),
             topic: topic.name.topic.clone(),

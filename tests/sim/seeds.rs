@@ -2,12 +2,13 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, Once};
 use std::time::Instant;
 
-use crate::coverage::Coverage;
+use crate::coverage::{Coverage, LEAST};
 use crate::sim::{self, Figures};
 
 /// Seeds where nobody says how many, from 0 on: the same everywhere, so that what they cover is,
@@ -98,11 +99,14 @@ pub fn run_all() {
     let took = started.elapsed().as_secs_f64();
     let (mut steps, mut faults, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     let mut coverage = Coverage::default();
+    let (mut listing, mut large) = (0, 0);
     for (seed, outcome) in outcomes {
         match outcome {
             Outcome::Passed(figures) => {
                 steps.push(figures.steps);
                 faults.push(figures.faults);
+                listing += u64::from(figures.lists > 0);
+                large += u64::from(figures.slots > 0);
                 coverage.add(&figures.coverage);
             }
             Outcome::Failed(why) => {
@@ -110,8 +114,9 @@ pub fn run_all() {
             }
         }
     }
-    println!("{count} seeds in {took:.1} s: median of {} steps", median(&mut steps));
-    println!("and {} faults; {} failed\n{coverage}", median(&mut faults), failed.len());
+    show(&format!("{count} seeds in {took:.1} s: median of {} steps", median(&mut steps)));
+    show(&format!("and {} faults; {} failed\n{coverage}", median(&mut faults), failed.len()));
+    show(&format!("{listing} seeds listed topics, {large} needed the slot for large messages"));
     assert!(
         failed.is_empty(),
         "{} seeds failed; replay one: SEED=n cargo test --release --test sim every_seed\n{}",
@@ -120,9 +125,15 @@ pub fn run_all() {
     );
     assert!(median(&mut steps) >= 2000 && median(&mut faults) >= 3, "too little happens");
     if first == 0 && count >= SEEDS {
+        assert!(listing.min(large) >= LEAST, "too few seeds list topics or run short of room");
         let findings = coverage.findings();
         assert!(findings.is_empty(), "{}", findings.join("\n"));
     }
+}
+
+/// Past the harness, which keeps to itself what a test that passes prints.
+pub fn show(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// The beginning of a message, in one line.

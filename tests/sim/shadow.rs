@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use tidegate::shard::reason;
 
+use crate::cluster::Found;
 use crate::scenario::Topic;
 
 /// One mirrored partition.
@@ -18,6 +19,12 @@ pub struct Line {
     pub repeats: u32,
     /// Reasons that a feed may stop for.
     pub excuses: BTreeSet<&'static str>,
+    /// What the destination's retention took.
+    pub expired: Vec<Found>,
+    /// Somebody else wrote to the destination.
+    is_shared: bool,
+    /// Upstream may show later messages than those that a resume wants to compare.
+    is_blurred: bool,
 }
 
 /// The lines of these topics.
@@ -28,7 +35,16 @@ pub fn lines(topics: &[Topic]) -> Vec<Line> {
 
 impl Line {
     pub fn new(topic: usize, partition: u32) -> Line {
-        Line { topic, partition, next: 0, repeats: 0, excuses: BTreeSet::new() }
+        Line {
+            topic,
+            partition,
+            next: 0,
+            repeats: 0,
+            excuses: BTreeSet::new(),
+            expired: Vec::new(),
+            is_shared: false,
+            is_blurred: false,
+        }
     }
 
     /// Upstream is another log now, from some message on.
@@ -45,8 +61,30 @@ impl Line {
 
     /// The destination is another topic now: what was on its way may come to stand there first.
     pub fn destination_replaced(&mut self) {
+        self.expired.clear();
         self.repeats += 1;
         self.excuses.extend([reason::DESTINATION_LOST.code, reason::NONEMPTY_DESTINATION.code]);
+    }
+
+    /// Somebody else wrote to the destination.
+    pub fn shared(&mut self) {
+        self.excuses.extend([reason::DIVERGED.code, reason::NONEMPTY_DESTINATION.code]);
+        self.is_shared = true;
+        self.may_be_mistaken();
+    }
+
+    /// Upstream lacks older messages, or answered as if it did.
+    pub fn blurred(&mut self) {
+        self.is_blurred = true;
+        self.may_be_mistaken();
+    }
+
+    /// G3 is for partitions with one writer: where nothing can be compared the distance decides
+    /// (M6), and foreign messages pass for copies.
+    fn may_be_mistaken(&mut self) {
+        if self.is_shared && self.is_blurred {
+            self.upstream_changed();
+        }
     }
 
     /// The destination lost its last messages.

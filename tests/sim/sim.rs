@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
+use tidegate::batch::SourceKey;
 use tidegate::config::Plan;
-use tidegate::shard::snapshot::{CaptureSnapshot, FeedSnapshot};
+use tidegate::shard::snapshot::FeedSnapshot;
 
 use crate::agenda::Due;
 use crate::capture::Captures;
-use crate::coverage::{Coverage, State};
-use crate::daemon::Daemon;
+use crate::coverage::{Coverage, Met, Reach, State};
+use crate::daemon::{Daemon, Shard};
 use crate::faults::{self, Fault};
 use crate::invariants;
 use crate::oracle;
 use crate::scenario::{Policy, Scenario, Topic};
 use crate::shadow::{Line, lines};
 use crate::workload;
-use crate::world::{Place, World};
+use crate::world::World;
 
 /// Turns of the daemon's shards before everything is mended.
 const TURNS: std::ops::Range<u64> = 1500..3000;
@@ -23,6 +24,8 @@ const TURNS: std::ops::Range<u64> = 1500..3000;
 const MOST_ACTS: u32 = 400;
 /// Virtual time within which everything must come to rest, milliseconds.
 const PATIENCE: u64 = 600_000;
+/// Within this time more, what was still asked for has ended, milliseconds.
+const LETTING_GO: u64 = 10_000;
 
 /// Steps without any time in between, at most (I5).
 const MOST_AT_ONCE: u32 = 5000;
@@ -35,6 +38,9 @@ pub struct Figures {
     /// Turns of a shard, with the invariants checked after each.
     pub steps: u64,
     pub faults: u64,
+    /// As the world counted them.
+    pub lists: u64,
+    pub slots: u64,
     pub coverage: Coverage,
     /// Of everything that happened, in its order.
     pub digest: u64,
@@ -72,7 +78,7 @@ pub fn run(seed: u64, is_told: bool) -> Figures {
         sim.run_for(pause);
     }
     sim.rest();
-    sim.figures
+    Figures { lists: sim.world.lists, slots: sim.world.slots, ..sim.figures }
 }
 
 impl Sim {
@@ -104,7 +110,8 @@ impl Sim {
     pub fn start(&mut self) {
         let shards = self.rng.u16(1..4);
         self.world.story.tell(|| format!("the daemon starts with {shards} shards"));
-        self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards));
+        let tight = self.scenario.tight_part(shards, self.plan.captures.len());
+        self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards, tight));
     }
 
     /// The process is gone at once.
@@ -115,7 +122,7 @@ impl Sim {
         }
     }
 
-    /// Something befalls a daemon that has hardly begun.
+    /// Something befalls a daemon that has hardly begun, or hardly been paused.
     fn strike_early(&mut self) {
         let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
         if self.rng.u8(0..3) > 0 || fault.needs_a_daemon() {
@@ -131,6 +138,9 @@ impl Sim {
             0..=14 => {
                 let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
                 self.strike(fault);
+                if fault == Fault::Paused {
+                    self.strike_early();
+                }
             }
             15..=19 => self.mend(),
             20..=29 => self.captures.write(&mut self.world),
@@ -147,63 +157,64 @@ impl Sim {
         let Line { topic, partition, next, .. } = self.lines[line];
         let name = &self.topics[topic].name;
         self.world.story.tell(|| format!("{count} messages to {name}/{partition} from {next} on"));
-        workload::write(&mut self.world, &self.topics, &mut self.lines[line], count, size);
+        let is_large = self.scenario.is_tight && self.rng.u8(0..4) == 0;
+        let line = &mut self.lines[line];
+        workload::write(&mut self.world, &self.topics, line, (count, size), is_large);
     }
 
     /// Everything that lasts is over.
     fn mend(&mut self) {
         self.world.story.tell(|| "all is mended".into());
         faults::mend(&mut self.world);
-        self.pause(false);
+        self.sources().iter().for_each(|key| self.pause(key, false));
         self.captures.heal(&mut self.world);
     }
 
-    pub fn pause(&mut self, paused: bool) {
-        let key = self.plan.sources[0].key.clone();
+    /// Keys of the mirror and the captures.
+    pub fn sources(&self) -> Vec<SourceKey> {
+        let mirrors = self.plan.sources.iter().map(|mirror| mirror.key.clone());
+        mirrors.chain(self.plan.captures.iter().map(|capture| capture.key.clone())).collect()
+    }
+
+    pub fn pause(&mut self, key: &SourceKey, paused: bool) {
         match &mut self.daemon {
-            Some(daemon) => daemon.control.pause(&mut self.world, &key, paused),
-            None if paused => drop(self.world.paused.insert(key)),
-            None => drop(self.world.paused.remove(&key)),
+            Some(daemon) => daemon.control.pause(&mut self.world, key, paused),
+            None if paused => drop(self.world.paused.insert(key.clone())),
+            None => drop(self.world.paused.remove(key)),
         }
     }
 
-    /// Counts a fault against what those were doing that it is about.
-    pub fn note(&mut self, fault: Fault, place: Option<&Place>) {
-        self.world.story.tell(|| format!("{fault:?}"));
+    /// What every feed is doing; `None` without a daemon.
+    pub fn met(&self) -> Option<Vec<Met>> {
+        let (clock, mut met) = (self.world.agenda.clock(), Vec::new());
+        for (shard, Shard { pipeline, .. }) in (0..).zip(&self.daemon.as_ref()?.shards) {
+            for feed in pipeline.snapshot(clock) {
+                let state = State::of(&feed.condition, feed.lag_messages > 0);
+                let partition = Some((feed.upstream, feed.partition));
+                met.push(Met { source: feed.source, shard, partition, state });
+            }
+            for capture in pipeline.captures(clock) {
+                let is_busy = capture.pending_batches > 0 || capture.lag_bytes > 0;
+                let state = State::of(&capture.condition, is_busy);
+                met.push(Met { source: capture.source, shard, partition: None, state });
+            }
+        }
+        Some(met)
+    }
+
+    /// Counts a fault that did something against what those were doing that it befell.
+    pub fn note(&mut self, fault: Fault, reach: &Reach, met: Option<Vec<Met>>) {
         self.figures.faults += 1;
+        self.figures.coverage.hit(fault, reach, met.as_deref());
+        if let (Fault::PollElsewhere, Reach::Partition(name, partition)) = (fault, reach) {
+            let lines = self.lines.iter_mut().filter(|line| line.partition == *partition);
+            lines.filter(|line| self.topics[line.topic].name == *name).for_each(Line::blurred);
+        }
         if fault == Fault::PollDamaged {
             let now = self.world.agenda.now();
             let before = self.damaged_at.replace(now);
             if before.is_some_and(|before| now - before < VERDICT) {
                 self.lines.iter_mut().for_each(Line::damaged_twice);
-            }
-        }
-        let Some(daemon) = &self.daemon else {
-            return self.figures.coverage.hit(fault, State::Down);
-        };
-        let clock = self.world.agenda.clock();
-        for pipeline in daemon.shards.iter().map(|shard| &shard.pipeline) {
-            let is_there = |feed: &FeedSnapshot| {
-                place.is_none_or(|(stream, topic, partition)| {
-                    let name = &feed.upstream;
-                    *name.stream == **stream
-                        && *name.topic == **topic
-                        && feed.partition == *partition
-                })
-            };
-            for feed in pipeline.snapshot(clock).iter().filter(|feed| is_there(feed)) {
-                if !fault.is_of_a_database() {
-                    let state = State::of(&feed.condition, feed.lag_messages > 0);
-                    self.figures.coverage.hit(fault, state);
-                }
-            }
-            // A capture writes to a stream of its own name.
-            let is_there = |capture: &CaptureSnapshot| {
-                place.is_none_or(|(stream, ..)| *capture.source == **stream)
-            };
-            for capture in pipeline.captures(clock).iter().filter(|capture| is_there(capture)) {
-                let is_busy = capture.pending_batches > 0 || capture.lag_bytes > 0;
-                self.figures.coverage.hit(fault, State::of(&capture.condition, is_busy));
             }
         }
     }
@@ -248,8 +259,9 @@ impl Sim {
         self.world.story.look(daemon, self.world.agenda.clock());
         invariants::check(&self.world, daemon, &self.topics, &self.lines);
         self.captures.check(&mut self.world);
-        for (fault, place) in std::mem::take(&mut self.world.struck) {
-            self.note(fault, place.as_ref());
+        for (fault, reach) in std::mem::take(&mut self.world.struck) {
+            self.world.story.tell(|| format!("{fault:?}"));
+            self.note(fault, &reach, self.met());
         }
         true
     }
@@ -261,6 +273,7 @@ impl Sim {
             self.start();
         }
         let end = self.world.agenda.now() + PATIENCE;
+        let mut started_at = self.world.agenda.now();
         loop {
             let feeds = self.feeds();
             let is_copied = oracle::is_at_rest(&mut self.world, &self.topics, &self.lines, &feeds);
@@ -270,7 +283,9 @@ impl Sim {
             }
             self.operate();
             assert!(self.world.agenda.now() < end, "never at rest: {} {feeds:#?}", self.captures());
-            if feeds.iter().any(oracle::can_be_helped) {
+            if feeds.iter().any(oracle::can_be_helped) || self.has_unheard_loss(&feeds, started_at)
+            {
+                started_at = self.world.agenda.now();
                 self.obey();
             }
             self.run_for(200);
@@ -282,6 +297,21 @@ impl Sim {
         let daemon = self.daemon.as_ref().expect("it runs");
         invariants::check_rest(daemon);
         self.captures.judge(&mut self.world, daemon);
+        let end = self.world.agenda.now() + LETTING_GO;
+        for shard in 0..daemon.shards.len() {
+            while let Some(daemon) = &self.daemon
+                && let bytes @ 1.. = invariants::held_for_nobody(&self.world, &daemon.shards[shard])
+            {
+                assert!(self.step(end), "G6: shard {shard} keeps {bytes} bytes at rest");
+            }
+        }
+    }
+
+    /// A feed had stopped before its destination was lost, so only the topic's finding says that.
+    fn has_unheard_loss(&self, feeds: &[FeedSnapshot], since: u64) -> bool {
+        let is_lost = |feed: &FeedSnapshot| self.world.replaced.contains_key(&feed.downstream);
+        self.world.agenda.now() > since + PATIENCE / 10
+            && feeds.iter().any(|feed| oracle::is_beyond_help(feed) && is_lost(feed))
     }
 
     fn captures(&self) -> String {
@@ -313,8 +343,10 @@ impl Sim {
         self.daemon.as_ref().map(|daemon| daemon.feeds(&self.world)).unwrap_or_default()
     }
 
-    /// The process or the machine dies, things go on happening, and it starts again.
-    pub fn crash(&mut self, fault: Fault) {
+    /// The process or the machine dies, things go on happening, and it starts again. False if
+    /// there was no file to damage.
+    pub fn crash(&mut self, fault: Fault) -> bool {
+        let mut acted = fault != Fault::StateDamaged;
         self.kill();
         if fault == Fault::PowerLost {
             self.world.disk.lose_power(&mut self.rng);
@@ -331,9 +363,11 @@ impl Sim {
             self.run_for(pause);
             self.kill();
             self.world.disk.restore(&file, &good);
+            acted = true;
         }
         self.start();
         self.strike_early();
+        acted
     }
 
     /// Drains, for as long as an operator waits, and starts again.
@@ -373,3 +407,15 @@ impl Sim {
 }
 
 const PRIME: u64 = 0x100_0000_01b3;
+
+#[test]
+fn a_fault_that_does_nothing_is_not_counted() {
+    let mut sims = (0..).map(|seed| Sim::new(seed, false));
+    let has_single_nodes = |sim: &Sim| sim.world.clusters.iter().all(|it| it.nodes.len() == 1);
+    let mut sim = sims.find(has_single_nodes).expect("there is no end of seeds");
+    use Fault::*;
+    for fault in [LeaderMoves, NodeLags, UpstreamRetention, DestinationAnew, SlotLost, SyncFails] {
+        sim.strike(fault);
+        assert_eq!(sim.figures.faults, 0, "{fault:?}");
+    }
+}

@@ -15,7 +15,7 @@ use tidegate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
 
 use crate::agenda::{Due as Agendum, Owner};
 use crate::cluster::{self, Cluster, credentials, inbound};
-use crate::faults::Fault;
+use crate::faults::{Fault, reach_of};
 use crate::world::World;
 
 /// On a connection, by its number.
@@ -75,6 +75,11 @@ pub struct Wires {
 }
 
 impl Wires {
+    /// Some connection leads there.
+    pub fn reach(&self, cluster: usize) -> bool {
+        self.links.values().any(|link| link.cluster == cluster)
+    }
+
     /// Dials; the answer is an event.
     pub fn connect(
         &mut self,
@@ -228,7 +233,7 @@ impl Wires {
         let arrives = |frame| Agendum::Wire(Due::Frame { link: number, frame });
         let effects = core.handle(transport, inbound(outgoing), wall);
         if let Some((_, applied)) = core.faults().newest().filter(|(at, _)| *at >= before) {
-            world.struck.push((Fault::of(cluster, applied), applied.place.clone()));
+            world.struck.push((Fault::of(cluster, applied), reach_of(cluster, applied)));
         }
         for effect in effects {
             match effect {

@@ -1,20 +1,33 @@
 //! Writers of the mirrored topics. A message is known by its number in the partition.
 
+use tidegate::batch::TopicName;
 use tidegate::iggy_wire::build::{Message, build_record};
 
 use crate::agenda::EPOCH;
 use crate::cluster::Found;
-use crate::scenario::{EAST, Topic};
+use crate::scenario::{EAST, Topic, WEST};
 use crate::shadow::Line;
 use crate::world::World;
 
-/// Writes `count` messages, `size` in a batch.
-pub fn write(world: &mut World, topics: &[Topic], line: &mut Line, count: u64, size: u64) {
+/// What others write to a destination.
+pub const FOREIGN: &[u8] = b"foreign";
+/// A large message has so many bytes, up to 97 times.
+const LARGE: usize = 3000;
+
+/// Writes `count` messages, `size` in a batch; the last one may be large.
+pub fn write(
+    world: &mut World,
+    topics: &[Topic],
+    line: &mut Line,
+    (count, size): (u64, u64),
+    is_large: bool,
+) {
     let name = &topics[line.topic].name;
     let now = world.agenda.wall();
     let end = line.next + count;
     while line.next < end {
         let until = (line.next + size).min(end);
+        let payload = |number| payload(number, is_large && number + 1 == end);
         let payloads: Vec<Vec<u8>> = (line.next..until).map(payload).collect();
         let message = |(number, payload)| Message {
             id: id(number),
@@ -29,11 +42,18 @@ pub fn write(world: &mut World, topics: &[Topic], line: &mut Line, count: u64, s
     }
 }
 
-fn payload(number: u64) -> Vec<u8> {
+/// One message at the destination that is none of the copy.
+pub fn write_foreign(world: &mut World, name: &TopicName, partition: u32) {
+    let message = Message { payload: FOREIGN, ..Message::default() };
+    let (batch, now) = (build_record(&[message]).expect("a batch"), world.agenda.wall());
+    world.clusters[WEST].append((&name.stream, &name.topic), partition, &batch, now);
+    world.shared.insert((name.clone(), partition));
+}
+
+fn payload(number: u64, is_large: bool) -> Vec<u8> {
     let filler = usize::try_from(number * 31 % 97).expect("a small number");
-    let mut payload = format!("{number} ").into_bytes();
-    payload.resize(payload.len() + filler, b'.');
-    payload
+    let filler = if is_large { (filler + 1) * LARGE } else { filler };
+    [format!("{number} ").into_bytes(), vec![b'.'; filler]].concat()
 }
 
 /// Ids may be zero and repeat.
@@ -46,7 +66,7 @@ pub fn number(found: &Found) -> u64 {
     let digits = found.payload.split(|byte| *byte == b' ').next().unwrap_or_default();
     let text = std::str::from_utf8(digits).expect("a number");
     let number: u64 = text.parse().expect("a number");
-    let is_whole = found.payload == payload(number)
+    let is_whole = found.payload == payload(number, found.payload.len() > LARGE)
         && found.id == id(number)
         && found.origin_timestamp == EPOCH + number
         && found.headers.is_empty();

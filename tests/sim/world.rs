@@ -9,13 +9,11 @@ use tidegate::statefile::model_disk::Direct;
 use crate::agenda::{Agenda, Due};
 use crate::blame::Blame;
 use crate::cluster::{self, Cluster};
+use crate::coverage::Reach;
 use crate::disk::Disk;
 use crate::faults::Fault;
 use crate::postgres::Postgres;
 use crate::story::Story;
-
-/// Stream, topic and partition.
-pub type Place = (String, String, u32);
 
 pub struct World {
     pub rng: fastrand::Rng,
@@ -28,14 +26,20 @@ pub struct World {
     /// The daemon is started with `--accept-gap`.
     pub accept_gap: bool,
     pub story: Story,
+    /// Lists of topics that shards asked for.
+    pub lists: u64,
+    /// Wishes for the slot for large messages.
+    pub slots: u64,
     /// Destination topics that somebody replaced, and when, µs.
     pub replaced: BTreeMap<TopicName, u64>,
+    /// Destination partitions that somebody else wrote to.
+    pub shared: BTreeSet<(TopicName, u32)>,
     /// Topics that gave a reason to be left alone.
     pub blame: Blame,
     /// What became of orders to captures, by number.
     pub answers: Vec<(u64, Answer)>,
-    /// Faults of single requests that acted since the last step.
-    pub struck: Vec<(Fault, Option<Place>)>,
+    /// Faults of single requests and saves that acted since the last step.
+    pub struck: Vec<(Fault, Reach)>,
 }
 
 impl World {
@@ -51,8 +55,11 @@ impl World {
             disk,
             paused: BTreeSet::new(),
             accept_gap: false,
+            lists: 0,
+            slots: 0,
             story: Story::new(is_told),
             replaced: BTreeMap::new(),
+            shared: BTreeSet::new(),
             blame: Blame::default(),
             answers: Vec::new(),
             struck: Vec::new(),

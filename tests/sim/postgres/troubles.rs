@@ -1,11 +1,12 @@
-//! What befalls a database server and the ways to it.
+//! What befalls a database server and the ways to it. Each says whether it did anything, or to
+//! which slot.
 
 use tidegate::ingest::postgres_cdc::setup::fixture::SYSTEM;
 use tidegate::ingest::postgres_cdc::wire;
 use tidegate::pg_wire::Lsn;
 use tidegate::shard::event::{PgConnError, PgEvent};
 
-use super::{Due, Postgres, Slot, State, USER_TIMEOUT, fatal, frame};
+use super::{Due, Postgres, State, USER_TIMEOUT, fatal, frame};
 use crate::agenda::{Agenda, Due as Agendum};
 
 impl Postgres {
@@ -16,25 +17,27 @@ impl Postgres {
     }
 
     /// One connection is lost, at any message; the server may not hear of it for a while.
-    pub fn lose_one(&mut self, agenda: &mut Agenda) {
+    pub fn lose_one(&mut self, agenda: &mut Agenda) -> bool {
         let known = self.known();
-        let Some(number) = self.rng.choice(known) else { return };
+        let Some(number) = self.rng.choice(known) else { return false };
         self.say(agenda, number, PgEvent::Down(PgConnError::Lost("reset".into())));
         if let Some(session) = self.sessions.get_mut(&number) {
             session.cut = self.rng.bool();
         }
         self.lose_client(agenda, number);
+        true
     }
 
     /// Packets of one connection vanish from now on, without a word to either side.
-    pub fn cut_one(&mut self, agenda: &mut Agenda) {
+    pub fn cut_one(&mut self, agenda: &mut Agenda) -> bool {
         let known = self.known();
-        let Some(number) = self.rng.choice(known) else { return };
-        let Some(session) = self.sessions.get_mut(&number) else { return };
+        let Some(number) = self.rng.choice(known) else { return false };
+        let Some(session) = self.sessions.get_mut(&number) else { return false };
         session.cut = true;
         // A copy that reads counts the silence itself.
         let silence = session.copy.as_ref().and(session.watch).unwrap_or(USER_TIMEOUT);
         agenda.later(silence, Agendum::Postgres(Due::Silence(number)));
+        true
     }
 
     pub(super) fn fall_silent(&mut self, agenda: &mut Agenda, number: u64) {
@@ -47,17 +50,18 @@ impl Postgres {
     }
 
     /// An administrator ends one session.
-    pub fn terminate_one(&mut self, agenda: &mut Agenda) {
+    pub fn terminate_one(&mut self, agenda: &mut Agenda) -> bool {
         let known = self.known();
-        let Some(number) = self.rng.choice(known) else { return };
+        let Some(number) = self.rng.choice(known) else { return false };
         let text = "terminating connection due to administrator command";
         self.end(agenda, number, PgConnError::Ended(fatal("57P01", text)));
+        true
     }
 
     /// Stops in order: every walsender delivers what there is first.
-    pub fn stop(&mut self, agenda: &mut Agenda) {
+    pub fn stop(&mut self, agenda: &mut Agenda) -> bool {
         if self.state != State::Up {
-            return;
+            return false;
         }
         self.state = State::Stopping;
         self.log.abort_all();
@@ -72,6 +76,7 @@ impl Postgres {
         if self.sessions.is_empty() && self.state == State::Stopping {
             self.go_down(agenda);
         }
+        true
     }
 
     /// In a server that stops: ends a copy that is delivered, else asks for that again.
@@ -97,9 +102,9 @@ impl Postgres {
     }
 
     /// Dies at once, and comes back.
-    pub fn crash(&mut self, agenda: &mut Agenda) {
+    pub fn crash(&mut self, agenda: &mut Agenda) -> bool {
         if self.state == State::Down {
-            return;
+            return false;
         }
         for number in self.sessions.keys().copied().collect::<Vec<_>>() {
             self.say(agenda, number, PgEvent::Down(PgConnError::Lost("closed by peer".into())));
@@ -111,6 +116,7 @@ impl Postgres {
             slot.confirmed = slot.saved;
         }
         self.go_down(agenda);
+        true
     }
 
     pub(super) fn go_down(&mut self, agenda: &mut Agenda) {
@@ -125,12 +131,14 @@ impl Postgres {
     }
 
     /// Another client reads the slots for a while.
-    pub fn take_slots(&mut self, agenda: &mut Agenda) {
+    pub fn take_slots(&mut self, agenda: &mut Agenda) -> bool {
+        let is_free = self.slots.values().any(|slot| !slot.is_busy());
         for slot in self.slots.values_mut().filter(|slot| !slot.is_busy()) {
             slot.is_taken = true;
         }
         let after = self.rng.u64(100..3_000);
         agenda.later(after, Agendum::Postgres(Due::Free));
+        is_free
     }
 
     /// A standby takes over, which had not heard of everything. Gives the end of what it had.
@@ -153,10 +161,9 @@ impl Postgres {
     }
 
     /// A slot kept so much of the log that the server let go of it.
-    pub fn lose_slot(&mut self, agenda: &mut Agenda) {
-        let all: Vec<&mut Slot> = self.slots.values_mut().collect();
-        let Some(slot) = self.rng.choice(all) else { return };
-        slot.is_lost = true;
+    pub fn lose_slot(&mut self, agenda: &mut Agenda) -> Option<String> {
+        let (name, slot) = self.rng.choice(&mut self.slots)?;
+        let lost = (!std::mem::replace(&mut slot.is_lost, true)).then(|| name.clone());
         let reader = slot.reader();
         // It is dropped for that, and may be missed until a new one is made.
         self.excuses.extend(["slot_lost", "slot_missing"]);
@@ -164,23 +171,26 @@ impl Postgres {
             let text = "terminating process to release replication slot";
             self.end(agenda, reader, PgConnError::Ended(fatal("57P01", text)));
         }
+        lost
     }
 
     /// Somebody drops a slot that nobody reads.
-    pub fn drop_slot(&mut self) {
+    pub fn drop_slot(&mut self) -> Option<String> {
         let free = self.slots.iter().find(|(_, slot)| !slot.is_busy());
-        let Some(name) = free.map(|(name, _)| name.clone()) else { return };
+        let name = free?.0.clone();
         self.slots.remove(&name);
         self.excuses.insert("slot_missing");
+        Some(name)
     }
 
     /// The name leads to another cluster, or back.
-    pub fn be_another(&mut self, agenda: &mut Agenda, is_other: bool) {
+    pub fn be_another(&mut self, agenda: &mut Agenda, is_other: bool) -> bool {
         let system_id = SYSTEM + u64::from(is_other);
         if std::mem::replace(&mut self.fake.system_id, system_id) == system_id {
-            return;
+            return false;
         }
         self.excuses.insert("other_system");
         self.crash(agenda);
+        true
     }
 }

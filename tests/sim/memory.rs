@@ -1,0 +1,51 @@
+//! What the mirror of a shard has in memory as the outside sees it, to hold its accounts against.
+
+use tidegate::batch::FeedId;
+use tidegate::iggy_wire::Request;
+use tidegate::shard::event::{Command, ConnId, Event, FromControl, Ticket, ToControl};
+
+use crate::scenario::STREAM;
+
+#[derive(Default)]
+pub struct Memory {
+    /// What a read may still bring, or a send holds, bytes.
+    asked: Vec<(ConnId, Ticket, u64)>,
+    /// Who was lent the daemon-wide slot.
+    pub slot: Option<FeedId>,
+}
+
+impl Memory {
+    pub fn bytes(&self) -> u64 {
+        self.asked.iter().map(|(.., bytes)| bytes).sum()
+    }
+
+    pub fn command(&mut self, command: &Command) {
+        match command {
+            Command::Request { conn, ticket, request, reply_limit, .. } => {
+                let (stream, bytes) = match request {
+                    Request::Send { stream, record, .. } => (stream, record.blob().len() as u64),
+                    Request::Poll { stream, .. }
+                    | Request::Topic { stream, .. }
+                    | Request::Topics { stream } => (stream, u64::from(*reply_limit)),
+                    _ => return,
+                };
+                if **stream == *STREAM {
+                    self.asked.push((*conn, *ticket, bytes));
+                }
+            }
+            Command::Control(ToControl::LargeSlotReleased { feed }) => {
+                self.slot.take_if(|holder| holder == feed);
+            }
+            _ => {}
+        }
+    }
+
+    pub fn event(&mut self, event: &Event) {
+        match event {
+            Event::Replied { ticket, .. } => self.asked.retain(|(_, asked, _)| asked != ticket),
+            Event::ConnDown { conn, .. } => self.asked.retain(|(over, ..)| over != conn),
+            Event::Control(FromControl::LargeSlotGranted { feed }) => self.slot = Some(*feed),
+            _ => {}
+        }
+    }
+}
