@@ -526,7 +526,8 @@ fn second() -> Result<PathBuf, String> {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("target/tmp");
     let bin = target.join(SECOND_DIR);
     if bin.join("postgres").exists() {
-        return Ok(bin);
+        // The link may lie where the server's user cannot follow it.
+        return Ok(bin.canonicalize().expect("it exists"));
     }
     Err("not installed; scripts/test does it with micromamba, or set TIDEGATE_TEST_PG18".to_owned())
 }
