@@ -21,6 +21,8 @@ const PURGE_TOPIC: u8 = 135;
 const POLL_COUNT: u32 = 1_000;
 /// How long a server may take to empty partitions after it said that they are.
 const PURGED: std::time::Duration = std::time::Duration::from_secs(2);
+/// Time in which a real server applies what it answered with 57, if it ever does.
+const SETTLE: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// What tests ask of a cluster, whoever plays it.
 pub trait Cluster: Send + Sync {
@@ -243,9 +245,19 @@ impl Cluster for Real {
     }
 
     fn add_partitions(&self, topic: &TopicName, add: u32) {
+        let count = || self.topic(topic).expect("a topic").partitions_count;
+        let before = count();
         let (stream, topic) = (topic.stream.clone(), topic.topic.clone());
-        let grow = Request::CreatePartitions { stream, topic, add };
-        self.change(&grow).expect("more partitions");
+        let request = Request::CreatePartitions { stream, topic, add };
+        // It adds: one whose outcome is unknown is looked for before it is repeated.
+        let grow = || match self.change(&request) {
+            Err(error) if error.is_unknown_outcome() => {
+                std::thread::sleep(SETTLE);
+                if count() > before { Ok(()) } else { Err(error) }
+            }
+            known => known,
+        };
+        insist(|_| false, grow).expect("more partitions");
     }
 
     fn delete_topic(&self, topic: &TopicName) {
