@@ -6,6 +6,7 @@ use tidegate::loopback::{Fault, Scope, Times};
 
 use super::stage::{Stage, limit};
 use super::support::{Daemon, Home, Proxy, Stop, eventually, skipped, soak, throughout, when};
+use super::switches::row_ids;
 
 const TABLES: &str = "create table orders (id bigint primary key, note text);\
                       create table busy (id bigint primary key, note text)";
@@ -259,4 +260,31 @@ fn a_slot_in_other_hands_is_waited_for_and_its_reader_named() {
     stage.wait_for(&mut other, "orders", 2);
     other.stop();
     assert_eq!(numbers(&stage), [1, 2]);
+}
+
+#[test]
+fn rows_before_one_that_stops_the_capture_arrive_once_however_often_it_starts_g2() {
+    let routed = "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"note\"\n\
+                  default_topic = \"orders\"\ndefault_stream = \"$stream\"\n";
+    let renamed = "alter table orders rename to old; insert into old values (3); \
+                   create table orders (like old including all); \
+                   alter publication tidegate_shop add table orders";
+    let dropped = "alter table orders drop note; insert into orders values (3); \
+                   alter table orders add note text";
+    for (change, reason) in [(renamed, "table_renamed"), (dropped, "routing_column_missing")] {
+        let stage = Stage::new(TABLES, routed);
+        let Some(down) = stage.switches("rows before an error") else { return };
+        // No ack comes before the error is met.
+        down.fault(Fault::Slow(Duration::from_millis(200)), Scope::sends(), Times::UntilCleared);
+        stage.streaming().stop();
+        stage.pg.sql("insert into orders values (1)");
+        stage.pg.sql(&format!("begin; insert into orders values (2); {change}; commit"));
+        for _ in 0..3 {
+            let mut daemon = stage.start();
+            stage.reason(&mut daemon, reason);
+            stage.wait_for(&mut daemon, "orders", 2);
+            daemon.stop();
+            assert_eq!(row_ids(&stage.got("orders")), [1, 2], "{reason}");
+        }
+    }
 }

@@ -56,7 +56,7 @@ impl Pipeline {
         let shown = |capture: &Capture| {
             let mut shown = capture.snapshot(now);
             let source = self.sources.get(&capture.spec.plan.key);
-            if let Some(source) = source.filter(|_| !capture.is_ended()) {
+            if let Some(source) = source.filter(|_| !capture.has_stopped()) {
                 shown.condition = source.condition(shown.condition, now);
             }
             shown

@@ -73,6 +73,9 @@ impl Capture {
         if self.draining {
             return Err("the daemon is stopping".into());
         }
+        if self.has_stopped() {
+            return Err("the source has stopped: mend what its status names first".into());
+        }
         let Some(oldest) = self.oldest_pending() else {
             return Err("nothing waits: every row that was read is acked".into());
         };

@@ -1,10 +1,11 @@
-//! How a capture stops by somebody's word and begins again (C4, T2).
+//! How a capture stops by somebody's word or an error, and begins again (C4, T2).
 
 use super::{Capture, Stage};
 use crate::pg_wire::replication::copy_done;
 use crate::shard::event::{Command, PgCommand};
 use crate::shard::pipeline::feed::Ctx;
 use crate::shard::reason;
+use crate::shard::snapshot::Condition;
 use crate::time::Millis;
 
 impl Capture {
@@ -45,6 +46,53 @@ impl Capture {
         self.release_slot(ctx);
         self.say(reason::DRAINED, "", ctx.now);
         self.stage = Stage::Ended;
+    }
+
+    /// Stops for good and at once; others go on. What is not acked is read again by the next start.
+    pub(super) fn fail(&mut self, ctx: &mut Ctx<'_>, condition: Condition) {
+        self.stop_reading(ctx, condition);
+        self.end(ctx);
+    }
+
+    /// Stops for good at a change that cannot be taken. Those before it are sound: they are
+    /// delivered and the position follows, or each start would send some of them again.
+    pub(super) fn fail_at_change(&mut self, ctx: &mut Ctx<'_>, condition: Condition) {
+        self.stop_reading(ctx, condition);
+        self.touch(ctx);
+        let until = ctx.now.mono + self.spec.plan.commit_stop_grace;
+        self.stage = Stage::Failing { until };
+        self.failing(ctx, until);
+    }
+
+    pub(super) fn failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
+        self.advance(ctx);
+        let waits = match self.draining || self.paused {
+            true => self.sink.outlet.outstanding() > 0,
+            false => !self.sink.outlet.is_empty(),
+        };
+        if waits && ctx.now.mono < until {
+            return self.wake(Some(until));
+        }
+        self.end(ctx);
+    }
+
+    fn stop_reading(&mut self, ctx: &mut Ctx<'_>, condition: Condition) {
+        self.error(condition.detail.clone());
+        self.condition = condition;
+        self.stop_passing(ctx, "the source stopped");
+        self.end_sessions(ctx);
+    }
+
+    /// Lets go of what waits: others need the room.
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.forget(ctx);
+        self.empty(ctx);
+        self.release_slot(ctx);
+        self.account(ctx);
+        self.stage = Stage::Ended;
+        if self.started {
+            self.touch(ctx);
+        }
     }
 
     /// Reads and sends nothing more until somebody says so.

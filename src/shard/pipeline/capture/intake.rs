@@ -330,11 +330,12 @@ impl Capture {
                 self.stream_broken(ctx, &error.to_string());
             }
             Trouble::Stream(error @ StreamError::Renamed { oid, .. }) => {
-                self.dispute(ctx, oid, error.to_string());
+                let stopped = self.dispute(ctx, oid, error.to_string());
+                self.fail_at_change(ctx, stopped);
             }
             Trouble::Stream(error) => {
                 let stopped = condition(reason::UPSTREAM_UNSUITED, error.to_string(), ctx.now);
-                self.fail(ctx, stopped);
+                self.fail_at_change(ctx, stopped);
             }
             Trouble::Row(error) => {
                 let reason = match &error {
@@ -342,7 +343,7 @@ impl Capture {
                     RowError::Envelope(_) => reason::PAYLOAD_COLUMN,
                 };
                 let stopped = condition(reason, error.to_string(), ctx.now);
-                self.fail(ctx, stopped);
+                self.fail_at_change(ctx, stopped);
             }
         }
     }

@@ -62,6 +62,8 @@ enum Stage {
     Paused,
     /// Draining: sends that are out are awaited until then.
     Finishing { until: Millis },
+    /// Reading met an error for good: what was read before it is delivered, until then.
+    Failing { until: Millis },
     /// The last save of an orderly stop.
     Closing { generation: u64 },
     /// Drained, or stopped by an error.
@@ -143,10 +145,18 @@ impl Capture {
         matches!(self.stage, Stage::Ended)
     }
 
+    /// Nothing more is read, unless it is begun again.
+    pub fn has_stopped(&self) -> bool {
+        matches!(self.stage, Stage::Failing { .. } | Stage::Ended)
+    }
+
     /// Takes a turn: does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.answer_orders(ctx);
-        if self.draining && !matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. }) {
+        let is_stopping = matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. });
+        if let Stage::Failing { until } = self.stage {
+            self.failing(ctx, until);
+        } else if self.draining && !is_stopping {
             self.finish(ctx);
         } else if self.paused && !self.draining && !self.is_ended() {
             self.rest(ctx);
@@ -190,7 +200,7 @@ impl Capture {
     /// A connection to the destination cluster came up or went down.
     pub fn connection_lost(&mut self, ctx: &mut Ctx<'_>, cause: &ConnError) {
         let ours = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
-        if ours || self.is_ended() {
+        if ours || self.has_stopped() {
             return;
         }
         self.error(cause.to_string());
@@ -205,23 +215,6 @@ impl Capture {
         self.say(reason, detail, ctx.now);
         self.end_sessions(ctx);
         self.stage = Stage::Held { until: ctx.now.mono + self.backoff.failed(ctx.rng) };
-    }
-
-    /// Stops for good; others go on.
-    fn fail(&mut self, ctx: &mut Ctx<'_>, condition: Condition) {
-        self.error(condition.detail.clone());
-        self.condition = condition;
-        self.stop_passing(ctx, "the source stopped");
-        self.end_sessions(ctx);
-        // Others need the room; what waits is read again when it is begun again.
-        self.forget(ctx);
-        self.empty(ctx);
-        self.release_slot(ctx);
-        self.account(ctx);
-        self.stage = Stage::Ended;
-        if self.started {
-            self.touch(ctx);
-        }
     }
 
     /// The entry changed and nothing may go on before that is on disk.

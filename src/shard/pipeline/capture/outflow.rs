@@ -23,7 +23,11 @@ impl Capture {
         self.vet(ctx);
         let is_up = self.any_up(ctx).is_some();
         self.unreachable.take_if(|_| is_up);
-        let resting = matches!(self.stage, Stage::Paused | Stage::Closing { .. });
+        let resting = match self.stage {
+            Stage::Paused | Stage::Closing { .. } => true,
+            Stage::Failing { .. } => self.draining || self.paused,
+            _ => false,
+        };
         if resting || ctx.lane.failing() || !is_up {
             return;
         }

@@ -480,7 +480,7 @@ impl Capture {
         }
         match self.stage {
             Stage::Held { .. } | Stage::Paused | Stage::Closing { .. } | Stage::Ended => {}
-            Stage::Finishing { .. } => {}
+            Stage::Finishing { .. } | Stage::Failing { .. } => {}
             _ => self.try_again_after(ctx, &cause),
         }
     }

@@ -12,6 +12,7 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::shard::pipeline::feed::{Ctx, condition};
 use crate::shard::reason;
+use crate::shard::snapshot::Condition;
 
 impl Capture {
     /// Remembers the tables that rows came from.
@@ -77,15 +78,15 @@ impl Capture {
         self.spec.plan.decoder == Decoder::TestDecoding
     }
 
-    /// Stops for a table that has a name which is not configured.
-    pub(super) fn dispute(&mut self, ctx: &mut Ctx<'_>, oid: u32, detail: String) {
+    /// Marks a table that has a name which is not configured, and gives what to stop with.
+    pub(super) fn dispute(&mut self, ctx: &Ctx<'_>, oid: u32, detail: String) -> Condition {
         self.meet_tables();
         for table in &mut self.entry.tables {
             if table.oid == oid && table.custody == Custody::Captured {
                 table.custody = Custody::Disputed;
             }
         }
-        self.fail(ctx, condition(reason::TABLE_RENAMED, detail, ctx.now));
+        condition(reason::TABLE_RENAMED, detail, ctx.now)
     }
 
     pub(super) fn names(&self) -> Names<'_> {
@@ -123,7 +124,8 @@ impl Capture {
                                to it until now";
                     self.missing(ctx, first, position, format!("rows of {now}, which was {was}"));
                 }
-                self.dispute(ctx, oid, detail);
+                let stopped = self.dispute(ctx, oid, detail);
+                self.fail(ctx, stopped);
             }
             None if self.reads_lines() => self.dispute_dropped(ctx),
             None => {}
@@ -151,7 +153,8 @@ impl Capture {
         let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
         if let Some(KnownTable { oid, schema, name, .. }) = disputed {
             let detail = format!("{schema}.{name} was renamed, and is dropped by now");
-            self.dispute(ctx, *oid, detail);
+            let stopped = self.dispute(ctx, *oid, detail);
+            self.fail(ctx, stopped);
         }
     }
 }
