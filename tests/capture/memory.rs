@@ -28,6 +28,8 @@ fn stage(more: &str) -> Stage {
     let pg = Postgres::start_with(&settings);
     let mut stage = Stage::on(pg, TABLES, &format!("{BOUND}{more}"));
     stage.daemon = "log_level = \"info\"\nshards = 1".to_owned();
+    // The usual request_timeout: a large send that takes its time is not repeated.
+    stage.cluster.clear();
     if !soak() {
         stage.daemon.push_str("\nmax_buffered_bytes = \"24MiB\"");
     }
@@ -240,5 +242,19 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
     let ids: Vec<u64> =
         stage.pair.down.dump(&topic, 0, 0).iter().map(|message| id_of(&message.payload)).collect();
     assert_eq!(ids, (1..=200).collect::<Vec<_>>());
+    daemon.stop();
+}
+
+#[test]
+fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
+    let mut stage = stage("");
+    stage.daemon = "log_level = \"info\"\nshards = 1".to_owned();
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into big select n, repeat('x', 63000000) from generate_series(1, 5) n");
+    stage.wait_confirmed(&mut daemon);
+    assert_eq!(stage.pair.down.total(&stage.topic("big"), 1), 5);
+    let peak = daemon.most_memory();
+    println!("{} MiB resident at most", peak / MIB);
+    assert!(peak < (128 + 64) * MIB, "{} MiB resident at most", peak / MIB);
     daemon.stop();
 }

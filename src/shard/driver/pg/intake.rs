@@ -17,6 +17,9 @@ use crate::pg_wire::frame::HEADER;
 pub const BUFFER: usize = 256 * 1024;
 /// Less room than this is not worth a read.
 const LEAST_ROOM: usize = 64 * 1024;
+/// Room behind a large message for what its last read brings besides: to make that room later
+/// would copy all of it.
+const SLACK: usize = BUFFER + LEAST_ROOM;
 /// Nothing but data is larger than this while a copy runs.
 const LARGEST_REMARK: u32 = 1 << 20;
 /// Bytes that are kept of a message that is passed over: enough for any schema and table name.
@@ -136,9 +139,10 @@ impl Intake {
     pub fn lend(&mut self, need: usize) -> BytesMut {
         let filled = self.buffer.len();
         let room = need.saturating_sub(filled).max(LEAST_ROOM);
-        let has_outgrown = self.allocated > 2 * BUFFER && need <= BUFFER;
+        let has_outgrown = self.allocated > 2 * BUFFER + SLACK && need <= BUFFER;
         if self.buffer.capacity() - filled < room || has_outgrown {
-            self.renew(need.max(filled + LEAST_ROOM).max(BUFFER), has_outgrown);
+            let slack = if need > BUFFER { SLACK } else { 0 };
+            self.renew((need + slack).max(filled + LEAST_ROOM).max(BUFFER), has_outgrown);
         }
         std::mem::take(&mut self.buffer)
     }
@@ -327,13 +331,25 @@ mod tests {
     }
 
     #[test]
+    fn a_large_message_is_not_moved_for_its_last_bytes() {
+        let mut intake = Intake::default();
+        let large = message(b'd', 5 << 20);
+        intake.append(&large[..large.len() - 1], large.len());
+        let place = intake.buffer.as_ptr();
+        let buffer = intake.lend(large.len());
+        intake.put_back(buffer);
+        intake.append(&vec![0; BUFFER], large.len());
+        assert_eq!(intake.buffer.as_ptr(), place);
+    }
+
+    #[test]
     fn decrypted_pieces_grow_the_buffer_no_further_than_their_message() {
         let mut intake = Intake::default();
         let large = message(b'd', 5 << 20);
         for piece in large.chunks(16_384) {
             intake.append(piece, large.len());
         }
-        assert!(intake.buffer.capacity() <= large.len() + BUFFER, "{}", intake.buffer.capacity());
+        assert!(intake.buffer.capacity() <= large.len() + SLACK, "{}", intake.buffer.capacity());
         assert_eq!(chunk_len(&intake.chunk(1 << 20, 8 << 20).unwrap()), large.len());
         intake.append(&message(b'd', 10), 0);
         assert_eq!(intake.lend(0).capacity(), BUFFER);
