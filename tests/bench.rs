@@ -167,7 +167,10 @@ fn rows_are_routed_in_memory_and_the_report_is_the_documented_one() {
     }
     let speed = |at: usize| cases[at]["rows_per_second"].as_f64().unwrap_or(0.0);
     let ratio = report["ratio"]["rows_per_second"].as_f64().expect("a ratio");
-    assert!((ratio - speed(2) / speed(0)).abs() < 0.002, "{report}");
+    let [least, most] = [0, 1].map(|at| number(&report["ratio"]["spread"][at]));
+    for ratio in [ratio, speed(2) / speed(0)] {
+        assert!((least - 0.002..=most + 0.002).contains(&ratio), "{report}");
+    }
 }
 
 #[test]
@@ -377,7 +380,8 @@ fn the_official_client_is_a_peer_where_its_program_is() {
     assert!(number(&report["peer"]["p50_us"]) > 0.0, "{report:#}");
     // Elsewhere the program is missing, and how to build it is said.
     let alone = dir.path().join("tidegate");
-    std::fs::copy(own, &alone).expect("a copy");
+    // A file that a fork of this process has open for writing could not be run.
+    assert!(Command::new("cp").arg(own).arg(&alone).status().expect("cp").success());
     let output = Command::new(&alone)
         .args(["bench", "relay", "--peer", "sdk", "--messages", "1000", "--runs", "1"])
         .env("TMPDIR", dir.path())

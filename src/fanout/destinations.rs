@@ -8,7 +8,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
@@ -147,6 +147,10 @@ impl Destinations {
     /// The record of these names, if there is one.
     #[inline]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
+        // More than there are seats would only push each other out.
+        if self.records.len() > 2 * RECENT {
+            return self.look_up(stream, topic);
+        }
         let recent = &self.recent[seat(topic)];
         if self.is_it(recent.get(), stream, topic) {
             return Some(DestId(recent.get()));
@@ -156,8 +160,9 @@ impl Destinations {
         Some(found)
     }
 
+    #[inline]
     fn look_up(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        let hash = self.hasher.hash_one((stream, topic));
+        let hash = hash_of(&self.hasher, stream, topic);
         let found = self.by_name.find(hash, |index| self.is_it(*index, stream, topic));
         found.map(|index| DestId(*index))
     }
@@ -239,11 +244,11 @@ impl Destinations {
         topic: &[u8],
     ) -> DestId {
         let id = self.push(name, standing, stream, topic);
-        let hash = self.hasher.hash_one((stream, topic));
+        let hash = hash_of(&self.hasher, stream, topic);
         let (records, hasher) = (&self.records, &self.hasher);
         self.by_name.insert_unique(hash, id.0, |index| {
             let record = &records[*index as usize];
-            hasher.hash_one((&*record.stream_key, &*record.topic_key))
+            hash_of(hasher, &record.stream_key, &record.topic_key)
         });
         id
     }
@@ -275,6 +280,14 @@ impl Destinations {
         });
         id
     }
+}
+
+#[inline(always)] // once for every row
+fn hash_of(hasher: &DefaultHashBuilder, stream: &[u8], topic: &[u8]) -> u64 {
+    let mut hasher = hasher.build_hasher();
+    hasher.write(stream);
+    hasher.write(topic);
+    hasher.finish()
 }
 
 /// Where a topic stands among [`RECENT`] ones. Numbers mostly differ in their last byte, words in

@@ -200,10 +200,11 @@ impl Groups {
             self.close_current();
             self.open[self.current].batch = last;
         }
-        if self.open[self.current].slot == Slot::Later {
-            self.open[self.current].wishes.push(self.wish);
+        let open = &mut self.open[self.current];
+        if open.slot == Slot::Later {
+            open.wishes.push(self.wish);
         }
-        self.bytes += size;
+        self.bytes += open.batch.last_added();
         self.messages += 1;
         Ended::Added
     }
@@ -264,7 +265,9 @@ impl Groups {
     /// The groups, in an order that keeps each destination partition's; begins the next batch.
     pub fn close(&mut self) -> Vec<Group> {
         let mut groups = std::mem::take(&mut self.closed);
-        for open in std::mem::take(&mut self.open) {
+        groups.reserve(self.open.len());
+        let next = Vec::with_capacity(self.open.len());
+        for open in std::mem::replace(&mut self.open, next) {
             groups.extend(self.finished(open));
         }
         self.index.clear();
@@ -583,6 +586,8 @@ mod tests {
     fn a_batch_is_full_by_bytes() {
         let mut groups = Groups::new(1_000, false);
         write(&mut groups, A, P0, 1, &[0; 400]);
+        write(&mut groups, A, P0, 1, &[0; 100]);
+        assert_eq!(groups.bytes(), groups.open[0].batch.record_len(), "its header counts once");
         assert!(!groups.is_full());
         write(&mut groups, B, P0, 2, &[0; 400]);
         assert!(groups.is_full() && groups.bytes() >= 1_000);

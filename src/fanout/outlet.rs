@@ -279,7 +279,9 @@ impl Outlet {
     /// Closes the batch, which may be empty: returns its number, counted from 0.
     pub fn close(&mut self, now: Millis) -> u64 {
         let groups = self.groups.close();
-        let touched: BTreeSet<DestId> = groups.iter().map(|group| group.dest).collect();
+        let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
+        touched.sort();
+        touched.dedup();
         let batch = self.lanes.submit(now, &self.table, groups);
         for dest in touched {
             let record = self.table.at_mut(dest);

@@ -102,6 +102,11 @@ impl BatchBuilder {
         BATCH_HEADER_LEN.saturating_add(self.blob.len().saturating_sub(self.last))
     }
 
+    /// Bytes by which its last message made the record longer; the first brings the batch header.
+    pub fn last_added(&self) -> usize {
+        if self.count == 1 { self.last_len() } else { self.blob.len().saturating_sub(self.last) }
+    }
+
     /// Bytes its buffer takes.
     pub fn capacity(&self) -> usize {
         self.blob.capacity()

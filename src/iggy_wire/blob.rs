@@ -210,33 +210,37 @@ pub(super) fn unsealed_frame_header(
 /// A batch checksum under way; lives on the stack. The hasher takes checksums in runs: it is slow
 /// with short pieces.
 pub(super) struct BatchChecksum {
-    hasher: RawHasher<&'static [u8; DEFAULT_SECRET_LENGTH]>,
-    waiting: [[u8; 8]; RUN],
+    /// Of what waits no more. A few messages need none: they are hashed in one go.
+    hasher: Option<RawHasher<&'static [u8; DEFAULT_SECRET_LENGTH]>>,
+    waiting: [u8; WAITING],
     used: usize,
 }
 
-/// Checksums of a run.
-const RUN: usize = 32;
+/// Bytes of the header's fields that are hashed.
+const FIELDS: usize = 44;
+/// Room for them and a run of checksums.
+const WAITING: usize = FIELDS + 32 * 8;
 
 impl BatchChecksum {
+    #[inline]
     pub(super) fn new(header: &BatchHeader) -> BatchChecksum {
-        let mut hasher = RawHasher::new(SecretBuffer::default());
-        hasher.write(&header.partition_id.to_le_bytes());
-        hasher.write(&header.base_offset.to_le_bytes());
-        hasher.write(&header.base_timestamp.to_le_bytes());
-        hasher.write(&header.origin_timestamp.to_le_bytes());
-        hasher.write(&header.batch_length.to_le_bytes());
-        hasher.write(&header.message_count.to_le_bytes());
-        BatchChecksum { hasher, waiting: [[0; 8]; RUN], used: 0 }
+        let mut waiting = [0; WAITING];
+        put::<0, 8, WAITING>(&mut waiting, header.partition_id.to_le_bytes());
+        put::<8, 8, WAITING>(&mut waiting, header.base_offset.to_le_bytes());
+        put::<16, 8, WAITING>(&mut waiting, header.base_timestamp.to_le_bytes());
+        put::<24, 8, WAITING>(&mut waiting, header.origin_timestamp.to_le_bytes());
+        put::<32, 8, WAITING>(&mut waiting, header.batch_length.to_le_bytes());
+        put::<40, 4, WAITING>(&mut waiting, header.message_count.to_le_bytes());
+        BatchChecksum { hasher: None, waiting, used: FIELDS }
     }
 
     pub(super) fn add(&mut self, frame_checksum: u64) {
-        if self.used == RUN {
+        if self.used > const { WAITING - 8 } {
             self.flush();
         }
-        if let Some(place) = self.waiting.get_mut(self.used) {
+        if let Some(place) = self.waiting.get_mut(self.used..).and_then(<[u8]>::first_chunk_mut) {
             *place = frame_checksum.to_le_bytes();
-            self.used = self.used.saturating_add(1);
+            self.used = self.used.saturating_add(8);
         }
     }
 
@@ -249,14 +253,18 @@ impl BatchChecksum {
         }
     }
 
+    #[inline]
     pub(super) fn finish(mut self) -> u64 {
-        self.flush();
-        self.hasher.finish()
+        let waiting = self.waiting.get(..self.used).unwrap_or_default();
+        let Some(hasher) = &mut self.hasher else { return XxHash3_64::oneshot(waiting) };
+        hasher.write(waiting);
+        hasher.finish()
     }
 
     fn flush(&mut self) {
+        let fresh = || RawHasher::new(SecretBuffer::default());
         let waiting = self.waiting.get(..self.used).unwrap_or_default();
-        self.hasher.write(waiting.as_flattened());
+        self.hasher.get_or_insert_with(fresh).write(waiting);
         self.used = 0;
     }
 }
@@ -278,7 +286,7 @@ mod tests {
         };
         let mut bytes: Vec<u8> = (1..=5u64).flat_map(u64::to_le_bytes).collect();
         bytes.extend(7u32.to_le_bytes());
-        for count in 0..=3 * RUN as u64 {
+        for count in 0..=3 * WAITING as u64 / 8 {
             let mut sum = BatchChecksum::new(&header);
             (0..count).for_each(|frame| sum.add(frame << 40));
             assert_eq!(sum.finish(), XxHash3_64::oneshot(&bytes), "{count}");

@@ -31,7 +31,7 @@ use crate::time::Millis;
 Every row has 4 columns (bigint, two routing columns, 142 bytes of jsonb), is one of 1,000 in its
 transaction, and goes out in the record envelope, the routing columns stripped. Destinations are
 admitted by a list and take turns. One thread does everything; sends are acked at once. The ratio
-is rows_per_second of the last number of destinations over that of the first.")]
+is rows_per_second of the last number of destinations over that of the first, round by round.")]
 pub struct RouteArgs {
     /// Rows of a run
     #[arg(long, value_name = "N", default_value_t = 1_000_000,
@@ -82,8 +82,9 @@ fn perform(args: &RouteArgs) -> Result<String, BenchError> {
         .zip(&runs)
         .map(|(destinations, runs)| Case::of(*destinations, args.rows, runs))
         .collect();
-    let speed = |case: Option<&Case>| case.map_or(0.0, |case| case.speed.median);
-    let ratio = rounded(speed(cases.last()) / speed(cases.first()).max(1.0));
+    let rounds = runs.first().into_iter().flatten().zip(runs.last().into_iter().flatten());
+    let ratio =
+        Spread::of(rounds.map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)));
     Ok(match args.json {
         true => json(args, &cases, ratio).to_string(),
         false => text(&cases, ratio),
@@ -110,7 +111,7 @@ impl Case {
     }
 }
 
-fn json(args: &RouteArgs, cases: &[Case], ratio: f64) -> Value {
+fn json(args: &RouteArgs, cases: &[Case], ratio: Spread) -> Value {
     let (model, cpus, kernel) = procfs::machine();
     let cases: Vec<Value> = cases
         .iter()
@@ -125,7 +126,10 @@ fn json(args: &RouteArgs, cases: &[Case], ratio: f64) -> Value {
         .collect();
     json!({
         "cases": cases,
-        "ratio": { "rows_per_second": ratio },
+        "ratio": {
+            "rows_per_second": rounded(ratio.median),
+            "spread": [rounded(ratio.least), rounded(ratio.most)],
+        },
         "rows": args.rows,
         "runs": args.runs,
         "machine": { "cpu": model, "cpus": cpus, "kernel": kernel },
@@ -133,7 +137,7 @@ fn json(args: &RouteArgs, cases: &[Case], ratio: f64) -> Value {
     })
 }
 
-fn text(cases: &[Case], ratio: f64) -> String {
+fn text(cases: &[Case], ratio: Spread) -> String {
     let lines: Vec<Vec<String>> = cases
         .iter()
         .map(|case| {
@@ -146,7 +150,7 @@ fn text(cases: &[Case], ratio: f64) -> String {
         })
         .collect();
     let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
-    format!("{}ratio: rows a second {ratio}", report::table(&heads, &lines))
+    format!("{}ratio: rows a second {}", report::table(&heads, &lines), ratio.shown(3))
 }
 
 /// One run: all rows through a fresh capture.

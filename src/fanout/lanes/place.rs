@@ -51,8 +51,21 @@ impl Lanes {
         dest: DestId,
         waiting: Waiting,
     ) {
+        if let Some(count) = self.steady_count(table, dest)
+            && !waiting.is_beyond(count)
+        {
+            return self.place(now, table, dest, count, waiting);
+        }
         self.waiting.entry(dest).or_default().push_back(waiting);
         self.admit_waiting(now, table, dest);
+    }
+
+    /// The partitions of a topic that is as it was and for which nothing waits, as is usual.
+    fn steady_count(&self, table: &Destinations, dest: DestId) -> Option<u32> {
+        let record = table.at(dest);
+        let count = record.partitions().filter(|_| record.is_live())?;
+        let is_busy = self.waiting.contains_key(&dest) || self.changed.contains(&dest);
+        (!is_busy && self.counts.get(&dest) == Some(&count)).then_some(count)
     }
 
     /// What waits goes to its lanes, as far as the topic is known and what was placed by another
@@ -74,7 +87,10 @@ impl Lanes {
                 }
             }
             let Some(queue) = self.waiting.get_mut(&dest) else { return };
-            let Some(waiting) = queue.pop_front() else { return };
+            let Some(waiting) = queue.pop_front() else {
+                self.waiting.remove(&dest);
+                return;
+            };
             if !self.settings.by_id && waiting.is_beyond(count) {
                 self.changed.insert(dest);
             }
