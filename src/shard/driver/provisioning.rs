@@ -4,7 +4,7 @@
 //! worked, the source has no feeds, and its old files are what they were.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,15 +96,18 @@ impl Source {
 
     /// Replaces the findings and logs what changed.
     pub(super) fn set_findings(&self, findings: Vec<SourceFinding>) {
-        let before = self.findings.replace(findings.clone());
-        let now = Instant::now();
-        for finding in &findings {
-            let known = before.iter().find(|old| old.topic == finding.topic);
+        let before = self.findings.replace(findings);
+        let (findings, now) = (self.findings.borrow(), Instant::now());
+        // Of several about one topic, or about none, the first counts.
+        let told = before.iter().rev().filter(|old| is_told(old));
+        let mut told: BTreeMap<_, _> = told.map(|old| (&old.topic, old)).collect();
+        for finding in findings.iter().filter(|finding| is_told(finding)) {
+            let known = told.get(&finding.topic);
             let (reason, detail) = (finding.condition.reason, &finding.condition.detail);
             let is_news = known.is_none_or(|old| {
                 (old.condition.reason, &old.condition.detail) != (reason, detail)
             });
-            if is_news && is_told(finding) {
+            if is_news {
                 self.log(finding.topic.as_ref(), now, |left_out| {
                     let advice = finding.condition.advice;
                     let topic = finding.topic.as_ref().map(ToString::to_string);
@@ -115,14 +118,15 @@ impl Source {
                 });
             }
         }
-        for old in before.iter().filter(|old| is_told(old)) {
-            if !findings.iter().any(|finding| finding.topic == old.topic) {
-                self.log(old.topic.as_ref(), now, |left_out| {
-                    let (reason, topic) = (old.condition.reason, old.topic.as_ref());
-                    let topic = topic.map(ToString::to_string);
-                    tracing::info!(source = %self.plan.key, topic, reason, left_out, "over");
-                });
-            }
+        for finding in findings.iter() {
+            told.remove(&finding.topic);
+        }
+        for old in told.values() {
+            self.log(old.topic.as_ref(), now, |left_out| {
+                let (reason, topic) = (old.condition.reason, old.topic.as_ref());
+                let topic = topic.map(ToString::to_string);
+                tracing::info!(source = %self.plan.key, topic, reason, left_out, "over");
+            });
         }
     }
 

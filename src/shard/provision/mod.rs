@@ -47,6 +47,8 @@ pub struct Provisioner {
     plan: Arc<MirrorPlan>,
     rng: fastrand::Rng,
     topics: Vec<Topic>,
+    /// Topics that were found due, and since when, the oldest last: one search serves many.
+    due: Vec<(Millis, usize)>,
     links: [Link; 2],
     /// Topic options the destination knows, once asked.
     catalogue: Option<BTreeSet<String>>,
@@ -68,6 +70,7 @@ impl Provisioner {
         let mut provisioner = Provisioner {
             rng: fastrand::Rng::with_seed(seed),
             topics,
+            due: Vec::new(),
             links,
             catalogue: None,
             told: BTreeSet::new(),
@@ -210,19 +213,22 @@ impl Provisioner {
             Step::Ended => Millis(u64::MAX),
             step => topic.ready_at().max(self.links[step.side() as usize].retry_at),
         };
-        let first = self.topics.iter().enumerate().min_by_key(|(_, topic)| at(topic));
-        match first {
-            Some((index, topic)) if at(topic) <= now.mono => {
-                let side = topic.step.side();
-                self.asks_nodes = self.needs_nodes(topic.step);
-                let asks = self.asks_nodes.then_some(Request::ClusterMetadata);
-                let request = asks.unwrap_or_else(|| self.request(index));
-                self.asked = Some(index);
-                Next::Ask { side, request }
-            }
-            Some((_, topic)) => Next::Sleep(at(topic)),
-            None => Next::Sleep(Millis(u64::MAX)),
+        let has_moved = |(was, index): &mut (Millis, usize)| at(&self.topics[*index]) > *was;
+        while self.due.pop_if(has_moved).is_some() {}
+        if self.due.is_empty() {
+            let all = self.topics.iter().map(at).zip(0..);
+            self.due.extend(all.filter(|(at, _)| *at <= now.mono));
+            self.due.sort_unstable_by(|one, other| other.cmp(one));
         }
+        let Some(&(_, index)) = self.due.last() else {
+            return Next::Sleep(self.topics.iter().map(at).min().unwrap_or(Millis(u64::MAX)));
+        };
+        let step = self.topics[index].step;
+        self.asks_nodes = self.needs_nodes(step);
+        let asks = self.asks_nodes.then_some(Request::ClusterMetadata);
+        let request = asks.unwrap_or_else(|| self.request(index));
+        self.asked = Some(index);
+        Next::Ask { side: step.side(), request }
     }
 
     /// The end of the request that [`Provisioner::next`] returned.
