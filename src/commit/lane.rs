@@ -2,9 +2,9 @@
 //!
 //! Feeds mark themselves dirty; one save takes everything that is ready; what changes while it
 //! runs goes into the next. A *barrier* is a save that something waits for (a gap, a new epoch,
-//! the very first position) and starts at once; other saves keep `interval` apart (C2), and
-//! [`PACE`] times as long as the last one took, up to [`PACE_LONGEST`]: where nothing waits, a disk
-//! is not kept busy by saves that the next one replaces.
+//! the very first position) and starts at once, unless the file is large ([`ENTRIES_PER_MS`]).
+//! Other saves keep `interval` apart (C2), and [`PACE`] times as long as the last one took, up to
+//! [`PACE_LONGEST`]: where nothing waits, a disk is not kept busy by saves that the next replaces.
 //! I4: generations only grow, also over failed saves.
 
 use std::time::Duration;
@@ -25,6 +25,9 @@ pub const PACE: u32 = 32;
 /// No save waits longer than this for the pace of the one before: a kill repeats what was acked
 /// meanwhile.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
+/// Barriers keep a millisecond apart for each so many entries, up to [`PACE_LONGEST`]: every save
+/// writes all entries, and feeds that start one after the other would each have one of their own.
+pub const ENTRIES_PER_MS: usize = 8;
 
 /// The lane.
 #[derive(Debug)]
@@ -32,6 +35,8 @@ pub struct Lane {
     interval: Duration,
     /// How long the last save took.
     took: Duration,
+    /// Least time from its start to that of a barrier.
+    barrier_gap: Duration,
     generation: u64,
     durable: u64,
     dirty: bool,
@@ -67,6 +72,7 @@ impl Lane {
         Lane {
             interval,
             took: Duration::ZERO,
+            barrier_gap: Duration::ZERO,
             generation,
             durable: generation,
             dirty: false,
@@ -125,8 +131,10 @@ impl Lane {
         if let Some(at) = self.retry_at {
             return Some(at);
         }
+        let usual = self.interval.max(pace(self.took));
         match self.last_start {
-            Some(last) if !self.urgent => Some(last + self.interval.max(pace(self.took))),
+            Some(last) if !self.urgent => Some(last + usual),
+            Some(last) if !self.barrier_gap.is_zero() => Some(last + self.barrier_gap.min(usual)),
             _ => Some(Millis(0)),
         }
     }
@@ -145,7 +153,10 @@ impl Lane {
         self.urgent = false;
         self.retry_at = None;
         self.last_start = Some(now);
-        self.in_flight = Some(Saving { generation: self.generation, positions: positions() });
+        let positions = positions();
+        let gap = Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
+        self.barrier_gap = gap.min(PACE_LONGEST);
+        self.in_flight = Some(Saving { generation: self.generation, positions });
         Some(self.generation)
     }
 
@@ -193,6 +204,18 @@ mod tests {
 
     fn lane() -> (Lane, fastrand::Rng) {
         (Lane::new(Duration::from_millis(1000), 5), fastrand::Rng::with_seed(1))
+    }
+
+    #[test]
+    fn barriers_of_many_feeds_gather_for_a_moment() {
+        for (feeds, due) in [(7, 0), (80, 110), (10_000, 150)] {
+            let (mut lane, mut rng) = lane();
+            lane.barrier();
+            lane.start(Millis(100), || vec![(FeedId(0), 0); feeds]);
+            lane.finished(Millis(101), 6, true, &mut rng);
+            lane.barrier();
+            assert_eq!(lane.due_at(), Some(Millis(due)), "{feeds} feeds");
+        }
     }
 
     #[test]

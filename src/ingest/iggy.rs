@@ -28,6 +28,8 @@ const THICK: u32 = 8;
 pub const STALL: Duration = Duration::from_secs(1);
 /// Most messages one poll asks for: bounds the server's work on tiny messages.
 pub const COUNT_MOST: u32 = 65_536;
+/// A poll that came back full is followed by one for so many times as much.
+const GROWTH: u32 = 8;
 /// Bytes assumed per message before the first reply.
 const SIZE_GUESS: u64 = 4096;
 /// Least reservation of a poll: a larger message in a quiet partition should not cost the
@@ -234,10 +236,8 @@ impl Reader {
         }
         let prove = self.must_prove(now);
         let lead = u64::from(prove);
-        // Idle polls go at the least count: one new message, and the one that proves the log.
-        let wanted = if self.is_probing() { 1 } else { u64::from(self.count) };
         let fits = (target / self.per_message.max(1)).clamp(1, u64::from(COUNT_MOST));
-        let count = wanted.min(fits) + lead;
+        let count = self.wanted().min(fits) + lead;
         let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
         let reserve = expected.saturating_add(expected / 2).max(RESERVE_LEAST);
         Some(Ask {
@@ -245,6 +245,11 @@ impl Reader {
             count: u32::try_from(count).unwrap_or(u32::MAX),
             reserve,
         })
+    }
+
+    /// Bytes that are known to wait upstream and that the next poll would take if it had room.
+    pub fn appetite(&self) -> u64 {
+        self.wanted().min(self.end.saturating_sub(self.cursor)).saturating_mul(self.per_message)
     }
 
     /// The ask went out.
@@ -287,6 +292,11 @@ impl Reader {
             Ok((run, proven)) => self.advance(now, ask, polled.count, run, proven, size),
             Err(outcome) => outcome,
         }
+    }
+
+    /// New messages to ask for; an idle poll goes at the least count.
+    fn wanted(&self) -> u64 {
+        if self.is_probing() { 1 } else { u64::from(self.count) }
     }
 
     /// Nothing is expected: the next poll only sees whether there is any.
@@ -369,7 +379,7 @@ impl Reader {
         let Some(run) = run else {
             if self.end > self.cursor {
                 // Only the proof, or only a piece of a record: ask again, for more.
-                self.count = self.count.max(2).saturating_mul(4).min(COUNT_MOST);
+                self.count = self.count.max(2).saturating_mul(GROWTH).min(COUNT_MOST);
                 self.wake();
                 return Outcome::Idle;
             }
@@ -382,7 +392,7 @@ impl Reader {
         self.ahead = false;
         self.found(now, count);
         if count >= ask.count {
-            self.count = self.count.saturating_mul(4).min(COUNT_MOST);
+            self.count = self.count.saturating_mul(GROWTH).min(COUNT_MOST);
         }
         Outcome::Records(Box::new(run))
     }

@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests own their files, sockets and clock")]
 
+mod crowd;
 mod destination;
 mod gaps;
 mod heap;

@@ -13,6 +13,7 @@
 
 use std::collections::VecDeque;
 
+use super::crowd::Crowd;
 use super::reserve::Reserve;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 
@@ -30,6 +31,8 @@ pub struct Budget {
     freed: bool,
     /// What polls can never take.
     pub reserve: Reserve,
+    /// Who waits for the pool.
+    pub(super) crowd: Crowd,
 }
 
 /// What one feed holds for its polls.
@@ -54,8 +57,8 @@ struct Counted {
 impl Budget {
     /// `limit`: this shard's part of `max_buffered_bytes`, the reserve included.
     pub fn new(limit: u64) -> Budget {
-        let reserve = Reserve::default();
-        Budget { limit, feeds: 0, pooled: 0, polled: 0, slots: 0, freed: false, reserve }
+        let (reserve, crowd) = Default::default();
+        Budget { limit, feeds: 0, pooled: 0, polled: 0, slots: 0, freed: false, reserve, crowd }
     }
 
     /// One more feed keeps a share.

@@ -144,6 +144,8 @@ pub struct Slot {
     roster: Roster,
     /// The server answers which node leads a partition.
     names_primaries: bool,
+    /// The place that it leads to has answered something at once.
+    pub is_near: bool,
 }
 
 /// Whether the server at a slot has said which nodes its cluster has.
@@ -295,6 +297,17 @@ impl Conns {
         self.slots[conn.0 as usize].names_primaries = false;
     }
 
+    /// An answer came at once: the way is short, also for busier slots that lead to the same place.
+    pub fn near(&mut self, conn: ConnId) {
+        if self.slot(conn).is_near {
+            return;
+        }
+        let place = self.slot(conn).place.clone();
+        for slot in self.slots.iter_mut().filter(|slot| slot.place == place) {
+            slot.is_near = true;
+        }
+    }
+
     /// The slot.
     pub fn slot(&self, conn: ConnId) -> &Slot {
         &self.slots[conn.0 as usize]
@@ -331,7 +344,12 @@ impl Conns {
 
     /// A slot came up.
     pub fn up(&mut self, conn: ConnId, place: Place) {
+        let is_there = |slot: &&Slot| {
+            matches!(slot.state, State::Up { .. }) && slot.place.as_ref() == Some(&place)
+        };
+        let is_near = self.slots.iter().filter(is_there).any(|slot| slot.is_near);
         let slot = &mut self.slots[conn.0 as usize];
+        slot.is_near = is_near;
         slot.state = State::Up { proven: false };
         slot.failure = None;
         slot.place = Some(place);
@@ -410,6 +428,7 @@ impl Slot {
             place: None,
             roster: Roster::Unasked,
             names_primaries: true,
+            is_near: false,
         }
     }
 

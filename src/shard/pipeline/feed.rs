@@ -187,6 +187,10 @@ pub(super) struct Feed {
     pub absent_since: Option<Millis>,
     /// Could not reserve: wants a turn when bytes are given back.
     pub starved: bool,
+    /// Its last turn ended in the line for a larger poll.
+    pub crowded: bool,
+    /// Since when it stands there.
+    pub crowded_since: Option<Millis>,
     /// For the node to send to.
     pub search: Search,
     /// Nodes that are not what they are named as.
@@ -208,13 +212,13 @@ impl Feed {
         entry.first_count = Some(spec.first_count);
         let clean = entry.clean_stop;
         let exact = plan.partitions == Partitions::Preserve;
-        let durable_position = entry.position;
         let mut feed = Feed {
             up,
             down,
             stage: Stage::Waiting,
             round: 0,
             map: entry.map(),
+            durable_position: entry.position,
             started,
             barrier_owed: true,
             barrier: None,
@@ -249,7 +253,6 @@ impl Feed {
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
             draining: false,
             paused: false,
-            durable_position,
             moved_at: now.mono,
             condition: condition(reason::CONNECTING, String::new(), now),
             last_error: String::new(),
@@ -258,6 +261,8 @@ impl Feed {
             commit_failures: 0,
             absent_since: None,
             starved: false,
+            crowded: false,
+            crowded_since: None,
             search: Search::default(),
             strangers: Strangers::default(),
             goes_home: false,

@@ -13,6 +13,7 @@ mod capture;
 mod captures;
 mod compare;
 pub mod conns;
+mod crowd;
 mod doubt;
 pub(super) mod emptied;
 mod feed;
@@ -169,13 +170,7 @@ impl Pipeline {
         if self.retry_at.take_if(|at| *at <= now.mono).is_some() {
             self.retry_starved(usize::MAX);
         }
-        while let Some(feed) = self.ready.pop_front() {
-            if self.captures.contains_key(&feed) {
-                self.turn_capture(now, feed, out);
-            } else {
-                self.turn(now, feed, out);
-            }
-        }
+        self.take_turns(now, out);
         if !self.starved.is_empty() {
             self.retry_at.get_or_insert(now.mono + RETRY_STARVED);
         }
@@ -185,7 +180,8 @@ impl Pipeline {
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
         let timer = self.timers.peek().map(|Reverse((at, _))| *at);
-        [watch, look, saves, dials, timer, self.retry_at].into_iter().flatten().min()
+        let crowd = self.budget.crowd.wake_at();
+        [watch, look, saves, dials, timer, crowd, self.retry_at].into_iter().flatten().min()
     }
 
     /// Every feed as status shows it.
@@ -480,11 +476,12 @@ impl Pipeline {
             self.feeds.get(&id).is_some_and(|feed| paused.contains(&feed.spec.plan.key));
         self.act(now, id, out, |feed, ctx| {
             feed.wake_at = None;
-            feed.starved = false;
+            (feed.starved, feed.crowded) = (false, false);
             feed.draining = draining;
             feed.paused = is_paused;
             feed.turn(ctx);
             feed.end_visits(ctx);
+            feed.crowded_since.take_if(|_| !feed.crowded);
         });
         let Some(feed) = self.feeds.get_mut(&id) else { return };
         if feed.starved && self.in_line.insert(id) {
@@ -553,7 +550,9 @@ fn answer(
 ) {
     if result.is_ok() {
         ctx.conns.proven(conn);
-        feed.trip.heard(purpose, ctx.now.mono);
+        if feed.trip.heard(purpose, ctx.now.mono) {
+            ctx.conns.near(conn);
+        }
     }
     match (purpose, result) {
         (Purpose::UpstreamTopic, Ok(Reply::Topic(info))) => feed.upstream_topic(ctx, info),

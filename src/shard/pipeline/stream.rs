@@ -131,6 +131,9 @@ impl Feed {
         } else if ask.count <= 2 && ask.reserve > ctx.budget.ceiling() / 2 {
             self.wide = true;
             return self.want_slot_while_streaming(ctx);
+        } else if moving && self.awaits_room(ctx, target) {
+            self.crowded = true;
+            return;
         } else if !ctx.budget.reserve(&mut self.holding, ask.reserve, moving) {
             self.starved = true;
             return;

@@ -19,6 +19,7 @@ pub const FAR: Duration = Duration::from_millis(2);
 pub(super) struct Trip {
     asked: Option<(Purpose, Millis)>,
     least: Option<Duration>,
+    asked_upstream: Option<(Purpose, Millis)>,
     /// Sends that were acked since this start.
     pub sends: u64,
     /// Upstream records that they carried, whole or in part.
@@ -30,14 +31,20 @@ impl Trip {
     pub(super) fn asked(&mut self, purpose: Purpose, now: Millis) {
         if is_there(purpose) {
             self.asked = Some((purpose, now));
+        } else if matches!(purpose, Purpose::UpstreamTopic | Purpose::Locate | Purpose::Poll) {
+            self.asked_upstream = Some((purpose, now));
         }
     }
 
-    /// It was answered.
-    pub(super) fn heard(&mut self, purpose: Purpose, now: Millis) {
-        let Some((_, at)) = self.asked.take_if(|(asked, _)| *asked == purpose) else { return };
+    /// It was answered. Gives whether that shows the way which it took to be short.
+    pub(super) fn heard(&mut self, purpose: Purpose, now: Millis) -> bool {
+        let Some((_, at)) = self.asked.take_if(|(asked, _)| *asked == purpose) else {
+            let asked = self.asked_upstream.take_if(|(asked, _)| *asked == purpose);
+            return asked.is_some_and(|(_, at)| now.since(at) < FAR);
+        };
         let took = now.since(at);
         self.least = Some(self.least.map_or(took, |least| least.min(took)));
+        took < FAR
     }
 
     /// A send was taken, with so many records.

@@ -1,0 +1,74 @@
+//! Many partitions that are behind at once (G6). [`World`] audits the books at every turn.
+
+use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
+use tidegate::loopback::{Fault, Scope, Times};
+
+use super::{SECOND, copied, world};
+use crate::world::World;
+
+const FEEDS: u32 = 32;
+const MESSAGES: u64 = 400;
+
+/// With a pool that holds the backlog of two partitions.
+fn tight(feeds: u32) -> World {
+    let mut w = world(feeds);
+    w.limit = SHARD_RESERVE + u64::from(feeds) * FEED_SHARE + (8 << 20);
+    w.kill();
+    w
+}
+
+fn fill(w: &mut World, partition: u32) {
+    w.write_batch(true, partition, &[10_000; MESSAGES as usize]);
+}
+
+fn behind(latency: u64) -> World {
+    let mut w = tight(FEEDS);
+    w.latency = latency;
+    (0..FEEDS).for_each(|partition| fill(&mut w, partition));
+    w.start(FEEDS);
+    w
+}
+
+fn catch_up(w: &mut World) {
+    w.until("copied", |w| w.feeds().iter().all(|feed| feed.position == MESSAGES));
+}
+
+#[test]
+fn near_feeds_take_turns_at_large_polls_and_far_ones_all_poll_at_once() {
+    let [near, far] = [1, 40].map(|latency| {
+        let mut w = behind(latency);
+        catch_up(&mut w);
+        w.feeds().iter().map(|feed| feed.sends).sum::<u64>() / u64::from(FEEDS)
+    });
+    assert!(2 * near <= far, "sends of a partition: {near} near, {far} far");
+}
+
+#[test]
+fn feeds_in_line_go_on_after_either_side_was_cut() {
+    for upstream in [true, false] {
+        let mut w = behind(1);
+        w.until("under way", |w| w.feed(FEEDS / 2).position > 50);
+        w.cut(upstream, true);
+        catch_up(&mut w);
+        w.assert_equal(FEEDS);
+    }
+}
+
+#[test]
+fn a_pool_that_stalled_feeds_hold_is_waited_for_a_moment_only() {
+    let mut w = tight(8);
+    (0..8).for_each(|partition| fill(&mut w, partition));
+    w.start(8);
+    catch_up(&mut w);
+    for partition in 1..8 {
+        let sends = Scope::sends().partition(partition);
+        w.down.core.faults().set(Fault::Slow(8 * SECOND), sends, Times::UntilCleared);
+        fill(&mut w, partition);
+    }
+    // They have taken all there is, and a line may form again.
+    w.run(3 * SECOND);
+    fill(&mut w, 0);
+    let begun = w.now;
+    w.until("copied", |w| copied(w, 0, 2 * MESSAGES));
+    assert!((100..300).contains(&(w.now - begun)), "{} ms", w.now - begun);
+}
