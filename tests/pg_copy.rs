@@ -73,6 +73,7 @@ fn rows_wait_in_the_server_while_grants_are_withheld_and_none_is_lost() {
         read_until(&client, &mut seen, 200_000).await;
         assert_eq!(seen.inserts, 200_000);
         client.close().await;
+        settled(pg, "withheld").await;
     });
 }
 
@@ -92,7 +93,10 @@ fn status_updates_keep_a_connection_that_reads_nothing_and_without_them_it_dies(
             client.confirm(Lsn(1));
             monoio::time::sleep(Duration::from_millis(500)).await;
         }
-        read_until(&client, &mut seen, 100_000).await;
+        for thousands in 2..=100 {
+            client.confirm(Lsn(1));
+            read_until(&client, &mut seen, thousands * 1_000).await;
+        }
         client.close().await;
         settled(&pg, "busy").await;
     });
@@ -139,10 +143,12 @@ fn a_giant_value_waits_until_a_grant_allows_it_and_arrives_in_one_piece() {
         client.conn.read(MOST, size);
         let PgEvent::Chunk(giant) = client.next().await else { panic!("no chunk") };
         assert_eq!(giant.len(), size as usize);
-        assert_eq!(giant.iter().filter(|byte| **byte == b'y').count(), 30_000_000);
+        // From the end: the positions and the time before the value may hold any byte.
+        assert_eq!(giant.iter().rev().take_while(|byte| **byte == b'y').count(), 30_000_000);
         seen.add(&giant);
         read_until(&client, &mut seen, 2).await;
         client.close().await;
+        settled(pg, "giant").await;
     });
 }
 

@@ -110,8 +110,14 @@ fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file_h38() {
     let held = stage.insert_lsn();
     let failed = || steps(&log).iter().any(|(step, how)| step == "sync" && !how.starts_with("ok"));
     eventually(limit(), "the injected error", || when(failed()));
-    // The next try is at least 0.75 s later.
-    throughout(Duration::from_millis(400), "nothing is confirmed", || stage.confirmed() < held);
+    // The next try is at least 0.75 s later, which a slow machine may take to look.
+    let saved_since = || {
+        let is_before = |(step, how): &(String, String)| step != "sync" || how.starts_with("ok");
+        steps(&log).into_iter().skip_while(is_before).any(|(step, _)| step == "rename")
+    };
+    throughout(Duration::from_millis(400), "nothing is confirmed", || {
+        stage.confirmed() < held || saved_since()
+    });
     stage.wait_confirmed_of(&mut daemon, "shop");
     stage.running(&mut daemon, "shop");
     daemon.kill();

@@ -214,6 +214,8 @@ fn giving_up_a_batch_takes_the_stuck_position_and_moves_to_the_end_of_a_transact
     let inside = stage.insert_lsn();
     session.sql("insert into orders values (3, 'good'); commit");
     let first_end = stage.insert_lsn();
+    // Or what follows may share its batch.
+    stage.wait_for(&mut daemon, "good", 2);
     session.sql("insert into orders values (4, 'good')");
     session.sql("insert into orders values (5, 'bad'), (6, 'good')");
     stage.wait_for(&mut daemon, "good", 4);
@@ -290,7 +292,8 @@ fn a_transaction_that_does_not_fit_the_buffers_is_given_up_whole() {
     let (code, text) = order_json(&stage, ABANDON, &body);
     assert_eq!(code, 200, "{text}");
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "good", 2)), [1, 30_000]);
-    let shown = stage.shows(&mut daemon, "shop", "running", |s| s["status"] == "Running");
+    stage.running(&mut daemon, "shop");
+    let shown = stage.shows(&mut daemon, "shop", "a gap", |s| s["capture"]["gaps"] == 1);
     let gap = &shown["capture"]["recent_gaps"][0];
     assert!(lsn(&gap["first"]) < lsn(&gap["last"]), "{gap:#}");
     assert!((before..after).contains(&lsn(&gap["last"])), "{gap:#}");

@@ -79,6 +79,7 @@ fn a_black_hole_opens_its_breaker_alone_and_one_probe_closes_it() {
     stage.degraded(&mut daemon, "shop", &["circuit_open", &topic]);
     let shown = destination(&daemon, "shop", "b").expect("the destination");
     assert_eq!(shown["state"], "circuit_open", "{shown:#}");
+    let met = sends_met(&control).len();
     // Others flow while it is open.
     write(&stage, 40..60);
     rows(&stage, &mut daemon, "a", &of_kind(0..60, 0));
@@ -87,6 +88,7 @@ fn a_black_hole_opens_its_breaker_alone_and_one_probe_closes_it() {
         stage.got("b").len() == 4
             && destination(&daemon, "shop", "a").expect("a")["breaker"] == "closed"
     );
+    eventually(limit(), "two probes", || when(sends_met(&control).len() >= met + 2));
     probes_keep_their_distance(&control);
     control.clear_all();
     in_order(&rows(&stage, &mut daemon, "b", &of_kind(0..60, 1)));
@@ -372,7 +374,7 @@ fn the_slot_for_large_rows_is_free_when_its_row_is_acked_whatever_else_waits() {
     stage.pg.sql(&format!("insert into others values (1, {LARGE})"));
     eventually(limit(), "the other large row", || {
         daemon.assert_running();
-        when(stage.got_of("other", "others").len() == 1)
+        when(once(stage.got_of("other", "others")).len() == 1)
     });
     control.clear_all();
     rows(&stage, &mut daemon, "b", &[1, 3]);

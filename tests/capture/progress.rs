@@ -165,9 +165,8 @@ fn a_long_transaction_over_a_slow_destination_keeps_its_connection_h11() {
 
 /// When the walsender began, and its process.
 fn walsender(stage: &Stage) -> (String, String) {
-    let rows = stage
-        .pg
-        .sql("select backend_start, pid from pg_stat_replication where state = 'streaming'");
+    let rows =
+        stage.pg.sql("select backend_start, pid from pg_stat_replication where state <> 'startup'");
     let [row] = rows.as_slice() else { panic!("one walsender expected: {rows:?}") };
     let text = |n: usize| row[n].clone().expect("a value");
     (text(0), text(1))

@@ -354,6 +354,8 @@ fn a_table_joins_and_leaves_the_publication_at_its_commit() {
     let sql = "create table a (id int primary key); create table b (id int primary key);\
                create publication tidegate_shop for table a";
     let mut tape = Tape::new(sql, &["public.a"]);
+    // The first look at the tables is over, the next one far off.
+    tape.stage.shows(&mut tape.daemon, "shop", "a look", |s| s["capture"]["wal"].is_object());
     // `*` would be needed for b; it is not asked for, so it never shows.
     let got = tape.play(
         "insert into a values (1); alter publication tidegate_shop add table b; \

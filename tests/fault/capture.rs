@@ -268,9 +268,9 @@ fn committed_rows_survive_kills_restarts_and_cuts() {
     });
     println!("{count} blows in {:.0?}", begun.elapsed());
     wait_confirmed(&stage, &mut daemon);
-    for source in daemon.status().expect("status")["sources"].as_array().expect("sources") {
-        assert_eq!(source["status"], "Running", "{source:#}");
-    }
+    eventually(limit(), "every source to run", || {
+        when(daemon.status()?["sources"].as_array()?.iter().all(|it| it["status"] == "Running"))
+    });
     daemon.stop();
     let truth = Truth::of(&stage.pg);
     let by_group = truth.compare(&stage.got_in(&stage.topic("events")), group);

@@ -77,6 +77,10 @@ fn an_endless_run_of_faults_loses_nothing_and_leaves_memory_and_descriptors_flat
     let writer = Writer::start(up, &world.topic, PARTITIONS, MESSAGES, seed);
     let samples = world.endure(span);
     writer.stop();
+    // A fault that no daemon has met would be met by whoever compares.
+    for broker in [&world.brokers.up, &world.brokers.down] {
+        broker.clear_all();
+    }
     let after = world.at_rest();
     let verdict = flat::judge(&samples, before, after);
     let mut result = world.result(seed, span, &samples, &verdict);

@@ -6,7 +6,7 @@
 #![allow(clippy::disallowed_methods)] // threads and the clock
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::drain::now;
@@ -55,15 +55,21 @@ pub fn greedy(stage: &Stage, slot: &str, span: Duration, from: u64) -> Result<Wa
     let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
     session.stream(&start_replication_sql(slot, Lsn::INVALID, &options))?;
     session.wait_at_most(LOOK)?;
-    let over = Arc::new(AtomicBool::new(false));
+    let wanted = Arc::new(AtomicU64::new(u64::MAX));
     let reader = std::thread::spawn({
-        let over = Arc::clone(&over);
-        move || read(session, &over)
+        let wanted = Arc::clone(&wanted);
+        move || read(session, &wanted)
     });
     std::thread::sleep(REST);
-    let written = write(stage, span, from);
-    std::thread::sleep(LOOK * 2);
-    over.store(true, Ordering::Release);
+    let written = write(stage, span, from).and_then(|written| {
+        wanted.store(written, Ordering::Release);
+        while !reader.is_finished() {
+            stage.patience.go_on("the last transactions")?;
+            std::thread::sleep(LOOK);
+        }
+        Ok(written)
+    });
+    wanted.store(0, Ordering::Release);
     let ways = match reader.join() {
         Ok(ways) => ways?,
         Err(panic) => std::panic::resume_unwind(panic),
@@ -94,14 +100,14 @@ fn write(stage: &Stage, span: Duration, from: u64) -> Result<u64, BenchError> {
     Ok(count)
 }
 
-fn read(mut session: Session, over: &AtomicBool) -> Result<Ways, SessionError> {
+fn read(mut session: Session, wanted: &AtomicU64) -> Result<Ways, SessionError> {
     enum Seen {
         Commit(i64),
         Question,
     }
     let mut ways = Ways::new();
     let mut end = Lsn::INVALID;
-    while !over.load(Ordering::Acquire) {
+    while (ways.len() as u64) < wanted.load(Ordering::Acquire) {
         let seen = session.next(|tag, body| {
             if tag != b'd' {
                 return Ok(None);
