@@ -20,7 +20,7 @@ fn save(bencher: Bencher<'_, '_>, feeds: u32) {
     bencher.bench_local(|| {
         (0..feeds).for_each(|_| lane.mark());
         lane.barrier();
-        now += 1;
+        now += 1_000;
         let positions = || (0..feeds).map(|feed| (FeedId(feed), 7)).collect();
         let generation = lane.start(Millis(now), positions).expect("a barrier is due");
         lane.finished(Millis(now), generation, true, &mut rng)

@@ -74,8 +74,8 @@ fn commit() {
     let mut lane = Lane::new(Duration::ZERO, 0);
     let mut rng = fastrand::Rng::with_seed(1);
     let mut state = state(64);
-    for now in 1..=u64::from(TIMES) {
-        measured_commit(&mut lane, &mut state, Millis(now), &mut rng);
+    for second in 1..=u64::from(TIMES) {
+        measured_commit(&mut lane, &mut state, Millis(second * 1_000), &mut rng);
     }
     assert_eq!(lane.totals(), (u64::from(TIMES), 0));
 }
