@@ -98,7 +98,7 @@ fn saves(args: &CommitArgs) -> Result<Ran, BenchError> {
         Some(dir) => Scratch::create_in(dir, "bench-commit"),
         None => Scratch::create("bench-commit"),
     };
-    let dir = dir.map_err(BenchError::machine("a directory"))?;
+    let dir = dir.map_err(BenchError::machine("a directory in --dir, or else in TMPDIR"))?;
     let time = Duration::from_secs(args.seconds);
     let path = dir.state_dir();
     let feeds = args.feeds;

@@ -40,8 +40,7 @@ impl Capture {
                 _ => false,
             };
             if is_left_out {
-                let why =
-                    format!("rows of what was {}.{}, under another name", was.schema, was.name);
+                let why = format!("rows of what was {}.{}, under any name", was.schema, was.name);
                 self.missing(ctx, done.start_at, done.wal_end, why);
             }
             if let (Custody::Captured | Custody::Disputed, Some(now)) = (was.custody, new_name) {
