@@ -30,13 +30,16 @@ pub struct Open {
     pub is_busy: bool,
     /// Once it is closed and sent as well, as many batches are out as may be.
     pub is_last: bool,
+    /// Its rows are late, and the next read may be so far away.
+    pub patience: Duration,
 }
 
 impl Open {
     /// What is known where `in_flight` of `most` batches are out.
     pub fn new(has_messages: bool, in_flight: usize, most: usize) -> Open {
         let is_busy = in_flight > 0;
-        Open { has_messages, is_busy, is_last: has_messages && is_busy && in_flight + 1 >= most }
+        let is_last = has_messages && is_busy && in_flight + 1 >= most;
+        Open { has_messages, is_busy, is_last, patience: Duration::ZERO }
     }
 }
 
@@ -58,6 +61,7 @@ impl Linger {
         let follows = self.thick && opened_at.since(self.closed_at) <= FOLLOWS;
         let linger = match (follows, open.is_busy || !open.has_messages) {
             _ if open.is_last => LINGER_LAST,
+            _ if !open.patience.is_zero() => LINGER_THICK + open.patience,
             (true, _) => LINGER_THICK,
             (false, true) => LINGER,
             (false, false) => return None,
@@ -78,7 +82,8 @@ impl Linger {
 mod tests {
     use super::*;
 
-    const IDLE: Open = Open { has_messages: true, is_busy: false, is_last: false };
+    const IDLE: Open =
+        Open { has_messages: true, is_busy: false, is_last: false, patience: Duration::ZERO };
     const BUSY: Open = Open { is_busy: true, ..IDLE };
 
     #[test]
@@ -146,6 +151,13 @@ mod tests {
         let last = Open::new(true, 7, 8);
         assert_eq!(linger.until(Millis(201), last), Some(Millis(201) + LINGER_LAST));
         assert_eq!(linger.until(Millis(201) + LINGER_LAST, last), None, "but not for ever");
+    }
+
+    #[test]
+    fn late_rows_wait_for_the_next_read_until_a_fresh_one_joins_them() {
+        let (mut linger, patience) = (Linger::default(), Duration::from_millis(32));
+        assert_eq!(linger.until(Millis(100), Open { patience, ..IDLE }), Some(Millis(142)));
+        assert_eq!(linger.until(Millis(101), IDLE), None);
     }
 
     #[test]

@@ -54,6 +54,15 @@ pub fn change(copy_data_body: &[u8]) -> Option<&[u8]> {
     }
 }
 
+/// When the server sent that message, µs since 2000-01-01.
+#[inline]
+pub fn sent_at(copy_data_body: &[u8]) -> Option<i64> {
+    match copy_data_body.first_chunk::<DATA_HEAD>()? {
+        [b'w', fields @ ..] => fields.last_chunk().copied().map(i64::from_be_bytes),
+        _ => None,
+    }
+}
+
 /// Reads the body of a CopyData message.
 #[inline]
 pub fn parse(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {

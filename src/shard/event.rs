@@ -124,6 +124,8 @@ pub enum PgCommand {
         most: u32,
         /// Messages larger than this are not read: [`PgEvent::TooLarge`].
         largest: u32,
+        /// How long late rows may gather ([`crate::ingest::postgres_cdc::backlog`]).
+        patience: Duration,
     },
     /// A grant after [`PgEvent::TooLarge`]: pass that message over → [`PgEvent::Skipped`].
     Skip,

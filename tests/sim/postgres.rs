@@ -132,7 +132,7 @@ impl Postgres {
         match command {
             PgCommand::Connect { .. } => {}
             PgCommand::Query(sql) => self.query(agenda, number, sql),
-            PgCommand::Read { most, largest } => {
+            PgCommand::Read { most, largest, .. } => {
                 session.grant = Some((most, largest));
                 self.feed(agenda, number);
             }

@@ -15,11 +15,12 @@ use super::procfs;
 use super::session::Session;
 use super::stage::{Daemon, Stage};
 use crate::cli::demo::process::Process;
+use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::pg_wire::Lsn;
-use crate::pg_wire::replication::{start_replication_sql, status_update};
+use crate::pg_wire::replication::{sent_at, start_replication_sql, status_update};
 
 /// Rows between two status updates of the bare reader.
-const ROWS_OF_A_TURN: u64 = 100_000;
+const ROWS_OF_A_TURN: u64 = 10_000;
 /// Where the kind of a change stands in a message of the stream.
 const CHANGE: usize = 25;
 
@@ -101,8 +102,14 @@ pub fn bare(stage: &Stage, slot: &str) -> Result<Duration, BenchError> {
         let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
         session.stream(&start_replication_sql(&slot, Lsn::INVALID, &options))?;
         session.wait_at_most(LOOK)?;
+        let mut backlog = Backlog::default();
         patience.for_that("the reader that only reads", || {
+            // All of the log was written before the first run.
+            session.set_patience(backlog.patience(0));
             let turn = session.next(|tag, body| {
+                if let Some(at) = sent_at(body) {
+                    backlog.sent(at);
+                }
                 let is_row = tag == b'd' && matches!(body.get(CHANGE), Some(b'I' | b'U'));
                 left -= u64::from(is_row);
                 Ok((is_row && left.is_multiple_of(ROWS_OF_A_TURN)).then_some(()))

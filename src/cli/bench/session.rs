@@ -139,6 +139,13 @@ impl Session {
         Ok(self.socket.set_read_timeout(Some(limit))?)
     }
 
+    /// See [`Coalescer::set_patience`].
+    pub fn set_patience(&mut self, patience: Duration) {
+        if let Some((coalescer, _)) = &mut self.paced {
+            coalescer.set_patience(patience);
+        }
+    }
+
     /// Writes whole messages.
     pub fn send(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
         Ok(self.socket.write_all(bytes)?)

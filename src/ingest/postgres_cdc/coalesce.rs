@@ -6,7 +6,8 @@
 //! then they have to be earned again, so that at low rates nothing is delayed.
 //!
 //! A server on this host is left alone for longer. What finds no window waits in this kernel,
-//! which packs it, and is there as soon as the window opens: then everything is read.
+//! which packs it, and is there as soon as the window opens: then everything is read. Longest of
+//! all while its rows are late anyway ([`super::backlog`]).
 //!
 //! What counts is how many reads a stretch of time saw, not how long one took: between two reads
 //! the same thread works on the rows of the first.
@@ -32,6 +33,9 @@ pub const WINDOWFUL: usize = 8 * 1024;
 /// is set before the connection is made: a sender goes by the largest window it has seen, and what
 /// it packed for a larger one would wait for a timer.
 pub const HOST_BUFFER: usize = 32 * 1024;
+/// A pause that patience makes longer gathers at most so many bytes: Linux gives a sender on this
+/// host room for 2.5 MiB at first, its own books included.
+const MOST_GATHERED: u32 = 2 << 20;
 
 /// Watches the reads of one socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,12 +50,18 @@ pub struct Coalescer {
     pause: Option<Duration>,
     /// Bytes read since.
     brought: usize,
+    patience: Duration,
 }
 
 impl Coalescer {
     /// For a server on this host that is reached over TCP, or any other.
     pub fn new(on_host: bool) -> Coalescer {
         Coalescer { on_host, ..Coalescer::default() }
+    }
+
+    /// Rows may wait so long from now on: see [`super::backlog`].
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience;
     }
 
     /// A read brought `bytes` at `now`, counted from any fixed moment, and had room for more if
@@ -84,7 +94,9 @@ impl Coalescer {
     /// The pause behind one since which so much time passed and so much came. A sender that was
     /// held up for a moment has the long ones back soon.
     fn next(self, pause: Duration, passed: Duration, brought: usize) -> Option<Duration> {
-        let longest = if self.on_host { PAUSE_ON_HOST } else { PAUSE };
+        let bytes = u32::try_from(brought).unwrap_or(u32::MAX).max(1);
+        let patience = self.patience.min(passed.saturating_mul(MOST_GATHERED) / bytes);
+        let longest = if self.on_host { PAUSE_ON_HOST.max(patience) } else { PAUSE };
         let much = usize::try_from(passed.as_millis()).unwrap_or(usize::MAX).saturating_mul(SMALL);
         match brought >= much {
             true => Some((pause * 2).min(longest)),
@@ -146,6 +158,25 @@ mod tests {
         }
         assert_eq!(read(30_000), None);
         assert_eq!(read(ROW), None, "begins again at one");
+    }
+
+    #[test]
+    fn patience_makes_pauses_on_this_host_longer_as_far_as_the_sender_has_room() {
+        for (on_host, per_ms, longest) in
+            [(true, 40 << 10, 32), (true, 256 << 10, 8), (true, 1 << 20, 4), (false, 40 << 10, 1)]
+        {
+            let mut coalescer = Coalescer::new(on_host);
+            let (mut now, mut pause) = (at(streak(&mut coalescer, 20).1), PAUSE);
+            let mut round = |patience| {
+                coalescer.set_patience(Duration::from_millis(patience));
+                now += pause;
+                coalescer.after_read(now, per_ms * pause.as_millis() as usize - ROW, true);
+                pause = coalescer.after_read(now, ROW, false).expect("a pause");
+                pause.as_millis()
+            };
+            assert_eq!([32; 10].map(&mut round)[9], longest);
+            assert_eq!(round(0), longest.min(4), "it has caught up");
+        }
     }
 
     #[test]

@@ -3,8 +3,9 @@
 //! [`Setup`] checks or makes slot and publication; [`Stream`] turns replication messages
 //! into [`Row`]s; [`Envelope`] writes a row as a message; [`confirm::Confirm`] decides what the
 //! server is told. The rest is what these share: [`position`], [`relation`], [`spill`],
-//! [`lineage`], [`test_lines`], [`ids`], [`coalesce`].
+//! [`lineage`], [`test_lines`], [`ids`], [`coalesce`], [`backlog`].
 
+pub mod backlog;
 pub mod coalesce;
 pub mod confirm;
 pub mod envelope;

@@ -78,6 +78,7 @@ pub struct Stream {
     /// Tables of a TRUNCATE whose events are still to come, the next one last.
     truncated: Vec<u32>,
     counters: StreamCounters,
+    commit_time_us: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -119,6 +120,7 @@ impl Stream {
             replay: None,
             truncated: Vec::new(),
             counters: StreamCounters::default(),
+            commit_time_us: None,
         }
     }
 
@@ -166,6 +168,11 @@ impl Stream {
     /// What passed without becoming an item, over all connections.
     pub fn counters(&self) -> StreamCounters {
         self.counters
+    }
+
+    /// Of the transaction that came last: see [`TxHead::commit_time_us`].
+    pub fn commit_time_us(&self) -> Option<i64> {
+        self.commit_time_us
     }
 
     /// Bytes of open transactions in memory, and their number.
@@ -463,6 +470,7 @@ impl Stream {
             // Its final LSN is the end of the commit record.
             Decoder::TestDecoding => head.final_lsn <= self.position.end_lsn,
         };
+        self.commit_time_us = Some(head.commit_time_us);
         let hash = self.options.config_hash;
         let done = self.position.rows_done(head.final_lsn, head.xid, hash);
         self.inside = Inside::Transaction(OpenTx { head, end_lsn, repeat, done, ordinal: 0 });

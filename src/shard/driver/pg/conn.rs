@@ -59,6 +59,8 @@ pub(super) struct Shared {
     pub(super) resolver: Rc<Resolver>,
     /// Present once TLS is agreed.
     pub(super) tls: RefCell<Option<Session>>,
+    /// Of the last grant.
+    pub(super) patience: Cell<Duration>,
     conn: PgConnId,
     events: Rc<EventQueue>,
     state: RefCell<State>,
@@ -124,6 +126,7 @@ impl PgConn {
             replication: dial.replication,
             resolver: dial.resolver,
             tls: RefCell::default(),
+            patience: Cell::default(),
             conn: dial.conn,
             events: dial.events,
             state: RefCell::default(),
@@ -139,7 +142,10 @@ impl PgConn {
         match command {
             PgCommand::Connect { .. } => {}
             PgCommand::Query(sql) => self.query(&sql),
-            PgCommand::Read { most, largest } => self.read(most, largest),
+            PgCommand::Read { most, largest, patience } => {
+                self.shared.patience.set(patience);
+                self.read(most, largest);
+            }
             PgCommand::Skip => self.grant(Grant::Skip),
             PgCommand::Write(bytes) => self.write(&bytes),
             PgCommand::Watch(silence) => self.watch(silence),

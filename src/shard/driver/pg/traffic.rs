@@ -124,6 +124,7 @@ async fn read_all(
                 if let (Ok(bytes), true) = (&outcome, shared.is_copying()) {
                     let now = Instant::now();
                     let filled = source.intake.is_filled();
+                    coalescer.set_patience(shared.patience.get());
                     let pause = coalescer.after_read(now - begun, *bytes, filled);
                     pause_until = pause.map(|pause| now + pause);
                 }

@@ -3,14 +3,17 @@
 //! A chunk is worked off at once; how much is granted depends on what is not acked yet. A
 //! transaction that waited in a spill file is read back piece by piece in the same way.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::sink::RowError;
 use super::{Capture, Stage};
 use crate::fanout::linger::{Linger, Open};
+use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::ingest::postgres_cdc::{Item, Spill, Stream, StreamError};
-use crate::pg_wire::Lsn;
 use crate::pg_wire::frame::Messages;
+use crate::pg_wire::{Lsn, replication};
 use crate::shard::event::{Command, PgCommand, ToControl};
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::shard::pipeline::feed::{Ctx, condition};
@@ -46,6 +49,7 @@ pub(super) struct Intake {
     /// Size of the batch under construction when room was last looked for.
     looked_at: usize,
     linger: Linger,
+    backlog: Backlog,
     /// Size of a message that is larger than a read.
     large: Option<u32>,
     slot: Slot,
@@ -105,6 +109,11 @@ impl Intake {
     /// The daemon-wide slot is ours.
     pub fn holds_slot(&self) -> bool {
         self.slot == Slot::Held
+    }
+
+    fn patience(&self) -> Duration {
+        let commit_time = self.stream.as_ref().and_then(Stream::commit_time_us);
+        commit_time.map_or(Duration::ZERO, |time| self.backlog.patience(time))
     }
 
     fn bytes(&self) -> u64 {
@@ -178,6 +187,7 @@ impl Capture {
         }
         let most = self.spec.plan.max_in_flight_batches as usize;
         let open = Open::new(has_messages, self.sink.outlet.in_flight(), most);
+        let open = Open { patience: self.intake.patience(), ..open };
         match self.intake.linger.until(ctx.now.mono, open) {
             Some(until) => self.wake(Some(until)),
             None => self.submit(ctx),
@@ -255,6 +265,9 @@ impl Capture {
     /// One message of the server.
     fn message(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Trouble> {
         let Some(stream) = &mut self.intake.stream else { return Ok(()) };
+        if let Some(at) = replication::sent_at(body) {
+            self.intake.backlog.sent(at);
+        }
         match self.sink.message(stream, body)? {
             After::Nothing => {}
             after => self.after(ctx, after),
@@ -453,7 +466,7 @@ impl Capture {
         }
         self.intake.reading = true;
         self.intake.granted = wanted;
-        let read = PgCommand::Read { most: READ_BYTES, largest };
+        let read = PgCommand::Read { most: READ_BYTES, largest, patience: self.intake.patience() };
         ctx.out.push(Command::Pg { conn, command: read });
     }
 
