@@ -50,6 +50,9 @@ fn perform(plan: &Plan, args: &RunArgs) -> Result<RunOutcome, (Exit, String)> {
         limits::refuse_core_dumps().map_err(usage)?;
     }
     limits::keep_free_memory();
+    if plan.sources.is_empty() {
+        limits::forgo_huge_pages();
+    }
     // Before anything opens files and sockets of its own.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;

@@ -1,5 +1,5 @@
 //! What is set for the whole process before it has a second thread: the limit of open files, core
-//! dumps, and how long the allocator keeps what is free.
+//! dumps, the size of pages, and how long the allocator keeps what is free.
 //!
 //! A shard's sockets, ring and state files count towards the limit, and service managers start
 //! processes with a soft one far below the hard one.
@@ -48,6 +48,14 @@ pub fn refuse_core_dumps() -> io::Result<()> {
 pub fn keep_free_memory() {
     // SAFETY: the option exists and the value fits it; no other thread runs yet, as is required.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREE_MS) };
+}
+
+/// Takes memory in small pages from now on. A capture works in a few megabytes that it uses again
+/// and again: huge pages make those three times as many. A kernel that refuses changes nothing.
+pub fn forgo_huge_pages() {
+    let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: this option takes four integers and touches no memory of ours.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
 }
 
 /// Raises the soft limit of this process to the hard one and returns what is allowed then.
