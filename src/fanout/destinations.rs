@@ -145,7 +145,7 @@ impl Destinations {
     }
 
     /// The record of these names, if there is one.
-    #[inline]
+    #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
         // More than there are seats would only push each other out.
         if self.records.len() > 2 * RECENT {
@@ -160,17 +160,19 @@ impl Destinations {
         Some(found)
     }
 
-    #[inline]
+    #[inline(never)]
     fn look_up(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
         let hash = hash_of(&self.hasher, stream, topic);
         let found = self.by_name.find(hash, |index| self.is_it(*index, stream, topic));
         found.map(|index| DestId(*index))
     }
 
-    #[inline]
+    #[inline(always)]
     fn is_it(&self, index: u32, stream: &[u8], topic: &[u8]) -> bool {
         let record = self.records.get(index as usize);
-        record.is_some_and(|record| *record.topic_key == *topic && *record.stream_key == *stream)
+        record.is_some_and(|record| {
+            is_same(&record.topic_key, topic) && is_same(&record.stream_key, stream)
+        })
     }
 
     /// A live record for names that are admitted; `None`: the table is full.
@@ -290,6 +292,20 @@ fn hash_of(hasher: &DefaultHashBuilder, stream: &[u8], topic: &[u8]) -> u64 {
     hasher.finish()
 }
 
+/// Names of the usual lengths are compared by their ends, which overlap: a call would cost more.
+#[inline(always)]
+fn is_same(one: &[u8], other: &[u8]) -> bool {
+    fn ends<const N: usize>(name: &[u8]) -> (Option<&[u8; N]>, Option<&[u8; N]>) {
+        (name.first_chunk(), name.last_chunk())
+    }
+    match one.len() {
+        length if length != other.len() => false,
+        4..=8 => ends::<4>(one) == ends(other),
+        9..=16 => ends::<8>(one) == ends(other),
+        _ => one == other,
+    }
+}
+
 /// Where a topic stands among [`RECENT`] ones. Numbers mostly differ in their last byte, words in
 /// their first and their length.
 #[inline]
@@ -308,6 +324,18 @@ mod tests {
     fn table(most: u32) -> Destinations {
         let cool_down = Duration::from_secs(30);
         Destinations::new(most, BreakerPlan { failure_threshold: 5, cool_down })
+    }
+
+    #[test]
+    fn names_that_differ_anywhere_are_told_apart() {
+        for name in (1..40).map(|length| vec![b'a'; length]) {
+            assert!(is_same(&name, &name) && !is_same(&name, &name[1..]));
+            for at in 0..name.len() {
+                let mut other = name.clone();
+                other[at] = b'b';
+                assert!(!is_same(&name, &other), "{other:?}");
+            }
+        }
     }
 
     #[test]

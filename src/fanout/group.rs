@@ -173,6 +173,7 @@ impl Groups {
     }
 
     /// The payload is complete.
+    #[inline(always)]
     pub fn end_payload(&mut self) {
         self.open[self.current].batch.end_payload();
     }
@@ -183,23 +184,34 @@ impl Groups {
     }
 
     /// The message is complete. `most_record`: what fits a frame of this destination.
-    #[inline]
+    #[inline(always)]
     pub fn end(&mut self, most_record: usize) -> Ended {
         let open = &mut self.open[self.current];
         let before = open.batch.record_len();
         if open.batch.end().is_err() {
             return Ended::TooLarge { size: before };
         }
-        let size = open.batch.last_len();
+        if open.batch.record_len() > most_record {
+            return self.overflow(most_record);
+        }
+        self.added()
+    }
+
+    /// The message that was ended makes its record too long: it begins the next one, if it fits.
+    #[cold]
+    fn overflow(&mut self, most_record: usize) -> Ended {
+        let batch = &mut self.open[self.current].batch;
+        let (size, last) = (batch.last_len(), batch.take_last());
         if size > most_record {
-            drop(open.batch.take_last());
             return Ended::TooLarge { size };
         }
-        if open.batch.record_len() > most_record {
-            let last = open.batch.take_last();
-            self.close_current();
-            self.open[self.current].batch = last;
-        }
+        self.close_current();
+        self.open[self.current].batch = last;
+        self.added()
+    }
+
+    #[inline(always)]
+    fn added(&mut self) -> Ended {
         let open = &mut self.open[self.current];
         if open.slot == Slot::Later {
             open.wishes.push(self.wish);

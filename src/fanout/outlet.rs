@@ -182,6 +182,7 @@ impl Outlet {
 
     /// Where a row goes. What is not dropped is then written, between [`Outlet::begin`] and
     /// [`Outlet::end`].
+    #[inline(always)]
     pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
         self.router.route(&mut self.table, bound, row)
     }
@@ -205,6 +206,7 @@ impl Outlet {
     }
 
     /// The payload is complete.
+    #[inline(always)]
     pub fn end_payload(&mut self) {
         self.groups.end_payload();
     }
@@ -222,6 +224,7 @@ impl Outlet {
     }
 
     /// The message is complete.
+    #[inline(always)]
     pub fn end(&mut self) -> Written {
         let most_record = self.table.at(self.groups.place().0).most_record;
         match self.groups.end(most_record) {

@@ -275,6 +275,7 @@ impl Router {
     }
 
     /// Where a row goes, counted.
+    #[inline(always)]
     pub fn route(
         &mut self,
         table: &mut Destinations,
@@ -306,7 +307,7 @@ impl Router {
     }
 
     /// A row on its way to a record.
-    #[inline]
+    #[inline(always)]
     fn towards(
         &mut self,
         table: &Destinations,
@@ -315,7 +316,8 @@ impl Router {
         row: &impl Columns,
     ) -> Routed {
         let record = table.at(dest);
-        let wish = bound.key.wish(row);
+        let wish =
+            if matches!(bound.key, Key::None) { Wish::Balanced } else { bound.key.wish(row) };
         let choice = choose(wish, record.partitions(), record.turn);
         let reason = match record.standing {
             Standing::Live if record.breaker.is_open() => Some(Reason::CircuitOpen),
@@ -339,6 +341,7 @@ impl Router {
         }
     }
 
+    #[inline(always)]
     fn read(
         &mut self,
         table: &mut Destinations,
@@ -360,6 +363,7 @@ impl Router {
         admit(&self.plan.routing.admission, table, stream, topic)
     }
 
+    #[inline(never)]
     fn default_verdict(&self, table: &mut Destinations) -> Verdict {
         match &self.plan.routing.default {
             Some(to) => self.admit(table, to),
@@ -391,10 +395,21 @@ impl Router {
 }
 
 /// The verdict on these names: a look at the table, or for new ones at the lists.
+#[inline(always)]
 fn admit(plan: &AdmissionPlan, table: &mut Destinations, stream: &[u8], topic: &[u8]) -> Verdict {
-    if let Some(dest) = table.find(stream, topic) {
-        return Verdict::Record(dest);
+    match table.find(stream, topic) {
+        Some(dest) => Verdict::Record(dest),
+        None => admit_new(plan, table, stream, topic),
     }
+}
+
+#[inline(never)]
+fn admit_new(
+    plan: &AdmissionPlan,
+    table: &mut Destinations,
+    stream: &[u8],
+    topic: &[u8],
+) -> Verdict {
     let admitted = judge(plan, stream, topic).and_then(|(stream, topic)| {
         table.admit(stream, topic).map(Verdict::Record).ok_or(Reason::Cap)
     });

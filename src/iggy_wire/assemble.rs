@@ -72,8 +72,29 @@ impl<'a> UnsealedMessage<'a> {
 #[error("a message whose payload or user headers pass 4 GiB")]
 pub struct TooLong;
 
-/// Oldest and newest origin timestamp, if there is any.
-type Span = Option<(u64, u64)>;
+/// Oldest and newest origin timestamp.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    oldest: u64,
+    newest: u64,
+}
+
+impl Default for Span {
+    /// Of no message: the first one sets both ends.
+    fn default() -> Span {
+        Span { oldest: u64::MAX, newest: 0 }
+    }
+}
+
+impl Span {
+    fn with(self, origin: u64) -> Span {
+        Span { oldest: self.oldest.min(origin), newest: self.newest.max(origin) }
+    }
+
+    fn fits(self) -> bool {
+        apart(self.oldest, self.newest).is_some()
+    }
+}
 
 impl BatchBuilder {
     /// An empty batch in this buffer, whose content is forgotten and whose room is used.
@@ -115,8 +136,7 @@ impl BatchBuilder {
     /// Whether a message of this origin timestamp can join: a batch spans at most 2^32 − 1 µs
     /// (71.6 minutes) and holds at most 2^32 − 1 messages.
     pub fn takes(&self, origin_timestamp: u64) -> bool {
-        let span = widen(self.span, origin_timestamp);
-        self.count < u32::MAX && span.is_none_or(|(oldest, newest)| apart(oldest, newest).is_some())
+        self.count < u32::MAX && self.span.with(origin_timestamp).fits()
     }
 
     /// Begins a message; whether it can join was asked with [`BatchBuilder::takes`]. One that was
@@ -124,7 +144,7 @@ impl BatchBuilder {
     pub fn begin(&mut self, id: u128, origin_timestamp: u64) {
         self.abandon();
         self.before = self.span;
-        self.span = widen(self.span, origin_timestamp);
+        self.span = self.span.with(origin_timestamp);
         self.last = self.blob.len();
         (self.open, self.payload_end) = (true, None);
         let mut header = unsealed_frame_header(id, 0, 0, 0);
@@ -143,6 +163,7 @@ impl BatchBuilder {
     }
 
     /// Ends the message. An error forgets it.
+    #[inline(always)]
     pub fn end(&mut self) -> Result<(), TooLong> {
         let end = self.blob.len();
         let payload_end = self.payload_end.unwrap_or(end);
@@ -201,7 +222,7 @@ impl BatchBuilder {
     /// Copies a message of another batch behind what is here.
     pub fn push(&mut self, message: UnsealedMessage<'_>) {
         self.before = self.span;
-        self.span = widen(self.span, message.origin);
+        self.span = self.span.with(message.origin);
         self.last = self.blob.len();
         self.blob.extend_from_slice(message.frame);
         self.count = self.count.saturating_add(1);
@@ -210,15 +231,17 @@ impl BatchBuilder {
     /// Copies a whole batch behind what is here, unless the two cannot be one or would pass
     /// `most` bytes of record.
     pub fn append(&mut self, other: &BatchBuilder, most: usize) -> bool {
-        let Some((oldest, newest)) = other.span else { return true };
-        let span = widen(widen(self.span, oldest), newest);
-        let fits = span.is_none_or(|(oldest, newest)| apart(oldest, newest).is_some())
-            && self.record_len().saturating_add(other.blob.len()) <= most;
+        if other.is_empty() {
+            return true;
+        }
+        let Span { oldest, newest } = other.span;
+        let span = self.span.with(oldest).with(newest);
+        let fits = span.fits() && self.record_len().saturating_add(other.blob.len()) <= most;
         let Some(count) = self.count.checked_add(other.count).filter(|_| fits) else {
             return false;
         };
         self.last = self.blob.len().saturating_add(other.last);
-        self.before = widen(self.span, oldest);
+        self.before = self.span.with(oldest);
         self.span = span;
         self.count = count;
         self.blob.extend_from_slice(&other.blob);
@@ -239,7 +262,10 @@ impl BatchBuilder {
 
     /// Numbers, distances and checksums; `None` if it is empty.
     pub fn seal(mut self) -> Option<Relay> {
-        let (oldest, _) = self.span?;
+        if self.is_empty() {
+            return None;
+        }
+        let oldest = self.span.oldest;
         let length = u64::try_from(self.record_len()).unwrap_or(u64::MAX);
         let mut header = BatchHeader {
             origin_timestamp: oldest,
@@ -247,12 +273,20 @@ impl BatchBuilder {
             batch_length: length,
             ..BatchHeader::default()
         };
-        let mut sum = BatchChecksum::new(&header);
-        let (mut at, mut delta) = (0usize, 0u32);
-        while let Some(end) = Frame::at(&self.blob, at).map(|frame| frame.end) {
-            let frame = self.blob.get_mut(at..end)?;
-            sum.add(finish(frame, delta, oldest)?);
-            (at, delta) = (end, delta.saturating_add(1));
+        let (mut sum, mut delta) = (BatchChecksum::new(&header), 0u32);
+        let mut next = number(&mut self.blob, delta, oldest);
+        while let Some((frame, rest)) = next {
+            // One frame ahead: the CPU waits for bytes that were just written in smaller parts
+            // than the hash reads.
+            delta = delta.saturating_add(1);
+            next = number(rest, delta, oldest);
+            let (place, hashed) = frame.split_first_chunk_mut()?;
+            let checksum = XxHash3_64::oneshot(hashed);
+            *place = checksum.to_le_bytes();
+            sum.add(checksum);
+        }
+        if delta != self.count {
+            return None;
         }
         header.batch_checksum = sum.finish();
         Some(Relay::sealed(self.blob.into(), header))
@@ -269,23 +303,17 @@ impl BatchBuilder {
     }
 }
 
-/// Turns an unsealed frame into a finished one; returns its checksum.
-fn finish(frame: &mut [u8], offset_delta: u32, oldest: u64) -> Option<u64> {
+/// Finishes the first frame but for its checksum; gives it and what follows.
+#[inline(always)]
+fn number(blob: &mut [u8], offset_delta: u32, oldest: u64) -> Option<(&mut [u8], &mut [u8])> {
+    let (frame, rest) = blob.split_at_mut_checked(Frame::at(blob, 0)?.end)?;
     let header = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
     let origin = u64::from_le_bytes(super::layout::get::<40, 8, 48>(header));
     let timestamp_delta = apart(oldest, origin)?;
     put::<24, 4, 48>(header, offset_delta.to_le_bytes());
     put::<28, 4, 48>(header, timestamp_delta.to_le_bytes());
     put::<40, 8, 48>(header, [0; 8]);
-    let checksum = XxHash3_64::oneshot(frame.get(8..)?);
-    let header = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    put::<0, 8, 48>(header, checksum.to_le_bytes());
-    Some(checksum)
-}
-
-fn widen(span: Span, origin: u64) -> Span {
-    let (oldest, newest) = span.unwrap_or((origin, origin));
-    Some((oldest.min(origin), newest.max(origin)))
+    Some((frame, rest))
 }
 
 fn apart(oldest: u64, newest: u64) -> Option<u32> {

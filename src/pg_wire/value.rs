@@ -17,6 +17,7 @@ mod bytea;
 mod datetime;
 mod float;
 mod number;
+mod short;
 mod string;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use super::oid;
 use super::pgoutput::Column;
 
 pub use array::json_array_from_text;
+pub use short::{SHORT, SHORT_JSON, json_short};
 pub use string::json_string;
 
 /// Choices about the form of values.
@@ -293,7 +295,7 @@ fn char_value(out: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn json_verbatim(out: &mut Vec<u8>, text: &[u8]) -> Result<(), Malformed> {
     if text.is_empty() || !string::is_utf8(text) {
         return Err(Malformed("JSON in UTF-8"));

@@ -22,7 +22,7 @@ use super::row::{Op, Row, TxHead};
 use crate::config::EnvelopePlan;
 use crate::iggy_wire::build::encode_typed;
 use crate::pg_wire::Lsn;
-use crate::pg_wire::pgoutput::{Column, OldKind, Tuple};
+use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
 use crate::pg_wire::value::{
     ValueOptions, json_from_binary, json_from_text, json_opaque, json_string,
 };
@@ -145,7 +145,7 @@ impl Envelope {
 
     /// Appends the payload of a row without the columns of index `strip`, ascending. After an
     /// error `out` is as it was.
-    #[inline]
+    #[inline(always)]
     pub fn render(
         &mut self,
         out: &mut Vec<u8>,
@@ -166,7 +166,7 @@ impl Envelope {
     }
 
     /// Appends the user headers of a row.
-    #[inline]
+    #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         self.look_at(row);
         out.extend_from_slice(&self.common.headers);
@@ -178,12 +178,13 @@ impl Envelope {
         let of = Some((row.tx, row.relation.version, row.op));
         if self.common.of != of {
             self.write_common(row);
-            self.common.of = of;
         }
     }
 
+    #[inline(never)]
     fn write_common(&mut self, row: &Row<'_, '_>) {
-        let Common { head, headers, .. } = &mut self.common;
+        let Common { of, head, headers } = &mut self.common;
+        *of = Some((row.tx, row.relation.version, row.op));
         headers.clear();
         let mut text = [0; 17];
         encode_typed(headers, "lsn", KIND_STRING, lsn_text(row.tx.final_lsn, &mut text));
@@ -229,6 +230,7 @@ impl Envelope {
         written.odd
     }
 
+    #[inline(never)]
     fn flat(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
         match (row.new, row.old) {
             (Some(new), _) => self.object(out, row, new, Image::New, strip).odd,
@@ -252,10 +254,17 @@ impl Envelope {
         let mut written = Written::default();
         let start = out.len();
         let (mut values, mut strip) = (tuple.iter(), strip);
-        for (index, column) in row.relation.columns.iter().enumerate() {
+        let (columns, mut next) = (&*row.relation.columns, 0);
+        loop {
+            if image != Image::Old(OldKind::Key) {
+                let kept = columns.get(next..strip.first().copied().unwrap_or(columns.len()));
+                next += self.texts(out, kept.unwrap_or_default(), &mut values);
+            }
+            let (index, Some(column)) = (next, columns.get(next)) else { break };
+            next += 1;
             let Some(value) = values.next() else { break };
-            if let [next, behind @ ..] = strip
-                && *next == index
+            if let [stripped, behind @ ..] = strip
+                && *stripped == index
             {
                 strip = behind;
                 continue;
@@ -282,8 +291,40 @@ impl Envelope {
         written
     }
 
+    /// Appends members for as long as their values are NULL or sound text; gives how many.
+    #[inline(never)] // a loop with so little to keep has it all in registers
+    fn texts(
+        &self,
+        out: &mut Vec<u8>,
+        columns: &[RelationColumn],
+        values: &mut TupleColumns<'_>,
+    ) -> usize {
+        let mut ahead = *values;
+        for (done, column) in columns.iter().enumerate() {
+            match ahead.next() {
+                Some(Column::Text(text))
+                    if column.put_short(out, text) || self.member(out, column, text) => {}
+                Some(Column::Null) => {
+                    column.put_key(out);
+                    out.extend_from_slice(b"null");
+                }
+                _ => return done,
+            }
+            *values = ahead;
+        }
+        columns.len()
+    }
+
+    /// Appends key and value, or nothing if that does not have the form of its type.
+    #[inline(never)]
+    fn member(&self, out: &mut Vec<u8>, column: &RelationColumn, text: &[u8]) -> bool {
+        let start = out.len();
+        column.put_key(out);
+        json_from_text(out, column.form, text, self.values).map_err(|_| out.truncate(start)).is_ok()
+    }
+
     /// Appends a value; 1 if it does not have the form of its type.
-    #[inline(always)]
+    #[inline(never)]
     fn value(&self, out: &mut Vec<u8>, column: &RelationColumn, value: Column<'_>) -> u32 {
         match value {
             Column::Text(text) => {

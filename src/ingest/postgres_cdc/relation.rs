@@ -14,7 +14,7 @@ use super::test_lines::TableFact;
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::RelationBody;
-use crate::pg_wire::value::{Form, has_binary_codec, json_string};
+use crate::pg_wire::value::{Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string};
 
 /// Relations kept per connection (I5). Beyond that the connection is made anew: the server then
 /// describes again what it still needs.
@@ -46,8 +46,8 @@ pub struct Relation {
     pub claim: Option<Claim>,
 }
 
-/// Bytes of a key that are copied at once: most are shorter.
-const KEY_START: usize = 32;
+/// Bytes of a key that are copied at once: most leave room for a short value in them.
+const KEY_START: usize = 48;
 
 /// One of its columns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -328,6 +328,21 @@ impl RelationColumn {
         }
     }
 
+    /// Appends key and value as one such piece if both are short ([`json_short`]), else nothing.
+    #[inline(always)]
+    pub fn put_short(&self, out: &mut Vec<u8>, text: &[u8]) -> bool {
+        let (start, key) = (out.len(), self.json_key.len());
+        if text.len() > SHORT || key > KEY_START - SHORT_JSON {
+            return false;
+        }
+        out.extend_from_slice(&self.key_start);
+        let piece = out.last_chunk_mut::<KEY_START>();
+        let room = piece.and_then(|piece| piece[key..].first_chunk_mut());
+        let value = room.and_then(|room| json_short(room, self.form, text));
+        out.truncate(value.map_or(start, |value| start + key + value));
+        value.is_some()
+    }
+
     fn is(&self, draft: ColumnDraft<'_>) -> bool {
         self.name == draft.name && self.type_oid == draft.type_oid && self.key == draft.key
     }
@@ -385,13 +400,20 @@ mod tests {
     #[test]
     fn keys_of_any_length_are_appended_whole() {
         let mut relations = Relations::new(Tables::All, false);
-        for length in [1, KEY_START - 5, KEY_START - 4, KEY_START - 3, 63] {
+        for length in 1..64 {
             let name = "n".repeat(length);
             let draft = ColumnDraft { name: &name, type_oid: 25, key: false };
             relations.define(7, "public", "t", b'd', std::iter::once(draft)).unwrap();
             let mut out = b"{".to_vec();
             relations.get(7).unwrap().columns[0].put_key(&mut out);
             assert_eq!(out, format!("{{,\"{name}\":").as_bytes());
+            out.truncate(1);
+            let is_put =
+                relations.get(7).unwrap().columns[0].put_short(&mut out, b"sixteen letters.");
+            assert_eq!(is_put, length <= 26);
+            let expected =
+                if is_put { format!(",\"{name}\":\"sixteen letters.\"") } else { String::new() };
+            assert_eq!(out[1..], *expected.as_bytes());
         }
     }
 

@@ -40,7 +40,7 @@ fn each_kind_of_column_is_told_apart() {
         Column::Binary(b"\xff"),
     ];
     assert_eq!(new.iter().collect::<Vec<_>>(), expected);
-    assert_eq!(new.iter().len(), 5);
+    assert_eq!(new.iter().count(), 5);
     assert_eq!(new.nth(2), Some(Column::Text(b"hi")));
     assert_eq!(new.nth(5), None);
 }

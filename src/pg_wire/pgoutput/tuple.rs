@@ -87,7 +87,7 @@ impl<'a> Tuple<'a> {
     /// Its values in the order of the relation's columns.
     #[inline]
     pub fn iter(&self) -> TupleColumns<'a> {
-        TupleColumns { left: self.count, rest: self.columns }
+        TupleColumns { rest: self.columns }
     }
 
     /// The value at `index`, found by walking to it.
@@ -103,7 +103,7 @@ impl<'a> Tuple<'a> {
 }
 
 /// What follows `count` columns, if these are sound.
-#[inline]
+#[inline(always)]
 fn behind(count: u16, mut rest: &[u8]) -> Option<&[u8]> {
     for _ in 0..count {
         rest = behind_one(rest)?;
@@ -112,15 +112,33 @@ fn behind(count: u16, mut rest: &[u8]) -> Option<&[u8]> {
 }
 
 /// What follows one column, if it is sound.
-#[inline]
+#[inline(always)]
 fn behind_one(columns: &[u8]) -> Option<&[u8]> {
-    let (kind, after) = columns.split_first()?;
-    match kind {
-        b't' | b'b' => {
+    match text_of(columns) {
+        Some((_, after)) => Some(after),
+        None => other_of(columns).map(|(_, after)| after),
+    }
+}
+
+/// The first column and what follows it, if it is text as most are.
+#[inline(always)]
+fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
+    let ([b't', length @ ..], after) = columns.split_first_chunk::<5>()? else { return None };
+    after.split_at_checked(wide(u32::from_be_bytes(*length)))
+}
+
+/// The same if it is of another kind.
+#[inline(always)]
+fn other_of(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
+    std::hint::cold_path();
+    match columns.split_first()? {
+        (b'n', after) => Some((Column::Null, after)),
+        (b'u', after) => Some((Column::Unchanged, after)),
+        (b'b', after) => {
             let (length, after) = after.split_first_chunk()?;
-            after.get(wide(u32::from_be_bytes(*length))..)
+            let (value, after) = after.split_at_checked(wide(u32::from_be_bytes(*length)))?;
+            Some((Column::Binary(value), after))
         }
-        b'n' | b'u' => Some(after),
         _ => None,
     }
 }
@@ -145,42 +163,28 @@ impl<'a> IntoIterator for Tuple<'a> {
 /// Values of a row, one after the other.
 #[derive(Clone, Copy, Debug)]
 pub struct TupleColumns<'a> {
-    left: u16,
     rest: &'a [u8],
 }
 
 impl<'a> Iterator for TupleColumns<'a> {
     type Item = Column<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Column<'a>> {
-        self.left = self.left.checked_sub(1)?;
-        let (kind, rest) = self.rest.split_first()?;
-        if let b't' | b'b' = kind {
-            let (length, rest) = rest.split_first_chunk()?;
-            let (value, rest) = rest.split_at_checked(wide(u32::from_be_bytes(*length)))?;
-            self.rest = rest;
-            return Some(if *kind == b't' { Column::Text(value) } else { Column::Binary(value) });
-        }
-        self.rest = rest;
-        Some(if *kind == b'n' { Column::Null } else { Column::Unchanged })
+        let column;
+        (column, self.rest) = match text_of(self.rest) {
+            Some((text, rest)) => (Column::Text(text), rest),
+            None => other_of(self.rest)?,
+        };
+        Some(column)
     }
 
-    #[inline]
+    #[inline(always)]
     fn nth(&mut self, n: usize) -> Option<Column<'a>> {
-        let skipped = u16::try_from(n).unwrap_or(u16::MAX);
-        self.left = self.left.saturating_sub(skipped);
-        self.rest = behind(skipped, self.rest)?;
+        self.rest = behind(u16::try_from(n).unwrap_or(u16::MAX), self.rest).unwrap_or_default();
         self.next()
     }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = usize::from(self.left);
-        (left, Some(left))
-    }
 }
-
-impl ExactSizeIterator for TupleColumns<'_> {}
 
 /// More columns, or a longer value, than a row can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -36,8 +36,11 @@ fn is_plain_word(text: &[u8]) -> bool {
 
 /// Not zero if one of eight bytes is not ASCII, or has to be escaped.
 #[inline]
-fn odd(word: u64) -> u64 {
-    (marks(word) | word) & HIGH
+pub(super) fn odd(word: u64) -> u64 {
+    // With its second bit turned, the quote is the first byte above the control characters.
+    let low = (word ^ (ONES * 0x02)).wrapping_sub(ONES * 0x21);
+    let backslash = (word ^ (ONES * 0x5c)).wrapping_sub(ONES);
+    (low | backslash | word) & HIGH
 }
 
 const ONES: u64 = 0x0101_0101_0101_0101;
@@ -60,12 +63,13 @@ pub(super) fn is_utf8(text: &[u8]) -> bool {
 /// Faster than the library's on the lengths of usual values, and as soon done with others.
 #[inline]
 fn is_ascii(text: &[u8]) -> bool {
-    let (blocks, rest) = text.as_chunks::<64>();
+    let Some(last) = text.last_chunk() else { return text.is_ascii() };
+    let (blocks, _) = text.as_chunks::<64>();
     let high = |block: &[u8; 64]| {
         let words = block.as_chunks::<8>().0.iter();
         words.fold(0, |found, word| found | u64::from_le_bytes(*word)) & HIGH
     };
-    blocks.iter().all(|block| high(block) == 0) && rest.is_ascii()
+    blocks.iter().all(|block| high(block) == 0) && high(last) == 0
 }
 
 /// Bytes of [`inside`], if the text is UTF-8.

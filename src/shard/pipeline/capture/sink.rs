@@ -177,6 +177,7 @@ impl Sink {
         Ok(())
     }
 
+    #[cold]
     fn bind(&mut self, relation: &Relation, lsn: Lsn) -> Result<Arc<BoundRoute>, RouteError> {
         if self.bound.len() >= MAX_BOUND {
             self.bound.clear();
@@ -264,17 +265,21 @@ impl Sink {
     }
 
     /// User headers, and those of a dead letter.
+    #[inline(always)]
     fn end(&mut self, row: &Row<'_, '_>, dead: Option<Reason>) {
         let Some((_, bound)) = &self.current else { return };
         self.envelope.headers(self.outlet.body(), row);
         if let Some(reason) = dead {
             self.outlet.dead_letter_headers(bound, &RowText(row), reason);
         }
-        let written = self.outlet.end();
-        self.written(row, written);
+        match self.outlet.end() {
+            Written::Added => {}
+            written => self.written(row, written),
+        }
     }
 
     /// What becomes of a message that fits no frame.
+    #[cold]
     fn written(&mut self, row: &Row<'_, '_>, written: Written) {
         if let Written::Held(dest) = written {
             self.outlet.name_kept(dest, || place(row));
@@ -314,7 +319,7 @@ impl Columns for RowText<'_, '_, '_> {
     }
 
     /// In one walk over the row where both are in it as text, which is usual.
-    #[inline]
+    #[inline(always)]
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
         if let ([Some(one), Some(other)], Some(new)) = (indexes, self.0.new)
             && one != other
