@@ -438,10 +438,10 @@ impl Outlet {
         waiting.min().into_iter().chain(self.lanes.wake_at()).chain(self.warm_until).min()
     }
 
-    /// Sends nothing more; what is outstanding is waited for.
-    pub fn drain(&mut self) {
+    /// Looks no more topics up, and finishes the batches that are begun: see [`Lanes::drain`].
+    pub fn drain(&mut self, until: Millis) {
         self.wanted.retain(|_, wanted| wanted.asked);
-        self.lanes.drain();
+        self.lanes.drain(until);
     }
 
     /// Gives up every batch up to this number, what is under construction not among them.

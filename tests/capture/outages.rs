@@ -406,3 +406,25 @@ fn connections_that_carried_rows_come_back_at_once_however_often_they_are_lost()
     }
     daemon.stop();
 }
+
+#[test]
+fn a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing_o2() {
+    let test = "a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing_o2";
+    let mut stage = Stage::new(EVENTS, &routed(""));
+    let Some(control) = stage.switches(test) else { return };
+    stage.cluster.clear();
+    let mut daemon = stage.streaming();
+    write(&stage, 0..2);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    control.fault(Fault::Slow(Duration::from_secs(2)), sends_to(&stage, "b"), Times::UntilCleared);
+    write(&stage, 2..4);
+    stage.wait_for(&mut daemon, "b", 2);
+    write(&stage, 4..7);
+    stage.wait_for(&mut daemon, "a", 4);
+    daemon.stop();
+    assert_eq!(row_ids(&stage.got("b")), of_kind(0..7, 1));
+    let mut daemon = stage.streaming();
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    assert_eq!(row_ids(&stage.got("a")), of_kind(0..7, 0));
+    daemon.stop();
+}

@@ -103,6 +103,14 @@ impl Lane {
         matches!(item.content, Content::Batch(_)).then_some(item.order)
     }
 
+    /// The batch of what comes first in it.
+    pub(super) fn next_batch(&self) -> Option<u64> {
+        match &self.sealed {
+            Some(sealed) => sealed.batches.first().copied(),
+            None => self.queue.front().map(|item| item.batch),
+        }
+    }
+
     /// Something of it is on its way or can be sent.
     pub(super) fn moves(&self) -> bool {
         self.outstanding || self.next_order().is_some()
@@ -133,8 +141,8 @@ impl Lane {
     }
 
     /// What goes next: as sealed before, or the head of the queue with what fits behind it.
-    /// `ordered`: with nothing that came after another lane's.
-    pub(super) fn seal(&mut self, most: usize, ordered: bool) -> Option<&Sealed> {
+    /// `ordered`: with nothing that came after another lane's; `below`: the first batch that stays.
+    pub(super) fn seal(&mut self, most: usize, ordered: bool, below: u64) -> Option<&Sealed> {
         if self.sealed.is_none() {
             let mut cost = self.queue.front()?.cost();
             let first =
@@ -144,6 +152,7 @@ impl Lane {
             let mut last = order;
             while let Some(Item { content: Content::Batch(next), batch, order }) =
                 self.queue.front()
+                && *batch < below
                 && (!ordered || *order == last + 1)
                 && together.append(next, most)
             {

@@ -14,6 +14,7 @@
 //! * A batch is complete when nothing of it is left anywhere; [`Lanes::complete`] is the number
 //!   below which all are.
 
+mod drain;
 mod lane;
 mod place;
 #[cfg(test)]
@@ -138,7 +139,9 @@ pub struct Lanes {
     outstanding: usize,
     suspects: usize,
     cost: usize,
-    draining: bool,
+    /// Nothing of the batches from this one on was sent.
+    begun: u64,
+    drain_until: Option<Millis>,
     /// Ids outside their topic, to be handled by the caller.
     outside: Vec<Outside>,
 }
@@ -162,7 +165,8 @@ impl Lanes {
             outstanding: 0,
             suspects: 0,
             cost: 0,
-            draining: false,
+            begun: 0,
+            drain_until: None,
             outside: Vec::new(),
         }
     }
@@ -205,16 +209,19 @@ impl Lanes {
             self.lanes[lane as usize].timer = None;
             self.arm(now, table, lane);
         }
-        if self.draining || self.outstanding >= self.settings.concurrent {
+        if self.outstanding >= self.settings.concurrent {
             return None;
         }
         let most_suspects = (self.settings.concurrent / 2).max(1);
         let crowded = self.suspects >= most_suspects;
+        let below = self.sendable(now);
         let fits = |(_, lane): &&(u64, u32)| {
-            !crowded || !table.at(self.lanes[*lane as usize].dest).is_suspect()
+            let lane = &self.lanes[*lane as usize];
+            lane.next_batch().is_some_and(|batch| batch < below)
+                && !(crowded && table.at(lane.dest).is_suspect())
         };
         let (_, index) = *self.ready.iter().find(fits)?;
-        self.send(now, table, index)
+        self.send(now, table, index, below)
     }
 
     /// A send was confirmed. `None` as offset is no confirmation: see [`Lanes::failed`].
@@ -334,17 +341,7 @@ impl Lanes {
 
     /// When [`Lanes::next`] may find something that it does not find now.
     pub fn wake_at(&self) -> Option<Millis> {
-        self.timers.first().map(|(at, _)| *at).filter(|_| !self.draining)
-    }
-
-    /// Sends nothing more; what is outstanding is waited for.
-    pub fn drain(&mut self) {
-        self.draining = true;
-    }
-
-    /// Nothing more is sent.
-    pub fn is_draining(&self) -> bool {
-        self.draining
+        self.timers.first().map(|(at, _)| *at).filter(|_| !self.is_draining())
     }
 
     /// Whether something of this destination waits to be sent or is on its way.
@@ -450,14 +447,22 @@ impl Lanes {
         }
     }
 
-    fn send(&mut self, now: Millis, table: &mut Destinations, index: u32) -> Option<Send> {
+    fn send(
+        &mut self,
+        now: Millis,
+        table: &mut Destinations,
+        index: u32,
+        below: u64,
+    ) -> Option<Send> {
         let LaneSettings { most_together, by_id, concurrent, .. } = self.settings;
         let lane = self.lanes.get_mut(index as usize)?;
         let dest = lane.dest;
         let count = table.at(dest).partitions()?;
         let partition = lane.target(count, by_id)?;
         let most = most_together.min(table.at(dest).most_record);
-        let relay = lane.seal(most, concurrent == 1)?.relay.clone();
+        let sealed = lane.seal(most, concurrent == 1, below)?;
+        self.begun = sealed.batches.iter().map(|batch| batch + 1).fold(self.begun, u64::max);
+        let relay = sealed.relay.clone();
         lane.outstanding = true;
         lane.suspect = table.at(dest).is_suspect();
         let suspect = lane.suspect;

@@ -367,16 +367,56 @@ fn what_is_given_up_is_never_sent_again() {
 }
 
 #[test]
-fn a_drain_sends_nothing_that_is_queued() {
+fn a_drain_begins_no_batch() {
     let mut world = World::new(settings());
     world.submit(&[(A, 0, &[1])]);
     let (lane, _) = world.sent();
     world.submit(&[(A, 0, &[2]), (B, 0, &[3])]);
-    world.lanes.drain();
+    world.lanes.drain(Millis(100));
     assert!(world.next().is_none());
     world.ack(lane, 0);
     assert!(world.next().is_none() && world.lanes.wake_at().is_none());
     assert_eq!((world.lanes.complete(), world.lanes.outstanding()), (1, 0));
+}
+
+/// A has acked two batches, B and C have the first one out; a third is not begun. Then a stop.
+fn half_acked() -> (World, [LaneId; 2]) {
+    let mut world = World::new(settings());
+    let submit =
+        |world: &mut World, id| world.submit(&[(A, 0, &[id]), (B, 0, &[id]), (C, 0, &[id])]);
+    submit(&mut world, 1);
+    let [a, b, c] = [(); 3].map(|()| world.sent().0);
+    submit(&mut world, 2);
+    world.ack(a, 0);
+    world.sent();
+    world.ack(a, 1);
+    submit(&mut world, 3);
+    world.lanes.drain(Millis(100));
+    (world, [b, c])
+}
+
+#[test]
+fn a_drain_finishes_the_batches_of_which_something_went_out_o2() {
+    let (mut world, slow) = half_acked();
+    for lane in slow {
+        world.ack(lane, 0);
+        assert_eq!(world.sent(), (lane, vec![2]));
+        world.ack(lane, 1);
+    }
+    assert!(world.next().is_none());
+    assert_eq!(world.lanes.complete(), 2);
+}
+
+#[test]
+fn a_drain_sends_nothing_again_nothing_behind_a_failure_and_nothing_late_c4() {
+    let (mut world, [b, c]) = half_acked();
+    world.fail(b, Failure::Lost);
+    world.ack(c, 0);
+    assert!(world.next().is_none());
+    let (mut world, [b, _]) = half_acked();
+    world.ack(b, 0);
+    world.now = Millis(100);
+    assert!(world.next().is_none());
 }
 
 #[test]

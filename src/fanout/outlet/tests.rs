@@ -494,7 +494,7 @@ fn a_drain_waits_for_what_is_on_its_way() {
     world.batch(&[(2, "a")]);
     let ask = world.outlet.next(world.now).unwrap();
     world.batch(&[(3, "a"), (4, "new")]);
-    world.outlet.drain();
+    world.outlet.drain(Millis(u64::MAX));
     assert!(world.outlet.next(world.now).is_none());
     assert_eq!(world.outlet.outstanding(), 1);
     let answer = world.answer_to(&ask.request);

@@ -9,20 +9,28 @@ use crate::shard::snapshot::Condition;
 use crate::time::Millis;
 
 impl Capture {
-    /// Towards the end: what is out is awaited, for a while; what is queued is not sent.
+    /// Towards the end: batches that are begun are finished, for a while.
     pub(super) fn finish(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_ended() {
             return;
         }
         self.say(reason::DRAINING, "", ctx.now);
         self.stop_passing(ctx, "the daemon is stopping");
-        self.sink.outlet.drain();
         self.stage = Stage::Finishing { until: ctx.now.mono + self.spec.plan.commit_stop_grace };
         self.turn(ctx);
     }
 
+    /// Sends what a stop still sends, in the first half of its time: the other one is for the acks
+    /// and the last save. Gives whether an answer is to come.
+    fn drain(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
+        let now = ctx.now.mono;
+        self.sink.outlet.drain(if self.paused { now } else { now + until.since(now) / 2 });
+        self.send_on(ctx);
+        self.sink.outlet.outstanding() > 0
+    }
+
     pub(super) fn finishing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
-        if self.sink.outlet.outstanding() > 0 && ctx.now.mono < until {
+        if self.drain(ctx, until) && ctx.now.mono < until {
             return self.wake(Some(until));
         }
         self.advance(ctx);
@@ -66,9 +74,10 @@ impl Capture {
 
     pub(super) fn failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
         self.advance(ctx);
-        let waits = match self.draining || self.paused {
-            true => self.sink.outlet.outstanding() > 0,
-            false => !self.sink.outlet.is_empty(),
+        let waits = match (self.draining, self.paused) {
+            (true, _) => self.drain(ctx, until),
+            (false, true) => self.sink.outlet.outstanding() > 0,
+            (false, false) => !self.sink.outlet.is_empty(),
         };
         if waits && ctx.now.mono < until {
             return self.wake(Some(until));
