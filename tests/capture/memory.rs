@@ -247,14 +247,23 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
 
 #[test]
 fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
-    let mut stage = stage("");
-    stage.daemon = "log_level = \"info\"\nshards = 1".to_owned();
-    let mut daemon = stage.streaming();
-    stage.pg.sql("insert into big select n, repeat('x', 63000000) from generate_series(1, 5) n");
-    stage.wait_confirmed(&mut daemon);
-    assert_eq!(stage.pair.down.total(&stage.topic("big"), 1), 5);
-    let peak = daemon.most_memory();
-    println!("{} MiB resident at most", peak / MIB);
-    assert!(peak < (128 + 64) * MIB, "{} MiB resident at most", peak / MIB);
-    daemon.stop();
+    // A line is there a third time, without its quotes.
+    for (more, most) in [
+        ("", 128 + 64),
+        ("streaming = \"on\"", 128 + 64),
+        ("decoder = \"test_decoding\"", 128 + 2 * 64),
+    ] {
+        let mut stage = stage(more);
+        stage.daemon = "log_level = \"info\"\nshards = 1".to_owned();
+        let mut daemon = stage.streaming();
+        stage
+            .pg
+            .sql("insert into big select n, repeat('x', 63000000) from generate_series(1, 5) n");
+        stage.wait_confirmed(&mut daemon);
+        assert_eq!(stage.pair.down.total(&stage.topic("big"), 1), 5);
+        let peak = daemon.most_memory();
+        println!("{more}: {} MiB resident at most", peak / MIB);
+        assert!(peak < most * MIB, "{more}: {} MiB resident at most", peak / MIB);
+        daemon.stop();
+    }
 }

@@ -11,6 +11,9 @@
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
+/// Bytes that a builder keeps from row to row.
+const KEPT: usize = 1 << 20;
+
 /// One value of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Column<'a> {
@@ -205,9 +208,10 @@ impl TupleBuilder {
         TupleBuilder::default()
     }
 
-    /// Begins anew and keeps the memory.
+    /// Begins anew and keeps the memory of a usual row.
     pub fn clear(&mut self) {
         self.columns.clear();
+        self.columns.shrink_to(KEPT);
         self.count = 0;
     }
 
