@@ -163,3 +163,36 @@ fn a_table_that_is_partitioned_all_at_once_stops_the_capture() {
         daemon.stop();
     }
 }
+
+#[test]
+fn the_last_rows_of_a_table_that_is_gone_arrive() {
+    let ends = [
+        ("drop table orders", ""),
+        ("alter table orders rename to old; insert into old values (3)", "table_renamed"),
+    ];
+    for (end, reason) in ends {
+        let stage = Stage::new(ORDERS, BOUND);
+        stage.streaming().stop();
+        insert(&stage.pg, 1..=2);
+        stage.pg.sql(end);
+        let mut daemon = stage.streaming();
+        stage.wait_for(&mut daemon, "orders", 2);
+        stage.reason(&mut daemon, reason);
+        assert!(daemon.lines().iter().any(|line| line.contains("table_missing")));
+        daemon.stop();
+        assert_eq!(row_ids(&stage.got("orders")), [1, 2]);
+    }
+}
+
+#[test]
+fn another_publication_is_warned_of_where_rows_may_come_again_p7() {
+    let mut stage =
+        Stage::new(&format!("{ORDERS}; create publication other for table orders"), BOUND);
+    stage.streaming().kill();
+    for (publication, is_told) in [("other", true), (SLOT, false)] {
+        stage.source = format!("publication = {publication:?}\n{BOUND}");
+        let daemon = stage.streaming();
+        assert_eq!(daemon.lines().iter().any(|line| line.contains("publication_changed")), is_told);
+        daemon.stop();
+    }
+}

@@ -289,7 +289,7 @@ impl Setup {
 
     fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.tables = Table::read(rows)?;
-        let mut found = judge::tables(&self.tables, &self.options);
+        let mut found = judge::tables(&self.tables, !self.publications.is_empty(), &self.options);
         let make = self.options.decoder == Decoder::PgOutput && self.publications.is_empty();
         if make {
             // Only a complete list of tables can be judged, and published.
@@ -310,7 +310,10 @@ impl Setup {
                 ));
             }
         }
-        found.extend(names::disputes(&self.tables, &self.options));
+        // A start learns of them from the stream, behind the rows that came before.
+        if self.options.check {
+            found.extend(names::disputes(&self.tables, &self.options));
+        }
         found.extend(judge::row_keys(&self.tables, &self.options));
         self.note(found)?;
         let lines = self.options.decoder == Decoder::TestDecoding;

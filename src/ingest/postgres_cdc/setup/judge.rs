@@ -166,19 +166,13 @@ pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
     })
 }
 
-/// The tables the configuration names.
-pub fn tables(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
+/// The tables the configuration names. `is_published`: their publication exists.
+pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
     let mut findings = Vec::new();
     for name in wanted {
         let Some(table) = tables.iter().find(|table| table.is_root && table.table == *name) else {
-            findings.push(Finding::refusal(
-                "table_missing",
-                format!("there is no table {name}"),
-                "every table in `tables`",
-                "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
-                 it out",
-            ));
+            findings.push(super::names::missing(name, is_published, options));
             continue;
         };
         if !matches!(table.kind, 'r' | 'p') || table.persistence != 'p' {
@@ -362,7 +356,8 @@ fn membership(
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
     let is_published = |name: &TableName| published.iter().any(|entry| entry.table == *name);
     let mut findings = Vec::new();
-    for name in wanted.iter().filter(|name| !is_published(name)) {
+    let exists = |name: &TableName| tables.iter().any(|table| table.table == *name);
+    for name in wanted.iter().filter(|name| !is_published(name) && exists(name)) {
         let below = |t: &&Table| !t.is_root && t.root == *name && is_published(&t.table);
         if tables.iter().any(|table| below(&table)) {
             findings.push(Finding::refusal(

@@ -2,7 +2,7 @@
 //! when one of them leaves the publication: its rows just do not come any more.
 
 use super::facts::{Answer, Record, Table};
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 use super::{SetupOptions, judge, sql};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
@@ -99,6 +99,38 @@ fn partitioned(table: &TableName) -> Finding {
         "pgoutput and a publication that has it, with publish_via_partition_root = true",
         "make it so or name the partitions in `tables`; then restart the source, and copy by hand \
          what was written to it in between",
+    )
+}
+
+/// A configured name that no table has. The log may still hold rows of one that was captured under
+/// it, so the capture goes on where the stream alone tells all about them: through a publication,
+/// and without need of the table's key.
+pub(super) fn missing(name: &TableName, is_published: bool, options: &SetupOptions) -> Finding {
+    let expected = "every table in `tables`";
+    let known = options.known.iter().rfind(|known| name.is(&known.schema, &known.name));
+    let Some(KnownTable { oid, .. }) = known else {
+        let fix = "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
+                   it out";
+        return Finding::refusal(
+            "table_missing",
+            format!("there is no table {name}"),
+            expected,
+            fix,
+        );
+    };
+    let goes_on = is_published && !options.row_keys;
+    let level = if goes_on { Level::Warning } else { Level::Refusal };
+    let dropped = if goes_on { "leave it out" } else { "make it again, empty, and leave it out" };
+    let fix = format!(
+        "if it was renamed, name it as it is called now (SELECT {oid}::regclass); else {dropped} \
+         once the capture has caught up: its last rows may not be delivered yet"
+    );
+    Finding::new(
+        level,
+        "table_missing",
+        format!("there is no table {name} any more"),
+        expected,
+        fix,
     )
 }
 

@@ -42,7 +42,7 @@ pub struct SetupOptions {
     pub accept_gap: bool,
     /// Look only.
     pub check: bool,
-    /// The saved tables, for a check: a start learns of them from the stream.
+    /// The saved tables.
     pub known: Vec<KnownTable>,
     /// How long another client of the slot is waited for, beyond wal_sender_timeout.
     pub active_slack: Duration,

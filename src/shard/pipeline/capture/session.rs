@@ -170,6 +170,7 @@ impl Capture {
             database: self.started.then(|| entry.database.clone()),
             saved: self.started.then_some(saved),
             accept_gap: self.spec.accept_gap,
+            known: entry.tables.clone(),
             ..SetupOptions::new(&plan.slot, &plan.publication)
         }
     }
@@ -256,6 +257,7 @@ impl Capture {
             entry.unfinished = None;
             self.forget(ctx);
         }
+        self.tell_of_renumbering(ctx);
         let entry = &mut self.entry;
         // Rows that were counted in another way count no longer.
         entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);

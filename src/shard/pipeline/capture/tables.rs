@@ -72,6 +72,22 @@ impl Capture {
         self.note(ctx, self.reads_lines(), text);
     }
 
+    /// An id holds the row's number among those that the server sends of its transaction (P7), and
+    /// by another publication it may send other ones.
+    pub(super) fn tell_of_renumbering(&self, ctx: &mut Ctx<'_>) {
+        let (was, now) = (&self.entry.publication, &self.spec.plan.publication);
+        let repeats = !self.entry.clean_stop || self.entry.unfinished.is_some();
+        if repeats && was != now && !self.reads_lines() {
+            let text = format!(
+                "publication_changed: rows behind {} may have been sent by {was:?}, and {now:?} \
+                 numbers them anew; consumers must not drop repeats by id in a transaction \
+                 (header lsn) of which they had rows before this start",
+                Lsn(self.entry.end_lsn)
+            );
+            self.note(ctx, true, text);
+        }
+    }
+
     /// The decoder names tables, and does not tell their numbers.
     pub(super) fn reads_lines(&self) -> bool {
         self.spec.plan.decoder == Decoder::TestDecoding
