@@ -62,6 +62,13 @@ pub fn of_type_name(name: &str) -> Option<u32> {
         .map(|builtin| builtin.oid)
 }
 
+/// The builtin type whose text looks like that of an array of `element`, which is none itself: an
+/// enum, a domain, a row. Not so those of PostGIS, which put colons between elements.
+pub fn like_array_of(element: &str) -> Option<u32> {
+    let name = split_modifier(element).0.rsplit('.').next()?;
+    of_type_name("_text").filter(|_| !matches!(name, "geometry" | "geography"))
+}
+
 /// `("timestamp", " with time zone")` of `timestamp(3) with time zone`.
 fn split_modifier(name: &str) -> (&str, &str) {
     let split = name.split_once('(').and_then(|(before, rest)| {

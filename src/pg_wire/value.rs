@@ -25,7 +25,6 @@ mod tests;
 use super::oid;
 use super::pgoutput::Column;
 
-pub use array::json_array_from_text;
 pub use short::{SHORT, SHORT_JSON, json_short};
 pub use string::json_string;
 

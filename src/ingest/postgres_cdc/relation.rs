@@ -13,6 +13,7 @@ use super::lineage::{Claim, Claims};
 use super::test_lines::TableFact;
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
+use crate::pg_wire::oid::like_array_of;
 use crate::pg_wire::pgoutput::RelationBody;
 use crate::pg_wire::value::{Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string};
 
@@ -86,6 +87,8 @@ pub struct Relations {
     /// Columns that name a row, by schema, NUL and table, as set-up found them.
     row_keys: HashMap<String, Vec<String>>,
     claims: Claims,
+    /// Types of arrays that are not builtin, and as which their text is read.
+    arrays: HashMap<u32, u32>,
     known: Vec<Relation>,
     /// Their places by number.
     places: HashMap<u32, usize>,
@@ -102,6 +105,7 @@ impl Relations {
             snake_case,
             row_keys: HashMap::new(),
             claims: Claims::default(),
+            arrays: HashMap::new(),
             known: Vec::new(),
             places: HashMap::new(),
             recent: Cell::new(0),
@@ -114,11 +118,23 @@ impl Relations {
         self.row_keys = row_keys(facts);
         self.known.clear();
         self.places.clear();
+        self.arrays.clear();
     }
 
     /// What is owed under names that are not configured, for descriptions to come.
     pub fn owe(&mut self, claims: Claims) {
         self.claims = claims;
+    }
+
+    /// The server names a type before a relation that has it. That of an array is its element's
+    /// behind an underscore; without a schema it is the builtin type beneath a domain.
+    pub fn learn_type(&mut self, id: u32, schema: &str, name: &str) -> Result<(), StreamError> {
+        let element = name.strip_prefix('_').filter(|_| !schema.is_empty());
+        self.arrays.extend(element.and_then(like_array_of).map(|like| (id, like)));
+        match self.arrays.len() > MAX_RELATIONS {
+            true => Err(StreamError::TooManyRelations { most: MAX_RELATIONS }),
+            false => Ok(()),
+        }
     }
 
     /// The server describes a relation, whose values come in `binary` form or as text.
@@ -242,7 +258,11 @@ impl Relations {
                 json_key: Vec::new(),
                 key_start: [0; KEY_START],
                 type_oid: column.type_oid,
-                form: column.type_oid.into(),
+                form: self
+                    .arrays
+                    .get(&column.type_oid)
+                    .map_or(column.type_oid, |like| *like)
+                    .into(),
                 key: column.key,
             })
             .collect();

@@ -7,6 +7,7 @@
 //! Refuses what does not follow the protocol's order. A row has its number before any filter; a
 //! repeat yields nothing; relations of a piece wait with its rows and count from the commit on.
 
+mod lines;
 mod oversized;
 
 use super::StreamError;
@@ -23,7 +24,6 @@ use crate::ingest::{Mode, Source};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message, OldKind, RelationIds, Tuple};
 use crate::pg_wire::replication::{self, Replication};
-use crate::pg_wire::test_decoding::{self, Line};
 
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
 pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
@@ -170,7 +170,7 @@ impl Stream {
         self.counters
     }
 
-    /// Of the transaction that came last: see [`TxHead::commit_time_us`].
+    /// Of the transaction that came last, if it is committed: see [`TxHead::commit_time_us`].
     pub fn commit_time_us(&self) -> Option<i64> {
         self.commit_time_us
     }
@@ -292,11 +292,14 @@ impl Stream {
             }
             Message::Truncate { relations, .. } => self.truncate(relations)?,
             Message::Logical { .. } => self.counters.logical_messages += 1,
-            Message::Origin { .. } | Message::Type { .. } => {}
+            Message::Type { id, namespace, name, .. } => {
+                self.relations.learn_type(id, namespace, name)?
+            }
+            Message::Origin { .. } => {}
             Message::StreamStart { xid, .. } => {
                 self.between("a piece of a transaction")?;
                 self.spool.begin(xid)?;
-                self.inside = Inside::Piece { xid };
+                (self.inside, self.commit_time_us) = (Inside::Piece { xid }, None);
             }
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
                 let commit_time_us = commit_time.saturating_add(POSTGRES_EPOCH_US);
@@ -340,7 +343,12 @@ impl Stream {
                 self.inside = Inside::Nothing;
             }
             Some(b'M') => self.counters.logical_messages += 1,
-            Some(b'Y' | b'O') => {}
+            Some(b'Y') => {
+                let decoded = pgoutput::decode(data, true);
+                return self
+                    .rare(start, decoded.map_err(|error| StreamError::Decode { start, error })?);
+            }
+            Some(b'O') => {}
             _ => return Err(self.misplaced("a message", "a change inside a piece")),
         }
         Ok(Item::Nothing)
@@ -384,83 +392,6 @@ impl Stream {
         let number = tx.next(&mut self.counters);
         let filter = Filter { options: &self.options, counters: &mut self.counters };
         filter.row(&self.relations, number, relation, op, new, old)
-    }
-
-    #[inline(never)]
-    fn line<'a>(&mut self, start: Lsn, data: &'a [u8]) -> Result<Item<'_, 'a>, StreamError> {
-        let line = |error| StreamError::Line { start, error };
-        match (self.inside, data.first()) {
-            // The lines of a table are read once, at the commit.
-            (Inside::Lines { xid }, Some(b't')) => {
-                let append = self.spool.append(xid, data)?;
-                return Ok(append.map_or(Item::Nothing, Item::Spill));
-            }
-            (Inside::Lines { xid }, Some(b'C')) => {
-                if let Line::Commit { xid: seen } = test_decoding::parse(data).map_err(line)? {
-                    if seen.is_some_and(|seen| seen != xid) {
-                        return Err(self.misplaced("another transaction's commit", "its own"));
-                    }
-                    let commit_time_us = super::test_lines::commit_time(data)
-                        .ok_or(StreamError::NoCommitTime { start })?;
-                    self.inside = Inside::Nothing;
-                    self.begin(TxHead { xid, final_lsn: start, commit_time_us }, start)?;
-                    self.replay = Some(self.spool.take(xid));
-                    return Ok(Item::Nothing);
-                }
-            }
-            _ => {}
-        }
-        match test_decoding::parse(data).map_err(line)? {
-            Line::Begin { xid } => {
-                self.between("the begin of a transaction")?;
-                let xid = xid.ok_or(StreamError::NoXid { start })?;
-                self.spool.begin(xid)?;
-                self.inside = Inside::Lines { xid };
-            }
-            Line::Message { .. } => self.counters.logical_messages += 1,
-            Line::TwoPhase { gid, .. } => {
-                let mut name = Vec::new();
-                gid.write(&mut name);
-                let gid = String::from_utf8_lossy(&name).into_owned();
-                return Err(StreamError::TwoPhase { gid, start });
-            }
-            _ => return Err(self.misplaced("a line", "one that can stand here")),
-        }
-        Ok(Item::Nothing)
-    }
-
-    /// A line that waited for its commit.
-    fn replayed_line(
-        &mut self,
-        range: std::ops::Range<usize>,
-    ) -> Result<Item<'_, '_>, StreamError> {
-        let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
-        let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
-        let data = replay.bytes().get(range).unwrap_or_default();
-        let start = tx.head.final_lsn;
-        let line = |error| StreamError::Line { start, error };
-        match test_decoding::parse(data).map_err(line)? {
-            Line::Change(change) => {
-                let number = tx.next(&mut self.counters);
-                let known = self.lines.learn(&mut self.relations, &change, start)?;
-                if number.is_none() || !known.captured {
-                    self.counters.filtered_rows += u64::from(number.is_some());
-                    return Ok(Item::Nothing);
-                }
-                let (new, old) = self.lines.tuples(&change, &known, start)?;
-                let filter = Filter { options: &self.options, counters: &mut self.counters };
-                filter.row(&self.relations, number, known.oid, known.op, new, old)
-            }
-            Line::Truncate { tables, .. } => {
-                for (schema, table) in tables.iter() {
-                    let oid = self.lines.table(&mut self.relations, schema, table)?;
-                    self.truncated.push(oid);
-                }
-                self.truncated.reverse();
-                Ok(Item::Nothing)
-            }
-            _ => Err(self.misplaced("a line", "a change inside a transaction")),
-        }
     }
 
     fn begin<'a>(&mut self, head: TxHead, end_lsn: Lsn) -> Result<Item<'_, 'a>, StreamError> {

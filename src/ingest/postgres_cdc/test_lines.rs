@@ -184,7 +184,9 @@ impl Table {
         let columns = self.columns.iter().map(|column| ColumnDraft {
             name: &column.name,
             // Types that are not builtin are shown as the server's text, whatever their number.
-            type_oid: oid::of_type_name(&column.type_name).unwrap_or(0),
+            type_oid: oid::of_type_name(&column.type_name)
+                .or_else(|| oid::like_array_of(column.type_name.strip_suffix("[]")?))
+                .unwrap_or(0),
             key: column.key,
         });
         let identity = if self.full { b'f' } else { 0 };

@@ -6,7 +6,7 @@
 //!         ( length:4 bytes | -1:4 ) * elements
 //! ```
 
-use super::{Codec, Malformed, ValueError, ValueOptions, binary, codec, json_string, string};
+use super::{Codec, Malformed, ValueOptions, binary, codec, json_string, string};
 use crate::pg_wire::oid;
 use crate::pg_wire::reader::{Reader, wide};
 
@@ -15,20 +15,6 @@ const BINARY: Malformed = Malformed("an array in binary form");
 
 /// Dimensions the server allows.
 const DEEPEST: usize = 6;
-
-/// Appends the JSON of an array in text form whose type is not builtin but whose elements are
-/// known to be of type `element`; of an unknown type (0), they are strings of the server's text.
-/// An error leaves `out` as it was.
-pub fn json_array_from_text(
-    out: &mut Vec<u8>,
-    element: u32,
-    text: &[u8],
-    options: ValueOptions,
-) -> Result<(), ValueError> {
-    let before = out.len();
-    from_text(out, element, text, options)
-        .map_err(|problem| super::undo(out, before, element, text, problem))
-}
 
 pub(super) fn from_text(
     out: &mut Vec<u8>,

@@ -264,11 +264,12 @@ fn an_element_without_its_form_is_a_string_of_its_own() {
 
 #[test]
 fn elements_of_a_type_that_is_not_builtin_are_strings() {
-    let mut out = Vec::new();
-    json_array_from_text(&mut out, 0, br#"{sad,NULL,"null","it's \"ok\""}"#, PLAIN).unwrap();
-    assert_eq!(out, br#"["sad",null,"null","it's \"ok\""]"#);
-    let error = json_array_from_text(&mut Vec::new(), 0, b"sad", PLAIN).unwrap_err();
-    assert!(error.to_string().contains("\"sad\""), "{error}");
+    let like = oid::like_array_of("public.mood").unwrap();
+    assert_eq!(
+        text(like, br#"{sad,NULL,"null","it's \"ok\""}"#),
+        r#"["sad",null,"null","it's \"ok\""]"#
+    );
+    assert_eq!(oid::like_array_of("public.geometry(Point,4326)"), None);
 }
 
 #[test]

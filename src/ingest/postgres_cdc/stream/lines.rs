@@ -1,0 +1,90 @@
+//! test_decoding: the lines of a transaction wait for the one that says where it was committed.
+
+use super::{Filter, Inside, Item, Stream, StreamError, TxHead};
+use crate::ingest::postgres_cdc::test_lines::commit_time;
+use crate::pg_wire::Lsn;
+use crate::pg_wire::test_decoding::{self, Line};
+
+impl Stream {
+    /// One line of the server.
+    #[inline(never)]
+    pub(super) fn line<'a>(
+        &mut self,
+        start: Lsn,
+        data: &'a [u8],
+    ) -> Result<Item<'_, 'a>, StreamError> {
+        let line = |error| StreamError::Line { start, error };
+        match (self.inside, data.first()) {
+            // The lines of a table are read once, at the commit.
+            (Inside::Lines { xid }, Some(b't')) => {
+                let append = self.spool.append(xid, data)?;
+                return Ok(append.map_or(Item::Nothing, Item::Spill));
+            }
+            (Inside::Lines { xid }, Some(b'C')) => {
+                if let Line::Commit { xid: seen } = test_decoding::parse(data).map_err(line)? {
+                    if seen.is_some_and(|seen| seen != xid) {
+                        return Err(self.misplaced("another transaction's commit", "its own"));
+                    }
+                    let commit_time_us =
+                        commit_time(data).ok_or(StreamError::NoCommitTime { start })?;
+                    self.inside = Inside::Nothing;
+                    self.begin(TxHead { xid, final_lsn: start, commit_time_us }, start)?;
+                    self.replay = Some(self.spool.take(xid));
+                    return Ok(Item::Nothing);
+                }
+            }
+            _ => {}
+        }
+        match test_decoding::parse(data).map_err(line)? {
+            Line::Begin { xid } => {
+                self.between("the begin of a transaction")?;
+                let xid = xid.ok_or(StreamError::NoXid { start })?;
+                self.spool.begin(xid)?;
+                self.inside = Inside::Lines { xid };
+            }
+            Line::Message { .. } => self.counters.logical_messages += 1,
+            Line::TwoPhase { gid, .. } => {
+                let mut name = Vec::new();
+                gid.write(&mut name);
+                let gid = String::from_utf8_lossy(&name).into_owned();
+                return Err(StreamError::TwoPhase { gid, start });
+            }
+            _ => return Err(self.misplaced("a line", "one that can stand here")),
+        }
+        Ok(Item::Nothing)
+    }
+
+    /// A line that waited for its commit.
+    pub(super) fn replayed_line(
+        &mut self,
+        range: std::ops::Range<usize>,
+    ) -> Result<Item<'_, '_>, StreamError> {
+        let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
+        let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
+        let data = replay.bytes().get(range).unwrap_or_default();
+        let start = tx.head.final_lsn;
+        let line = |error| StreamError::Line { start, error };
+        match test_decoding::parse(data).map_err(line)? {
+            Line::Change(change) => {
+                let number = tx.next(&mut self.counters);
+                let known = self.lines.learn(&mut self.relations, &change, start)?;
+                if number.is_none() || !known.captured {
+                    self.counters.filtered_rows += u64::from(number.is_some());
+                    return Ok(Item::Nothing);
+                }
+                let (new, old) = self.lines.tuples(&change, &known, start)?;
+                let filter = Filter { options: &self.options, counters: &mut self.counters };
+                filter.row(&self.relations, number, known.oid, known.op, new, old)
+            }
+            Line::Truncate { tables, .. } => {
+                for (schema, table) in tables.iter() {
+                    let oid = self.lines.table(&mut self.relations, schema, table)?;
+                    self.truncated.push(oid);
+                }
+                self.truncated.reverse();
+                Ok(Item::Nothing)
+            }
+            _ => Err(self.misplaced("a line", "a change inside a transaction")),
+        }
+    }
+}
