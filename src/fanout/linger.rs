@@ -30,7 +30,7 @@ pub struct Open {
     pub is_busy: bool,
     /// Once it is closed and sent as well, as many batches are out as may be.
     pub is_last: bool,
-    /// Its rows are late, and the next read may be so far away.
+    /// Its rows are late, and may wait so much longer for those of further reads.
     pub patience: Duration,
 }
 

@@ -196,3 +196,31 @@ fn another_publication_is_warned_of_where_rows_may_come_again_p7() {
         daemon.stop();
     }
 }
+
+#[test]
+fn a_name_under_which_no_table_is_owed_any_more_has_to_exist() {
+    let mut stage = Stage::new(ORDERS, BOUND);
+    let source = stage.source.clone();
+    stage.streaming().stop();
+    stage.pg.sql("alter table orders rename to sales; insert into sales values (1)");
+    let stops = |stage: &Stage, mut daemon, reason| {
+        stage.reason(&mut daemon, reason);
+        daemon.stop();
+    };
+    stops(&stage, stage.start(), "table_renamed");
+    stops(&stage, stage.start_accepting(), "table_missing");
+    stage.source = source.replace("public.orders", "public.sales");
+    stage.streaming().stop();
+    stage.source = source;
+    stops(&stage, stage.start(), "table_missing");
+}
+
+#[test]
+fn a_table_that_leaves_its_name_and_the_publication_stops_the_capture() {
+    let stage = Stage::new(ORDERS, BOUND);
+    stage.streaming().stop();
+    stage.pg.sql(&format!(
+        "alter publication {SLOT} drop table orders; alter table orders rename to old"
+    ));
+    ends_with(&stage, &mut stage.start(), "table_not_published", &["old"]);
+}

@@ -197,6 +197,10 @@ fn a_slot_whose_log_is_gone_ends_the_capture_with_its_name_h13() {
     lose(&stage);
     let mut daemon = stage.start();
     ends_with(&stage, &mut daemon, "slot_lost", &[SLOT, "--accept-gap", "max_slot_wal_keep_size"]);
+    eventually(limit(), "what an alert goes by", || {
+        let (_, metrics) = daemon.get("/metrics").ok()?;
+        when(metrics.contains("tidegate_capture_wal_status{source=\"shop\",status=\"lost\"} 1"))
+    });
     daemon.stop();
     // Not by itself, and not while the slot is there.
     let mut daemon = stage.start_accepting();

@@ -2,8 +2,8 @@
 //!
 //! A row that was committed seconds ago loses nothing by some milliseconds more, and both sides
 //! gain by every wake-up that is spared. That *patience* is earned while the server sends without a
-//! break, and lost at one: a break may mean that its socket was full and it waited for us. All
-//! times are the server's own, so no two clocks are compared.
+//! break, and lost at one: a break may mean that its socket was full and it waited for us. Our
+//! clock has no part in it; on a standby, that of its primary has.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const SHORTEST_US: i64 = 4_000;
 const OF_AGE: i64 = 32;
 /// and of the time that the server has been sending.
 const OF_STREAK: i64 = 8;
-/// A silence is a break from one part in so many of the patience on.
+/// A silence is a break from one part in so many of what was earned on.
 const BREAK: i64 = 4;
 
 /// Watches when the messages of one capture were sent, in µs since 2000-01-01.

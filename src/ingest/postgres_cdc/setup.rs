@@ -25,7 +25,7 @@ mod watch;
 use std::time::Duration;
 
 use super::position::{Timelines, config_hash};
-use crate::config::{Decoder, Tables};
+use crate::config::{Decoder, TableName, Tables};
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::pg_wire::replication::{
     Identity, SlotCreated, SlotOptions, create_slot_sql, identify_system, read_timeline_history,
@@ -34,7 +34,7 @@ use crate::pg_wire::replication::{
 use crate::pg_wire::value::has_binary_codec;
 use crate::pg_wire::{Lsn, PgWireError, ServerError};
 
-use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
+use facts::{ColumnFact, Publication, Server, Slot, Table};
 use sql::Which;
 
 pub use finding::{Finding, Level, Refusal};
@@ -58,7 +58,7 @@ pub struct Setup {
     timelines: Timelines,
     slot: Option<Slot>,
     publications: Vec<Publication>,
-    published: Vec<Published>,
+    published: Vec<TableName>,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     findings: Vec<Finding>,
@@ -283,7 +283,7 @@ impl Setup {
     }
 
     fn on_published(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        self.published = Published::read(rows)?;
+        self.published = facts::published(rows)?;
         Ok(self.ask(State::Tables))
     }
 
@@ -480,7 +480,7 @@ impl Setup {
             State::History => timeline_history_sql(self.timelines.current()),
             State::Slot => sql::slot(&options.slot, version),
             State::Publications => sql::publications(&publications),
-            State::Published => sql::published(&publications, version),
+            State::Published => sql::published(&publications),
             State::Tables => sql::tables(which),
             State::Columns => sql::columns(which),
             State::CreatePublication => {

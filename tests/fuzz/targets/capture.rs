@@ -383,13 +383,8 @@ impl Database {
                 ("via_root", "f"),
                 ("age", "500"),
             ]
-        } else if sql.starts_with("SELECT pubname AS publication") {
-            &[
-                ("publication", "pub"),
-                ("schema", "public"),
-                ("name", "orders"),
-                ("columns", "{id,note}"),
-            ]
+        } else if sql.starts_with("SELECT schemaname AS schema") {
+            &[("schema", "public"), ("name", "orders")]
         } else if sql.starts_with("WITH asked") {
             &table
         } else if sql.contains("a.attname AS column") {

@@ -166,7 +166,7 @@ impl Postgres {
         }
         self.fake.publications.push(record);
         for (table, _) in TABLES.iter().zip(publication.tables).filter(|(_, is_sent)| *is_sent) {
-            self.fake.published.push(published(name, table, "{id,kind,note}"));
+            self.fake.published.push(published(table));
         }
     }
 

@@ -88,17 +88,6 @@ pub struct Publication {
     pub age: i64,
 }
 
-/// A table in a publication.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
-    /// Which publication.
-    pub publication: String,
-    /// Which table.
-    pub table: TableName,
-    /// Its published columns; none before 15.
-    pub columns: Option<String>,
-}
-
 /// A table, or a partition below it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
@@ -372,17 +361,9 @@ impl Publication {
     }
 }
 
-impl Published {
-    /// From the answer.
-    pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
-        Answer::new("published tables", answer).read(|row| {
-            Ok(Published {
-                publication: row.text("publication")?,
-                table: row.table("schema", "name")?,
-                columns: row.value("columns").map(str::to_owned),
-            })
-        })
-    }
+/// The tables of a publication, from the answer.
+pub fn published(answer: &[Rows]) -> Result<Vec<TableName>, Finding> {
+    Answer::new("published tables", answer).read(|row| row.table("schema", "name"))
 }
 
 impl Table {

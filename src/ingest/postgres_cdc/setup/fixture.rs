@@ -30,8 +30,8 @@ pub struct Fake {
     pub slot: Option<Record<Option<String>>>,
     /// Publications.
     pub publications: Vec<Record>,
-    /// Publication, schema, table, columns.
-    pub published: Vec<[Option<String>; 4]>,
+    /// Schema and table.
+    pub published: Vec<[Option<String>; 2]>,
     /// Tables.
     pub tables: Vec<Record>,
     /// Their columns.
@@ -135,8 +135,8 @@ pub fn column_of(table: &str, name: &str, type_oid: u32) -> Record {
 }
 
 /// A table in a publication.
-pub fn published(publication: &str, name: &str, columns: &str) -> [Option<String>; 4] {
-    [publication, "public", name, columns].map(|text| Some(text.to_owned()))
+pub fn published(name: &str) -> [Option<String>; 2] {
+    ["public", name].map(|text| Some(text.to_owned()))
 }
 
 impl Fake {
@@ -196,7 +196,7 @@ impl Fake {
         let mut fake = Fake::healthy();
         fake.slot = Some(slot);
         fake.publications = vec![publication_record("pub")];
-        fake.published = vec![published("pub", "orders", "{id,note}")];
+        fake.published = vec![published("orders")];
         fake
     }
 
@@ -208,7 +208,7 @@ impl Fake {
             let name = |column| table.iter().find(|(c, _)| *c == column).map(|(_, v)| v.clone());
             let [schema, name, oid] = ["schema", "name", "oid"].map(name);
             let is_published = self.publications.is_empty()
-                || self.published.iter().any(|row| row[1] == schema && row[2] == name);
+                || self.published.iter().any(|row| row[0] == schema && row[1] == name);
             let rest = [oid, Some(flag(is_published))];
             [schema.clone(), name.clone(), schema, name].into_iter().chain(rest).collect()
         });
@@ -253,8 +253,8 @@ impl Fake {
             (Session::Query, sql) if sql.contains("FROM pg_catalog.pg_publication WHERE") => {
                 Ok(records(&self.publications))
             }
-            (Session::Query, sql) if sql.starts_with("SELECT pubname AS publication") => {
-                let columns = ["publication", "schema", "name", "columns"];
+            (Session::Query, sql) if sql.starts_with("SELECT schemaname AS schema") => {
+                let columns = ["schema", "name"];
                 Ok(rows(&columns, self.published.iter().map(|row| row.to_vec()).collect()))
             }
             (Session::Query, sql) if sql.starts_with("WITH asked") => Ok(records(&self.tables)),

@@ -1,11 +1,10 @@
 //! What is wrong with a database for a capture: facts in, findings out. Nothing is asked here and
 //! nothing changed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::SetupOptions;
-use super::facts::{ColumnFact, Publication, Published, Server, Slot, Table};
+use super::facts::{ColumnFact, Publication, Server, Slot, Table};
 use super::finding::{Finding, Level};
 use super::sql;
 use crate::config::{Decoder, Operations, TableName, Tables};
@@ -172,7 +171,7 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
     let mut findings = Vec::new();
     for name in wanted {
         let Some(table) = tables.iter().find(|table| table.is_root && table.table == *name) else {
-            findings.push(super::names::missing(name, is_published, options));
+            findings.push(super::names::missing(name, tables, is_published, options));
             continue;
         };
         if !matches!(table.kind, 'r' | 'p') || table.persistence != 'p' {
@@ -286,13 +285,12 @@ pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
 /// The publications that are there, against the configuration.
 pub fn publications(
     found: &[Publication],
-    published: &[Published],
+    published: &[TableName],
     tables: &[Table],
     slot: Option<&Slot>,
     options: &SetupOptions,
 ) -> Vec<Finding> {
-    let mut findings = column_lists(published);
-    findings.extend(membership(found, published, tables, options));
+    let mut findings = membership(found, published, tables, options);
     let Operations { insert, update, delete, truncate } = options.operations;
     let wanted = [insert, update, delete, truncate];
     for (index, name) in ["INSERT", "UPDATE", "DELETE", "TRUNCATE"].into_iter().enumerate() {
@@ -326,35 +324,14 @@ pub fn publications(
     findings
 }
 
-/// One table with two column lists ends the stream at its first change.
-fn column_lists(published: &[Published]) -> Vec<Finding> {
-    let mut lists: BTreeMap<&TableName, &Published> = BTreeMap::new();
-    let mut findings = Vec::new();
-    for entry in published {
-        let first = lists.entry(&entry.table).or_insert(entry);
-        if first.columns != entry.columns {
-            findings.push(Finding::refusal(
-                "column_lists",
-                format!(
-                    "publications {:?} and {:?} publish different columns of {}",
-                    first.publication, entry.publication, entry.table
-                ),
-                "one list of columns for a table",
-                "ALTER PUBLICATION ... SET TABLE ... with the same columns",
-            ));
-        }
-    }
-    findings
-}
-
 fn membership(
     found: &[Publication],
-    published: &[Published],
+    published: &[TableName],
     tables: &[Table],
     options: &SetupOptions,
 ) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
-    let is_published = |name: &TableName| published.iter().any(|entry| entry.table == *name);
+    let is_published = |name: &TableName| published.contains(name);
     let mut findings = Vec::new();
     let exists = |name: &TableName| tables.iter().any(|table| table.table == *name);
     for name in wanted.iter().filter(|name| !is_published(name) && exists(name)) {
@@ -373,11 +350,8 @@ fn membership(
         }
         findings.push(unpublished(name, &options.publication));
     }
-    let others: Vec<String> = published
-        .iter()
-        .filter(|entry| !wanted.contains(&entry.table))
-        .map(|entry| entry.table.to_string())
-        .collect();
+    let others: Vec<String> =
+        published.iter().filter(|table| !wanted.contains(table)).map(ToString::to_string).collect();
     if !others.is_empty() && !found.iter().any(|publication| publication.all_tables) {
         findings.push(Finding::new(
             Level::Info,

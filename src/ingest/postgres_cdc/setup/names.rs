@@ -75,6 +75,11 @@ impl Names<'_> {
         if row.value("holder").is_some() && !is_published {
             return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
         }
+        if let Some(now) = now.as_ref().filter(|_| !is_published) {
+            let mut finding = self.unpublished(now, None);
+            finding.found.push_str(&format!("; it was captured as {table}"));
+            return Ok(Some(Missed::Unpublished(finding)));
+        }
         // pgoutput tells of a new name with the first row that comes under it.
         let now = now.filter(|_| self.decoder == Decoder::TestDecoding);
         now.map(|now| Ok(Missed::Renamed { oid: row.parsed("id")?, was: table, now })).transpose()
@@ -105,10 +110,16 @@ fn partitioned(table: &TableName) -> Finding {
 /// A configured name that no table has. The log may still hold rows of one that was captured under
 /// it, so the capture goes on where the stream alone tells all about them: through a publication,
 /// and without need of the table's key.
-pub(super) fn missing(name: &TableName, is_published: bool, options: &SetupOptions) -> Finding {
+pub(super) fn missing(
+    name: &TableName,
+    found: &[Table],
+    is_published: bool,
+    options: &SetupOptions,
+) -> Finding {
     let expected = "every table in `tables`";
     let known = options.known.iter().rfind(|known| name.is(&known.schema, &known.name));
-    let Some(KnownTable { oid, .. }) = known else {
+    let known = known.filter(|known| found.iter().all(|table| table.oid != known.oid));
+    let Some(KnownTable { oid, custody, .. }) = known else {
         let fix = "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
                    it out";
         return Finding::refusal(
@@ -118,7 +129,10 @@ pub(super) fn missing(name: &TableName, is_published: bool, options: &SetupOptio
             fix,
         );
     };
-    let goes_on = is_published && !options.row_keys;
+    // A name is watched only for as long as a table is owed under it.
+    let is_owed =
+        *custody == Custody::Captured || *custody == Custody::Disputed && !options.accept_gap;
+    let goes_on = is_owed && is_published && !options.row_keys;
     let level = if goes_on { Level::Warning } else { Level::Refusal };
     let dropped = if goes_on { "leave it out" } else { "make it again, empty, and leave it out" };
     let fix = format!(

@@ -49,13 +49,11 @@ pub fn publications(names: &[String]) -> String {
     )
 }
 
-/// Which tables they hold, with which columns.
-pub fn published(names: &[String], version: u32) -> String {
-    let columns = if version >= 150_000 { "attnames::pg_catalog.text" } else { "NULL" };
+/// Which tables they hold.
+pub fn published(names: &[String]) -> String {
     format!(
-        "SELECT pubname AS publication, schemaname AS schema, tablename AS name, \
-         {columns} AS columns FROM pg_catalog.pg_publication_tables \
-         WHERE pubname IN ({}) ORDER BY 2, 3, 1",
+        "SELECT schemaname AS schema, tablename AS name FROM pg_catalog.pg_publication_tables \
+         WHERE pubname IN ({}) ORDER BY 1, 2",
         literals(names)
     )
 }
@@ -203,8 +201,8 @@ pub fn watch(slot: &str, version: u32) -> String {
     )
 }
 
-/// What became of these tables: what is called so now, and whether that is in the
-/// publication, if one is asked for. A publication that is gone is told by the stream.
+/// What became of these tables: what is called so now, and whether that, or else the table itself,
+/// is in the publication, if one is asked for. A publication that is gone is told by the stream.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let table = |KnownTable { oid, schema, name, .. }: &KnownTable| {
         let (schema, name) = (quote_literal(schema), quote_literal(name));
@@ -214,7 +212,8 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let is_published = publication.map(quote_literal).map_or("true".to_owned(), |publication| {
         format!(
             "NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname = {publication}) \
-             OR (k.schema, k.name) IN (SELECT schemaname, tablename \
+             OR (CASE WHEN t.oid IS NULL THEN n.nspname ELSE k.schema END, \
+             COALESCE(t.relname, c.relname)) IN (SELECT schemaname, tablename \
              FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})"
         )
     });
@@ -222,7 +221,7 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
         "WITH known (id, schema, name) AS (VALUES {}) \
          SELECT k.id, k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
          t.oid AS holder, t.relkind = 'p' AS is_partitioned, \
-         {is_published} AS is_published \
+         ({is_published}) IS TRUE AS is_published \
          FROM known k LEFT JOIN pg_catalog.pg_class c ON c.oid = k.id \
          LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          LEFT JOIN pg_catalog.pg_namespace s ON s.nspname = k.schema \

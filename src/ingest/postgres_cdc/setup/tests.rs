@@ -202,11 +202,11 @@ fn partitions_come_under_the_name_of_their_root() {
 
     let mut fake = partitioned();
     fake.publications = vec![publication_record("pub")];
-    fake.published = vec![published("pub", "orders_2024", "{id}")];
+    fake.published = vec![published("orders_2024")];
     let refusal = refused(fake.run(options()));
     assert_eq!(refusal.code(), "partition_root");
     assert!(refusal.0.fix.contains("publish_via_partition_root = true"));
-    fake.published = vec![published("pub", "orders", "{id}")];
+    fake.published = vec![published("orders")];
     ready(fake.run(options()));
     let mut keyless = partitioned();
     set(&mut keyless.tables[1], "has_key", "f");
@@ -314,7 +314,6 @@ fn the_end_of_a_stream_is_explained() {
         stop("55000", "can no longer get changes from replication slot \"slot\""),
         "slot_lost"
     );
-    assert_eq!(stop("0A000", "cannot use different column lists"), "column_lists");
     assert_eq!(stop("22021", "invalid byte sequence"), "encoding");
     for (code, message) in [
         ("57P01", "terminating connection due to administrator command"),

@@ -3,6 +3,11 @@
 use super::finding::{Finding, Level, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
+/// What helps against a row that the server cannot send.
+const SKIP: &str = "no change of row or publication reaches what is in the log: skip the \
+                    transaction with pg_replication_slot_advance, start with --accept-gap, and \
+                    copy its rows by hand";
+
 /// The end of a stream by the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trouble {
@@ -37,17 +42,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
             "its changes are gone: drop it with pg_drop_replication_slot and start with \
              --accept-gap; raise max_slot_wal_keep_size",
         ),
-        "0A000" if !is_in_recovery(error) => stop(
-            "column_lists",
-            "publications that agree on the columns of a table",
-            "ALTER PUBLICATION ... SET TABLE ... with the same columns",
-        ),
-        "22021" => stop(
-            "encoding",
-            "text in the encoding of the database",
-            "the database has bytes that are not valid text: correct that row, or leave its column \
-             out (column list of the publication)",
-        ),
+        "22021" => stop("encoding", "text in the encoding of the database", SKIP),
         "42501" => {
             stop("privilege_missing", "the REPLICATION attribute", "ALTER ROLE ... REPLICATION")
         }
@@ -106,8 +101,7 @@ impl Poison {
             "poison_row",
             format!("{} times the same error behind {at}: {error}", self.times),
             "a transaction that the server can send",
-            "leave the large column out (column list of the publication), or skip the transaction \
-             with pg_replication_slot_advance and start with --accept-gap",
+            SKIP,
         ))
     }
 

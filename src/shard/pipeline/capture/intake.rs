@@ -227,7 +227,7 @@ impl Capture {
     /// there goes on: nothing else makes room for its rest.
     fn must_wait_to_replay(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let half = self.intake.stream.as_ref().map_or(0, |stream| stream.returning().1);
-        half < READ_BYTES as usize && (self.has_most_batches() || self.must_wait(ctx))
+        half < READ_BYTES as usize / 2 && (self.has_most_batches() || self.must_wait(ctx))
     }
 
     /// As many batches are out as may be.

@@ -178,6 +178,7 @@ impl Capture {
     /// Everything that goes on in every stage: sends, look-ups, positions, then more to read.
     fn flow(&mut self, ctx: &mut Ctx<'_>) {
         if self.is_ended() {
+            self.watch_wal(ctx);
             return self.account(ctx);
         }
         self.read_on(ctx);

@@ -1,15 +1,17 @@
 //! The two sessions with Postgres: one for questions, one that streams.
 
+mod watch;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use super::{Capture, Stage};
 use crate::batch::FeedId;
 use crate::config::PartitionBy;
-use crate::ingest::postgres_cdc::confirm::ConfirmOptions;
+use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions};
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::setup::{
     Finding, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone, SetupOptions,
-    Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error, watch_sql,
+    Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error,
 };
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamOptions};
 use crate::pg_wire::query::Rows;
@@ -22,9 +24,7 @@ use crate::shard::reason;
 use crate::shard::snapshot::Condition;
 use crate::time::Millis;
 
-/// Time between two looks at what the slot retains.
-const WAL_INTERVAL_MS: u64 = 10_000;
-/// The same after the end of the session that asks.
+/// From the end of the session that asks to the next look at the slot.
 const AGAIN_MS: u64 = 2_000;
 /// Bytes of open transactions that stay in memory when they arrive before their commit.
 const SPOOL_MEMORY: usize = 1 << 20;
@@ -33,7 +33,8 @@ const SPOOL_MEMORY: usize = 1 << 20;
 pub(super) struct Sessions {
     pub query: Session,
     pub replication: Session,
-    pub wal: Option<Watch>,
+    /// What the server said of the slot last, and when.
+    wal: Option<(Watch, Millis)>,
     /// The position when tables last were known to have their names. Nothing is read without it.
     pub named_at: Option<Lsn>,
     watch_at: Millis,
@@ -170,7 +171,12 @@ impl Capture {
             database: self.started.then(|| entry.database.clone()),
             saved: self.started.then_some(saved),
             accept_gap: self.spec.accept_gap,
-            known: entry.tables.clone(),
+            // Another publication may never have had them.
+            known: if entry.publication == plan.publication {
+                entry.tables.clone()
+            } else {
+                Vec::new()
+            },
             ..SetupOptions::new(&plan.slot, &plan.publication)
         }
     }
@@ -350,15 +356,15 @@ impl Capture {
         let is_query = conn == self.sessions.query.conn;
         let session =
             if is_query { &mut self.sessions.query } else { &mut self.sessions.replication };
-        // Once it is being closed, or the capture has ended, its end alone is news.
-        let is_over = matches!(session.state, State::Closing) || matches!(self.stage, Stage::Ended);
+        // Once it is being closed its end alone is news.
+        let is_over = matches!(session.state, State::Closing | State::Down);
         match event {
             PgEvent::Down(cause) => self.session_down(ctx, is_query, cause),
             _ if is_over => {}
             PgEvent::Up(info) => {
                 session.state = State::Up(info);
-                if let Some(confirm) = self.progress.confirm.as_mut().filter(|_| is_query) {
-                    confirm.server_runs();
+                if is_query {
+                    self.progress.confirm.iter_mut().for_each(Confirm::server_runs);
                     // At once: whatever ended the last session may end idle ones.
                     self.sessions.watch_at = ctx.now.mono;
                 }
@@ -411,20 +417,6 @@ impl Capture {
             }
             None => {}
         }
-    }
-
-    /// What is alarming about the slot's log is said when it begins to be so.
-    fn watched(&mut self, ctx: &mut Ctx<'_>, wal: Option<Watch>) {
-        let status = |wal: &Option<Watch>| wal.as_ref().map(|wal| wal.wal_status.clone());
-        let is_news = status(&wal) != status(&self.sessions.wal);
-        let finding = wal.as_ref().and_then(|wal| wal.finding(&self.spec.plan.slot));
-        if let Some(finding) = finding.filter(|_| is_news) {
-            self.note(ctx, true, format!("{}: {finding}", finding.code));
-        }
-        if let Some(wal) = &wal {
-            self.progress.log_ends(wal.wal_end);
-        }
-        self.sessions.wal = wal;
     }
 
     /// START_REPLICATION was refused, or the stream ended with an error of the server.
@@ -517,36 +509,6 @@ impl Capture {
         }
     }
 
-    /// Looks at what the slot keeps from being removed, and whether any table is missed.
-    pub(super) fn watch_wal(&mut self, ctx: &mut Ctx<'_>) {
-        if !matches!(self.stage, Stage::Streaming) {
-            return;
-        }
-        if ctx.now.mono < self.sessions.watch_at {
-            return self.wake(Some(self.sessions.watch_at));
-        }
-        self.sessions.watch_at = Millis(ctx.now.mono.0 + WAL_INTERVAL_MS);
-        self.wake(Some(self.sessions.watch_at));
-        let names = self.names().sql(&self.entry.tables);
-        let session = &mut self.sessions.query;
-        match session.state {
-            State::Up(ref server) if session.asked.is_empty() => {
-                let sql = watch_sql(&self.spec.plan.slot, server.version_num);
-                session.ask(ctx, Asked::Wal, sql);
-                if let Some(sql) = names {
-                    session.ask(ctx, Asked::Names, sql);
-                }
-            }
-            State::Down => {
-                session.state = State::Dialling;
-                let plan = self.spec.plan.postgres.clone();
-                let command = PgCommand::Connect { plan, replication: false };
-                ctx.out.push(Command::Pg { conn: session.conn, command });
-            }
-            _ => {}
-        }
-    }
-
     /// Lets go of transactions that wait for their commit: no stream goes on with them.
     pub(super) fn empty(&mut self, ctx: &mut Ctx<'_>) {
         let (Some(stream), Some(done)) = (&mut self.intake.stream, &self.sessions.done) else {
@@ -563,6 +525,7 @@ impl Capture {
     pub(super) fn end_sessions(&mut self, ctx: &mut Ctx<'_>) {
         self.sessions.replication.close(ctx);
         self.sessions.query.close(ctx);
+        self.sessions.watch_at = Millis(ctx.now.mono.0 + AGAIN_MS);
         self.intake.reset();
         self.progress.session_ended();
         self.stop_passing(ctx, "the session with the database ended before the transaction's end");

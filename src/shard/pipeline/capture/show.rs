@@ -33,7 +33,7 @@ impl Capture {
             held_by: self.sink.outlet.pinned_by().cloned(),
             pending_batches: self.progress.pending(),
             pending_bytes: self.sink.outlet.pending_bytes() as u64,
-            wal: self.sessions.wal.clone(),
+            wal: self.sessions.wal(now.mono),
             counters: self.entry.counters,
             stream: self.intake.stream.as_ref().map(|stream| stream.counters()).unwrap_or_default(),
             without_payload: self.sink.without_payload,

@@ -4,6 +4,7 @@
 mod failing;
 mod forks;
 mod given_up;
+mod idle;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -85,7 +86,6 @@ impl World {
 
     fn accepting(mut db: Fake, plans: &[Arc<CapturePlan>], accept_gap: bool) -> World {
         db.publications.iter_mut().for_each(|record| record[0].1 = "slot".into());
-        db.published.iter_mut().for_each(|record| record[0] = Some("slot".into()));
         let config = PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 };
         let mut world = World {
             pipeline: Pipeline::new(config),

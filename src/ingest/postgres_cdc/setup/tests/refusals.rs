@@ -142,15 +142,9 @@ fn what_a_publication_lacks_is_said() {
     let mut fake = Fake::set_up();
     set(&mut fake.publications[0], "delete", "f");
     set(&mut fake.publications[0], "age", "99");
-    fake.published.push(published("pub", "audit", "{id}"));
+    fake.published.push(published("audit"));
     let codes: Vec<_> = ready(fake.run(saved("0/4000"))).notes.iter().map(|n| n.code).collect();
     assert_eq!(codes, ["tables_left_out", "publication_operations", "publication_younger"]);
-
-    let mut fake = Fake::set_up();
-    fake.published.push(published("pub2", "orders", "{id}"));
-    let refusal = refused(fake.run(saved("0/4000")));
-    assert_eq!(refusal.code(), "column_lists");
-    assert!(refusal.0.found.contains("\"pub\"") && refusal.0.found.contains("\"pub2\""));
 
     let by_hand = SetupOptions { tables: Tables::All, ..options() };
     let refusal = refused(Fake::healthy().run(by_hand));
