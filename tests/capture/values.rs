@@ -8,6 +8,7 @@ use tidegate::batch::TopicName;
 use super::stage::{Got, Stage, limit};
 use super::support::{Daemon, eventually};
 use super::switches::row_ids;
+use super::tape::Tape;
 
 /// A table `things` that three sources read: as text, in binary form, as lines of test_decoding.
 struct Trio {
@@ -63,6 +64,13 @@ impl Trio {
     fn end(self) {
         self.daemon.stop();
     }
+}
+
+/// For each stream of a source so far, whether it asked the server for binary values.
+fn asked_for_binary(stage: &Stage, key: &str) -> Vec<bool> {
+    let (log, slot) = (stage.pg.log(), format!("tidegate_{key}"));
+    let starts = |line: &&str| line.contains("command: START_REPLICATION") && line.contains(&slot);
+    log.lines().filter(starts).map(|line| line.contains("\"binary\" 'true'")).collect()
 }
 
 /// All but the position: test_decoding tells the end of a commit, pgoutput its beginning.
@@ -314,6 +322,9 @@ fn zoo() -> Vec<(&'static str, &'static str, Value)> {
         ("date", "'2024-02-29'", json!("2024-02-29")),
         ("date", "'infinity'", json!("infinity")),
         ("date", "'0044-03-15 BC'", json!("0044-03-15 BC")),
+        ("date", "'12345-06-07'", json!("12345-06-07")),
+        ("timestamp", "'294276-12-31 23:59:59.5'", json!("294276-12-31 23:59:59.5")),
+        ("timestamptz", "'9999-12-31 23:30:00-01'", json!("10000-01-01 00:30:00+00")),
         ("time", "'23:59:59.5'", json!("23:59:59.5")),
         ("timetz", "'23:59:59.5+02'", json!("23:59:59.5+02")),
         ("timestamp", "'2024-02-29 23:59:59.000001'", json!("2024-02-29T23:59:59.000001")),
@@ -342,6 +353,7 @@ fn zoo() -> Vec<(&'static str, &'static str, Value)> {
         ("tsvector", "'cat:2 fat:1'", json!("'cat':2 'fat':1")),
         ("point", "'(1.5,-2)'", json!("(1.5,-2)")),
         ("pair", "row(1, 'x,\"y')", json!("(1,\"x,\"\"y\")")),
+        ("nest", "row(row(1, 'x y'), null)", json!(r#"("(1,""x y"")",)"#)),
         ("blob", "'\\x00ff'", json!("\\x00ff")),
         ("moment", "'2024-02-29 23:59:59+02'", json!("2024-02-29 21:59:59+00")),
         ("small", "7", json!("7")),
@@ -377,6 +389,7 @@ fn a_type_nobody_knows_costs_neither_row_nor_column_h24() {
         "{extra}create extension hstore; create type mood as enum ('sad', 'it''s \"ok\"'); \
          create type pair as (a int, b text); create domain blob as bytea; \
          create domain moment as timestamptz; create domain small as int; \
+         create type nest as (inside pair, n int); \
          create table things (key uuid, mood mood, n int{columns}, \
          primary key (key, mood, n))"
     ));
@@ -405,4 +418,58 @@ fn a_type_nobody_knows_costs_neither_row_nor_column_h24() {
     assert_eq!(got[3].payload["old_data"], json!({"key": key, "mood": "sad", "n": 2}));
     assert_eq!(got[3].payload["data"], Value::Null);
     trio.end();
+}
+
+#[test]
+fn every_type_with_a_binary_form_says_in_it_what_its_text_says_h24() {
+    let known = "uuid date time timetz timestamp timestamptz json jsonb bytea interval \
+                 interval[] text[] int4[] bool \"char\" name pg_lsn";
+    let mut zoo = zoo();
+    zoo.retain(|(kind, ..)| known.split(' ').any(|known| known == *kind));
+    zoo.extend([
+        ("xid", "'4294967295'", json!(u32::MAX)),
+        ("xid8", "'4294967296'", json!(1_u64 << 32)),
+    ]);
+    // Each alone and inside an array.
+    let (mut columns, mut values) = (String::new(), String::new());
+    for (n, (kind, value, _)) in zoo.iter().enumerate() {
+        write!(columns, ", c{n} {kind}, a{n} {kind}[]").expect("a string");
+        write!(values, ", {value}, array[{value}::{kind}]").expect("a string");
+    }
+    let mut trio = Trio::new(&format!(
+        "create table things (id int primary key{columns}); \
+         alter table things replica identity full"
+    ));
+    let changes = "update things set id = 2; delete from things";
+    let got = trio.play(&format!("insert into things values (1{values}); {changes}"), 3);
+    for (at, image) in [(0, "data"), (1, "data"), (1, "old_data"), (2, "old_data")] {
+        let row = &got[at].payload[image];
+        for (n, (kind, value, wanted)) in zoo.iter().enumerate() {
+            assert_eq!(row[format!("c{n}")], *wanted, "{kind} {value}");
+            assert_eq!(row[format!("a{n}")], json!([wanted]), "an array of {kind} {value}");
+        }
+    }
+    assert_eq!(asked_for_binary(&trio.stage, "binary"), [true], "it never fell back to text");
+    assert_eq!(asked_for_binary(&trio.stage, "shop"), [false]);
+    trio.end();
+}
+
+/// A row, a new column without a binary form and another row, between these two statements.
+fn turns_to_text(before: &str, after: &str) {
+    let sql = "create table things (id int primary key)";
+    let mut tape = Tape::with(sql, &["public.things"], "binary = true\n");
+    let changes = "insert into things values (1); alter table things add ip inet; \
+                   insert into things values (2, '10.0.0.1/8')";
+    let got = tape.play(&format!("{before} {changes}; {after}"), 2);
+    let rows: Vec<String> = got.iter().map(data).collect();
+    assert_eq!(rows, [r#"{"id":1}"#, r#"{"id":2,"ip":"10.0.0.1/8"}"#]);
+    let mut asked = asked_for_binary(&tape.end(), "shop");
+    // The slot may still have been taken at the first try.
+    asked.dedup();
+    assert_eq!(asked, [true, false]);
+}
+
+#[test]
+fn a_new_column_without_a_binary_form_turns_the_stream_to_text_and_repeats_nothing() {
+    turns_to_text("", "");
 }
