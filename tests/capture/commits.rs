@@ -137,8 +137,36 @@ fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file_h38() {
 }
 
 #[test]
+fn nothing_is_confirmed_before_the_directory_is_synced_h38() {
+    let stage = one_shard(BOUND);
+    // So that the server asks for the position during the pause.
+    stage.pg.set("wal_sender_timeout", "3s");
+    let (log, flag) = (stage.home.path().join("steps"), stage.home.path().join("flag"));
+    let fault = format!("log={};sync_dir:pause=2000:while={}", log.display(), flag.display());
+    let mut daemon = stage.streaming_with(1, &rules(&fault));
+    insert(&stage, 1..=1);
+    let first = stage.wal_end();
+    eventually(limit(), "the first confirmation", || when(stage.confirmed() >= first));
+    fs::write(&flag, "").expect("a flag");
+    insert(&stage, 2..=2);
+    let held = stage.wal_end();
+    eventually(limit(), "the end of the paused sync", || {
+        // The slot first: what it shows happened before the steps are read.
+        let (confirmed, steps) = (stage.confirmed(), steps(&log));
+        let mut since = steps.iter().skip_while(|(_, how)| !how.starts_with("pause"));
+        let synced = since.any(|(step, how)| step == "sync_dir" && how == "ok");
+        assert!(synced || confirmed < held, "confirmed after {:?}", steps.last());
+        when(synced)
+    });
+    fs::remove_file(&flag).expect("a flag");
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    daemon.stop();
+}
+
+#[test]
 fn a_full_disk_pauses_the_flow_confirms_nothing_and_ends_by_itself_h39() {
     let stage = one_shard(BOUND);
+    stage.pg.set("wal_sender_timeout", "3s");
     let flag = stage.home.path().join("flag");
     let fault = format!("any:enospc:while={}", flag.display());
     let mut daemon = stage.streaming_with(1, &rules(&fault));
@@ -155,7 +183,8 @@ fn a_full_disk_pauses_the_flow_confirms_nothing_and_ends_by_itself_h39() {
     for id in 5..=60 {
         insert(&stage, id..=id);
     }
-    let span = Duration::from_secs(if soak() { 60 } else { 2 });
+    // Longer than the server waits for an answer.
+    let span = Duration::from_secs(if soak() { 60 } else { 4 });
     throughout(span, "nothing is confirmed", || stage.confirmed() < held);
     assert!(stage.got("orders").len() < 60, "the flow pauses");
     assert_eq!(fs::read(&file).expect("a state file"), stands, "the old file stands");
