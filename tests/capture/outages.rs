@@ -233,6 +233,15 @@ fn a_deleted_topic_is_named_while_the_others_flow_h14() {
     daemon.stop();
 }
 
+/// Waits until `/readyz` answers with this code and these words.
+#[track_caller]
+fn readiness(daemon: &Daemon, wanted: u16, words: &str) {
+    eventually(limit(), &format!("{wanted} {words} from /readyz"), || {
+        let (code, body) = daemon.get("/readyz").ok()?;
+        when(code == wanted && body.contains(words))
+    });
+}
+
 #[test]
 fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help_h14() {
     let mut stage = Stage::new(EVENTS, &routed(""));
@@ -243,6 +252,7 @@ fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help_h14() {
     write(&stage, 0..4);
     rows(&stage, &mut daemon, "b", &[1, 3]);
     stage.wait_confirmed_of(&mut daemon, "shop");
+    readiness(&daemon, 200, "");
     proxy.pause();
     let begun = Instant::now();
     stage.pg.sql("insert into events values (4, 'a', '')");
@@ -252,6 +262,7 @@ fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help_h14() {
     let shown = stage.degraded(&mut daemon, "shop", &["destination_unreachable", &topic]);
     assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
     assert_eq!(shown["capture"]["pending"]["held_by"]["topic"], "a");
+    readiness(&daemon, 503, "destination_unreachable");
     let span = if soak() { 180_000 } else { 1_500 };
     throughout(Duration::from_millis(span), "the slot waits", || stage.confirmed() < held);
     proxy.resume();
@@ -260,6 +271,7 @@ fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help_h14() {
     }
     stage.wait_confirmed_of(&mut daemon, "shop");
     stage.running(&mut daemon, "shop");
+    readiness(&daemon, 200, "");
     daemon.stop();
 }
 

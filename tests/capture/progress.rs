@@ -36,7 +36,13 @@ fn write_elsewhere(stage: &Stage, megabytes: u64) {
 
 #[test]
 fn the_position_follows_a_database_that_is_busy_elsewhere_h09() {
-    let stage = Stage::new(TABLES, BOUND);
+    let mut stage = Stage::new(TABLES, BOUND);
+    stage.pg.sql(
+        "create publication tidegate_shop for table orders; create role reader login replication; \
+         alter role reader set default_transaction_read_only = on; \
+         alter role reader set log_statement = 'all'",
+    );
+    stage.connection = stage.pg.url_of("reader", None, "postgres");
     let mut daemon = stage.streaming();
     insert(&stage, "orders", 1, 5);
     stage.wait_for(&mut daemon, "orders", 5);
@@ -56,8 +62,13 @@ fn the_position_follows_a_database_that_is_busy_elsewhere_h09() {
                    < 3 * 16777216 \
                    from pg_replication_slots";
     eventually(limit(), "the log to be released", || when(stage.pg.value(restart) == "t"));
-    let text = stage.pg.log();
-    assert!(!text.contains("INSERT INTO"), "nothing is written to the database");
+    let log = stage.pg.log().to_lowercase();
+    let said: Vec<&str> = log.lines().filter(|line| line.contains(" reader@")).collect();
+    assert!(said.iter().any(|line| line.contains("select ")), "statements are logged: {log}");
+    // A message is what even such a role could write.
+    for words in ["insert into", "pg_logical_emit_message", "read-only transaction"] {
+        assert_eq!(said.iter().find(|line| line.contains(words)), None, "nothing is written");
+    }
     // The position that followed is saved: nothing is confirmed beyond it, nothing repeats.
     daemon.kill();
     let mut daemon = stage.streaming();
@@ -94,7 +105,11 @@ fn a_server_stops_though_its_rows_cannot_be_delivered() {
     let Some(down) = stage.pair.down.control() else {
         return skipped("an undelivered stop", "real servers have no fault switches");
     };
-    let mut daemon = stage.streaming();
+    // A reason stands until the next try, and the history has only those that status has shown.
+    let config = stage.config().replace("\"50ms\"", "\"3s\"").replace("\"500ms\"", "\"3s\"");
+    std::fs::write(stage.home.config_file(), config).expect("a configuration file");
+    let mut daemon = Daemon::start_written(&stage.home, &[]);
+    stage.running(&mut daemon, "shop");
     insert(&stage, "orders", 1, 5);
     stage.wait_for(&mut daemon, "orders", 5);
     down.stop();
@@ -108,6 +123,10 @@ fn a_server_stops_though_its_rows_cannot_be_delivered() {
     assert!(took < Duration::from_secs(20), "stopped after {took:?}");
     let cpu = daemon.cpu_so_far() - cpu;
     assert!(cpu < took / 3, "{cpu:?} of processor time in {took:?}: questions are not chased");
+    stage.shows(&mut daemon, "shop", "aware of the stop", |source| {
+        let history = source["history"].as_array().expect("a history");
+        history.iter().any(|change| change["reason"] == "upstream_stopping")
+    });
     stage.pg.launch();
     down.start().expect("a free port");
     eventually(limit(), "every row", || {
@@ -144,10 +163,14 @@ fn a_long_transaction_over_a_slow_destination_keeps_its_connection_h11() {
     down.fault(Fault::Slow(delay), Scope::sends(), Times::UntilCleared);
     let begun = Instant::now();
     insert(&stage, "orders", 1, rows);
+    let commit = stage.wal_end();
     eventually(limit(), "every row", || {
         daemon.assert_running();
         // The server hears of us at least every third of its limit.
-        when(stage.pair.down.total(&stage.topic("orders"), 1) >= rows)
+        let confirmed = stage.confirmed();
+        let arrived = stage.pair.down.total(&stage.topic("orders"), 1);
+        assert!(confirmed < commit || arrived >= rows, "confirmed with {arrived} of {rows} rows");
+        when(arrived >= rows)
     });
     assert!(begun.elapsed() > 2 * delay, "the destination was not slow");
     assert_eq!(walsender(&stage), before, "one connection from the first row to the last");
