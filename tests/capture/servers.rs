@@ -457,6 +457,27 @@ fn a_new_slot_waits_for_open_transactions_and_names_them() {
 }
 
 #[test]
+fn a_stop_while_a_new_slot_waits_leaves_no_slot_behind() {
+    let stage = Stage::new(ORDERS, BOUND);
+    let mut older = stage.pg.session("postgres");
+    older.sql("begin; insert into orders values (1, 'older')");
+    let count = |from: &str| stage.pg.value(&format!("select count(*) from {from}"));
+    let daemon = stage.start();
+    eventually(limit(), "the slot to wait", || when(count("pg_locks where not granted") == "1"));
+    assert_eq!(count("pg_replication_slots"), "1", "half made");
+    daemon.stop();
+    older.sql("commit");
+    eventually(limit(), "its maker to end", || {
+        when(count("pg_replication_slots where active") == "0")
+    });
+    assert_eq!(count("pg_replication_slots"), "0", "it would keep log for nobody");
+    let mut daemon = stage.streaming();
+    insert(&stage.pg, 2..=2);
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 1)), [2]);
+    daemon.stop();
+}
+
+#[test]
 fn log_that_an_open_transaction_keeps_is_told_with_its_session() {
     let stage = Stage::new(ORDERS, BOUND);
     stage.pg.set("max_wal_size", "32MB");

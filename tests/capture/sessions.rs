@@ -1,5 +1,7 @@
 //! How a capture is let in, and what its sessions are like: roles, encodings, TLS, passwords.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use super::servers::{BOUND, ORDERS, SLOT, insert};
@@ -180,5 +182,21 @@ fn a_password_that_changes_is_a_refused_login_and_no_secret_is_shown_h25() {
     stage.pg.sql("alter role app password 'hunter2'");
     stage.wait_for(&mut daemon, "orders", 2);
     stage.running(&mut daemon, "shop");
+    daemon.stop();
+}
+
+#[test]
+fn the_password_comes_from_the_matching_line_of_the_file_that_the_environment_names() {
+    let (mut stage, _) = with_tls();
+    stage.connection = stage.connection.replace(":hunter2", "");
+    let (file, port) = (stage.home.path().join("passwords"), stage.pg.port());
+    let lines = format!("*:*:*:other:wrong\nlocalhost:{port}:postgres:app:hunter2\n*:*:*:*:late\n");
+    fs::write(&file, lines).expect("a password file");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("a mode");
+    let mut daemon = stage.streaming_with(1, &[("PGPASSFILE", file.to_str().expect("text"))]);
+    insert(&stage.pg, 1..=1);
+    stage.wait_for(&mut daemon, "orders", 1);
+    assert!(!stage.pg.log().contains("password authentication failed"), "in any session");
+    assert!(!daemon.lines().join("\n").contains("hunter2"), "a secret is shown");
     daemon.stop();
 }

@@ -4,6 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
+use tidegate::pg_wire::Lsn;
+
 use super::servers::{BOUND, ORDERS, SLOT, ends_with, insert};
 use super::stage::Stage;
 use super::support::{Pooler, skipped, soak, throughout};
@@ -116,5 +118,26 @@ fn a_row_of_more_than_a_gigabyte_stops_the_loop_and_can_be_passed() {
     ));
     let mut daemon = stage.start_accepting();
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 2)), [1, 4]);
+    daemon.stop();
+}
+
+#[test]
+fn a_row_that_the_filter_of_the_publication_fails_on_stops_the_loop_and_can_be_passed() {
+    let filter = "create publication tidegate_shop for table orders where (1 / (id - 2) > -9)";
+    let stage = Stage::new(&format!("{ORDERS}; {filter}"), BOUND);
+    let mut daemon = stage.streaming();
+    insert(&stage.pg, 1..=1);
+    stage.wait_for(&mut daemon, "orders", 1);
+    insert(&stage.pg, 2..=2);
+    let behind = stage.wal_end();
+    insert(&stage.pg, 3..=3);
+    stage.reason(&mut daemon, "poison_row");
+    let words = ["division by zero", "pg_replication_slot_advance"];
+    ends_with(&stage, &mut daemon, "poison_row", &words);
+    daemon.stop();
+    assert!(stage.confirmed() < behind && stage.got("orders").len() == 1, "nothing is passed over");
+    stage.pg.sql(&format!("select pg_replication_slot_advance('{SLOT}', '{}')", Lsn(behind)));
+    let mut daemon = stage.start_accepting();
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 2)), [1, 3]);
     daemon.stop();
 }
