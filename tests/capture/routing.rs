@@ -37,6 +37,16 @@ fn two_tables_fill_two_topics_and_what_nothing_reaches_is_told_h04() {
     stage.wait_confirmed_of(&mut daemon, "shop");
     let count = |topic| stage.got(topic).len();
     assert_eq!((count("orders"), count("people"), count("audit")), (10, 10, 0));
+    // One message of the server names both tables.
+    stage.pg.sql("truncate orders, users");
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    let ids = [("orders", "public.orders"), ("people", "public.users")].map(|(topic, table)| {
+        let got = stage.got(topic);
+        let [last] = &got[10..] else { panic!("one more in {topic}: {got:?}") };
+        assert_eq!((last.text("op"), last.text("table")), ("T", table));
+        last.id
+    });
+    assert_ne!(ids[0], ids[1]);
     let lines = daemon.lines();
     let told = |line: &String| line.contains("public.audit is not in tables");
     assert!(lines.iter().any(told), "{}", lines.join("\n"));

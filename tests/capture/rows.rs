@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::stage::{Stage, limit};
-use super::support::{eventually, when};
+use super::support::{Postgres, eventually, when};
+use super::switches::row_ids;
 use super::tape::{Tape, data, ops, tables};
 
 const BIG: &str = "(select string_agg(md5(n::text), '') from generate_series(1, 320) n)";
@@ -265,9 +266,10 @@ fn keys_truncates_savepoints_and_upserts_come_as_they_happened() {
         6,
     );
     assert_eq!(ops(&got), "UIIIDI");
-    // Prepared transactions come when they are committed.
+    // Prepared transactions come if and when they are committed.
     let got = tape.play(
-        "begin; insert into b values (30); prepare transaction 'p'; \
+        "begin; insert into b values (29); prepare transaction 'q'; rollback prepared 'q'; \
+         begin; insert into b values (30); prepare transaction 'p'; \
          insert into b values (31); commit prepared 'p'",
         2,
     );
@@ -367,5 +369,49 @@ fn a_table_joins_and_leaves_the_publication_at_its_commit() {
     let ids: Vec<Option<u64>> = got.iter().map(|got| data(got)["id"].as_u64()).collect();
     assert_eq!(ids, [Some(1), Some(3)]);
     assert_eq!(tables(&got), ["public.a"; 2]);
+    tape.end();
+}
+
+#[test]
+fn messages_of_the_application_are_no_rows_even_as_lines_that_look_like_them() {
+    let sql = "create table a (id int primary key)";
+    let mut tape = Tape::with(sql, &["public.a"], "decoder = \"test_decoding\"\n");
+    let emit = "select pg_logical_emit_message";
+    let forged = r"E'x\ntable public.a: INSERT: id[integer]:9\nCOMMIT 1'";
+    let got = tape.play(
+        &format!(
+            "{emit}(true, 'alone', {forged}); begin; {emit}(false, 'p', {forged}); rollback; \
+             begin; insert into a values (1); {emit}(true, {forged}, {forged}); \
+             {emit}(true, 'p', '\\x00ff27'::bytea); insert into a values (2); commit; \
+             {emit}(false, 'last', '')"
+        ),
+        2,
+    );
+    assert_eq!(row_ids(&got), [1, 2]);
+    assert_eq!(got[0].text("lsn"), got[1].text("lsn"));
+    tape.end();
+}
+
+#[test]
+fn a_shape_that_came_in_pieces_and_was_rolled_back_is_forgotten() {
+    let pg = Postgres::start_with(&[("logical_decoding_work_mem", "64kB")]);
+    let sql = "create table a (id int primary key, note text)";
+    let mut tape = Tape::on(pg, sql, &["public.a"], "streaming = \"on\"\n");
+    tape.play("insert into a values (0, 'n')", 1);
+    let mut session = tape.stage.pg.session("postgres");
+    for (id, back) in [(1, "rollback; begin"), (2, "rollback to s")] {
+        let pg = &tape.stage.pg;
+        let pieces = || pg.value("select stream_count from pg_stat_replication_slots");
+        let before = pieces();
+        session.sql(
+            "begin; savepoint s; alter table a rename note to lost; alter table a add c int; \
+             insert into a select n, 'x', n from generate_series(100, 3000) n",
+        );
+        // The server sends no pieces of what it knows to be rolled back.
+        pg.sql("select pg_switch_wal()");
+        eventually(limit(), "pieces", || when(pieces() != before));
+        session.sql(&format!("{back}; insert into a values ({id}, 'n'); commit"));
+        assert_eq!(data(&tape.next(1)[0]), &json!({"id": id, "note": "n"}), "{back}");
+    }
     tape.end();
 }
