@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::stage::{Stage, limit};
-use super::support::{Daemon, Postgres, eventually, soak, throughout};
+use super::support::{Daemon, Postgres, eventually, soak, throughout, when};
 use super::switches::row_ids;
 
 const EVENTS: &str = "create table events (id bigint primary key, kind text)";
@@ -241,4 +241,56 @@ fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row_a7() {
         assert_eq!(said.collect::<Vec<_>>(), [["too_large", "public.events", "I"]], "{key}");
     }
     daemon.stop();
+}
+
+#[test]
+fn a_row_without_a_destination_is_dropped_or_kept_and_the_metrics_count_it_t1() {
+    let policy = |key: &str, action: &str| {
+        format!(
+            "tables = [\"public.a\", \"public.no\", \"public.stray\"]\n\
+             [sources.{key}.routing.by_table]\n\
+             \"public.a\" = {{ stream = \"$stream\", topic = \"a\" }}\n\
+             \"public.no\" = {{ stream = \"$stream\", topic = \"no\" }}\n\
+             # \"public.stray\" = {{ stream = \"$stream\", topic = \"unknown\" }}\n\
+             [sources.{key}.routing.admission]\non_missing_destination = \"{action}\"\n"
+        )
+    };
+    let tables = ["a", "no", "stray"].map(|t| format!("create table {t} (id int primary key);"));
+    let mut stage = Stage::new(&tables.concat(), &policy("shop", "error"));
+    let denied = "mode = \"denylist\"\ndenylist = [{ stream = \"*\", topic = \"no\" }]\n\
+                  on_admission_failure = \"drop\"\n";
+    stage.add_source("drop", &(policy("drop", "drop") + denied));
+    let mut daemon = stage.all_streaming(2);
+    stage.pg.sql("insert into a values (1); insert into stray values (2)");
+    let held = stage.wal_end();
+    stage.pg.sql("insert into a values (3); insert into no values (4)");
+    stage.wait_confirmed_of(&mut daemon, "drop");
+    assert_eq!(row_ids(&stage.got_of("drop", "a")), [1, 3]);
+    stage.running(&mut daemon, "drop");
+    stage.degraded(&mut daemon, "shop", &["no_destination"]);
+    for sample in [
+        r#"messages_routed_total{connector_key="drop"} 2"#,
+        r#"destinations_active{connector_key="drop"} 1"#,
+        r#"destinations_rejected_total{connector_key="drop",reason="denylist"} 1"#,
+        r#"routing_unmatched_total{connector_key="drop",action="drop"} 1"#,
+        r#"routing_unmatched_total{connector_key="shop",action="error"} 1"#,
+        r#"destination_create_latency_seconds_count{connector_key="drop"} 1"#,
+        r#"destination_circuit_open{connector_key="drop"} 0"#,
+    ] {
+        eventually(limit(), sample, || {
+            let (_, body) = daemon.get("/metrics").ok()?;
+            when(body.contains(&format!("\niggy_connector_{sample}\n")))
+        });
+    }
+    let (_, body) = daemon.get("/metrics").expect("an answer");
+    assert!(body.contains("\ntidegate_source_status{") && !body.contains(&stage.stream), "{body}");
+    daemon.stop();
+    assert!(stage.confirmed() < held, "what is kept is not confirmed");
+    assert_eq!(stage.got("unknown"), []);
+    // With a place to go, what was kept arrives and what was dropped does not.
+    stage.source = stage.source.replace("# ", "");
+    let mut daemon = stage.all_streaming(2);
+    assert_eq!(row_ids(&stage.wait_for(&mut daemon, "unknown", 1)), [2]);
+    daemon.stop();
+    assert_eq!(stage.got_of("drop", "unknown"), []);
 }

@@ -11,6 +11,7 @@ mod memory;
 mod nodes;
 mod orders;
 mod outages;
+mod payloads;
 mod progress;
 mod renames;
 mod routing;
