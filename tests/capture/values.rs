@@ -473,3 +473,8 @@ fn turns_to_text(before: &str, after: &str) {
 fn a_new_column_without_a_binary_form_turns_the_stream_to_text_and_repeats_nothing() {
     turns_to_text("", "");
 }
+
+#[test]
+fn a_turn_to_text_inside_a_transaction_repeats_nothing() {
+    turns_to_text("begin;", "commit");
+}
