@@ -401,6 +401,9 @@ impl Setup {
             Decoder::TestDecoding => Vec::new(),
         };
         let decoder = self.options.decoder.as_str();
+        // The form of values has no part in how rows are counted, and may change by itself.
+        let counted: Vec<_> =
+            start_options.iter().filter(|(name, _)| name != "binary").cloned().collect();
         Ok(Step::Ready(Box::new(SetupDone {
             system_id: identity.system_id,
             timeline: identity.timeline,
@@ -414,7 +417,7 @@ impl Setup {
             consistent_point,
             gap,
             start_sql: start_replication_sql(&self.options.slot, start_at, &pairs),
-            config_hash: config_hash(&self.options.slot, &publications, decoder, &start_options),
+            config_hash: config_hash(&self.options.slot, &publications, decoder, &counted),
             binary: self.options.binary,
             facts: facts::table_facts(&self.tables, &self.columns, identity.wal_end),
             notes: std::mem::take(&mut self.findings),

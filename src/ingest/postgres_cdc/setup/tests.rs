@@ -132,7 +132,8 @@ fn options_of_the_start_follow_the_configuration_and_the_columns() {
     fake.columns.push(column_record("ip", 869));
     let text = ready(fake.run(streaming));
     assert!(!text.binary && !text.start_sql.contains("binary"));
-    assert_ne!(text.config_hash, done.config_hash);
+    assert_eq!(text.config_hash, done.config_hash, "rows are counted alike");
+    assert_ne!(ready(Fake::set_up().run(saved("0/4000"))).config_hash, done.config_hash);
     assert!(text.notes.iter().any(|note| note.code == "binary" && note.found.contains("ip")));
 }
 

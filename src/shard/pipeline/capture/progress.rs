@@ -368,6 +368,7 @@ impl Capture {
                      bytes of log are read so far), which cannot be done now; the connection was \
                      closed so that it can stop"
                 );
+                self.note(ctx, true, detail.clone());
                 self.hold(ctx, reason::UPSTREAM_STOPPING, detail);
             }
         }
