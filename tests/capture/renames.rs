@@ -224,3 +224,17 @@ fn a_table_that_leaves_its_name_and_the_publication_stops_the_capture() {
     ));
     ends_with(&stage, &mut stage.start(), "table_not_published", &["old"]);
 }
+
+#[test]
+fn one_that_was_replaced_and_left_the_publication_does_not_when_its_heir_is_dropped() {
+    let stage = Stage::new(ORDERS, BOUND);
+    stage.streaming().stop();
+    stage.pg.sql(&format!("{REPLACE}; alter publication {SLOT} set table orders"));
+    stage.streaming().stop();
+    stage.pg.sql("insert into orders values (1); drop table orders");
+    let mut daemon = stage.streaming();
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    stage.running(&mut daemon, "shop");
+    assert_eq!(row_ids(&stage.got("orders")), [1]);
+    daemon.stop();
+}

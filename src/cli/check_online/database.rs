@@ -67,6 +67,7 @@ fn options(plan: &CapturePlan, saved: Option<CaptureState>) -> SetupOptions {
         binary: plan.binary,
         row_keys: plan.routing.partition_by == PartitionBy::Identity,
         known: saved.iter().flat_map(|entry| entry.tables.clone()).collect(),
+        known_by: saved.as_ref().map(|entry| entry.publication.clone()),
         database: saved.map(|entry| entry.database),
         saved: position,
         check: true,

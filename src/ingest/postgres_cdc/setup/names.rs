@@ -75,7 +75,9 @@ impl Names<'_> {
         if row.value("holder").is_some() && !is_published {
             return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
         }
-        if let Some(now) = now.as_ref().filter(|_| !is_published) {
+        // One that was replaced before may have left the publication on purpose.
+        let is_latest = row.value("is_latest") == Some("t");
+        if let Some(now) = now.as_ref().filter(|_| is_latest && !is_published) {
             let mut finding = self.unpublished(now, None);
             finding.found.push_str(&format!("; it was captured as {table}"));
             return Ok(Some(Missed::Unpublished(finding)));
@@ -108,8 +110,8 @@ fn partitioned(table: &TableName) -> Finding {
 }
 
 /// A configured name that no table has. The log may still hold rows of one that was captured under
-/// it, so the capture goes on where the stream alone tells all about them: through a publication,
-/// and without need of the table's key.
+/// it, so the capture goes on where the stream alone tells all about them: through their
+/// publication, and without need of the table's key.
 pub(super) fn missing(
     name: &TableName,
     found: &[Table],
@@ -132,7 +134,8 @@ pub(super) fn missing(
     // A name is watched only for as long as a table is owed under it.
     let is_owed =
         *custody == Custody::Captured || *custody == Custody::Disputed && !options.accept_gap;
-    let goes_on = is_owed && is_published && !options.row_keys;
+    let is_same = options.known_by.as_ref() == Some(&options.publication);
+    let goes_on = is_owed && is_same && is_published && !options.row_keys;
     let level = if goes_on { Level::Warning } else { Level::Refusal };
     let dropped = if goes_on { "leave it out" } else { "make it again, empty, and leave it out" };
     let fix = format!(
@@ -160,7 +163,10 @@ pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding>
             "table_renamed",
             format!("the capture has stopped for the table that was {schema}.{name}"),
             "its present name in `tables`",
-            format!("name it (SELECT {oid}::regclass), or leave its rows out with --accept-gap"),
+            format!(
+                "name it (SELECT {oid}::regclass), or leave its rows out: by taking the old name \
+                 out of `tables`, or with --accept-gap where another table has it"
+            ),
         )
     };
     options.known.iter().filter(is_open).map(finding).collect()

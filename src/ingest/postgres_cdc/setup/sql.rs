@@ -204,11 +204,11 @@ pub fn watch(slot: &str, version: u32) -> String {
 /// What became of these tables: what is called so now, and whether that, or else the table itself,
 /// is in the publication, if one is asked for. A publication that is gone is told by the stream.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
-    let table = |KnownTable { oid, schema, name, .. }: &KnownTable| {
+    let table = |(at, KnownTable { oid, schema, name, .. }): (usize, &KnownTable)| {
         let (schema, name) = (quote_literal(schema), quote_literal(name));
-        format!("({oid}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)")
+        format!("({at}, {oid}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)")
     };
-    let tables: Vec<String> = known.iter().copied().map(table).collect();
+    let tables: Vec<String> = known.iter().copied().enumerate().map(table).collect();
     let is_published = publication.map(quote_literal).map_or("true".to_owned(), |publication| {
         format!(
             "NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname = {publication}) \
@@ -218,9 +218,10 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
         )
     });
     format!(
-        "WITH known (id, schema, name) AS (VALUES {}) \
+        "WITH known (place, id, schema, name) AS (VALUES {}) \
          SELECT k.id, k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
          t.oid AS holder, t.relkind = 'p' AS is_partitioned, \
+         k.place = pg_catalog.max(k.place) OVER (PARTITION BY k.schema, k.name) AS is_latest, \
          ({is_published}) IS TRUE AS is_published \
          FROM known k LEFT JOIN pg_catalog.pg_class c ON c.oid = k.id \
          LEFT JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \

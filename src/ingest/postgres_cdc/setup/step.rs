@@ -44,6 +44,8 @@ pub struct SetupOptions {
     pub check: bool,
     /// The saved tables.
     pub known: Vec<KnownTable>,
+    /// The publication by which they were read.
+    pub known_by: Option<String>,
     /// How long another client of the slot is waited for, beyond wal_sender_timeout.
     pub active_slack: Duration,
     /// After which time somebody looks who holds a new slot up.
@@ -71,6 +73,7 @@ impl SetupOptions {
             accept_gap: false,
             check: false,
             known: Vec::new(),
+            known_by: None,
             active_slack: Duration::from_secs(10),
             create_patience: Duration::from_secs(10),
             create_looks: 30,

@@ -171,12 +171,8 @@ impl Capture {
             database: self.started.then(|| entry.database.clone()),
             saved: self.started.then_some(saved),
             accept_gap: self.spec.accept_gap,
-            // Another publication may never have had them.
-            known: if entry.publication == plan.publication {
-                entry.tables.clone()
-            } else {
-                Vec::new()
-            },
+            known: entry.tables.clone(),
+            known_by: Some(entry.publication.clone()),
             ..SetupOptions::new(&plan.slot, &plan.publication)
         }
     }
@@ -473,7 +469,8 @@ impl Capture {
             return;
         }
         match self.stage {
-            Stage::Held { .. } | Stage::Paused | Stage::Closing { .. } | Stage::Ended => {}
+            Stage::Paused | Stage::Ended => self.look_failed(ctx, &cause),
+            Stage::Held { .. } | Stage::Closing { .. } => {}
             Stage::Finishing { .. } | Stage::Failing { .. } => {}
             _ => self.try_again_after(ctx, &cause),
         }

@@ -5,12 +5,14 @@
 
 use super::{Asked, Capture, Sessions, Stage, State};
 use crate::ingest::postgres_cdc::setup::{Watch, watch_sql};
-use crate::shard::event::{Command, PgCommand};
+use crate::shard::event::{Command, PgCommand, PgConnError};
 use crate::shard::pipeline::feed::Ctx;
 use crate::time::Millis;
 
 /// Time between two looks.
 const INTERVAL_MS: u64 = 10_000;
+/// The same behind a refused login: many of those lock an account.
+const REFUSED_MS: u64 = 900_000;
 /// Older figures are not shown: none are better than those that say all is well.
 const STALE_MS: u64 = 60_000;
 
@@ -67,6 +69,14 @@ impl Capture {
         self.sessions.wal = wal.map(|wal| (wal, ctx.now.mono));
         if self.is_idle() {
             self.sessions.query.close(ctx);
+        }
+    }
+
+    /// The session for the look of a capture that does not read did not come about.
+    pub(super) fn look_failed(&mut self, ctx: &mut Ctx<'_>, cause: &PgConnError) {
+        if matches!(cause, PgConnError::Login { .. }) && cause.is_final() {
+            self.note(ctx, true, format!("the slot is not watched for now: {cause}"));
+            self.sessions.watch_at = Millis(ctx.now.mono.0 + REFUSED_MS);
         }
     }
 
