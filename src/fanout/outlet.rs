@@ -428,7 +428,8 @@ impl Outlet {
 
     /// When [`Outlet::next`] may find something that it does not find now.
     pub fn wake_at(&self) -> Option<Millis> {
-        let waiting = self.wanted.iter().filter(|(_, wanted)| !wanted.asked);
+        let waiting =
+            self.wanted.iter().filter(|(_, wanted)| !wanted.asked && !self.lanes.is_draining());
         let waiting = waiting.map(|(dest, wanted)| {
             match self.table.at(*dest).breaker.permit(wanted.not_before) {
                 Permit::At(until) => until,
@@ -438,10 +439,14 @@ impl Outlet {
         waiting.min().into_iter().chain(self.lanes.wake_at()).chain(self.warm_until).min()
     }
 
-    /// Looks no more topics up, and finishes the batches that are begun: see [`Lanes::drain`].
+    /// Does no more than finish the batches that are begun: see [`Lanes::drain`].
     pub fn drain(&mut self, until: Millis) {
-        self.wanted.retain(|_, wanted| wanted.asked);
         self.lanes.drain(until);
+    }
+
+    /// See [`Lanes::is_half_done`].
+    pub fn is_half_done(&self) -> bool {
+        self.lanes.is_half_done()
     }
 
     /// Gives up every batch up to this number, what is under construction not among them.

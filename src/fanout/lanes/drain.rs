@@ -2,7 +2,7 @@
 //! that stays incomplete comes again at the next start. Batches of which anything went out are
 //! therefore finished; no other is begun, and nothing that failed is tried again.
 
-use super::Lanes;
+use super::{DestId, Lanes};
 use crate::time::Millis;
 
 impl Lanes {
@@ -14,6 +14,18 @@ impl Lanes {
     /// A stop has begun.
     pub fn is_draining(&self) -> bool {
         self.drain_until.is_some()
+    }
+
+    /// Something went out of a batch that the position has not passed.
+    pub fn is_half_done(&self) -> bool {
+        self.complete() < self.begun
+    }
+
+    /// A stop has time for this topic, and a batch that is begun waits for it.
+    pub fn drain_needs(&self, now: Millis, dest: DestId) -> bool {
+        let first = self.waiting.get(&dest).and_then(|items| items.front());
+        self.drain_until.is_some_and(|until| now < until)
+            && first.is_some_and(|first| first.item.batch < self.begun)
     }
 
     /// Batches below this number may be sent. A stop sends nothing of or behind one that it cannot

@@ -502,3 +502,23 @@ fn a_drain_waits_for_what_is_on_its_way() {
     assert_eq!((world.outlet.outstanding(), world.outlet.complete()), (0, 2));
     assert!(world.outlet.next(world.now).is_none() && world.outlet.wake_at().is_none());
 }
+
+#[test]
+fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others_o2() {
+    let mut world = World::new(&routed(""));
+    world.batch(&[(1, "a")]);
+    world.run();
+    world.batch(&[(2, "a"), (3, "new")]);
+    let asks: Vec<Ask> = std::iter::from_fn(|| world.outlet.next(world.now)).collect();
+    world.batch(&[(4, "later")]);
+    world.outlet.drain(Millis(u64::MAX));
+    for ask in asks {
+        let answer = world.answer_to(&ask.request);
+        world.outlet.answer(world.now, ask.token, answer, &mut world.rng);
+    }
+    assert!(world.outlet.is_half_done());
+    world.run();
+    assert_eq!((world.outlet.complete(), world.outlet.is_half_done()), (2, false));
+    assert_eq!(world.ids("s/new"), [3]);
+    assert!(!format!("{:?}", world.outlet.take_notices()).contains("later"));
+}

@@ -12,9 +12,6 @@ use std::time::Duration;
 
 impl Outlet {
     pub(super) fn next_ensure(&mut self, now: Millis) -> Option<Ask> {
-        if self.lanes.is_draining() {
-            return None;
-        }
         let concurrent = self.plan.routing.admission.max_concurrent_destinations;
         let asked = self.wanted.values().filter(|wanted| wanted.asked).count();
         if asked >= usize::try_from(concurrent).unwrap_or(usize::MAX) {
@@ -24,7 +21,9 @@ impl Outlet {
             matches!(self.table.at(*dest).breaker.permit(now), Permit::Yes | Permit::Probe)
         };
         let due = |(dest, wanted): &(&DestId, &mut Wanted)| {
-            !wanted.asked && wanted.not_before <= now && may(dest)
+            let is_of_use = !self.lanes.is_draining()
+                || wanted.failures == 0 && self.lanes.drain_needs(now, **dest);
+            is_of_use && !wanted.asked && wanted.not_before <= now && may(dest)
         };
         let (dest, wanted) = self.wanted.iter_mut().find(due)?;
         wanted.asked = true;

@@ -137,7 +137,8 @@ pub(super) fn missing(
     let is_same = options.known_by.as_ref() == Some(&options.publication);
     let goes_on = is_owed && is_same && is_published && !options.row_keys;
     let level = if goes_on { Level::Warning } else { Level::Refusal };
-    let dropped = if goes_on { "leave it out" } else { "make it again, empty, and leave it out" };
+    let dropped =
+        if goes_on { "leave it out" } else { "make and publish an empty one, and leave it out" };
     let fix = format!(
         "if it was renamed, name it as it is called now (SELECT {oid}::regclass); else {dropped} \
          once the capture has caught up: its last rows may not be delivered yet"

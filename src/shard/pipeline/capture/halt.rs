@@ -37,6 +37,10 @@ impl Capture {
         if !self.started {
             return self.closed(ctx);
         }
+        if self.sink.outlet.is_half_done() {
+            let text = "not every batch was finished: the next start repeats rows, under their ids";
+            self.note(ctx, true, text.to_owned());
+        }
         self.entry.clean_stop = self.sink.outlet.is_empty();
         let generation = self.save_first(ctx);
         self.stage = Stage::Closing { generation };

@@ -28,6 +28,8 @@ const STEP_BYTES: usize = 64 * 1024;
 const LARGEST_PLAIN: u32 = READ_BYTES;
 /// Acked at least this lately, or owing nothing: the capture may draw from the pool.
 const MOVING_MS: u64 = 2_000;
+/// More than so many full batches that are not acked are a queue.
+const QUEUED_BATCHES: usize = 4;
 /// Tag of CopyData.
 const COPY_DATA: u8 = b'd';
 
@@ -111,11 +113,6 @@ impl Intake {
         self.slot == Slot::Held
     }
 
-    fn patience(&self) -> Duration {
-        let commit_time = self.stream.as_ref().and_then(Stream::commit_time_us);
-        commit_time.map_or(Duration::ZERO, |time| self.backlog.patience(time))
-    }
-
     fn bytes(&self) -> u64 {
         let spooled =
             self.stream.as_ref().map_or(0, |stream| stream.spooled().0 + stream.returning().0);
@@ -187,10 +184,22 @@ impl Capture {
         }
         let most = self.spec.plan.max_in_flight_batches as usize;
         let open = Open::new(has_messages, self.sink.outlet.in_flight(), most);
-        let open = Open { patience: self.intake.patience(), ..open };
+        let open = Open { patience: self.patience(), ..open };
         match self.intake.linger.until(ctx.now.mono, open) {
             Some(until) => self.wake(Some(until)),
             None => self.submit(ctx),
+        }
+    }
+
+    /// How long late rows may gather. Not at all while batches queue up for a slow destination:
+    /// small ones fill its sends better.
+    pub(super) fn patience(&self) -> Duration {
+        let most = QUEUED_BATCHES * self.spec.plan.max_batch_bytes as usize;
+        match self.intake.stream.as_ref().and_then(Stream::commit_time_us) {
+            Some(time) if self.sink.outlet.pending_bytes() <= most => {
+                self.intake.backlog.patience(time)
+            }
+            _ => Duration::ZERO,
         }
     }
 
@@ -466,7 +475,7 @@ impl Capture {
         }
         self.intake.reading = true;
         self.intake.granted = wanted;
-        let read = PgCommand::Read { most: READ_BYTES, largest, patience: self.intake.patience() };
+        let read = PgCommand::Read { most: READ_BYTES, largest, patience: self.patience() };
         ctx.out.push(Command::Pg { conn, command: read });
     }
 

@@ -1,6 +1,7 @@
 //! Captures on a shard between a database made of answers and a destination that is away: what
 //! was read waits, and every command of the shard is carried out at once.
 
+mod backlog;
 mod failing;
 mod forks;
 mod given_up;
