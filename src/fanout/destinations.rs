@@ -6,13 +6,15 @@
 //! kept (A4) have records of their own kind: as many again, then one for all the others, so that
 //! their number is bounded whatever the rows say and each still keeps its order.
 
-use std::cell::Cell;
+mod recent;
+
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 
+use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
@@ -21,9 +23,6 @@ use crate::config::BreakerPlan;
 use crate::iggy_wire::SendTo;
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
-
-/// Records that are found without a hash.
-const RECENT: usize = 16;
 
 /// Names a record of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,8 +115,7 @@ pub struct Destinations {
     records: Vec<Destination>,
     by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// Found lately, by [`seat`].
-    recent: [Cell<u32>; RECENT],
+    recent: Recent,
     breaker: BreakerPlan,
     most: u32,
     live: u32,
@@ -134,7 +132,7 @@ impl Destinations {
             records: Vec::new(),
             by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            recent: [const { Cell::new(u32::MAX) }; RECENT],
+            recent: Recent::default(),
             breaker,
             most,
             live: 0,
@@ -147,17 +145,7 @@ impl Destinations {
     /// The record of these names, if there is one.
     #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        // More than there are seats would only push each other out.
-        if self.records.len() > 2 * RECENT {
-            return self.look_up(stream, topic);
-        }
-        let recent = &self.recent[seat(topic)];
-        if self.is_it(recent.get(), stream, topic) {
-            return Some(DestId(recent.get()));
-        }
-        let found = self.look_up(stream, topic)?;
-        recent.set(found.0);
-        Some(found)
+        self.recent.find(stream, topic, || self.look_up(stream, topic))
     }
 
     #[inline(never)]
@@ -170,9 +158,7 @@ impl Destinations {
     #[inline(always)]
     fn is_it(&self, index: u32, stream: &[u8], topic: &[u8]) -> bool {
         let record = self.records.get(index as usize);
-        record.is_some_and(|record| {
-            is_same(&record.topic_key, topic) && is_same(&record.stream_key, stream)
-        })
+        record.is_some_and(|record| *record.topic_key == *topic && *record.stream_key == *stream)
     }
 
     /// A live record for names that are admitted; `None`: the table is full.
@@ -292,29 +278,6 @@ fn hash_of(hasher: &DefaultHashBuilder, stream: &[u8], topic: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// Names of the usual lengths are compared by their ends, which overlap: a call would cost more.
-#[inline(always)]
-fn is_same(one: &[u8], other: &[u8]) -> bool {
-    fn ends<const N: usize>(name: &[u8]) -> (Option<&[u8; N]>, Option<&[u8; N]>) {
-        (name.first_chunk(), name.last_chunk())
-    }
-    match one.len() {
-        length if length != other.len() => false,
-        4..=8 => ends::<4>(one) == ends(other),
-        9..=16 => ends::<8>(one) == ends(other),
-        _ => one == other,
-    }
-}
-
-/// Where a topic stands among [`RECENT`] ones. Numbers mostly differ in their last byte, words in
-/// their first and their length.
-#[inline]
-fn seat(topic: &[u8]) -> usize {
-    let [first, last] =
-        [topic.first(), topic.last()].map(|byte| byte.map_or(0, |b| usize::from(*b)));
-    (first + last + topic.len()) % RECENT
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -328,12 +291,17 @@ mod tests {
 
     #[test]
     fn names_that_differ_anywhere_are_told_apart() {
-        for name in (1..40).map(|length| vec![b'a'; length]) {
-            assert!(is_same(&name, &name) && !is_same(&name, &name[1..]));
-            for at in 0..name.len() {
-                let mut other = name.clone();
-                other[at] = b'b';
-                assert!(!is_same(&name, &other), "{other:?}");
+        let mut table = table(2_000);
+        for name in (0..40).map(|length| "a".repeat(length)) {
+            let others = (0..name.len()).map(|at| format!("{}b{}", &name[..at], &name[at + 1..]));
+            for other in others.chain([name.clone()]) {
+                for (stream, topic) in [("s", &*other), (&*other, "s")] {
+                    assert_eq!(table.find(stream.as_bytes(), topic.as_bytes()), None);
+                    let id = table.admit(stream, topic).unwrap();
+                    for _ in 0..2 {
+                        assert_eq!(table.find(stream.as_bytes(), topic.as_bytes()), Some(id));
+                    }
+                }
             }
         }
     }

@@ -1,10 +1,6 @@
 //! The batch under construction: rows are written straight into the records that will be sent,
 //! one per destination and partition. Pure; one instance per feed.
 //!
-//! ```text
-//! begin(where) ─▶ body(): payload ─▶ end_payload ─▶ body(): headers ─▶ end   …   ─▶ close
-//! ```
-//!
 //! A record is closed early and followed by another where it would pass a frame or span more than
 //! 71 minutes of origin time; the order within one destination partition stays that of the rows.
 //! So it does where the partitions of a topic become known, or are not known any more, under an
@@ -16,7 +12,7 @@ use super::admission::Reason;
 use super::destinations::DestId;
 use super::partition::Wish;
 use super::route::KeyChoice;
-use crate::iggy_wire::BatchBuilder;
+use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 
 /// A buffer is worth keeping up to this many of them.
 const MOST_SPARE: usize = 32;
@@ -55,16 +51,17 @@ pub enum Content {
     Stone(Reason),
 }
 
-/// What came of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// It is in.
-    Added,
-    /// It fits no frame and was taken out again; `size` is that of its record.
-    TooLarge {
-        /// Bytes.
-        size: usize,
-    },
+/// Where a message goes, and what its frame says of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Label {
+    /// Where to.
+    pub dest: DestId,
+    /// Which partition.
+    pub choice: KeyChoice,
+    /// Message id.
+    pub id: u128,
+    /// Origin timestamp, µs since the Unix epoch.
+    pub origin_us: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,9 +97,8 @@ pub struct Groups {
     hints: Vec<Hint>,
     /// Room that was given to records of this batch because the last ones needed it.
     foreseen: usize,
-    /// Where the message under construction goes.
+    /// Where the last message went.
     current: usize,
-    wish: Wish,
     /// Closed early, in order.
     closed: Vec<Group>,
     bytes: usize,
@@ -124,7 +120,6 @@ impl Groups {
             hints: Vec::new(),
             foreseen: 0,
             current: 0,
-            wish: Wish::Balanced,
             closed: Vec::new(),
             bytes: 0,
             messages: 0,
@@ -135,90 +130,42 @@ impl Groups {
         }
     }
 
-    /// Begins a message for this destination.
+    /// Adds a message. `most_record`: what fits a frame of its destination.
     #[inline(always)] // where the row goes is not packed, moved and taken apart again
-    pub fn begin(&mut self, dest: DestId, choice: KeyChoice, id: u128, origin_us: u64) {
-        let slot = slot(choice);
-        if let KeyChoice::Later(wish) = choice {
-            self.wish = wish;
+    pub fn add<E>(
+        &mut self,
+        label: Label,
+        most_record: usize,
+        body: impl Body<E>,
+    ) -> Result<(), LeftOut<E>> {
+        let Label { dest, choice, id, origin_us } = label;
+        match self.hints.get(dest.index()) {
+            Some(hint) if self.is_at(hint.at, dest, slot(choice)) => self.current = hint.at,
+            _ => self.turn_to(dest, slot(choice)),
         }
-        if !self.is_at(self.current, dest, slot) {
-            match self.hints.get(dest.index()) {
-                Some(hint) if !self.ordered && self.is_at(hint.at, dest, slot) => {
-                    self.current = hint.at;
-                }
-                _ => self.turn_to(dest, slot),
-            }
+        let mut open = &mut self.open[self.current];
+        if !open.batch.takes(origin_us) {
+            open = self.close_current();
         }
-        if !self.open[self.current].batch.takes(origin_us) {
-            self.close_current();
-        }
-        self.open[self.current].batch.begin(id, origin_us);
-    }
-
-    /// Where the message that was begun last goes.
-    #[inline(always)] // see above
-    pub fn place(&self) -> (DestId, KeyChoice) {
-        let Open { dest, slot, .. } = self.open[self.current];
-        let choice = match slot {
-            Slot::Partition(partition) => KeyChoice::Partition(partition),
-            Slot::Later => KeyChoice::Later(self.wish),
-        };
-        (dest, choice)
-    }
-
-    /// Where payload, and behind [`Groups::end_payload`] user headers, are appended.
-    pub fn body(&mut self) -> &mut Vec<u8> {
-        self.open[self.current].batch.body()
-    }
-
-    /// The payload is complete.
-    #[inline(always)]
-    pub fn end_payload(&mut self) {
-        self.open[self.current].batch.end_payload();
-    }
-
-    /// Forgets the message under construction.
-    pub fn abandon(&mut self) {
-        self.open[self.current].batch.abandon();
-    }
-
-    /// The message is complete. `most_record`: what fits a frame of this destination.
-    #[inline(always)]
-    pub fn end(&mut self, most_record: usize) -> Ended {
-        let open = &mut self.open[self.current];
-        let before = open.batch.record_len();
-        if open.batch.end().is_err() {
-            return Ended::TooLarge { size: before };
-        }
+        open.batch.add(id, origin_us, most_record, body)?;
         if open.batch.record_len() > most_record {
-            return self.overflow(most_record);
+            open = self.overflow();
         }
-        self.added()
-    }
-
-    /// The message that was ended makes its record too long: it begins the next one, if it fits.
-    #[cold]
-    fn overflow(&mut self, most_record: usize) -> Ended {
-        let batch = &mut self.open[self.current].batch;
-        let (size, last) = (batch.last_len(), batch.take_last());
-        if size > most_record {
-            return Ended::TooLarge { size };
-        }
-        self.close_current();
-        self.open[self.current].batch = last;
-        self.added()
-    }
-
-    #[inline(always)]
-    fn added(&mut self) -> Ended {
-        let open = &mut self.open[self.current];
-        if open.slot == Slot::Later {
-            open.wishes.push(self.wish);
+        if let KeyChoice::Later(wish) = choice {
+            open.wishes.push(wish);
         }
         self.bytes += open.batch.last_added();
         self.messages += 1;
-        Ended::Added
+        Ok(())
+    }
+
+    /// The last message makes its record too long: it begins the next one.
+    #[cold]
+    fn overflow(&mut self) -> &mut Open {
+        let last = self.open[self.current].batch.take_last();
+        let open = self.close_current();
+        open.batch = last;
+        open
     }
 
     /// A message that cannot be sent holds its place here.
@@ -332,7 +279,8 @@ impl Groups {
     }
 
     /// Closes the current record and begins another for the same destination.
-    fn close_current(&mut self) {
+    #[cold]
+    fn close_current(&mut self) -> &mut Open {
         let fresh = self.empty(self.open[self.current].dest);
         let open = &mut self.open[self.current];
         let full = Open {
@@ -343,6 +291,7 @@ impl Groups {
         };
         let group = self.finished(full);
         self.closed.extend(group);
+        &mut self.open[self.current]
     }
 
     fn hint(&mut self, dest: DestId) -> &mut Hint {
@@ -406,6 +355,7 @@ fn target(slot: Slot, wishes: Vec<Wish>) -> Target {
 mod tests {
     use super::*;
     use crate::fanout::partition::Wish;
+    use crate::iggy_wire::assemble::copy_of;
 
     const A: DestId = DestId(0);
     const B: DestId = DestId(1);
@@ -413,10 +363,11 @@ mod tests {
     const P1: KeyChoice = KeyChoice::Partition(1);
 
     fn write(groups: &mut Groups, dest: DestId, choice: KeyChoice, id: u128, payload: &[u8]) {
-        groups.begin(dest, choice, id, 1_000);
-        groups.body().extend_from_slice(payload);
-        groups.end_payload();
-        assert_eq!(groups.end(1 << 20), Ended::Added);
+        groups.add(label(dest, choice, id), 1 << 20, copy_of(payload, b"")).unwrap();
+    }
+
+    fn label(dest: DestId, choice: KeyChoice, id: u128) -> Label {
+        Label { dest, choice, id, origin_us: 1_000 }
     }
 
     /// Destination, partition or wishes, ids.
@@ -452,11 +403,9 @@ mod tests {
         let later = |wish| KeyChoice::Later(wish);
         write(&mut groups, A, later(Wish::Balanced), 1, b"x");
         write(&mut groups, A, later(Wish::Hash(7)), 2, b"x");
-        groups.begin(A, later(Wish::Id(3)), 9, 1_000);
-        groups.abandon();
-        groups.begin(A, later(Wish::Id(3)), 9, 1_000);
-        groups.body().extend_from_slice(&[0; 200]);
-        assert!(matches!(groups.end(300), Ended::TooLarge { .. }), "its wish leaves with it");
+        let left_out = label(A, later(Wish::Id(3)), 9);
+        groups.add(left_out, 300, |_| Err(LeftOut::Declined(()))).unwrap_err();
+        groups.add(left_out, 300, copy_of(&[0; 200], b"")).unwrap_err();
         write(&mut groups, A, later(Wish::Id(4)), 3, b"x");
         let wishes = vec![Wish::Balanced, Wish::Hash(7), Wish::Id(4)];
         assert_eq!(shown(groups.close()), [(A, Target::Later(wishes), vec![1, 2, 3])]);
@@ -466,9 +415,8 @@ mod tests {
     fn a_record_that_would_pass_a_frame_is_followed_by_another() {
         let mut groups = Groups::new(1 << 20, false);
         for id in 1..=3u8 {
-            groups.begin(A, KeyChoice::Later(Wish::Hash(u32::from(id))), u128::from(id), 1_000);
-            groups.body().extend_from_slice(&[id; 100]);
-            assert_eq!(groups.end(256 + 2 * 148), Ended::Added);
+            let label = label(A, KeyChoice::Later(Wish::Hash(id.into())), id.into());
+            groups.add(label, 256 + 2 * 148, copy_of(&[id; 100], b"")).unwrap();
         }
         let hashes = |range: std::ops::RangeInclusive<u32>| range.map(Wish::Hash).collect();
         let expected = [
@@ -482,9 +430,8 @@ mod tests {
     fn a_message_that_fits_no_frame_leaves_no_trace() {
         let mut groups = Groups::new(1 << 20, false);
         write(&mut groups, A, P0, 1, b"x");
-        groups.begin(A, P0, 2, 1_000);
-        groups.body().extend_from_slice(&[0; 300]);
-        assert_eq!(groups.end(500), Ended::TooLarge { size: 256 + 48 + 300 });
+        let added = groups.add(label(A, P0, 2), 500, copy_of(&[0; 300], b""));
+        assert_eq!(added, Err(LeftOut::TooLarge(256 + 48 + 300)));
         groups.stone(A, P0, Reason::TooLarge);
         write(&mut groups, A, P0, 3, b"x");
         let expected = [1, 0, 3].map(|id| (A, Target::Partition(0), vec![id]));
@@ -528,8 +475,8 @@ mod tests {
         let hour = 3_600_000_000;
         for (id, origin) in [(1, 5 * hour), (2, 5 * hour + hour), (3, 5 * hour + 2 * hour), (4, 0)]
         {
-            groups.begin(A, P0, id, origin);
-            assert_eq!(groups.end(1 << 20), Ended::Added);
+            let label = Label { origin_us: origin, ..label(A, P0, id) };
+            groups.add(label, 1 << 20, copy_of(b"", b"")).unwrap();
         }
         let ids: Vec<Vec<u128>> =
             shown(groups.close()).into_iter().map(|(_, _, ids)| ids).collect();

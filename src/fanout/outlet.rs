@@ -2,7 +2,7 @@
 //! time, the answers of the destination cluster, and takes the requests to send.
 //!
 //! ```text
-//! bind, route ─▶ begin … end ─▶ close ─▶ next ⇄ answer ─▶ complete
+//! bind, route ─▶ add ─▶ close ─▶ next ⇄ answer ─▶ complete
 //! ```
 //!
 //! Topics are looked up or made when a batch for them is closed (A5), those that the plan names
@@ -24,12 +24,13 @@ use super::breaker::Permit;
 use super::destinations::{DestId, Destinations};
 use super::ensure::Recipe;
 use super::failure::{Again, Failure};
-use super::group::{Ended, Groups};
+use super::group::{Groups, Label};
 use super::lanes::{LaneId, LaneSettings, Lanes, Outside};
 use super::partition::Wish;
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use crate::batch::TopicName;
 use crate::config::{CapturePlan, KeyEncoding};
+use crate::iggy_wire::assemble::{Body, LeftOut, copy_of};
 use crate::iggy_wire::{BatchBuilder, Reply, Request, SendTo};
 use crate::time::Millis;
 
@@ -180,11 +181,15 @@ impl Outlet {
         self.router.remember(tables);
     }
 
-    /// Where a row goes. What is not dropped is then written, between [`Outlet::begin`] and
-    /// [`Outlet::end`].
-    #[inline(always)]
+    /// Where a row goes. What is not dropped is then added.
     pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
         self.router.route(&mut self.table, bound, row)
+    }
+
+    /// See [`Router::settled`].
+    #[inline(always)]
+    pub fn settled(&self, bound: &BoundRoute, row: &impl Columns) -> Option<(DestId, u32)> {
+        self.router.settled(&self.table, bound, row)
     }
 
     /// Where a message without a key goes.
@@ -193,55 +198,32 @@ impl Outlet {
         choose(Wish::Balanced, record.partitions(), record.turn)
     }
 
-    /// Begins a message: then payload into [`Outlet::body`], [`Outlet::end_payload`], user
-    /// headers into the body, [`Outlet::end`].
+    /// Adds a message to the batch under construction; an error is that of its `body`.
     #[inline(always)] // like that of the groups
-    pub fn begin(&mut self, dest: DestId, choice: KeyChoice, id: u128, origin_us: u64) {
-        self.groups.begin(dest, choice, id, origin_us);
-    }
-
-    /// Where the message is appended.
-    pub fn body(&mut self) -> &mut Vec<u8> {
-        self.groups.body()
-    }
-
-    /// The payload is complete.
-    #[inline(always)]
-    pub fn end_payload(&mut self) {
-        self.groups.end_payload();
-    }
-
-    /// Appends the user headers of a dead letter: why it is one, and where its row was meant to
-    /// go.
-    pub fn dead_letter_headers(&mut self, bound: &BoundRoute, row: &impl Columns, reason: Reason) {
-        let (stream, topic) = self.router.meant(bound, row);
-        dead_letter_headers(self.groups.body(), reason, stream, topic);
-    }
-
-    /// Forgets the message that was begun.
-    pub fn forget(&mut self) {
-        self.groups.abandon();
-    }
-
-    /// The message is complete.
-    #[inline(always)]
-    pub fn end(&mut self) -> Written {
-        let most_record = self.table.at(self.groups.place().0).most_record;
-        match self.groups.end(most_record) {
-            Ended::Added => Written::Added,
-            Ended::TooLarge { size } => self.too_large(size),
+    pub fn add<E>(&mut self, label: Label, body: impl Body<E>) -> Result<Written, E> {
+        match self.groups.add(label, self.table.at(label.dest).most_record, body) {
+            Ok(()) => Ok(Written::Added),
+            Err(LeftOut::TooLarge(size)) => Ok(self.refuse(label.dest, label.choice, size)),
+            Err(LeftOut::Declined(why)) => Err(why),
         }
     }
 
-    /// Instead of [`Outlet::end`]: the message that was begun would have this many bytes or more.
-    pub fn refuse(&mut self, size: usize) -> Written {
-        self.groups.abandon();
-        self.too_large(size)
+    /// The user headers of a dead letter: why it is one, and where its row was meant to go.
+    pub fn dead_letter_headers(
+        &self,
+        bound: &BoundRoute,
+        row: &impl Columns,
+        reason: Reason,
+    ) -> Vec<u8> {
+        let (stream, topic) = self.router.meant(bound, row);
+        let mut headers = Vec::new();
+        dead_letter_headers(&mut headers, reason, stream, topic);
+        headers
     }
 
+    /// Instead of [`Outlet::add`]: the message would have this many bytes or more.
     #[cold]
-    fn too_large(&mut self, size: usize) -> Written {
-        let (dest, choice) = self.groups.place();
+    pub fn refuse(&mut self, dest: DestId, choice: KeyChoice, size: usize) -> Written {
         let most_record = self.table.at(dest).most_record;
         self.router.reject(Reason::TooLarge);
         let record = self.table.at_mut(dest);
@@ -568,14 +550,16 @@ fn recipe<'a>(
 fn dead_letter(message: &BatchBuilder, topic: &TopicName) -> BatchBuilder {
     let mut letter = BatchBuilder::default();
     for message in message.messages() {
-        letter.begin(message.id(), message.origin_timestamp());
-        letter.body().extend_from_slice(message.payload());
-        letter.end_payload();
-        letter.body().extend_from_slice(message.user_headers());
+        let mut headers = message.user_headers().to_vec();
         let (stream, topic) = (topic.stream.as_bytes(), topic.topic.as_bytes());
-        dead_letter_headers(letter.body(), Reason::PartitionIdOutOfRange, stream, topic);
+        dead_letter_headers(&mut headers, Reason::PartitionIdOutOfRange, stream, topic);
         // A message that was in a batch is short enough.
-        let _ = letter.end();
+        let _ = letter.add(
+            message.id(),
+            message.origin_timestamp(),
+            usize::MAX,
+            copy_of(message.payload(), &headers),
+        );
     }
     letter
 }

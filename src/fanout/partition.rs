@@ -70,7 +70,7 @@ pub fn identity<'a>(columns: usize, mut texts: impl Iterator<Item = Option<&'a [
 
 /// The partition of a hash among `count` of them; 0 for a topic that has none.
 pub fn among(hash: u32, count: u32) -> u32 {
-    hash.checked_rem(count).unwrap_or(0)
+    if count > 1 { hash % count } else { 0 }
 }
 
 /// Decimal digits as a number.

@@ -44,8 +44,9 @@ impl BoundRoute {
     }
 
     /// Which partition a row asks for.
+    #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> Wish {
-        self.key.wish(row)
+        if matches!(self.key, Key::None) { Wish::Balanced } else { self.key.wish(row) }
     }
 
     /// Positions of the columns that routing reads: their values must be text.
@@ -274,8 +275,39 @@ impl Router {
         (own(stream).unwrap_or(usual.0), own(topic).unwrap_or(usual.1))
     }
 
-    /// Where a row goes, counted.
+    /// Destination and partition of a row about which there is nothing to decide or to count, as
+    /// of nearly all: what [`Router::route`] would say. `None`: that has to be asked.
     #[inline(always)]
+    pub fn settled(
+        &self,
+        table: &Destinations,
+        bound: &BoundRoute,
+        row: &impl Columns,
+    ) -> Option<(DestId, u32)> {
+        let dest = match bound.place {
+            Place::Fixed(Verdict::Record(dest)) => dest,
+            Place::Fixed(_) => return None,
+            Place::Columns { stream, topic } => {
+                let RoutingPlan { default, topic_column, stream_column, .. } = &self.plan.routing;
+                let unless =
+                    |column: &Option<String>| default.as_ref().filter(|_| column.is_none());
+                let [stream, topic] = row.two_texts([stream, topic]);
+                table.find(
+                    stream.or_else(|| Some(unless(stream_column)?.stream.as_bytes()))?,
+                    topic.or_else(|| Some(unless(topic_column)?.topic.as_bytes()))?,
+                )?
+            }
+        };
+        let record = table.at(dest);
+        let count =
+            record.partitions().filter(|_| record.is_live() && !record.breaker.is_open())?;
+        match choose(bound.wish(row), Some(count), record.turn) {
+            KeyChoice::Partition(partition) if partition < count => Some((dest, partition)),
+            _ => None,
+        }
+    }
+
+    /// Where a row goes, counted.
     pub fn route(
         &mut self,
         table: &mut Destinations,
@@ -307,7 +339,6 @@ impl Router {
     }
 
     /// A row on its way to a record.
-    #[inline(always)]
     fn towards(
         &mut self,
         table: &Destinations,
@@ -316,9 +347,7 @@ impl Router {
         row: &impl Columns,
     ) -> Routed {
         let record = table.at(dest);
-        let wish =
-            if matches!(bound.key, Key::None) { Wish::Balanced } else { bound.key.wish(row) };
-        let choice = choose(wish, record.partitions(), record.turn);
+        let choice = choose(bound.wish(row), record.partitions(), record.turn);
         let reason = match record.standing {
             Standing::Live if record.breaker.is_open() => Some(Reason::CircuitOpen),
             Standing::Live => None,
@@ -341,7 +370,6 @@ impl Router {
         }
     }
 
-    #[inline(always)]
     fn read(
         &mut self,
         table: &mut Destinations,

@@ -2,13 +2,14 @@
 //! the caller straight behind the frame header, nothing is copied when the batch is sealed.
 //!
 //! ```text
-//! begin ─▶ body() payload ─▶ end_payload ─▶ body() user headers ─▶ end   … ─▶ seal
 //! frame while unsealed: | 0 | id:16 | 0:8 | headers length:4 | payload length:4 | origin:8 | …
 //! ```
 //!
 //! Until it is sealed a frame keeps its absolute origin timestamp where a finished frame has its
 //! reserved zeros, since the batch's own, the oldest, is not known before. One pass at the end
 //! numbers the frames, patches the distances, and computes every checksum once.
+
+use std::convert::Infallible;
 
 use twox_hash::XxHash3_64;
 
@@ -28,10 +29,6 @@ pub struct BatchBuilder {
     count: u32,
     /// Where the last message begins.
     last: usize,
-    /// Between begin and end.
-    open: bool,
-    /// Where the open message's payload ends; `None` while that is being written.
-    payload_end: Option<usize>,
 }
 
 /// One message of an unsealed batch.
@@ -67,10 +64,19 @@ impl<'a> UnsealedMessage<'a> {
     }
 }
 
-/// A message is longer than a frame's length fields can say, or its buffer was cut below it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a message whose payload or user headers pass 4 GiB")]
-pub struct TooLong;
+/// Why a message is not in the batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeftOut<E> {
+    /// As a record of its own it has so many bytes or more, which is more than may be.
+    TooLarge(usize),
+    /// Its writer says why.
+    Declined(E),
+}
+
+/// Writes a message: appends payload, then user headers, and gives the length of those.
+pub trait Body<E>: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>> {}
+
+impl<E, F: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>>> Body<E> for F {}
 
 /// Oldest and newest origin timestamp.
 #[derive(Clone, Copy, Debug)]
@@ -139,63 +145,32 @@ impl BatchBuilder {
         self.count < u32::MAX && self.span.with(origin_timestamp).fits()
     }
 
-    /// Begins a message; whether it can join was asked with [`BatchBuilder::takes`]. One that was
-    /// begun before and not ended is forgotten.
-    pub fn begin(&mut self, id: u128, origin_timestamp: u64) {
-        self.abandon();
-        self.before = self.span;
-        self.span = self.span.with(origin_timestamp);
-        self.last = self.blob.len();
-        (self.open, self.payload_end) = (true, None);
+    /// Adds a message that as a record of its own has at most `most` bytes; whether it can join was
+    /// asked with [`BatchBuilder::takes`]. One that is left out leaves no trace.
+    #[inline(always)]
+    pub fn add<E>(
+        &mut self,
+        id: u128,
+        origin_timestamp: u64,
+        most: usize,
+        body: impl Body<E>,
+    ) -> Result<(), LeftOut<E>> {
+        let start = self.blob.len();
         let mut header = unsealed_frame_header(id, 0, 0, 0);
         put::<40, 8, 48>(&mut header, origin_timestamp.to_le_bytes());
         self.blob.extend_from_slice(&header);
-    }
-
-    /// Where payload and then user headers go: append, nothing else.
-    pub fn body(&mut self) -> &mut Vec<u8> {
-        &mut self.blob
-    }
-
-    /// What was appended so far is the payload; user headers follow.
-    pub fn end_payload(&mut self) {
-        self.payload_end = Some(self.blob.len());
-    }
-
-    /// Ends the message. An error forgets it.
-    #[inline(always)]
-    pub fn end(&mut self) -> Result<(), TooLong> {
-        let end = self.blob.len();
-        let payload_end = self.payload_end.unwrap_or(end);
-        let lengths = || {
-            let payload = payload_end.checked_sub(self.last.checked_add(FRAME_HEADER_LEN)?)?;
-            let headers = end.checked_sub(payload_end)?;
-            Some((u32::try_from(payload).ok()?, u32::try_from(headers).ok()?))
-        };
-        let frame = lengths().zip(self.blob.get_mut(self.last..));
-        let patched = frame.and_then(|((payload, headers), frame)| {
-            let header = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-            put::<32, 4, 48>(header, headers.to_le_bytes());
-            put::<36, 4, 48>(header, payload.to_le_bytes());
-            Some(())
-        });
-        if patched.is_none() {
-            self.abandon();
-            return Err(TooLong);
+        let headers = body(&mut self.blob).inspect_err(|_| self.blob.truncate(start))?;
+        let frame = self.blob.get_mut(start..).unwrap_or_default();
+        let size = BATCH_HEADER_LEN.saturating_add(frame.len());
+        if size > most || put_lengths(frame, headers).is_none() {
+            self.blob.truncate(start);
+            return Err(LeftOut::TooLarge(size));
         }
-        self.count = self.count.saturating_add(1);
-        self.open = false;
+        self.count_in(start, origin_timestamp);
         Ok(())
     }
 
-    /// Forgets the message that was begun and not ended, if there is one.
-    pub fn abandon(&mut self) {
-        if std::mem::take(&mut self.open) {
-            self.cut_last();
-        }
-    }
-
-    /// Takes the last message out, right after it was ended.
+    /// Takes the last message out, right after it was added.
     pub fn take_last(&mut self) -> BatchBuilder {
         let mut taken = BatchBuilder::default();
         if self.count == 0 {
@@ -204,7 +179,8 @@ impl BatchBuilder {
         if let Some(message) = self.message(self.last) {
             taken.push(message);
         }
-        self.cut_last();
+        self.blob.truncate(self.last);
+        self.span = self.before;
         self.count = self.count.saturating_sub(1);
         taken
     }
@@ -221,11 +197,8 @@ impl BatchBuilder {
 
     /// Copies a message of another batch behind what is here.
     pub fn push(&mut self, message: UnsealedMessage<'_>) {
-        self.before = self.span;
-        self.span = self.span.with(message.origin);
-        self.last = self.blob.len();
+        self.count_in(self.blob.len(), message.origin);
         self.blob.extend_from_slice(message.frame);
-        self.count = self.count.saturating_add(1);
     }
 
     /// Copies a whole batch behind what is here, unless the two cannot be one or would pass
@@ -292,14 +265,36 @@ impl BatchBuilder {
         Some(Relay::sealed(self.blob.into(), header))
     }
 
-    fn cut_last(&mut self) {
-        self.blob.truncate(self.last);
-        self.span = self.before;
+    /// One more message begins at `start`.
+    #[inline(always)]
+    fn count_in(&mut self, start: usize, origin: u64) {
+        (self.before, self.span) = (self.span, self.span.with(origin));
+        self.last = start;
+        self.count = self.count.saturating_add(1);
     }
 
     fn message(&self, at: usize) -> Option<UnsealedMessage<'_>> {
         let frame = Frame::at(&self.blob, at)?;
         Some(UnsealedMessage { frame: frame.bytes, origin: frame.reserved })
+    }
+}
+
+/// Fills in the lengths of a frame whose last `headers` bytes are user headers, if they fit.
+#[inline(always)]
+fn put_lengths(frame: &mut [u8], headers: usize) -> Option<()> {
+    let (header, body) = frame.split_first_chunk_mut::<FRAME_HEADER_LEN>()?;
+    let payload = body.len().checked_sub(headers)?;
+    put::<32, 4, 48>(header, u32::try_from(headers).ok()?.to_le_bytes());
+    put::<36, 4, 48>(header, u32::try_from(payload).ok()?.to_le_bytes());
+    Some(())
+}
+
+/// The [`Body`] that copies these bytes.
+pub fn copy_of(payload: &[u8], user_headers: &[u8]) -> impl Body<Infallible> {
+    move |out| {
+        out.extend_from_slice(payload);
+        out.extend_from_slice(user_headers);
+        Ok(user_headers.len())
     }
 }
 
@@ -329,11 +324,8 @@ mod tests {
 
     fn write(batch: &mut BatchBuilder, message: &Message<'_>) {
         assert!(batch.takes(message.origin_timestamp));
-        batch.begin(message.id, message.origin_timestamp);
-        batch.body().extend_from_slice(message.payload);
-        batch.end_payload();
-        batch.body().extend_from_slice(message.user_headers);
-        batch.end().unwrap();
+        let body = copy_of(message.payload, message.user_headers);
+        batch.add(message.id, message.origin_timestamp, usize::MAX, body).unwrap();
     }
 
     fn headers() -> Vec<u8> {
@@ -377,29 +369,22 @@ mod tests {
     }
 
     #[test]
-    fn a_message_without_a_border_has_no_user_headers() {
-        let mut batch = BatchBuilder::default();
-        batch.begin(7, 1);
-        batch.body().extend_from_slice(b"all of it");
-        batch.end().unwrap();
-        let record = one(&batch.seal().unwrap());
-        assert_eq!(
-            (record.last().payload, record.last().user_headers),
-            (&b"all of it"[..], &[][..])
-        );
-    }
-
-    #[test]
-    fn an_abandoned_message_leaves_no_trace() {
+    fn a_message_that_is_left_out_leaves_no_trace() {
         let headers = headers();
         let messages = messages(&headers);
         let mut batch = built(&messages[..1]);
         let before = batch.record_len();
-        batch.begin(9, 1);
-        batch.body().extend_from_slice(b"half");
-        batch.abandon();
-        batch.begin(9, u64::from(u32::MAX) + 4_999);
-        batch.body().extend_from_slice(b"another half");
+        let declined = batch.add(9, 1, usize::MAX, |out| {
+            out.extend_from_slice(b"half");
+            Err(LeftOut::Declined("why"))
+        });
+        assert_eq!(declined, Err(LeftOut::Declined("why")));
+        let (late, size) = (u64::from(u32::MAX) + 4_999, BATCH_HEADER_LEN + FRAME_HEADER_LEN + 4);
+        assert_eq!(
+            batch.add(9, late, size - 1, copy_of(b"long", b"")),
+            Err(LeftOut::TooLarge(size))
+        );
+        assert_eq!(BatchBuilder::default().add(9, late, size, copy_of(b"long", b"")), Ok(()));
         write(&mut batch, &messages[2]);
         assert_eq!(batch.count(), 2);
         assert!(batch.record_len() > before);
@@ -410,9 +395,15 @@ mod tests {
     #[test]
     fn a_body_cut_below_the_message_is_refused_and_forgotten() {
         let mut batch = BatchBuilder::default();
-        batch.begin(1, 1);
-        batch.body().clear();
-        assert_eq!(batch.end(), Err(TooLong));
+        let cut = batch.add::<()>(1, 1, usize::MAX, |out| {
+            out.clear();
+            Ok(0)
+        });
+        assert!(cut.is_err());
+        assert!(
+            batch.add::<()>(1, 1, usize::MAX, |_| Ok(1)).is_err(),
+            "headers that are not there"
+        );
         assert!(batch.is_empty() && batch.seal().is_none());
     }
 

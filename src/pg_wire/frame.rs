@@ -60,6 +60,11 @@ impl<'a> Messages<'a> {
         Messages { rest: run }
     }
 
+    /// Whether a whole message is left.
+    pub fn has_next(mut self) -> bool {
+        self.next().is_some()
+    }
+
     /// What was not walked over yet.
     pub fn rest(&self) -> &'a [u8] {
         self.rest

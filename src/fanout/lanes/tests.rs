@@ -9,6 +9,7 @@ use crate::config::BreakerPlan;
 use crate::fanout::ensure::TopicFacts;
 use crate::fanout::group::Target;
 use crate::fanout::partition::Wish;
+use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 
 const A: DestId = DestId(0);
@@ -85,9 +86,7 @@ fn facts(partitions: u32) -> Option<TopicFacts> {
 fn batch_group(dest: DestId, target: Target, ids: &[u128]) -> Group {
     let mut batch = BatchBuilder::default();
     for id in ids {
-        batch.begin(*id, 1_000);
-        batch.body().extend_from_slice(b"payload");
-        batch.end().unwrap();
+        batch.add(*id, 1_000, usize::MAX, copy_of(b"payload", b"")).unwrap();
     }
     Group { dest, target, content: Content::Batch(batch) }
 }

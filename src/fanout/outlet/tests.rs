@@ -64,13 +64,12 @@ impl World {
             }
             Routed::Dropped(_) => return routed,
         };
-        self.outlet.begin(dest, choice, id, 1_000);
-        self.outlet.body().extend_from_slice(b"payload");
-        self.outlet.end_payload();
+        let mut headers = Vec::new();
         if let Some(reason) = letter {
-            dead_letter_headers(self.outlet.body(), reason, b"s", b"t");
+            dead_letter_headers(&mut headers, reason, b"s", b"t");
         }
-        assert_eq!(self.outlet.end(), Written::Added);
+        let label = Label { dest, choice, id, origin_us: 1_000 };
+        assert_eq!(self.outlet.add(label, copy_of(b"payload", &headers)), Ok(Written::Added));
         routed
     }
 
@@ -406,9 +405,8 @@ fn a_message_that_fits_no_frame_is_rejected_before_sending() {
     let huge = |outlet: &mut Outlet| {
         let dest = outlet.table.find(b"s", b"t").unwrap();
         let choice = outlet.any_partition(dest);
-        outlet.begin(dest, choice, 9, 1_000);
-        outlet.body().resize(64 << 20, 0);
-        outlet.end()
+        let label = Label { dest, choice, id: 9, origin_us: 1_000 };
+        outlet.add(label, copy_of(&vec![0; 64 << 20], b"")).unwrap()
     };
     let bound = "stream = \"s\"\ntopic = \"t\"";
     let mut world = World::new(&plan(bound));

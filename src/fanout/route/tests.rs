@@ -27,7 +27,15 @@ impl World {
     }
 
     fn send(&mut self, row: &Row<'_>) -> Routed {
-        self.router.route(&mut self.table, &self.bound, row)
+        let counters = *self.router.counters();
+        let settled = self.router.settled(&self.table, &self.bound, row);
+        let routed = self.router.route(&mut self.table, &self.bound, row);
+        let expected = match routed {
+            Routed::Destination(dest, KeyChoice::Partition(partition)) => Some((dest, partition)),
+            _ => None,
+        };
+        assert_eq!(settled, expected.filter(|_| counters == *self.router.counters()));
+        routed
     }
 
     fn place(&mut self, topic: Option<&str>, stream: Option<&str>) -> Routed {

@@ -24,7 +24,7 @@ use crate::iggy_wire::build::encode_typed;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
 use crate::pg_wire::value::{
-    ValueOptions, json_from_binary, json_from_text, json_opaque, json_string,
+    SHORT, ValueOptions, json_from_binary, json_from_text, json_opaque, json_string,
 };
 
 /// Kinds of header values.
@@ -207,6 +207,7 @@ impl Envelope {
         head.extend_from_slice(b"\"data\":");
     }
 
+    #[inline(always)]
     fn record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
         self.look_at(row);
         out.extend_from_slice(&self.common.head);
@@ -251,43 +252,49 @@ impl Envelope {
         image: Image,
         strip: &[usize],
     ) -> Written {
-        let mut written = Written::default();
-        let start = out.len();
-        let (mut values, mut strip) = (tuple.iter(), strip);
-        let (columns, mut next) = (&*row.relation.columns, 0);
-        loop {
-            if image != Image::Old(OldKind::Key) {
-                let kept = columns.get(next..strip.first().copied().unwrap_or(columns.len()));
-                next += self.texts(out, kept.unwrap_or_default(), &mut values);
-            }
-            let (index, Some(column)) = (next, columns.get(next)) else { break };
-            next += 1;
-            let Some(value) = values.next() else { break };
-            if let [stripped, behind @ ..] = strip
-                && *stripped == index
-            {
-                strip = behind;
-                continue;
-            }
-            if image == Image::Old(OldKind::Key) && !column.key {
-                continue;
-            }
-            let value = match value {
-                Column::Unchanged if image == Image::New => match row.old_value(index) {
-                    Some(old) => old,
-                    None => {
-                        written.unchanged = true;
-                        continue;
-                    }
-                },
-                Column::Unchanged => continue,
-                value => value,
-            };
-            column.put_key(out);
-            written.odd += self.value(out, column, value);
-        }
+        let (start, mut values) = (out.len(), tuple.iter());
+        let columns = &*row.relation.columns;
+        let next = self.texts(out, plain(columns, 0, image, strip), &mut values);
+        let written = match next < columns.len() {
+            true => self.members(out, row, (next, values), image, strip),
+            false => Written::default(),
+        };
         open(out, start, b'{');
         out.push(b'}');
+        written
+    }
+
+    /// Appends the members from the column of index `next` on, whatever their values are.
+    #[inline(never)]
+    fn members(
+        &self,
+        out: &mut Vec<u8>,
+        row: &Row<'_, '_>,
+        (mut next, mut values): (usize, TupleColumns<'_>),
+        image: Image,
+        mut strip: &[usize],
+    ) -> Written {
+        let (columns, mut written) = (&*row.relation.columns, Written::default());
+        while let (index, Some(column)) = (next, columns.get(next)) {
+            let value = match (values.next(), strip) {
+                (_, [stripped, behind @ ..]) if *stripped == index => {
+                    strip = behind;
+                    None
+                }
+                _ if image == Image::Old(OldKind::Key) && !column.key => None,
+                (Some(Column::Unchanged), _) if image == Image::New => {
+                    let old = row.old_value(index);
+                    written.unchanged |= old.is_none();
+                    old
+                }
+                (value, _) => value.filter(|value| *value != Column::Unchanged),
+            };
+            if let Some(value) = value {
+                column.put_key(out);
+                written.odd += self.value(out, column, value);
+            }
+            next += 1 + self.texts(out, plain(columns, next + 1, image, strip), &mut values);
+        }
         written
     }
 
@@ -301,17 +308,25 @@ impl Envelope {
     ) -> usize {
         let mut ahead = *values;
         for (done, column) in columns.iter().enumerate() {
+            let here = ahead;
             match ahead.next() {
                 Some(Column::Text(text))
-                    if column.put_short(out, text) || self.member(out, column, text) => {}
+                    if text.len() <= SHORT
+                        && here
+                            .peek()
+                            .is_some_and(|block| column.put_short(out, block, text.len()))
+                        || self.member(out, column, text) => {}
                 Some(Column::Null) => {
                     column.put_key(out);
                     out.extend_from_slice(b"null");
                 }
-                _ => return done,
+                _ => {
+                    *values = here;
+                    return done;
+                }
             }
-            *values = ahead;
         }
+        *values = ahead;
         columns.len()
     }
 
@@ -357,6 +372,18 @@ struct Written {
     odd: u32,
     /// A value was left out.
     unchanged: bool,
+}
+
+/// The columns from `next` up to the first that may have to be left out.
+#[inline(always)]
+fn plain<'r>(
+    columns: &'r [RelationColumn],
+    next: usize,
+    image: Image,
+    strip: &[usize],
+) -> &'r [RelationColumn] {
+    let kept = columns.get(next..strip.first().copied().unwrap_or(columns.len()));
+    kept.filter(|_| image != Image::Old(OldKind::Key)).unwrap_or_default()
 }
 
 #[cold]

@@ -350,15 +350,15 @@ impl RelationColumn {
 
     /// Appends key and value as one such piece if both are short ([`json_short`]), else nothing.
     #[inline(always)]
-    pub fn put_short(&self, out: &mut Vec<u8>, text: &[u8]) -> bool {
+    pub fn put_short(&self, out: &mut Vec<u8>, block: &[u8; SHORT], length: usize) -> bool {
         let (start, key) = (out.len(), self.json_key.len());
-        if text.len() > SHORT || key > KEY_START - SHORT_JSON {
+        if key > KEY_START - SHORT_JSON {
             return false;
         }
         out.extend_from_slice(&self.key_start);
         let piece = out.last_chunk_mut::<KEY_START>();
         let room = piece.and_then(|piece| piece[key..].first_chunk_mut());
-        let value = room.and_then(|room| json_short(room, self.form, text));
+        let value = room.and_then(|room| json_short(room, self.form, block, length));
         out.truncate(value.map_or(start, |value| start + key + value));
         value.is_some()
     }
@@ -429,7 +429,7 @@ mod tests {
             assert_eq!(out, format!("{{,\"{name}\":").as_bytes());
             out.truncate(1);
             let is_put =
-                relations.get(7).unwrap().columns[0].put_short(&mut out, b"sixteen letters.");
+                relations.get(7).unwrap().columns[0].put_short(&mut out, b"sixteen letters.", 16);
             assert_eq!(is_put, length <= 26);
             let expected =
                 if is_put { format!(",\"{name}\":\"sixteen letters.\"") } else { String::new() };

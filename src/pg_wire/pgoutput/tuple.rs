@@ -11,6 +11,8 @@
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
+/// Kind and length in front of a value.
+const VALUE_HEAD: usize = 5;
 /// Bytes that a builder keeps from row to row.
 const KEPT: usize = 1 << 20;
 
@@ -40,7 +42,7 @@ impl<'a> Tuple<'a> {
     pub(super) fn read(reader: &mut Reader<'a>) -> Result<Tuple<'a>, PgWireError> {
         let count = reader.u16("number of columns")?;
         // The plain walk is several times as fast as one that can say what is wrong.
-        match behind(count, reader.rest()) {
+        match behind(count.into(), reader.rest()) {
             Some(behind) => {
                 let length = reader.rest().len().saturating_sub(behind.len());
                 Ok(Tuple { count, columns: reader.take(length, "columns")? })
@@ -54,7 +56,7 @@ impl<'a> Tuple<'a> {
     pub(super) fn whole(bytes: &'a [u8]) -> Option<Tuple<'a>> {
         let (count, columns) = bytes.split_first_chunk()?;
         let count = u16::from_be_bytes(*count);
-        behind(count, columns)?.is_empty().then_some(Tuple { count, columns })
+        behind(count.into(), columns)?.is_empty().then_some(Tuple { count, columns })
     }
 
     #[cold]
@@ -99,6 +101,14 @@ impl<'a> Tuple<'a> {
         self.iter().nth(index)
     }
 
+    /// The values at `first` and at `last`, which is behind it, if both are text.
+    #[inline(always)]
+    pub fn two_texts(&self, first: usize, last: usize) -> Option<[&'a [u8]; 2]> {
+        let between = last.checked_sub(first)?.checked_sub(1)?;
+        let (one, rest) = text_of(behind(first, self.columns)?)?;
+        Some([one, text_of(behind(between, rest)?)?.0])
+    }
+
     /// The columns as they are on the wire, without the number in front of them.
     pub fn wire(&self) -> &'a [u8] {
         self.columns
@@ -107,7 +117,7 @@ impl<'a> Tuple<'a> {
 
 /// What follows `count` columns, if these are sound.
 #[inline(always)]
-fn behind(count: u16, mut rest: &[u8]) -> Option<&[u8]> {
+fn behind(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
     for _ in 0..count {
         rest = behind_one(rest)?;
     }
@@ -126,7 +136,9 @@ fn behind_one(columns: &[u8]) -> Option<&[u8]> {
 /// The first column and what follows it, if it is text as most are.
 #[inline(always)]
 fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
-    let ([b't', length @ ..], after) = columns.split_first_chunk::<5>()? else { return None };
+    let ([b't', length @ ..], after) = columns.split_first_chunk::<VALUE_HEAD>()? else {
+        return None;
+    };
     after.split_at_checked(wide(u32::from_be_bytes(*length)))
 }
 
@@ -169,6 +181,14 @@ pub struct TupleColumns<'a> {
     rest: &'a [u8],
 }
 
+impl<'a> TupleColumns<'a> {
+    /// `N` bytes from where the next value begins, if it has any and the row goes on so far.
+    #[inline(always)]
+    pub fn peek<const N: usize>(&self) -> Option<&'a [u8; N]> {
+        self.rest.get(VALUE_HEAD..)?.first_chunk()
+    }
+}
+
 impl<'a> Iterator for TupleColumns<'a> {
     type Item = Column<'a>;
 
@@ -184,7 +204,7 @@ impl<'a> Iterator for TupleColumns<'a> {
 
     #[inline(always)]
     fn nth(&mut self, n: usize) -> Option<Column<'a>> {
-        self.rest = behind(u16::try_from(n).unwrap_or(u16::MAX), self.rest).unwrap_or_default();
+        self.rest = behind(n, self.rest).unwrap_or_default();
         self.next()
     }
 }

@@ -42,7 +42,7 @@ fn are_digits(text: &[u8]) -> bool {
 
 /// A digit's high half is 3, also with 6 added.
 #[inline]
-pub(super) fn are_eight_digits(word: [u8; 8]) -> bool {
+fn are_eight_digits(word: [u8; 8]) -> bool {
     const HALVES: u64 = 0xf0f0_f0f0_f0f0_f0f0;
     let word = u64::from_le_bytes(word);
     let more = word.wrapping_add(0x0606_0606_0606_0606);

@@ -1,59 +1,48 @@
 //! Short values whose JSON is their text, with quotes or without: most keys, names and counts.
-//! They are checked and copied as two words that may overlap, without a loop or a call.
+//! They are checked and copied as one block, with whatever follows them: there is no loop, no call
+//! and no branch on their length.
 
-use super::number::are_eight_digits;
-use super::string::odd;
+use wide::i8x16;
+
+use super::string::{lanes, odd};
 use super::{Codec, Form};
+use crate::pg_wire::reader::wide;
 
 /// Bytes of a short value, at most.
 pub const SHORT: usize = 16;
 /// Bytes of its JSON.
 pub const SHORT_JSON: usize = SHORT + 2;
 
-/// Writes what [`super::json_from_text`] would append, and gives its length. `None` if the value
-/// is not of this kind: then anything may be in `room`.
+/// Writes what [`super::json_from_text`] would append for the first `length` bytes of `block`, and
+/// gives how long that is; behind it anything may be in `room`. `None` if the value is not of this
+/// kind.
 #[inline(always)]
-pub fn json_short(room: &mut [u8; SHORT_JSON], form: Form, text: &[u8]) -> Option<usize> {
-    match form.codec {
-        Codec::Text => {
-            let [quote, inside @ ..] = room;
-            *quote = b'"';
-            copy_if(inside.first_chunk_mut()?, text, |word| odd(word) == 0)?;
-            *inside.get_mut(text.len())? = b'"';
-            text.len().checked_add(2)
-        }
-        Codec::Int2 | Codec::Int4 | Codec::Int8 if !matches!(text, [b'0', _, ..]) => {
-            copy_if(room.first_chunk_mut()?, text, |word| are_eight_digits(word.to_le_bytes()))?;
-            Some(text.len())
-        }
-        _ => None,
+pub fn json_short(
+    room: &mut [u8; SHORT_JSON],
+    form: Form,
+    block: &[u8; SHORT],
+    length: usize,
+) -> Option<usize> {
+    let ends_before = |marks: u32| length <= wide((marks | 1 << SHORT).trailing_zeros());
+    if form.codec == Codec::Text {
+        let [quote, inside @ ..] = room;
+        (*quote, *inside.first_chunk_mut()?) = (b'"', *block);
+        *inside.get_mut(length)? = b'"';
+        return length.checked_add(2).filter(|_| ends_before(odd(block)));
     }
+    let is_integer = matches!(form.codec, Codec::Int2 | Codec::Int4 | Codec::Int8);
+    if !is_integer || matches!((length, block), (0, _) | (2.., [b'0', ..])) {
+        return None;
+    }
+    *room.first_chunk_mut()? = *block;
+    ends_before(no_digits(block)).then_some(length)
 }
 
-/// Copies one byte or more, and has words judged that hold all of them and no others.
+/// A bit for each byte that is no digit.
 #[inline(always)]
-fn copy_if(room: &mut [u8; SHORT], text: &[u8], is_sound: impl Fn(u64) -> bool) -> Option<()> {
-    let room = room.get_mut(..text.len())?;
-    let sound = if let Some([first, last]) = copy_ends(room, text) {
-        is_sound(u64::from_le_bytes(first)) && is_sound(u64::from_le_bytes(last))
-    } else if let Some([first, last]) = copy_ends(room, text) {
-        is_sound(u64::from(u32::from_le_bytes(first)) << 32 | u64::from(u32::from_le_bytes(last)))
-    } else if let Some([[a, b], [c, d]]) = copy_ends(room, text) {
-        is_sound(u64::from_le_bytes([a, b, c, d, a, b, c, d]))
-    } else {
-        let [[only], _] = copy_ends(room, text)?;
-        is_sound(u64::from_le_bytes([only; 8]))
-    };
-    sound.then_some(())
-}
-
-/// Copies and gives the first and the last `N` bytes, if there are so many.
-#[inline(always)]
-fn copy_ends<const N: usize>(room: &mut [u8], text: &[u8]) -> Option<[[u8; N]; 2]> {
-    let (first, last) = (*text.first_chunk()?, *text.last_chunk()?);
-    *room.first_chunk_mut()? = first;
-    *room.last_chunk_mut()? = last;
-    Some([first, last])
+fn no_digits(block: &[u8; SHORT]) -> u32 {
+    let [zero, nine] = [b'0', b'9'].map(|digit| i8x16::splat(digit.cast_signed()));
+    (lanes(block).simd_lt(zero) | lanes(block).simd_gt(nine)).to_bitmask()
 }
 
 #[cfg(test)]
@@ -63,8 +52,14 @@ mod tests {
     use crate::pg_wire::value::{ValueOptions, json_from_text};
 
     fn short(type_oid: u32, text: &[u8]) -> Option<Vec<u8>> {
-        let mut room = [0; SHORT_JSON];
-        json_short(&mut room, type_oid.into(), text).map(|length| room[..length].to_vec())
+        let [one, others @ ..] = [b'7', b'"', 0, 0xff].map(|follows| {
+            let block = std::array::from_fn(|at| text.get(at).copied().unwrap_or(follows));
+            let mut room = [0; SHORT_JSON];
+            let length = json_short(&mut room, type_oid.into(), &block, text.len());
+            length.map(|length| room[..length].to_vec())
+        });
+        assert!(others.iter().all(|other| *other == one), "what follows {text:?} counts");
+        one
     }
 
     #[test]
@@ -72,7 +67,8 @@ mod tests {
         for type_oid in [oid::TEXT, oid::INT2, oid::INT4, oid::INT8] {
             for length in 0..=SHORT + 2 {
                 let plain = &b"123456789987654321"[..length];
-                assert_eq!(short(type_oid, plain).is_some(), (1..=SHORT).contains(&length));
+                let least = usize::from(type_oid != oid::TEXT);
+                assert_eq!(short(type_oid, plain).is_some(), (least..=SHORT).contains(&length));
                 for (at, byte) in (0..length).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
                     let (mut text, mut long) = (plain.to_vec(), Vec::new());
                     text[at] = byte;

@@ -1,5 +1,7 @@
 //! Text as a JSON string.
 
+use wide::i8x16;
+
 /// Appends `text` as a JSON string. A sequence that is not UTF-8 (possible only where the
 /// database's encoding is `SQL_ASCII`) becomes U+FFFD, so the result is always valid JSON.
 #[inline]
@@ -13,63 +15,46 @@ pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-/// ASCII of which nothing has to be escaped: eight bytes at a time, the last ones twice.
+/// ASCII of which nothing has to be escaped: a block at a time, the last bytes twice.
 #[inline]
 fn is_plain(text: &[u8]) -> bool {
-    let Some(last) = text.last_chunk() else { return is_plain_word(text) };
-    let (words, _) = text.as_chunks::<8>();
-    let odd = |word: &[u8; 8]| odd(u64::from_le_bytes(*word));
-    words.iter().fold(odd(last), |found, word| found | odd(word)) == 0
+    match text.last_chunk() {
+        Some(last) => text.as_chunks().0.iter().all(|block| odd(block) == 0) && odd(last) == 0,
+        None => text.iter().all(|byte| byte.is_ascii() && !is_special(*byte)),
+    }
 }
 
-/// The same of fewer than eight bytes: of four or more both ends, which may share some. None is
-/// copied: the CPU waits for bytes that are written in parts and read as one word.
-#[inline]
-fn is_plain_word(text: &[u8]) -> bool {
-    let half = |bytes: &[u8; 4]| u64::from(u32::from_le_bytes(*bytes));
-    let word = match (text.first_chunk(), text.last_chunk()) {
-        (Some(first), Some(last)) => half(first) << 32 | half(last),
-        _ => text.iter().fold(ONES * 0x20, |word, byte| word << 8 | u64::from(*byte)),
-    };
-    odd(word) == 0
+/// Sixteen bytes as one vector. Those that are not ASCII are negative.
+#[inline(always)]
+pub(super) fn lanes(block: &[u8; 16]) -> i8x16 {
+    wide::bytemuck::cast(*block)
 }
 
-/// Not zero if one of eight bytes is not ASCII, or has to be escaped.
-#[inline]
-pub(super) fn odd(word: u64) -> u64 {
-    // With its second bit turned, the quote is the first byte above the control characters.
-    let low = (word ^ (ONES * 0x02)).wrapping_sub(ONES * 0x21);
-    let backslash = (word ^ (ONES * 0x5c)).wrapping_sub(ONES);
-    (low | backslash | word) & HIGH
+/// A bit for each byte that is not ASCII or has to be escaped; the lowest is that of the first.
+#[inline(always)]
+pub(super) fn odd(block: &[u8; 16]) -> u32 {
+    let bytes = lanes(block);
+    let are = |byte: u8| bytes.simd_eq(i8x16::splat(byte.cast_signed()));
+    (bytes.simd_lt(i8x16::splat(0x20)) | are(b'"') | are(b'\\')).to_bitmask()
 }
 
-const ONES: u64 = 0x0101_0101_0101_0101;
-const HIGH: u64 = 0x8080_8080_8080_8080;
-
-/// The high bit of bytes that must be escaped; above the first such byte it may be wrong.
-#[inline]
-fn marks(word: u64) -> u64 {
-    let zero = |word: u64| word.wrapping_sub(ONES) & !word & HIGH;
-    let control = word.wrapping_sub(ONES * 0x20) & !word & HIGH;
-    control | zero(word ^ (ONES * 0x22)) | zero(word ^ (ONES * 0x5c))
+/// Whether it has to be escaped.
+fn is_special(byte: u8) -> bool {
+    matches!(byte, ..0x20 | b'"' | b'\\')
 }
 
 /// Whether it is UTF-8; most of it is ASCII, which is told faster.
-#[inline]
+#[inline(always)]
 pub(super) fn is_utf8(text: &[u8]) -> bool {
     is_ascii(text) || std::str::from_utf8(text).is_ok()
 }
 
 /// Faster than the library's on the lengths of usual values, and as soon done with others.
-#[inline]
+#[inline(always)]
 fn is_ascii(text: &[u8]) -> bool {
     let Some(last) = text.last_chunk() else { return text.is_ascii() };
-    let (blocks, _) = text.as_chunks::<64>();
-    let high = |block: &[u8; 64]| {
-        let words = block.as_chunks::<8>().0.iter();
-        words.fold(0, |found, word| found | u64::from_le_bytes(*word)) & HIGH
-    };
-    blocks.iter().all(|block| high(block) == 0) && high(last) == 0
+    let is_low = |block: &[u8; 32]| block.iter().fold(0, |found, byte| found | byte) < 0x80;
+    text.as_chunks().0.iter().all(is_low) && is_low(last)
 }
 
 /// Bytes of [`inside`], if the text is UTF-8.
@@ -118,16 +103,17 @@ fn escaped(out: &mut Vec<u8>, mut text: &[u8]) {
     }
 }
 
-/// Place of the first byte that must be escaped, or the length: eight bytes at a time.
+/// Place of the first byte that must be escaped, or the length.
 fn special(text: &[u8]) -> usize {
     let mut rest = text;
-    while let Some((chunk, after)) = rest.split_first_chunk::<8>() {
-        if marks(u64::from_le_bytes(*chunk)) != 0 {
-            break;
+    let within = loop {
+        let Some((block, after)) = rest.split_first_chunk() else {
+            break rest.iter().position(|byte| is_special(*byte)).unwrap_or(rest.len());
+        };
+        match odd(block) & !lanes(block).to_bitmask() {
+            0 => rest = after,
+            found => break crate::pg_wire::reader::wide(found.trailing_zeros()),
         }
-        rest = after;
-    }
-    let plain = |byte: &u8| *byte >= 0x20 && *byte != b'"' && *byte != b'\\';
-    let tail = rest.iter().position(|byte| !plain(byte)).unwrap_or(rest.len());
-    text.len().saturating_sub(rest.len()).saturating_add(tail)
+    };
+    text.len().saturating_sub(rest.len()).saturating_add(within)
 }

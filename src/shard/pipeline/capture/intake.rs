@@ -153,15 +153,16 @@ impl Capture {
 
     /// The messages of a chunk; what there is no room for goes on waiting.
     fn work_off(&mut self, ctx: &mut Ctx<'_>, chunk: &Bytes) {
-        let mut at = 0;
-        for (tag, body) in Messages::new(chunk) {
-            // Tag and length come before the body.
-            at += body.len() + 5;
-            if tag == COPY_DATA
-                && let Err(error) = self.message(ctx, body)
-            {
-                return self.stream_failed(ctx, error);
+        let mut messages = Messages::new(chunk);
+        while messages.has_next() {
+            let Intake { stream: Some(stream), backlog, looked_at, .. } = &mut self.intake else {
+                return;
+            };
+            match self.sink.take(stream, &mut messages, backlog, *looked_at + STEP_BYTES) {
+                Ok(after) => self.after(ctx, after),
+                Err(trouble) => return self.stream_failed(ctx, trouble),
             }
+            self.submit_if_full(ctx);
             if self.has_more() {
                 self.read_more(ctx);
             }
@@ -170,7 +171,8 @@ impl Capture {
                 return;
             }
             if self.has_more() || self.is_short(ctx) {
-                self.intake.chunk = Some(chunk.slice(at..)).filter(|rest| !rest.is_empty());
+                self.intake.chunk =
+                    Some(chunk.slice_ref(messages.rest())).filter(|rest| !rest.is_empty());
                 break;
             }
         }
@@ -269,20 +271,6 @@ impl Capture {
             }
             self.submit_if_full(ctx);
         }
-    }
-
-    /// One message of the server.
-    fn message(&mut self, ctx: &mut Ctx<'_>, body: &[u8]) -> Result<(), Trouble> {
-        let Some(stream) = &mut self.intake.stream else { return Ok(()) };
-        if let Some(at) = replication::sent_at(body) {
-            self.intake.backlog.sent(at);
-        }
-        match self.sink.message(stream, body)? {
-            After::Nothing => {}
-            after => self.after(ctx, after),
-        }
-        self.submit_if_full(ctx);
-        Ok(())
     }
 
     #[inline]
@@ -535,16 +523,32 @@ pub(super) enum Trouble {
 }
 
 impl super::sink::Sink {
-    /// Takes one message of the server in; what it is beyond a row comes back.
-    #[inline(always)]
-    pub(super) fn message(&mut self, stream: &mut Stream, body: &[u8]) -> Result<After, Trouble> {
-        if let Some(row) = stream.inserted(body) {
-            return self.row(&row).map(|()| After::Nothing).map_err(Trouble::Row);
+    /// Takes messages of the server in: new rows until the batch is full or has `enough` bytes, and
+    /// at most one of another kind. What that is beyond a row comes back.
+    pub(super) fn take(
+        &mut self,
+        stream: &mut Stream,
+        messages: &mut Messages<'_>,
+        backlog: &mut Backlog,
+        enough: usize,
+    ) -> Result<After, Trouble> {
+        for (_, body) in messages.by_ref().filter(|(tag, _)| *tag == COPY_DATA) {
+            if let Some(at) = replication::sent_at(body) {
+                backlog.sent(at);
+            }
+            let Some(row) = stream.inserted(body) else {
+                return self.item(stream.message(body).map_err(Trouble::Stream)?);
+            };
+            self.row(&row).map_err(Trouble::Row)?;
+            if self.outlet.is_full() || self.outlet.open_bytes() >= enough {
+                break;
+            }
         }
-        self.item(stream.message(body).map_err(Trouble::Stream)?)
+        Ok(After::Nothing)
     }
 
-    /// The same for an item.
+    /// Takes an item in; what it is beyond a row comes back.
+    #[inline(never)]
     pub(super) fn item(&mut self, item: Item<'_, '_>) -> Result<After, Trouble> {
         Ok(match item {
             Item::Row(row) => {

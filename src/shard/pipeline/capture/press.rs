@@ -9,6 +9,7 @@ use crate::config::CapturePlan;
 use crate::fanout::Failure;
 use crate::fanout::outlet::{Ask, Token};
 use crate::iggy_wire::Reply;
+use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::ingest::postgres_cdc::position::Position;
 use crate::ingest::postgres_cdc::{Stream, StreamOptions};
 use crate::pg_wire::Lsn;
@@ -47,8 +48,9 @@ impl Press {
     /// Whole messages of the server, one behind the other; a full batch is closed. An error, in
     /// words: a message that does not follow the protocol, or a row that cannot be written.
     pub fn read(&mut self, now: Millis, chunk: &[u8]) -> Result<(), String> {
-        for (_, body) in Messages::new(chunk) {
-            match self.sink.message(&mut self.stream, body) {
+        let (mut messages, mut backlog) = (Messages::new(chunk), Backlog::default());
+        while messages.has_next() {
+            match self.sink.take(&mut self.stream, &mut messages, &mut backlog, usize::MAX) {
                 Ok(After::Spill(_)) => return Err("a transaction in pieces".to_owned()),
                 Ok(_) => {}
                 Err(Trouble::Stream(error)) => return Err(error.to_string()),

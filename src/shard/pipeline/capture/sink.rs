@@ -12,8 +12,10 @@ use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, Decoder};
 use crate::fanout::admission::Reason;
 use crate::fanout::destinations::DestId;
+use crate::fanout::group::Label;
 use crate::fanout::outlet::{Outlet, Written};
 use crate::fanout::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
+use crate::iggy_wire::assemble::{LeftOut, copy_of};
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::{
@@ -94,7 +96,7 @@ impl Sink {
     }
 
     /// Takes a row in.
-    #[inline]
+    #[inline(always)]
     pub fn row(&mut self, row: &Row<'_, '_>) -> Result<(), RowError> {
         if self.given_up == Some(row.tx.final_lsn) {
             return Ok(());
@@ -103,25 +105,23 @@ impl Sink {
             self.turn_to(row.relation, row.tx.final_lsn)?;
         }
         let Some((_, bound)) = &self.current else { return Ok(()) };
-        let taken = match self.outlet.route(bound, &RowText(row)) {
-            // Taken apart here, it is not moved through memory.
-            Routed::Destination(dest, KeyChoice::Partition(partition)) => {
-                self.write(row, dest, KeyChoice::Partition(partition), None)
+        match self.outlet.settled(bound, &RowText(row)) {
+            Some((dest, partition)) => {
+                self.write(row, dest, KeyChoice::Partition(partition), &[])?
             }
-            routed => self.elsewhere(row, routed),
-        };
-        // A row that stops the capture is none that was taken: it comes again.
-        if taken.is_ok() {
-            self.last = Some((row.tx, row.ordinal));
+            None => self.elsewhere(row)?,
         }
-        taken
+        // A row that stops the capture is none that was taken: it comes again.
+        self.last = Some((row.tx, row.ordinal));
+        Ok(())
     }
 
     /// Takes a row in that does not just go to a partition of its destination.
     #[inline(never)]
-    fn elsewhere(&mut self, row: &Row<'_, '_>, routed: Routed) -> Result<(), RowError> {
-        let Some((dest, choice, dead)) = self.place_of(row, routed) else { return Ok(()) };
-        self.write(row, dest, choice, dead)
+    fn elsewhere(&mut self, row: &Row<'_, '_>) -> Result<(), RowError> {
+        let Some((dest, choice, dead)) = self.place_of(row) else { return Ok(()) };
+        let more_headers = dead.map(|reason| self.dead_letter_headers(row, reason));
+        self.write(row, dest, choice, &more_headers.unwrap_or_default())
     }
 
     /// Refuses a row of `size` bytes whose values were not read, where one without any would go.
@@ -131,11 +131,8 @@ impl Sink {
             return Ok(());
         }
         self.turn_to(row.relation, row.tx.final_lsn)?;
-        let Some((_, bound)) = &self.current else { return Ok(()) };
-        let routed = self.outlet.route(bound, &RowText(row));
-        if let Some((dest, choice, _)) = self.place_of(row, routed) {
-            self.begin(row, dest, choice);
-            let written = self.outlet.refuse(size as usize);
+        if let Some((dest, choice, _)) = self.place_of(row) {
+            let written = self.outlet.refuse(dest, choice, size as usize);
             self.written(row, written);
         }
         self.last = Some((row.tx, row.ordinal));
@@ -143,12 +140,9 @@ impl Sink {
     }
 
     /// Where a row is written unless it is dropped, and why if that is a dead letter.
-    fn place_of(
-        &mut self,
-        row: &Row<'_, '_>,
-        routed: Routed,
-    ) -> Option<(DestId, KeyChoice, Option<Reason>)> {
-        Some(match routed {
+    fn place_of(&mut self, row: &Row<'_, '_>) -> Option<(DestId, KeyChoice, Option<Reason>)> {
+        let (_, bound) = self.current.as_ref()?;
+        Some(match self.outlet.route(bound, &RowText(row)) {
             Routed::Destination(dest, choice) => (dest, choice, None),
             // An outage ends by itself: nobody has to decide about that row.
             Routed::Held(dest, choice, Reason::CircuitOpen) => (dest, choice, None),
@@ -231,51 +225,46 @@ impl Sink {
         row: &Row<'_, '_>,
         dest: DestId,
         choice: KeyChoice,
-        dead: Option<Reason>,
+        more_headers: &[u8],
     ) -> Result<(), RowError> {
-        self.begin(row, dest, choice);
+        let label = self.label(row, dest, choice);
         let Some((_, bound)) = &self.current else { return Ok(()) };
-        match self.envelope.render(self.outlet.body(), row, bound.stripped()) {
-            Ok(Rendered::Payload { odd_values }) => self.odd_values += u64::from(odd_values),
-            Ok(Rendered::TooLarge { least }) => {
-                let written = self.outlet.refuse(least);
-                self.written(row, written);
-                return Ok(());
-            }
-            Ok(Rendered::Nothing(_)) => {
-                self.outlet.forget();
-                self.without_payload += 1;
-                return Ok(());
-            }
-            Err(error) => {
-                self.outlet.forget();
-                return Err(error.into());
-            }
+        let added = self.outlet.add(
+            label,
+            #[inline(always)]
+            |out| {
+                match self.envelope.render(out, row, bound.stripped()) {
+                    Ok(Rendered::Payload { odd_values }) => {
+                        self.odd_values += u64::from(odd_values)
+                    }
+                    Ok(Rendered::TooLarge { least }) => return Err(LeftOut::TooLarge(least)),
+                    Ok(Rendered::Nothing(_)) => return Err(LeftOut::Declined(None)),
+                    Err(error) => return Err(LeftOut::Declined(Some(error))),
+                }
+                let payload_end = out.len();
+                self.envelope.headers(out, row);
+                out.extend_from_slice(more_headers);
+                Ok(out.len() - payload_end)
+            },
+        );
+        match added {
+            Ok(Written::Added) => {}
+            Ok(written) => self.written(row, written),
+            Err(None) => self.without_payload += 1,
+            Err(Some(error)) => return Err(error.into()),
         }
-        self.outlet.end_payload();
-        self.end(row, dead);
         Ok(())
     }
 
     #[inline(always)]
-    fn begin(&mut self, row: &Row<'_, '_>, dest: DestId, choice: KeyChoice) {
+    fn label(&mut self, row: &Row<'_, '_>, dest: DestId, choice: KeyChoice) -> Label {
         let id = self.ids.id(row.tx.final_lsn, row.ordinal);
-        let origin = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
-        self.outlet.begin(dest, choice, id, origin);
+        Label { dest, choice, id, origin_us: u64::try_from(row.tx.commit_time_us).unwrap_or(0) }
     }
 
-    /// User headers, and those of a dead letter.
-    #[inline(always)]
-    fn end(&mut self, row: &Row<'_, '_>, dead: Option<Reason>) {
-        let Some((_, bound)) = &self.current else { return };
-        self.envelope.headers(self.outlet.body(), row);
-        if let Some(reason) = dead {
-            self.outlet.dead_letter_headers(bound, &RowText(row), reason);
-        }
-        match self.outlet.end() {
-            Written::Added => {}
-            written => self.written(row, written),
-        }
+    fn dead_letter_headers(&self, row: &Row<'_, '_>, reason: Reason) -> Vec<u8> {
+        let Some((_, bound)) = &self.current else { return Vec::new() };
+        self.outlet.dead_letter_headers(bound, &RowText(row), reason)
     }
 
     /// What becomes of a message that fits no frame.
@@ -285,15 +274,13 @@ impl Sink {
             self.outlet.name_kept(dest, || place(row));
         }
         if let Written::DeadLetter(letters) = written {
-            self.begin(row, letters, self.outlet.any_partition(letters));
-            let Some((_, bound)) = &self.current else { return };
-            // The payload is what did not fit; Iggy takes no empty one.
-            self.outlet.body().extend_from_slice(b"null");
-            self.outlet.end_payload();
-            self.envelope.headers(self.outlet.body(), row);
-            self.outlet.dead_letter_headers(bound, &RowText(row), Reason::TooLarge);
-            // A few hundred bytes of headers fit any frame.
-            let _ = self.outlet.end();
+            let label = self.label(row, letters, self.outlet.any_partition(letters));
+            let mut headers = Vec::new();
+            self.envelope.headers(&mut headers, row);
+            headers.extend(self.dead_letter_headers(row, Reason::TooLarge));
+            // The payload is what did not fit; Iggy takes no empty one. A few hundred bytes of
+            // headers fit any frame.
+            let Ok(_) = self.outlet.add(label, copy_of(b"null", &headers));
         }
     }
 }
@@ -321,18 +308,13 @@ impl Columns for RowText<'_, '_, '_> {
     /// In one walk over the row where both are in it as text, which is usual.
     #[inline(always)]
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
-        if let ([Some(one), Some(other)], Some(new)) = (indexes, self.0.new)
-            && one != other
-        {
-            let (first, last) = (one.min(other), one.max(other));
-            let mut columns = new.iter();
-            let found = (columns.nth(first), columns.nth(last - first - 1));
-            if let (Some(Column::Text(first)), Some(Column::Text(last))) = found {
-                return if one < other {
-                    [Some(first), Some(last)]
-                } else {
-                    [Some(last), Some(first)]
-                };
+        if let ([Some(one), Some(other)], Some(new)) = (indexes, self.0.new) {
+            let texts = match one < other {
+                true => new.two_texts(one, other),
+                false => new.two_texts(other, one).map(|[first, last]| [last, first]),
+            };
+            if let Some([one, other]) = texts {
+                return [Some(one), Some(other)];
             }
         }
         indexes.map(|index| index.and_then(|index| self.text(index)))

@@ -1,0 +1,79 @@
+//! A cache in front of the table of destinations, for names of the usual lengths: they are kept as
+//! a few words, so that finding one follows no pointer and makes no call.
+//!
+//! A record is never taken back, so nothing in here goes stale. Names that share a seat push each
+//! other out; whoever chooses them so gains no more than a look at the table for each row.
+
+use std::cell::Cell;
+
+use super::DestId;
+
+/// Four times the usual `max_destinations`, so that few of them share one.
+const SEATS: usize = 1024;
+/// 2^64 over the golden ratio: the multiplier of Fibonacci hashing.
+const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// What was found last for each seat.
+#[derive(Debug)]
+pub(super) struct Recent(Box<[Cell<Seat>; SEATS]>);
+
+/// Stream, topic and their record.
+type Seat = (Name, Name, DestId);
+
+/// A name of 1 to 16 bytes by its two ends, which may overlap. The default is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Name {
+    first: u64,
+    last: u64,
+    length: usize,
+}
+
+impl Default for Recent {
+    fn default() -> Recent {
+        let empty = (Name::default(), Name::default(), DestId(0));
+        Recent(Box::new([empty; SEATS].map(Cell::new)))
+    }
+}
+
+impl Recent {
+    /// What `look_up` gives for these names, or gave before.
+    #[inline(always)]
+    pub fn find(
+        &self,
+        stream: &[u8],
+        topic: &[u8],
+        look_up: impl FnOnce() -> Option<DestId>,
+    ) -> Option<DestId> {
+        let Some(stream) = Name::of(stream) else { return look_up() };
+        let Some(topic) = Name::of(topic) else { return look_up() };
+        let hash = topic.hash(stream.hash(0));
+        let seat = &self.0[(hash >> (u64::BITS - SEATS.ilog2())) as usize];
+        match seat.get() {
+            (one, other, dest) if one == stream && other == topic => Some(dest),
+            _ => look_up().inspect(|dest| seat.set((stream, topic, *dest))),
+        }
+    }
+}
+
+impl Name {
+    #[inline(always)]
+    fn of(name: &[u8]) -> Option<Name> {
+        fn ends<const N: usize>(name: &[u8]) -> Option<[[u8; N]; 2]> {
+            Some([*name.first_chunk()?, *name.last_chunk()?])
+        }
+        let [first, last] = match name.len() {
+            4..=8 => ends(name)?.map(|end| u32::from_le_bytes(end).into()),
+            9..=16 => ends(name)?.map(u64::from_le_bytes),
+            2..=3 => ends(name)?.map(|end| u16::from_le_bytes(end).into()),
+            1 => ends(name)?.map(|[only]| only.into()),
+            _ => return None,
+        };
+        Some(Name { first, last, length: name.len() })
+    }
+
+    /// Its high bits are the good ones. Numbered names differ at their end, which is moved low.
+    #[inline(always)]
+    fn hash(self, seed: u64) -> u64 {
+        (seed ^ self.first).wrapping_add(self.last.rotate_left(24)).wrapping_mul(GOLDEN)
+    }
+}
