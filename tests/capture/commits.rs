@@ -285,17 +285,19 @@ fn one_destination_at_a_time_keeps_the_order_across_destinations() {
     let Some(control) = stage.switches(test) else { return };
     stage.cluster = "request_timeout = \"30s\"".to_owned();
     let mut daemon = stage.streaming();
-    // So that the topics are known.
-    stage.pg.sql("insert into orders values (1, 'a'), (2, 'b'), (3, 'c')");
-    for topic in ["a", "b", "c"] {
-        stage.wait_for(&mut daemon, topic, 1);
-    }
+    // Topic b is made on the way, and its first send is refused.
+    stage.pg.sql("insert into orders values (1, 'a'), (3, 'c')");
+    stage.wait_for(&mut daemon, "c", 1);
+    control.fault_once(
+        Fault::Reject { code: 58, applied: false },
+        Scope::sends().topic(&stage.stream, "b"),
+    );
     control.fault(Fault::Slow(Duration::ZERO), Scope::sends(), Times::UntilCleared);
     let kinds = ["b", "a", "b", "c", "a", "a", "c", "b"];
     let row = |(n, kind): (usize, &&str)| format!("({}, '{kind}')", n + 10);
     let values: Vec<String> = kinds.iter().enumerate().map(row).collect();
     stage.pg.sql(&format!("insert into orders values {}", values.join(", ")));
-    stage.wait_for(&mut daemon, "b", 4);
+    stage.wait_for(&mut daemon, "b", 3);
     let mut sent: Vec<String> = sends_met(&control).into_iter().map(|(topic, ..)| topic).collect();
     // Neighbours of a kind share a send, unless a read ended between them.
     sent.dedup();
@@ -305,7 +307,7 @@ fn one_destination_at_a_time_keeps_the_order_across_destinations() {
     control.fault_once(Fault::HoldReply, Scope::sends().topic(&stage.stream, "b"));
     stage.pg.sql("insert into orders values (30, 'a'); insert into orders values (31, 'b')");
     stage.pg.sql("insert into orders values (32, 'c'); insert into orders values (33, 'a')");
-    stage.wait_for(&mut daemon, "b", 5);
+    stage.wait_for(&mut daemon, "b", 4);
     throughout(Duration::from_millis(700), "the rest waits", || {
         (stage.got("a").len(), stage.got("c").len()) == (5, 3)
     });

@@ -14,7 +14,7 @@ pub(super) const GROUP_COST: usize = 256;
 /// A group in a queue.
 #[derive(Debug)]
 pub(super) struct Item {
-    /// Counts up over all groups.
+    /// Counts up over all groups; the parts of one that was split share it.
     pub(super) order: u64,
     pub(super) batch: u64,
     pub(super) content: Content,
@@ -101,6 +101,11 @@ impl Lane {
         }
         let item = self.queue.front()?;
         matches!(item.content, Content::Batch(_)).then_some(item.order)
+    }
+
+    /// The order of what comes first in it.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.next_order().or_else(|| Some(self.queue.front()?.order))
     }
 
     /// The batch of what comes first in it.

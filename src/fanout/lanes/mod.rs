@@ -9,10 +9,10 @@
 //! * What is not acked is sent again with the same ids; nothing behind it in its lane goes first.
 //! * At most `concurrent` sends are outstanding, oldest head first, so that none starves;
 //!   destinations that failed lately get at most half of the places.
+//! * With one place, nothing passes the oldest group, whatever that waits for (G4).
 //! * What waits in a lane goes out together, up to the size of a batch.
 //! * What was placed by another number of partitions goes out before anything is placed anew.
-//! * A batch is complete when nothing of it is left anywhere; [`Lanes::complete`] is the number
-//!   below which all are.
+//! * A batch is complete when nothing of it is left anywhere ([`Lanes::complete`]).
 
 mod drain;
 mod lane;
@@ -220,7 +220,10 @@ impl Lanes {
             lane.next_batch().is_some_and(|batch| batch < below)
                 && !(crowded && table.at(lane.dest).is_suspect())
         };
-        let (_, index) = *self.ready.iter().find(fits)?;
+        let (order, index) = *self.ready.iter().find(fits)?;
+        if self.is_ordered() && self.oldest() != Some(order) {
+            return None;
+        }
         self.send(now, table, index, below)
     }
 
@@ -447,6 +450,17 @@ impl Lanes {
         }
     }
 
+    /// Groups go out in the order of their rows, across destinations.
+    fn is_ordered(&self) -> bool {
+        self.settings.concurrent == 1
+    }
+
+    /// The order of the oldest group that is not acked, sendable or not.
+    fn oldest(&self) -> Option<u64> {
+        let unplaced = self.waiting.values().filter_map(|items| Some(items.front()?.item.order));
+        self.lanes.iter().filter_map(Lane::oldest).chain(unplaced).min()
+    }
+
     fn send(
         &mut self,
         now: Millis,
@@ -454,13 +468,14 @@ impl Lanes {
         index: u32,
         below: u64,
     ) -> Option<Send> {
-        let LaneSettings { most_together, by_id, concurrent, .. } = self.settings;
+        let LaneSettings { most_together, by_id, .. } = self.settings;
+        let ordered = self.is_ordered();
         let lane = self.lanes.get_mut(index as usize)?;
         let dest = lane.dest;
         let count = table.at(dest).partitions()?;
         let partition = lane.target(count, by_id)?;
         let most = most_together.min(table.at(dest).most_record);
-        let sealed = lane.seal(most, concurrent == 1, below)?;
+        let sealed = lane.seal(most, ordered, below)?;
         self.begun = sealed.batches.iter().map(|batch| batch + 1).fold(self.begun, u64::max);
         let relay = sealed.relay.clone();
         lane.outstanding = true;

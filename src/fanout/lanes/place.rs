@@ -36,10 +36,13 @@ impl Lanes {
 
     /// A group of a batch, counted.
     pub(super) fn item(&mut self, batch: u64, content: Content) -> Item {
-        let item = Item { order: self.next_order, batch, content };
         self.next_order += 1;
+        self.counted(Item { order: self.next_order, batch, content })
+    }
+
+    fn counted(&mut self, item: Item) -> Item {
         self.cost += item.cost();
-        *self.left.entry(batch).or_insert(0) += 1;
+        *self.left.entry(item.batch).or_insert(0) += 1;
         item
     }
 
@@ -121,7 +124,8 @@ impl Lanes {
     /// with another one that goes first, on its way already or of a partition that is gone.
     pub(super) fn is_behind_another(&self, index: u32, count: u32) -> bool {
         let Some(lane) = self.lanes.get(index as usize) else { return false };
-        if !self.changed.contains(&lane.dest) {
+        // One send at a time, the oldest: waiting for a later one would never end.
+        if !self.changed.contains(&lane.dest) || self.is_ordered() {
             return false;
         }
         let by_id = self.settings.by_id;
@@ -156,7 +160,7 @@ impl Lanes {
         match content {
             Content::Batch(whole) if !(is_same && is_kept) => {
                 self.cost = self.cost.saturating_sub(whole.capacity() + super::lane::GROUP_COST);
-                self.split(now, table, dest, batch, &whole, &wishes);
+                self.split(now, table, dest, (order, batch), &whole, &wishes);
             }
             content => self.queue(now, table, dest, first, Item { order, batch, content }),
         }
@@ -168,7 +172,7 @@ impl Lanes {
         now: Millis,
         table: &Destinations,
         dest: DestId,
-        batch: u64,
+        (order, batch): (u64, u64),
         whole: &BatchBuilder,
         wishes: &[Wish],
     ) {
@@ -196,7 +200,7 @@ impl Lanes {
             }
         }
         for (partition, part) in parts {
-            let item = self.item(batch, Content::Batch(part));
+            let item = self.counted(Item { order, batch, content: Content::Batch(part) });
             self.queue(now, table, dest, partition, item);
         }
         self.done(batch);

@@ -366,6 +366,23 @@ fn what_is_given_up_is_never_sent_again() {
 }
 
 #[test]
+fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn() {
+    let mut world = World::new(LaneSettings { concurrent: 1, ..settings() });
+    world.table.at_mut(A).facts = None;
+    let later = Target::Later(vec![Wish::Hash(0), Wish::Hash(1)]);
+    world.lanes.submit(world.now, &world.table, vec![batch_group(A, later, &[1, 2])]);
+    world.submit(&[(B, 0, &[3])]);
+    assert!(world.next().is_none());
+    world.table.at_mut(A).facts = facts(4);
+    world.lanes.resolved(world.now, &world.table, A);
+    for id in 1..=3 {
+        let (lane, ids) = world.sent();
+        assert_eq!(ids, [id]);
+        world.ack(lane, 0);
+    }
+}
+
+#[test]
 fn a_drain_begins_no_batch() {
     let mut world = World::new(settings());
     world.submit(&[(A, 0, &[1])]);

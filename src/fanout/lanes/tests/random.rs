@@ -94,6 +94,11 @@ fn send(world: &mut World, model: &mut Model) -> bool {
     for id in ids(&send.relay) {
         assert!(!model.acked.contains(&id), "{id} was acked and goes again");
     }
+    if world.lanes.is_ordered() {
+        let rows = model.batches.iter().flatten().map(|(_, _, id)| *id);
+        let next = rows.filter(|id| !model.acked.contains(id)).take(send.relay.count() as usize);
+        assert_eq!(ids(&send.relay), next.collect::<Vec<_>>(), "a row was passed");
+    }
     model.outstanding.push(send);
     true
 }
