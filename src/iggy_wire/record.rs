@@ -226,6 +226,11 @@ impl Record {
 }
 
 impl Relay {
+    /// A renumbered copy without the first `count` messages; `None` if it has no more.
+    pub fn behind(&self, count: u32) -> Option<Relay> {
+        let whole = scan(&self.stored(0, 0, 0), Verify::Full).ok()?.pop()?;
+        Some(whole.from_offset(count.into())?.relay())
+    }
     /// Messages.
     pub fn count(&self) -> u32 {
         self.header.message_count

@@ -39,8 +39,10 @@ impl Waiting {
 #[derive(Debug)]
 pub(super) struct Sealed {
     pub(super) order: u64,
-    /// The batch of each group in it.
+    /// The batch of each group in it,
     pub(super) batches: Vec<u64>,
+    /// and its messages.
+    counts: Vec<u32>,
     pub(super) relay: Relay,
     pub(super) cost: usize,
 }
@@ -76,7 +78,29 @@ impl Item {
     }
 }
 
+impl Sealed {
+    /// Without the groups in front whose batches are not owed any more: the message that the
+    /// destination does not take may be among them. `None` if nothing is left.
+    fn owed(mut self, is_owed: impl Fn(u64) -> bool) -> Option<Sealed> {
+        let gone = self.batches.iter().position(|batch| is_owed(*batch))?;
+        let messages = self.counts.iter().take(gone).sum();
+        if let Some(rest) = (messages > 0).then(|| self.relay.behind(messages)).flatten() {
+            self.relay = rest;
+            self.batches.drain(..gone);
+            self.counts.drain(..gone);
+        }
+        Some(self)
+    }
+}
+
 impl Lane {
+    /// What is still owed of a send that is not out goes next. Gives the bytes that are let go.
+    pub(super) fn put_back(&mut self, sealed: Sealed, is_owed: impl Fn(u64) -> bool) -> usize {
+        let cost = sealed.cost;
+        self.sealed = sealed.owed(is_owed);
+        if self.sealed.is_some() { 0 } else { cost }
+    }
+
     pub(super) fn new(dest: DestId, partition: u32) -> Lane {
         Lane {
             dest,
@@ -154,7 +178,7 @@ impl Lane {
                 self.queue.pop_front_if(|item| matches!(item.content, Content::Batch(_)))?;
             let (order, mut batches) = (first.order, vec![first.batch]);
             let Content::Batch(mut together) = first.content else { return None };
-            let mut last = order;
+            let (mut last, mut counts) = (order, vec![together.count()]);
             while let Some(Item { content: Content::Batch(next), batch, order }) =
                 self.queue.front()
                 && *batch < below
@@ -163,10 +187,11 @@ impl Lane {
             {
                 last = *order;
                 batches.push(*batch);
+                counts.push(next.count());
                 cost += self.queue.pop_front()?.cost();
             }
             let relay = together.seal()?;
-            self.sealed = Some(Sealed { order, batches, relay, cost });
+            self.sealed = Some(Sealed { order, batches, counts, relay, cost });
         }
         self.sealed.as_ref()
     }

@@ -283,12 +283,8 @@ impl Lanes {
             }
         };
         lane.not_before = now + pause;
-        let whole = sealed.batches.iter().any(|batch| self.left.contains_key(batch));
-        if whole {
-            lane.sealed = Some(sealed);
-        } else {
-            self.cost = self.cost.saturating_sub(sealed.cost);
-        }
+        let freed = lane.put_back(sealed, |batch| self.left.contains_key(&batch));
+        self.cost = self.cost.saturating_sub(freed);
         let breaker = &mut table.at_mut(dest).breaker;
         let opened = if failure.counts() {
             breaker.failed(now)
@@ -426,11 +422,9 @@ impl Lanes {
         }
         for lane in &mut self.lanes {
             lane.queue.retain(keep);
-            let idle = !lane.outstanding;
-            let spent = lane
-                .sealed
-                .take_if(|sealed| idle && sealed.batches.iter().all(|batch| *batch <= through));
-            freed.set(freed.get() + spent.map_or(0, |sealed| sealed.cost));
+            if let Some(sealed) = lane.sealed.take_if(|_| !lane.outstanding) {
+                freed.set(freed.get() + lane.put_back(sealed, |batch| batch > through));
+            }
         }
         self.cost = self.cost.saturating_sub(freed.get());
         for lane in 0..u32::try_from(self.lanes.len()).unwrap_or(u32::MAX) {

@@ -366,6 +366,31 @@ fn what_is_given_up_is_never_sent_again() {
 }
 
 #[test]
+fn what_is_given_up_leaves_a_send_that_it_shares_with_later_batches() {
+    for is_out in [false, true] {
+        let mut world = World::new(settings());
+        for ids in [&[1, 2][..], &[3], &[4, 5]] {
+            world.submit(&[(A, 0, ids)]);
+        }
+        for (through, left) in [(0, &[1, 2, 3, 4, 5][..]), (1, &[3, 4, 5])] {
+            let (lane, ids) = world.sent();
+            assert_eq!(ids, left);
+            if is_out {
+                world.lanes.abandon(world.now, &world.table, through);
+            }
+            world.fail(lane, Failure::TimedOut);
+            if !is_out {
+                world.lanes.abandon(world.now, &world.table, through);
+            }
+            world.wait(Duration::from_secs(60));
+        }
+        let (lane, ids) = world.sent();
+        assert_eq!((ids, world.ack(lane, 0).messages), (vec![4, 5], 2));
+        assert_eq!((world.lanes.complete(), world.lanes.bytes()), (3, 0));
+    }
+}
+
+#[test]
 fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn() {
     let mut world = World::new(LaneSettings { concurrent: 1, ..settings() });
     world.table.at_mut(A).facts = None;
