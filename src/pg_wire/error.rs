@@ -106,6 +106,8 @@ pub struct Notice {
     pub table: Option<String>,
     /// Column it is about.
     pub column: Option<String>,
+    /// The server's function that says it; unlike the message never translated.
+    pub routine: Option<String>,
 }
 
 impl ServerError {
@@ -144,6 +146,7 @@ impl Notice {
                 b's' => notice.schema = Some(text),
                 b't' => notice.table = Some(text),
                 b'c' => notice.column = Some(text),
+                b'R' => notice.routine = Some(text),
                 // Source positions of the server, and whatever a later version adds.
                 _ => {}
             }

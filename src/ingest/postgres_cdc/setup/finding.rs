@@ -141,5 +141,9 @@ impl Finding {
 /// Whether the server refused because it is a standby. Set-up asks before; behind a proxy the other
 /// session may lead to another server.
 pub(super) fn is_in_recovery(error: &ServerError) -> bool {
-    matches!(error.code.as_str(), "0A000" | "55000") && error.message.contains("recovery")
+    match error.code.as_str() {
+        "0A000" if error.routine.as_deref() == Some("CheckLogicalDecodingRequirements") => true,
+        "0A000" | "55000" => error.message.contains("recovery"),
+        _ => false,
+    }
 }

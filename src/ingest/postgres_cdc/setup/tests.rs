@@ -9,7 +9,6 @@ use super::fixture::{
 };
 use super::*;
 use crate::config::TableName;
-use crate::pg_wire::Notice;
 
 impl Fake {
     fn with_slot(mut self, name: &str, value: Option<&str>) -> Fake {
@@ -309,8 +308,7 @@ fn the_end_of_a_stream_is_explained() {
         Trouble::Stop(finding) => finding.code,
         Trouble::Retry(finding) => panic!("{finding}"),
     };
-    assert_eq!(stop("42704", "publication \"pub\" does not exist"), "publication_younger");
-    assert_eq!(stop("42704", "replication slot \"slot\" does not exist"), "slot_missing");
+    assert_eq!(stop("42704", "replication slot \"publication\" does not exist"), "slot_missing");
     assert_eq!(
         stop("55000", "can no longer get changes from replication slot \"slot\""),
         "slot_lost"
@@ -325,10 +323,21 @@ fn the_end_of_a_stream_is_explained() {
     ] {
         assert!(matches!(of_stream_error("slot", &error(code, message)), Trouble::Retry(_)));
     }
-    let notice = |message: &str| Notice { message: message.into(), ..Notice::default() };
-    let skipped = notice("skipped loading publication \"pub\"");
-    assert_eq!(of_notice("slot", &skipped).unwrap().code, "publication_younger");
-    assert_eq!(of_notice("slot", &notice("checkpoint")), None);
+}
+
+#[test]
+fn what_the_server_says_is_understood_in_any_language() {
+    let said = |code: &str, routine: &str| {
+        let body = format!("SFEHLER\0VERROR\0C{code}\0MPublikation »pub« fehlt\0R{routine}\0\0");
+        ServerError::parse(body.as_bytes()).unwrap()
+    };
+    let missing = of_stream_error("slot", &said("42704", "get_publication_oid"));
+    assert!(matches!(missing, Trouble::Stop(finding) if finding.code == "publication_younger"));
+    let skipped = of_notice("slot", &said("55000", "LoadPublications"));
+    assert_eq!(skipped.unwrap().code, "publication_younger");
+    assert_eq!(of_notice("slot", &said("55000", "CheckPointGuts")), None);
+    let standby = said("0A000", "CheckLogicalDecodingRequirements");
+    assert_eq!(Finding::of_error("making the slot", &standby).code, "standby");
 }
 
 #[test]

@@ -1,4 +1,7 @@
 //! What the server says while it streams, and whether another try can help.
+//!
+//! Messages come in the language of `lc_messages`, which only a superuser may set: what matters is
+//! told by SQLSTATE and routine.
 
 use super::finding::{Finding, Level, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
@@ -24,7 +27,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
         Trouble::Stop(Finding::refusal(code, format!("slot {slot:?}: {said}"), wanted, fix))
     };
     match error.code.as_str() {
-        "42704" if error.message.contains("publication") => stop(
+        "42704" if is_of_publication(error) => stop(
             "publication_younger",
             "a publication that is older than the changes to decode",
             "changes from before the publication was made cannot be decoded: drop the slot with \
@@ -36,7 +39,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
             "start with --accept-gap to make it anew (what is missing is recorded), or \
              `tidegate state reset`",
         ),
-        "55000" if is_lost(&error.message, &said) => stop(
+        "55000" if is_lost(&said) => stop(
             "slot_lost",
             "a slot whose log is still there",
             "its changes are gone: drop it with pg_drop_replication_slot and start with \
@@ -56,9 +59,9 @@ pub fn of_passing_login(address: &str, error: &ServerError) -> Finding {
     Finding::of_error(&format!("login to {address}"), error)
 }
 
-/// A notice that means lost changes: Postgres 18 skips what it cannot decode with these words.
+/// A notice that means lost changes: Postgres 18 skips what it cannot decode, and only warns.
 pub fn of_notice(slot: &str, notice: &Notice) -> Option<Finding> {
-    let skipped = notice.message.contains("skipped loading publication");
+    let skipped = notice.is("55000") && is_of_publication(notice);
     skipped.then(|| {
         Finding::refusal(
             "publication_younger",
@@ -70,10 +73,14 @@ pub fn of_notice(slot: &str, notice: &Notice) -> Option<Finding> {
     })
 }
 
-fn is_lost(message: &str, said: &str) -> bool {
-    ["reserved size", "invalidated", "can no longer"]
-        .iter()
-        .any(|words| message.contains(words) || said.contains(words))
+/// `get_publication_oid` up to Postgres 17, then `LoadPublications`.
+fn is_of_publication(notice: &Notice) -> bool {
+    notice.routine.as_ref().is_some_and(|name| name.to_ascii_lowercase().contains("publication"))
+}
+
+/// In another language it is tried again, and set-up finds it in the catalogue.
+fn is_lost(said: &str) -> bool {
+    ["reserved size", "invalidated", "can no longer"].iter().any(|words| said.contains(words))
 }
 
 /// Notices an error that comes again at the same place: a row the server cannot send.
