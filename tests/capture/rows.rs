@@ -152,6 +152,24 @@ fn a_table_without_a_key_is_refused_before_anything_is_made_h20() {
 }
 
 #[test]
+fn a_table_that_inherits_is_named_and_its_updates_go_on_working_h20() {
+    let sql = "create table orders (id int primary key, note text); \
+               create table child () inherits (orders); \
+               create table listed (primary key (id)) inherits (orders)";
+    let mut tape = Tape::new(sql, &["public.orders", "public.listed"]);
+    let lines = tape.daemon.lines();
+    let told = lines.iter().find(|line| line.contains("inheritance")).expect("a warning");
+    assert!(told.contains("public.child") && !told.contains("public.listed"), "{told}");
+    let got = tape.play(
+        "insert into child values (1, 'a'); insert into listed values (2, 'a'); \
+         update orders set note = 'b'",
+        2,
+    );
+    assert_eq!((ops(&got).as_str(), tables(&got)), ("IU", vec!["public.listed"; 2]));
+    tape.end();
+}
+
+#[test]
 fn a_key_that_is_lost_later_is_named_h20() {
     let sql = "create table orders (id int primary key, note text)";
     let mut tape = Tape::new(sql, &["public.orders"]);

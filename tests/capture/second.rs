@@ -87,6 +87,7 @@ fn pieces_of_version_18_become_what_was_committed() {
     assert_eq!(ops(&got), "IIIUTD");
     assert_eq!(tables(&got[..3]), ["public.a", "public.b", "public.a"]);
     assert_eq!(data(&got[2]), &json!({"id": 3, "big": ""}), "generated columns stay out");
+    assert!(tape.daemon.lines().iter().any(|line| line.contains("generated_columns")));
     assert_eq!(got[3].payload["unchanged"], json!(["big"]));
     assert_eq!(got[3].payload["old_data"], json!({"id": 1}));
     assert_eq!(got[5].payload["old_data"], json!({"id": 4}));
@@ -242,5 +243,29 @@ fn generated_columns_of_version_18_come_only_if_stored_and_published() {
     assert_eq!(got[0].payload["data"], json!({"id": 1, "kind": "a"}));
     assert_eq!(got[1].payload["data"], json!({"id": 2, "kind": "a", "kept": 4}));
     assert!(daemon.lines().iter().any(|line| line.contains("generated_columns")));
+    daemon.stop();
+}
+
+#[test]
+fn an_identity_with_a_generated_column_is_not_published_without_it_h20() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let table = "create table orders (id int primary key, kind text, \
+                 twice int not null unique generated always as (id * 2) stored); \
+                 insert into orders values (1, 'a')";
+    let stage = Stage::on(pg, table, ROUTED);
+    for identity in ["full", "using index orders_twice_key"] {
+        stage.pg.sql(&format!("alter table orders replica identity {identity}"));
+        let mut daemon = stage.start();
+        let source = stage.reason(&mut daemon, "replica_identity");
+        assert!(source["detail"].to_string().contains("publish_generated_columns"), "{source:#}");
+        daemon.stop();
+        stage.pg.sql("update orders set kind = 'b'");
+    }
+    stage.pg.sql(&format!(
+        "create publication {SLOT} for table orders with (publish_generated_columns = stored)"
+    ));
+    let mut daemon = stage.streaming();
+    stage.pg.sql("update orders set kind = 'c'");
+    assert_eq!(data(&stage.wait_for(&mut daemon, "c", 1)[0])["twice"], 2);
     daemon.stop();
 }

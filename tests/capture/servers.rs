@@ -364,7 +364,7 @@ fn a_table_that_changes_its_name_or_leaves_the_publication_is_not_missed_in_sile
     stage.pg.sql(&format!("alter publication {SLOT} drop table two"));
     let source = stage.reason(&mut daemon, "table_not_published");
     let detail = source["detail"].as_str().expect("text");
-    assert!(detail.contains("ADD TABLE \"public\".\"two\""), "{detail}");
+    assert!(detail.contains("ADD TABLE ONLY \"public\".\"two\""), "{detail}");
     daemon.stop();
 }
 

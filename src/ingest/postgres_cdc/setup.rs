@@ -315,11 +315,13 @@ impl Setup {
             found.extend(names::disputes(&self.tables, &self.options));
         }
         found.extend(judge::row_keys(&self.tables, &self.options));
+        found.extend(judge::children(&self.tables));
         self.note(found)?;
         let lines = self.options.decoder == Decoder::TestDecoding;
         let routes = !self.options.routed.columns.is_empty();
         let keys = self.options.row_keys;
-        if lines || routes || keys || self.options.binary || self.options.check {
+        let generates = self.tables.iter().any(|table| table.generated_identity.is_some());
+        if lines || routes || keys || generates || self.options.binary || self.options.check {
             return Ok(self.ask(State::Columns));
         }
         self.make()

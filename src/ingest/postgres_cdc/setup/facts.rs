@@ -111,6 +111,10 @@ pub struct Table {
     pub has_key: bool,
     /// An index that is the identity.
     pub has_index: bool,
+    /// Tables that inherit from it and were not asked for, with commas between.
+    pub children: Option<String>,
+    /// Whether a generated column is part of the identity; `None` if it has no such column.
+    pub generated_identity: Option<bool>,
 }
 
 impl Table {
@@ -381,6 +385,8 @@ impl Table {
                 owned: row.flag("owned")?,
                 has_key: row.flag("has_key")?,
                 has_index: row.flag("has_index")?,
+                children: row.value("children").map(str::to_owned),
+                generated_identity: row.value("generated_identity").map(|flag| flag == "t"),
             })
         })
     }

@@ -193,6 +193,24 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
     findings
 }
 
+/// Rows that a query of a captured table shows, and that are changes of other tables.
+pub fn children(tables: &[Table]) -> Vec<Finding> {
+    let finding = |table: &Table| {
+        Some(Finding::new(
+            Level::Warning,
+            "inheritance",
+            format!(
+                "tables that inherit from {} are not captured: {}",
+                table.table,
+                table.children.as_ref()?
+            ),
+            "every table whose rows are wanted: changes come under the name of the child",
+            "add them to `tables` and to the publication, each with a primary key of its own",
+        ))
+    };
+    tables.iter().filter_map(finding).collect()
+}
+
 fn kind_name(table: &Table) -> &'static str {
     match (table.kind, table.persistence) {
         ('r' | 'p', 'u') => "unlogged",
@@ -251,7 +269,8 @@ pub fn identities(tables: &[Table], operations: Operations, level: Level) -> Vec
                     root.table,
                     root.identity_name()
                 ),
-                "the same on both: old rows would differ from partition to partition",
+                "the same on both: old rows would differ from partition to partition, and below a \
+                 root with FULL show null for what the partition does not supply",
                 format!("ALTER TABLE {} REPLICA IDENTITY ...", quoted(&leaf.table)),
             ));
         }
@@ -370,7 +389,11 @@ pub fn unpublished(name: &TableName, publication: &str) -> Finding {
         "table_not_published",
         format!("{name} is in `tables` and not in publication {publication:?}"),
         "every table in `tables`: what is written to it before it is added never comes",
-        format!("ALTER PUBLICATION {} ADD TABLE {}", quote_identifier(publication), quoted(name)),
+        format!(
+            "ALTER PUBLICATION {} ADD TABLE ONLY {}",
+            quote_identifier(publication),
+            quoted(name)
+        ),
     )
 }
 
@@ -395,6 +418,9 @@ pub fn new_publication(tables: &[Table], server: &Server, options: &SetupOptions
         )];
     }
     let mut findings = identities(tables, options.operations, Level::Refusal);
+    if server.version >= 180_000 && (options.operations.update || options.operations.delete) {
+        findings.extend(tables.iter().filter_map(generated_identity));
+    }
     let foreign: Vec<String> = tables
         .iter()
         .filter(|table| table.is_root && !table.owned)
@@ -414,6 +440,27 @@ pub fn new_publication(tables: &[Table], server: &Server, options: &SetupOptions
         ));
     }
     findings
+}
+
+/// From Postgres 18 on an identity must not have generated columns that are not published (H20).
+fn generated_identity(table: &Table) -> Option<Finding> {
+    (table.kind == 'r' && table.generated_identity == Some(true)).then(|| {
+        Finding::refusal(
+            "replica_identity",
+            format!(
+                "replica identity {} of {} has a generated column: publishing its UPDATE and \
+                 DELETE without that would make these fail in the application",
+                table.identity_name(),
+                table.table
+            ),
+            "a replica identity of columns that are published",
+            format!(
+                "ALTER TABLE {} REPLICA IDENTITY USING INDEX one without it; or, for a stored \
+                 column, make the publication by hand WITH (publish_generated_columns = stored)",
+                quoted(&table.table)
+            ),
+        )
+    })
 }
 
 /// Whether changes of partitions have to come under the name of their root.
@@ -442,7 +489,8 @@ pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) 
     let generated = list(&|column| column.generated);
     if options.decoder == Decoder::PgOutput && !generated.is_empty() {
         let fix = if server.version >= 180_000 {
-            "the publication's publish_generated_columns = stored adds stored ones"
+            "the publication's publish_generated_columns = stored adds stored ones; while one is \
+             left out, REPLICA IDENTITY FULL makes UPDATE and DELETE fail"
         } else {
             "compute them downstream, or use columns filled by a trigger"
         };

@@ -108,7 +108,15 @@ pub fn tables(which: Which<'_>) -> String {
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary \
          AND i.indimmediate AND i.indisvalid) AS has_key, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
-         AND i.indisreplident AND i.indisvalid) AS has_index \
+         AND i.indisreplident AND i.indisvalid) AS has_index, \
+         (SELECT pg_catalog.string_agg(h.inhrelid::pg_catalog.regclass::pg_catalog.text, ', ') \
+         FROM pg_catalog.pg_inherits h WHERE h.inhparent = c.oid AND c.relkind = 'r' \
+         AND h.inhrelid NOT IN (SELECT root FROM asked)) AS children, \
+         (SELECT pg_catalog.bool_or(c.relreplident = 'f' OR EXISTS (SELECT FROM \
+         pg_catalog.pg_index i WHERE i.indrelid = c.oid AND a.attnum = ANY (i.indkey) \
+         AND (i.indisreplident OR i.indisprimary AND c.relreplident = 'd'))) \
+         FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attgenerated <> '' \
+         AND NOT a.attisdropped) AS generated_identity \
          FROM parts p JOIN pg_catalog.pg_class c ON c.oid = p.relid \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_class r ON r.oid = p.root \
@@ -138,7 +146,8 @@ pub fn columns(which: Which<'_>) -> String {
     )
 }
 
-/// Makes a publication of these tables.
+/// Makes a publication of these tables and their partitions. Not of tables that inherit from them:
+/// those have no key of their parent, and their UPDATE would begin to fail (H20).
 pub fn create_publication(
     name: &str,
     tables: &[TableName],
@@ -147,7 +156,7 @@ pub fn create_publication(
 ) -> String {
     let tables: Vec<String> = tables
         .iter()
-        .map(|t| format!("{}.{}", quote_identifier(&t.schema), quote_identifier(&t.name)))
+        .map(|t| format!("ONLY {}.{}", quote_identifier(&t.schema), quote_identifier(&t.name)))
         .collect();
     let wanted = [
         (operations.insert, "insert"),

@@ -84,8 +84,8 @@ fn a_first_start_makes_the_publication_then_the_slot_and_saves_its_point() {
     assert_eq!(
         fake.changes(),
         [
-            "CREATE PUBLICATION \"pub\" FOR TABLE \"public\".\"orders\" WITH (publish = 'insert, \
-             update, delete, truncate')",
+            "CREATE PUBLICATION \"pub\" FOR TABLE ONLY \"public\".\"orders\" WITH (publish = \
+             'insert, update, delete, truncate')",
             "CREATE_REPLICATION_SLOT \"slot\" LOGICAL \"pgoutput\" (SNAPSHOT 'nothing')",
         ]
     );
@@ -291,11 +291,9 @@ fn names_cannot_leave_their_quotes() {
         set(&mut fake.tables[0], name, value);
     }
     let done = ready(fake.run(odd));
-    assert!(
-        fake.changes()[0].starts_with(
-            "CREATE PUBLICATION \"My,Pub\"\"x'\" FOR TABLE \"a.b\".\"we\"\"ird'\" WITH"
-        )
-    );
+    assert!(fake.changes()[0].starts_with(
+        "CREATE PUBLICATION \"My,Pub\"\"x'\" FOR TABLE ONLY \"a.b\".\"we\"\"ird'\" WITH"
+    ));
     assert!(done.start_sql.contains("\"publication_names\" '\"My,Pub\"\"x''\"'"));
     let asked = fake.asked.iter().map(|ask| ask.sql.as_str());
     assert!(asked.clone().any(|sql| sql.contains("pubname IN ('My,Pub\"x''')")));
