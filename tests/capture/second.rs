@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tidegate::config::{Decoder, Operations, Tables};
 use tidegate::ingest::postgres_cdc::{Item, Op, Position, Spill, Stream, StreamOptions};
+use tidegate::loopback::faults::{Fault, Scope};
 use tidegate::pg_wire::frame::Messages;
 use tidegate::pg_wire::{Lsn, replication};
 use tidegate::shard::driver::runtime::IoDriver;
@@ -267,5 +268,32 @@ fn an_identity_with_a_generated_column_is_not_published_without_it_h20() {
     let mut daemon = stage.streaming();
     stage.pg.sql("update orders set kind = 'c'");
     assert_eq!(data(&stage.wait_for(&mut daemon, "c", 1)[0])["twice"], 2);
+    daemon.stop();
+}
+
+#[test]
+fn a_transaction_that_is_read_slowly_outlasts_the_roles_transaction_timeout() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let source = "tables = [\"public.orders\"]\nstream = \"$stream\"\ntopic = \"all\"\n\
+                  max_batch_bytes = \"64KiB\"\nmax_in_flight_batches = 1\n";
+    let stage = Stage::on(pg, ORDERS, source);
+    let Some(control) = stage.switches("transaction_timeout") else { return };
+    stage.pg.sql(
+        "create role reader superuser login; alter role reader set transaction_timeout = '1s'",
+    );
+    let connection = stage.pg.url_of("reader", None, "postgres");
+    let stage = Stage { connection, cluster: "request_timeout = \"30s\"".to_owned(), ..stage };
+    let mut daemon = stage.streaming();
+    control.fault_once(Fault::HoldReply, Scope::sends());
+    // More than both sockets hold.
+    stage
+        .pg
+        .sql("insert into orders select n, '', repeat('x', 1000) from generate_series(1, 20000) n");
+    stage.wait_for(&mut daemon, "all", 1);
+    std::thread::sleep(Duration::from_secs(2));
+    control.release_held();
+    stage.wait_confirmed(&mut daemon);
+    assert!(!stage.pg.log().contains("transaction timeout"), "{}", stage.pg.log());
+    assert_eq!(stage.pair.down.total(&stage.topic("all"), 1), 20_000);
     daemon.stop();
 }

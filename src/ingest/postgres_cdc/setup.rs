@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use super::position::{Timelines, config_hash};
 use crate::config::{Decoder, TableName, Tables};
-use crate::pg_wire::query::{Rows, quote_literal};
+use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
     Identity, SlotCreated, SlotOptions, create_slot_sql, identify_system, read_timeline_history,
     start_replication_sql, timeline_history_sql,
@@ -43,10 +43,6 @@ pub use resume::{Gap, Saved};
 pub use step::{Ask, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, Trouble, of_notice, of_passing_login, of_stream_error};
 pub use watch::{Watch, watch_sql};
-
-/// Encoding of a database that does not know what its bytes mean. As UTF8 the server would refuse
-/// the first row that is none, again and again; as this it sends what it has.
-const PLAIN: &str = "SQL_ASCII";
 
 /// The machine.
 #[derive(Debug)]
@@ -70,7 +66,7 @@ pub struct Setup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Server,
-    Encoding,
+    Settings,
     Identify,
     History,
     Slot,
@@ -159,7 +155,7 @@ impl Setup {
         };
         match self.state {
             State::Server => self.on_server(&rows),
-            State::Encoding => Ok(self.ask(State::Identify)),
+            State::Settings => Ok(self.ask(State::Identify)),
             State::Identify => self.on_identity(&rows),
             State::History => self.on_history(&rows),
             State::Slot => self.on_slot(&rows),
@@ -176,10 +172,10 @@ impl Setup {
     fn on_server(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         let server = Server::read(rows)?;
         let found = judge::server(&server, &self.options);
-        let plain = server.encoding == PLAIN && !self.options.check;
+        let is_set = self.options.check || sql::settings(&server).is_empty();
         self.server = Some(server);
         self.note(found)?;
-        Ok(self.ask(if plain { State::Encoding } else { State::Identify }))
+        Ok(self.ask(if is_set { State::Identify } else { State::Settings }))
     }
 
     fn on_identity(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
@@ -462,7 +458,7 @@ impl Setup {
     fn ask(&mut self, state: State) -> Step {
         self.state = state;
         let (on, within) = match state {
-            State::Encoding | State::Identify | State::History => (Session::Replication, None),
+            State::Settings | State::Identify | State::History => (Session::Replication, None),
             State::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
             _ => (Session::Query, None),
         };
@@ -480,7 +476,7 @@ impl Setup {
         };
         match state {
             State::Server | State::Done => sql::SERVER.to_owned(),
-            State::Encoding => format!("SET client_encoding TO {}", quote_literal(PLAIN)),
+            State::Settings => self.server.as_ref().map(sql::settings).unwrap_or_default(),
             State::Identify => identify_system().to_owned(),
             State::History => timeline_history_sql(self.timelines.current()),
             State::Slot => sql::slot(&options.slot, version),
@@ -505,7 +501,7 @@ impl Setup {
     fn doing(&self) -> &'static str {
         match self.state {
             State::Server => "asking about the server",
-            State::Encoding => "setting client_encoding",
+            State::Settings => "setting the session up",
             State::Identify => "IDENTIFY_SYSTEM",
             State::History => "TIMELINE_HISTORY",
             State::Slot => "asking about the slot",

@@ -233,7 +233,7 @@ impl Fake {
                 let columns = ["systemid", "timeline", "xlogpos", "dbname"];
                 one(&columns, &[&self.system_id.to_string(), &timeline, &end, "shop"])
             }
-            (Session::Replication, "SET client_encoding TO 'SQL_ASCII'") => Ok(Vec::new()),
+            (Session::Replication, sql) if sql.starts_with("SET ") => Ok(Vec::new()),
             (Session::Replication, sql) if sql.starts_with("TIMELINE_HISTORY") => {
                 let content = self.history.clone()?;
                 one(&["filename", "content"], &["00000002.history", &content])

@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use super::facts::Server;
 use crate::batch::KnownTable;
 use crate::config::{Operations, TableName};
 use crate::pg_wire::query::{quote_identifier, quote_literal};
@@ -22,6 +23,19 @@ pub const SERVER: &str = "SELECT \
     pg_catalog.pg_is_in_recovery() AS standby, \
     pg_catalog.current_setting('server_encoding') AS encoding, \
     pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE') AS may_create";
+
+/// Settings of the session that streams which depend on the server, so that no start-up message
+/// can have them. Empty if there are none.
+pub fn settings(server: &Server) -> String {
+    let settings = [
+        // As UTF8 the server would refuse the first row that is none, again and again.
+        (server.encoding == "SQL_ASCII", "SET client_encoding TO 'SQL_ASCII'"),
+        // A transaction is decoded inside one, which lasts for as long as we take to read it.
+        (server.version >= 170_000, "SET transaction_timeout TO 0"),
+    ];
+    let needed = settings.into_iter().filter_map(|(is_needed, sql)| is_needed.then_some(sql));
+    needed.collect::<Vec<_>>().join("; ")
+}
 
 /// About one slot. No row if there is none.
 pub fn slot(name: &str, version: u32) -> String {
