@@ -101,6 +101,13 @@ fn partitions_arrive_as_their_root_also_new_ones_h18() {
     // A row that moves to another partition is deleted there and inserted here.
     let got = tape.play("update orders set month = 2 where id = 1", 2);
     assert_eq!(ops(&got), "DI");
+    // The key of a leaf without FULL comes as if it were the whole old row.
+    let change = format!(
+        "update orders set note = {BIG} where id = 2; update orders set id = 9 where id = 2"
+    );
+    let got = tape.play(&change, 2);
+    assert_eq!(data(&got[1]), &json!({"id": 9, "month": 2}));
+    assert_eq!(got[1].payload["unchanged"], json!(["note"]));
     let got = tape.play("truncate orders", 1);
     assert_eq!((ops(&got).as_str(), got[0].text("table")), ("T", "public.orders"));
     tape.end();

@@ -283,7 +283,7 @@ impl Envelope {
                 }
                 _ if image == Image::Old(OldKind::Key) && !column.key => None,
                 (Some(Column::Unchanged), _) if image == Image::New => {
-                    let old = row.old_value(index);
+                    let old = row.unchanged_value(index);
                     written.unchanged |= old.is_none();
                     old
                 }
@@ -391,7 +391,7 @@ fn unchanged(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
     let Some(new) = row.new else { return };
     let start = out.len();
     for (index, (value, column)) in new.iter().zip(&row.relation.columns).enumerate() {
-        let known = value != Column::Unchanged || row.old_value(index).is_some();
+        let known = value != Column::Unchanged || row.unchanged_value(index).is_some();
         if known || strip.contains(&index) {
             continue;
         }

@@ -89,11 +89,17 @@ impl<'a> Row<'_, 'a> {
     pub fn column(&self, index: usize) -> Option<Column<'a>> {
         match self.new {
             Some(new) => match new.nth(index)? {
-                Column::Unchanged => self.old_value(index).or(Some(Column::Unchanged)),
+                Column::Unchanged => self.unchanged_value(index).or(Some(Column::Unchanged)),
                 known => Some(known),
             },
             None => self.old_value(index),
         }
+    }
+
+    /// What the old row supplies for a large value that did not change. That is never NULL, which
+    /// is how a partition's key-only row looks below a root with REPLICA IDENTITY FULL.
+    pub fn unchanged_value(&self, index: usize) -> Option<Column<'a>> {
+        self.old_value(index).filter(|column| *column != Column::Null)
     }
 
     /// A column of the old row if that was supplied: of a key tuple, only the key's columns.

@@ -53,7 +53,7 @@ fn object_least<'a>(row: &Row<'_, 'a>, tuple: Tuple<'a>, strip: &[usize]) -> usi
     let columns = tuple.iter().zip(&row.relation.columns).enumerate();
     let kept = columns.filter(|(index, _)| !strip.contains(index));
     let sent = |index, value| match value {
-        Column::Unchanged => row.old_value(index).unwrap_or(value),
+        Column::Unchanged => row.unchanged_value(index).unwrap_or(value),
         value => value,
     };
     kept.map(|(index, (value, column))| json_least(column.form, sent(index, value))).sum()
