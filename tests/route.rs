@@ -113,6 +113,7 @@ fn a_table_with_a_destination_of_its_own_says_so() {
     assert!(ran.out.contains("by_table sends public.orders to commerce/orders"), "{}", ran.out);
     let ran = explain("sold", r#"{"tenant": null}"#, &[]);
     assert!(ran.out.contains("public.sold is not in tables"), "{}", ran.out);
+    assert!(ran.out.contains("not_captured"), "{}", ran.out);
     assert!(ran.out.contains("destination: default/events.unknown"), "{}", ran.out);
 }
 

@@ -43,8 +43,8 @@ impl Columns for Row {
     }
 }
 
-/// Explains a row of `table`, given as a JSON object; `key` names its key columns. The error says
-/// what is wrong with the row.
+/// Explains a row of `table`, given as a JSON object; `key` names its key columns in the table's
+/// order. The error says what is wrong with the row.
 pub fn explain(
     plan: &Arc<CapturePlan>,
     table: &TableName,
@@ -58,9 +58,11 @@ pub fn explain(
             "key column {missing:?} is not in the row; add it, null if it is NULL"
         ));
     }
+    // The order of the key's columns counts, and a JSON object has none.
+    let others = members.keys().filter(|name| !key.contains(name));
     let columns: Vec<(&str, bool)> =
-        members.keys().map(|name| (name.as_str(), key.contains(name))).collect();
-    let texts = members.values().map(text_of).collect();
+        key.iter().chain(others).map(|name| (name.as_str(), key.contains(name))).collect();
+    let texts = columns.iter().map(|(name, _)| text_of(&members[*name])).collect();
     let row = Row { texts };
     let routing = &plan.routing;
     let mut known = Destinations::new(routing.admission.max_destinations, routing.breaker);
@@ -69,7 +71,8 @@ pub fn explain(
         .bind(&mut known, &table.schema, &table.name, &columns)
         .map_err(|error| error.to_string())?;
     let mut why = Vec::new();
-    if !plan.tables.includes(&table.schema, &table.name) {
+    let is_captured = plan.tables.includes(&table.schema, &table.name);
+    if !is_captured {
         why.push(format!("{table} is not in tables: its changes are not captured at all"));
     }
     let value = |name: &str| {
@@ -81,7 +84,8 @@ pub fn explain(
     let partitions = routing.topic_defaults.partitions_count;
     let partition = partition(plan, bound.wish(&row), partitions, key, &mut why);
     let outside = partition.is_some_and(|id| id >= partitions);
-    let (verdict, reason) = verdict(plan, routed, outside);
+    let (verdict, reason) =
+        if is_captured { verdict(plan, routed, outside) } else { ("drop", Some("not_captured")) };
     let stripped = bound.stripped().iter().filter_map(|index| columns.get(*index));
     let dead_letter = routing.admission.dead_letter.clone();
     why.push(verdict_words(verdict, reason));
@@ -252,6 +256,7 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "denylist" => "the denylist names the destination",
         "invalid_name" => "Iggy has no stream or topic of that name",
         "partition_id_out_of_range" => "the topic has no such partition",
+        "not_captured" => return "all that would hold if the table were captured".to_owned(),
         "cap" => "max_destinations is reached",
         _ => "nothing names a destination",
     };
@@ -309,6 +314,20 @@ mod tests {
         let seen = explained(&plan, "orders", row, &[]);
         assert_eq!(shown(&seen), ("commerce/orders".into(), Some(3), "send", ""));
         assert!(seen.why[0].contains("by_table sends public.orders"), "{:?}", seen.why);
+    }
+
+    #[test]
+    fn the_columns_of_a_key_count_in_the_order_they_are_named_in() {
+        let plan = routed(
+            "partition_by = \"identity\"\n[sources.shop.routing.topic_defaults]\n\
+             partitions_count = 1000",
+        );
+        for (key, texts) in [(["tenant", "id"], ["t", "1"]), (["id", "tenant"], ["1", "t"])] {
+            let texts = texts.iter().map(|text| Some(text.as_bytes()));
+            let Wish::Hash(hash) = crate::fanout::partition::identity(2, texts) else { panic!() };
+            let seen = explained(&plan, "events", r#"{"id": 1, "tenant": "t"}"#, &key);
+            assert_eq!(seen.partition, Some(hash % 1000));
+        }
     }
 
     #[test]
