@@ -24,6 +24,7 @@ pub(super) const KEYS: &[&str] = &[
     "to",
     "connection",
     "password",
+    "allow_cleartext_password",
     "slot",
     "publication",
     "tables",
@@ -201,7 +202,9 @@ fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
         let advice = "correct the connection, or what it names";
         section.warn("connection", words(warning.clone(), "nothing odd about it", advice));
     }
-    Some(plan)
+    let cleartext_allowed_without_tls =
+        section.boolean("allow_cleartext_password").unwrap_or(false);
+    Some(PostgresPlan { cleartext_allowed_without_tls, ..plan })
 }
 
 /// Slot and publication.

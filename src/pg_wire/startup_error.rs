@@ -132,7 +132,8 @@ impl StartupError {
             }
             StartupError::NotPostgres { .. } => "check host and port: this is not Postgres",
             StartupError::CleartextWithoutTls => {
-                "use TLS (sslmode=verify-full), or scram-sha-256 in the server's pg_hba.conf"
+                "use TLS (sslmode=verify-full), or scram-sha-256 in the server's pg_hba.conf; \
+                 on a network that nobody else reads, allow_cleartext_password = true"
             }
             StartupError::PasswordMissing { .. } => {
                 "set password = \"${file:/path}\" or \"${env:NAME}\", or name a passfile"

@@ -200,3 +200,16 @@ fn the_password_comes_from_the_matching_line_of_the_file_that_the_environment_na
     assert!(!daemon.lines().join("\n").contains("hunter2"), "a secret is shown");
     daemon.stop();
 }
+
+#[test]
+fn a_password_goes_in_clear_without_tls_only_if_that_is_allowed_p9() {
+    let mut stage = Stage::new(ORDERS, &format!("password = \"open sesame\"\n{BOUND}"));
+    stage.pg.sql("create role reader superuser login password 'open sesame'");
+    stage.pg.set_hba(&["host all reader 127.0.0.1/32 password"]);
+    stage.connection = stage.pg.url_of("reader", None, "postgres");
+    let mut daemon = stage.start();
+    stage.degraded(&mut daemon, "shop", &["login_refused", "allow_cleartext_password"]);
+    daemon.stop();
+    stage.source.insert_str(0, "allow_cleartext_password = true\n");
+    stage.streaming().stop();
+}

@@ -70,7 +70,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("krbsrvname", "remove it; GSSAPI is not available"),
     ("options", "remove it; the session's settings are fixed so that values keep their form"),
     ("replication", "remove it; it is set where it is needed"),
-    ("require_auth", "remove it; a password in clear is sent over TLS only"),
+    ("require_auth", "remove it; a password in clear needs TLS or allow_cleartext_password"),
     ("requirepeer", "remove it; protect the socket by the rights of its directory"),
     ("service", "write the parameters of the service here"),
     ("servicefile", "write the parameters of the service here"),
