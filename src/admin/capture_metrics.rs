@@ -8,7 +8,7 @@ use std::fmt;
 use super::board::{CaptureView, View};
 use super::capture::unmatched;
 use super::metrics::{Family, Out};
-use crate::shard::snapshot::{CaptureSnapshot, Latency, Rejection, Watch};
+use crate::shard::snapshot::{CaptureSnapshot, Latency, Rejection, Stages, Watch};
 use crate::time::Now;
 
 /// The states that Postgres knows; none is 1 while the slot keeps no log.
@@ -85,6 +85,14 @@ fn encode_progress(captures: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Re
     for (name, help, of) in gauges {
         out.gauge(name, help, captures.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
     }
+    let stages = captures.iter().flat_map(|(key, capture)| {
+        let Stages { read, send, save } = &capture.snapshot.stages;
+        [("read", read), ("send", send), ("save", save)].map(|(stage, latency)| {
+            ([("source", *key), ("stage", stage)], latency.sum.as_secs_f64(), buckets(latency))
+        })
+    });
+    let help = "From commit to batch (read), from batch to acks (send), and of a save";
+    out.histogram("tidegate_capture_stage_seconds", help, stages)?;
     let waits = captures.iter().map(|(key, capture)| {
         let since = capture.waiting_since.map(|since| now.mono.since(since.mono));
         (source(key), since.unwrap_or_default().as_secs_f64())

@@ -133,6 +133,7 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         },
         without_payload: 17,
         odd_values: 18,
+        stages: Default::default(),
         outlet: OutletCounters {
             routed: 498,
             destinations: 2,

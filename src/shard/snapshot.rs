@@ -87,6 +87,17 @@ pub struct ShardSnapshot {
     pub captures: Vec<CaptureSnapshot>,
 }
 
+/// How long the stages of a capture took, since this start (T1).
+#[derive(Clone, Debug, Default)]
+pub struct Stages {
+    /// From the commit of a batch's last row, by the server's clock, until the batch is closed.
+    pub read: Latency,
+    /// From then until the position passes it.
+    pub send: Latency,
+    /// One save of the position.
+    pub save: Latency,
+}
+
 /// One capture at one moment. Positions are LSNs.
 #[derive(Clone, Debug)]
 pub struct CaptureSnapshot {
@@ -132,6 +143,8 @@ pub struct CaptureSnapshot {
     pub without_payload: u64,
     /// Values sent as the server's text for want of the form of their type, since this start.
     pub odd_values: u64,
+    /// How long things took.
+    pub stages: Stages,
     /// Messages by what became of them, since this start.
     pub outlet: OutletCounters,
     /// Every destination, refused ones included.

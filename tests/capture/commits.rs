@@ -164,6 +164,29 @@ fn nothing_is_confirmed_before_the_directory_is_synced_h38() {
 }
 
 #[test]
+fn a_save_that_does_not_end_is_a_stall_and_is_in_the_latencies_c3() {
+    let stage = one_shard(&format!("{BOUND}degraded_after = \"500ms\""));
+    let flag = stage.home.path().join("flag");
+    let fault = format!("sync:pause=4000:times=1:while={}", flag.display());
+    let mut daemon = stage.streaming_with(1, &rules(&fault));
+    stage.running(&mut daemon, "shop");
+    fs::write(&flag, "").expect("a flag");
+    insert(&stage, 1..=1);
+    stage.degraded(&mut daemon, "shop", &["stalled", "state_dir"]);
+    stage.running(&mut daemon, "shop");
+    let (_, metrics) = daemon.get("/metrics").expect("metrics");
+    let value = |part: &str, stage: &str| -> f64 {
+        let name =
+            format!("tidegate_capture_stage_seconds_{part}{{source=\"shop\",stage=\"{stage}\"}} ");
+        let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
+        value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name}\n{metrics}"))
+    };
+    assert_eq!([value("count", "read"), value("count", "send")], [1.0; 2]);
+    assert!(value("sum", "save") >= 3.9 && value("sum", "read") < 60.0, "{metrics}");
+    daemon.stop();
+}
+
+#[test]
 fn a_full_disk_pauses_the_flow_confirms_nothing_and_ends_by_itself_h39() {
     let stage = one_shard(BOUND);
     stage.pg.set("wal_sender_timeout", "3s");

@@ -67,7 +67,8 @@ impl Latency {
     /// Upper bounds, milliseconds.
     pub const BOUNDS_MS: [u64; 9] = [5, 10, 25, 50, 100, 250, 1_000, 5_000, 30_000];
 
-    pub(super) fn add(&mut self, took: Duration) {
+    /// Counts one more.
+    pub fn add(&mut self, took: Duration) {
         let fits = |bound: &u64| took <= Duration::from_millis(*bound);
         let place = Latency::BOUNDS_MS.iter().position(fits);
         self.counts[place.unwrap_or(Latency::BOUNDS_MS.len())] += 1;

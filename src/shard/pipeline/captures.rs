@@ -126,13 +126,14 @@ fn lane(generation: u64) -> Lane {
 
 /// What a save that begins now holds of each capture.
 pub(super) fn saving(
+    now: Now,
     captures: &mut BTreeMap<FeedId, Capture>,
     ids: &[FeedId],
 ) -> Vec<(FeedId, u64)> {
     let mut positions = Vec::new();
     for id in ids {
         if let Some(capture) = captures.get_mut(id).filter(|capture| capture.started) {
-            positions.push((*id, capture.saving()));
+            positions.push((*id, capture.saving(now.mono)));
         }
     }
     positions

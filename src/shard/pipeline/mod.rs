@@ -508,7 +508,7 @@ impl Pipeline {
             let captures = &mut self.captures;
             let positions = || {
                 let feeds = started().map(|f| (f.spec.id, f.entry.position));
-                feeds.chain(captures::saving(captures, &source.feeds)).collect()
+                feeds.chain(captures::saving(now, captures, &source.feeds)).collect()
             };
             if let Some(generation) = source.lane.start(now.mono, positions) {
                 let carried = source.carried.iter().cloned();

@@ -368,6 +368,11 @@ impl Capture {
         if messages == 0 && !self.progress.is_behind(last) {
             return;
         }
+        let committed = self.intake.stream.as_ref().and_then(Stream::commit_time_us);
+        if let Some(committed) = committed.filter(|_| messages > 0) {
+            let age = ctx.now.wall.0.saturating_sub(u64::try_from(committed).unwrap_or(0));
+            self.progress.stages.read.add(Duration::from_micros(age));
+        }
         self.intake.looked_at = 0;
         self.intake.linger.closed(ctx.now.mono, self.sink.outlet.open_bytes());
         let batch = self.sink.outlet.close(ctx.now.mono);

@@ -12,6 +12,7 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::event::{Command, PgCommand, SaveError};
 use crate::shard::pipeline::feed::Ctx;
 use crate::shard::reason;
+use crate::shard::snapshot::Stages;
 use crate::statefile::{CaptureState, UnfinishedState};
 use crate::time::{Millis, Now};
 
@@ -21,6 +22,7 @@ const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 /// A batch on its way.
 struct Closed {
     batch: u64,
+    at: Millis,
     end: Position,
     /// Where the last transaction with rows in it begins, at the earliest.
     last_start: Lsn,
@@ -53,6 +55,9 @@ pub(super) struct Progress {
     pub failures: u32,
     pub durable: Position,
     pub config_hash: u64,
+    pub stages: Stages,
+    /// When the save began that has not ended.
+    pub saving_since: Option<Millis>,
     saving: Position,
     closed: VecDeque<Closed>,
     /// Position of the last batch, and transactions that ended since.
@@ -75,6 +80,8 @@ impl Progress {
             failures: 0,
             durable,
             config_hash: 0,
+            stages: Stages::default(),
+            saving_since: None,
             saving: durable,
             closed: VecDeque::new(),
             submitted: durable,
@@ -190,7 +197,7 @@ impl Progress {
         let transactions = std::mem::take(&mut self.transactions);
         self.submitted = end;
         let last_start = self.last_start;
-        self.closed.push_back(Closed { batch, end, last_start, messages, transactions });
+        self.closed.push_back(Closed { batch, at: now, end, last_start, messages, transactions });
     }
 
     /// No transaction ends between the last one and `to`. Of the one behind it rows may be on
@@ -261,7 +268,8 @@ impl Progress {
     }
 
     /// A save begins: what it holds.
-    pub fn saving(&mut self, entry: &CaptureState) -> u64 {
+    pub fn saving(&mut self, now: Millis, entry: &CaptureState) -> u64 {
+        self.saving_since = Some(now);
         self.saving = position_of(entry);
         self.saving.end_lsn.0
     }
@@ -274,6 +282,9 @@ impl Capture {
         let mut moved = None;
         while let Some(done) = self.progress.closed.pop_front_if(|done| done.batch < complete) {
             self.entry.counters.transactions += done.transactions;
+            if done.messages > 0 {
+                self.progress.stages.send.add(ctx.now.mono.since(done.at));
+            }
             moved = Some(done.end);
         }
         if let Some(end) = moved {
@@ -300,22 +311,26 @@ impl Capture {
     }
 
     /// A save begins: the position that it holds.
-    pub fn saving(&mut self) -> u64 {
+    pub fn saving(&mut self, now: Millis) -> u64 {
         if let Some(routed) = self.sink.rerouted() {
             self.entry.routed = routed;
         }
         self.meet_tables();
-        self.progress.saving(&self.entry)
+        self.progress.saving(now, &self.entry)
     }
 
     /// A save failed: nothing that it held may be relied on (S3).
     pub fn save_failed(&mut self, problem: &SaveError) {
+        self.progress.saving_since = None;
         self.error(problem.to_string());
         self.progress.failed();
     }
 
     /// What the save that began last holds is on disk.
     pub fn saved(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(since) = self.progress.saving_since.take() {
+            self.progress.stages.save.add(ctx.now.mono.since(since));
+        }
         self.progress.durable = self.progress.saving;
         let durable = self.progress.durable.end_lsn;
         let inside = !self.is_between();

@@ -1,5 +1,7 @@
 //! How a capture is, for status and metrics (C6, T1).
 
+use std::time::Duration;
+
 use super::{Capture, Stage};
 use crate::pg_wire::Lsn;
 use crate::shard::pipeline::feed::condition;
@@ -38,6 +40,7 @@ impl Capture {
             stream: self.intake.stream.as_ref().map(|stream| stream.counters()).unwrap_or_default(),
             without_payload: self.sink.without_payload,
             odd_values: self.sink.odd_values,
+            stages: self.progress.stages.clone(),
             outlet: self.sink.outlet.counters(),
             destinations: self.sink.outlet.destinations(),
             gaps: self.entry.gaps.clone(),
@@ -77,12 +80,24 @@ impl Capture {
             let detail = format!("nothing was acked for {seconds} s, {topic} is waited for");
             return self.since_moved(reason::STALLED, detail, now);
         }
-        self.condition.clone()
+        match self.progress.saving_since.map(|since| now.mono.since(since)) {
+            Some(took) if took > self.spec.plan.degraded_after => {
+                let seconds = took.as_secs();
+                let detail =
+                    format!("a save has not ended for {seconds} s, state_dir is waited for");
+                lasting(took, reason::STALLED, detail, now)
+            }
+            _ => self.condition.clone(),
+        }
     }
 
     fn since_moved(&self, reason: Reason, detail: String, now: Now) -> Condition {
-        let quiet = now.mono.since(self.progress.moved_at).as_micros();
-        let since = now.wall.0.saturating_sub(u64::try_from(quiet).unwrap_or(0));
-        Condition { since, ..condition(reason, detail, now) }
+        lasting(now.mono.since(self.progress.moved_at), reason, detail, now)
     }
+}
+
+/// A condition that began so long ago.
+fn lasting(span: Duration, reason: Reason, detail: String, now: Now) -> Condition {
+    let since = now.wall.0.saturating_sub(u64::try_from(span.as_micros()).unwrap_or(0));
+    Condition { since, ..condition(reason, detail, now) }
 }
