@@ -63,8 +63,8 @@ pub enum Written {
     Held(DestId),
     /// It fits no frame and was dropped.
     Dropped,
-    /// It fits no frame: its headers, with those of the reason, go to this destination.
-    DeadLetter(DestId),
+    /// It fits no frame, with so many bytes or more: a letter about it goes to this destination.
+    DeadLetter(DestId, usize),
 }
 
 /// A destination to look at.
@@ -239,7 +239,7 @@ impl Outlet {
                 Written::Held(dest)
             }
             Disposition::DeadLetter => match self.router.dead_letter() {
-                Some(dest) => Written::DeadLetter(dest),
+                Some(dest) => Written::DeadLetter(dest, size),
                 None => Written::Dropped,
             },
         }

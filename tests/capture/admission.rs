@@ -205,7 +205,9 @@ fn a_message_that_fits_no_frame_is_refused_before_it_is_sent() {
     assert_eq!(letters.len(), 1);
     assert_eq!(letters[0].text("tidegate_reason"), "too_large");
     assert_eq!(letters[0].text("tidegate_topic"), "events");
-    assert_eq!((letters[0].raw.as_slice(), letters[0].text("op")), (b"null".as_slice(), "I"));
+    assert_eq!((&*letters[0].raw, letters[0].text("op")), (&br#"{"id":2}"#[..], "I"));
+    let size: usize = letters[0].text("tidegate_size").parse().expect("bytes");
+    assert!((64 << 20..70_000_000).contains(&size), "{size}");
     daemon.stop();
 }
 

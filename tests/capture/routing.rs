@@ -343,7 +343,11 @@ fn a_row_without_a_payload_sends_nothing_and_blocks_nobody_h27() {
     let got = stage.wait_for(&mut daemon, "outbox", 3);
     let bodies: Vec<&[u8]> = got.iter().map(|message| &*message.raw).collect();
     assert_eq!(bodies, [b"one".as_slice(), b"four", b"\x00\xff"]);
-    stage.pg.sql("insert into outbox values (7, null)");
+    stage.pg.sql("delete from outbox where id = 1");
+    for words in ["is NULL", "is empty", "(DELETE in public.outbox)"] {
+        let is_it = |line: &&String| line.contains("without_payload") && line.contains(words);
+        eventually(limit(), words, || when(daemon.lines().iter().filter(is_it).count() == 1));
+    }
     stage.wait_confirmed_of(&mut daemon, "shop");
     assert_eq!(stage.got("outbox").len(), 3);
     stage.shows(&mut daemon, "shop", "running with 4 rows without payload", |source| {

@@ -30,6 +30,8 @@ use crate::pg_wire::value::{
 /// Kinds of header values.
 const KIND_STRING: u8 = 2;
 const KIND_UINT64: u8 = 12;
+/// Bytes of the values of a key that is still worth telling.
+const LARGEST_KEY: usize = 4096;
 
 /// What a message looks like.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +75,7 @@ pub enum Rendered {
         /// Bytes of the payload, at least.
         least: usize,
     },
-    /// There is nothing to send: Iggy takes no empty payload. Nothing was appended.
+    /// There is nothing to send: Iggy's SDK takes no empty payload. Nothing was appended.
     Nothing(NoPayload),
 }
 
@@ -90,15 +92,18 @@ pub enum NoPayload {
     NoRow,
 }
 
-impl NoPayload {
-    /// A word for counters.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            NoPayload::Null => "null",
-            NoPayload::Empty => "empty",
-            NoPayload::Unchanged => "unchanged",
-            NoPayload::NoRow => "no_row",
-        }
+impl std::fmt::Display for NoPayload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            NoPayload::Null => "its payload_column is NULL",
+            NoPayload::Empty => "its payload_column is empty",
+            NoPayload::Unchanged => {
+                "its payload_column is large and unchanged (REPLICA IDENTITY FULL supplies it)"
+            }
+            NoPayload::NoRow => {
+                "it does not carry payload_column (with REPLICA IDENTITY FULL a DELETE does)"
+            }
+        })
     }
 }
 
@@ -163,6 +168,25 @@ impl Envelope {
             }
         };
         Ok(Rendered::Payload { odd_values })
+    }
+
+    /// The columns that name a row, as a JSON object; `null` where they are not known or large.
+    pub fn key(&self, row: &Row<'_, '_>) -> Vec<u8> {
+        let size = |tuple: &Tuple<'_>| {
+            let keys = tuple.iter().zip(&row.relation.columns).filter(|(_, column)| column.key);
+            let sizes = keys.map(|(value, _)| match value {
+                Column::Text(bytes) | Column::Binary(bytes) => bytes.len(),
+                Column::Null | Column::Unchanged => 0,
+            });
+            sizes.sum::<usize>()
+        };
+        let tuple = row.new.or(row.old.map(|(_, old)| old));
+        let mut out = Vec::new();
+        match tuple.filter(|tuple| (1..=LARGEST_KEY).contains(&size(tuple))) {
+            Some(tuple) => _ = self.object(&mut out, row, tuple, Image::Old(OldKind::Key), &[]),
+            None => out.extend_from_slice(b"null"),
+        }
+        out
     }
 
     /// Appends the user headers of a row.

@@ -265,7 +265,7 @@ fn payload(envelope: &mut Envelope, case: &Case<'_>) -> Result<Vec<u8>, String> 
     let mut out = Vec::new();
     match envelope.render(&mut out, &case.row(&relations), &[]) {
         Ok(Rendered::Payload { .. }) => Ok(out),
-        Ok(Rendered::Nothing(why)) => Err(why.as_str().to_owned()),
+        Ok(Rendered::Nothing(why)) => Err(format!("{why:?}").to_lowercase()),
         Ok(Rendered::TooLarge { least }) => Err(format!("{least} bytes")),
         Err(error) => Err(error.to_string()),
     }
@@ -372,10 +372,10 @@ fn a_payload_column_without_a_value_sends_nothing_and_says_why() {
     assert_eq!(why("raw", PayloadFormat::Bytea), "null");
     assert_eq!(payload(&mut column("doc", PayloadFormat::JsonDirect), &case).unwrap(), b"null");
     let truncate = Case { op: Op::Truncate, new: None, old: None };
-    assert_eq!(payload(&mut column("raw", PayloadFormat::Bytea), &truncate).unwrap_err(), "no_row");
+    assert_eq!(payload(&mut column("raw", PayloadFormat::Bytea), &truncate).unwrap_err(), "norow");
     let key = full_row();
     let deleted = Case { op: Op::Delete, new: None, old: Some((OldKind::Key, &key)) };
-    assert_eq!(payload(&mut column("raw", PayloadFormat::Bytea), &deleted).unwrap_err(), "no_row");
+    assert_eq!(payload(&mut column("raw", PayloadFormat::Bytea), &deleted).unwrap_err(), "norow");
     let deleted = Case { op: Op::Delete, new: None, old: Some((OldKind::Full, &key)) };
     assert_eq!(payload(&mut column("raw", PayloadFormat::Bytea), &deleted).unwrap(), b"\x00\xff");
 }

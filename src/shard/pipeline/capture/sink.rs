@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, Decoder};
@@ -16,6 +16,8 @@ use crate::fanout::group::Label;
 use crate::fanout::outlet::{Outlet, Written};
 use crate::fanout::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
+use crate::iggy_wire::build::encode_header;
+use crate::ingest::postgres_cdc::envelope::NoPayload;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::{
@@ -46,8 +48,9 @@ pub(super) struct Sink {
     pub given_up: Option<Lsn>,
     /// The last row that was taken: its transaction and its number.
     pub last: Option<(TxHead, u64)>,
-    /// Rows without a payload, by `payload_column`: Iggy takes no empty message.
+    /// Rows without a payload, by `payload_column`, and the reasons that were told.
     pub without_payload: u64,
+    told: HashSet<NoPayload>,
     /// Values that went out as the server's text because they lack the form of their type.
     pub odd_values: u64,
     /// Of the log that is read.
@@ -90,6 +93,7 @@ impl Sink {
             given_up: None,
             last: None,
             without_payload: 0,
+            told: HashSet::new(),
             odd_values: 0,
             ids: RowIds::new(0, Timelines::only(0)),
         }
@@ -238,8 +242,8 @@ impl Sink {
                         self.odd_values += u64::from(odd_values)
                     }
                     Ok(Rendered::TooLarge { least }) => return Err(LeftOut::TooLarge(least)),
-                    Ok(Rendered::Nothing(_)) => return Err(LeftOut::Declined(None)),
-                    Err(error) => return Err(LeftOut::Declined(Some(error))),
+                    Ok(Rendered::Nothing(why)) => return Err(LeftOut::Declined(Ok(why))),
+                    Err(error) => return Err(LeftOut::Declined(Err(error))),
                 }
                 let payload_end = out.len();
                 self.envelope.headers(out, row);
@@ -250,8 +254,7 @@ impl Sink {
         match added {
             Ok(Written::Added) => {}
             Ok(written) => self.written(row, written),
-            Err(None) => self.without_payload += 1,
-            Err(Some(error)) => return Err(error.into()),
+            Err(declined) => self.pass_over(row, declined?),
         }
         Ok(())
     }
@@ -273,14 +276,26 @@ impl Sink {
         if let Written::Held(dest) = written {
             self.outlet.name_kept(dest, || place(row));
         }
-        if let Written::DeadLetter(letters) = written {
+        if let Written::DeadLetter(letters, size) = written {
             let label = self.label(row, letters, self.outlet.any_partition(letters));
             let mut headers = Vec::new();
             self.envelope.headers(&mut headers, row);
             headers.extend(self.dead_letter_headers(row, Reason::TooLarge));
-            // The payload is what did not fit; Iggy takes no empty one. A few hundred bytes of
-            // headers fit any frame.
-            let Ok(_) = self.outlet.add(label, copy_of(b"null", &headers));
+            encode_header(&mut headers, "tidegate_size", &size.to_string());
+            // A key and a few hundred bytes of headers fit any frame.
+            let Ok(_) = self.outlet.add(label, copy_of(&self.envelope.key(row), &headers));
+        }
+    }
+
+    /// Counts a row that has no message, and says once for each reason that there are such (G7).
+    #[cold]
+    fn pass_over(&mut self, row: &Row<'_, '_>, why: NoPayload) {
+        self.without_payload += 1;
+        if self.told.insert(why) {
+            self.outlet.tell(format!(
+                "without_payload: {} has no message, since {why}; further ones are only counted",
+                place(row)
+            ));
         }
     }
 }
