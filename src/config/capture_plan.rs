@@ -74,7 +74,8 @@ impl CapturePlan {
     }
 }
 
-/// How an upstream forgets what was read (C1).
+/// How an upstream forgets what was read (C1). Computed by code from the kind of source, never by
+/// configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceMode {
     /// It keeps everything until it is told.
