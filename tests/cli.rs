@@ -304,6 +304,7 @@ fn capture() -> CaptureState {
         }],
         last_abandon_at: 0,
         tables: Vec::new(),
+        destinations: Default::default(),
         routed: vec![RoutedTable {
             schema: "public".into(),
             name: "orders".into(),

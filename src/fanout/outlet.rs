@@ -92,6 +92,8 @@ pub struct Outlet {
     routed: u64,
     routed_bytes: u64,
     lost_tails: BTreeMap<DestId, Millis>,
+    /// Topics whose identity is news, and whether they were seen for the first time.
+    met: Vec<(DestId, bool)>,
 }
 
 impl Outlet {
@@ -125,6 +127,7 @@ impl Outlet {
             routed: 0,
             routed_bytes: 0,
             lost_tails: BTreeMap::new(),
+            met: Vec::new(),
             plan,
         }
     }

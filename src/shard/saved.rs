@@ -358,6 +358,7 @@ mod tests {
                 last_abandon_at: 0,
                 routed: Vec::new(),
                 tables: Vec::new(),
+                destinations: Default::default(),
             });
         }
         assert!(matches!(

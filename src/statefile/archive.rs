@@ -13,6 +13,20 @@ use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, To
 
 #[derive(Archive, Serialize)]
 pub(super) struct Body {
+    fourth: BodyV4,
+    /// Of each capture, in their order.
+    destinations: Vec<Vec<Destination>>,
+}
+
+#[derive(Archive, Serialize)]
+struct Destination {
+    topic: Topic,
+    created_at: u64,
+}
+
+/// The body of version 4, which did not know the destinations of captures.
+#[derive(Archive, Serialize)]
+pub(super) struct BodyV4 {
     third: BodyV3,
     /// Of each capture, in their order.
     tables: Vec<Vec<Table>>,
@@ -192,8 +206,17 @@ struct LsnHole {
 
 impl From<&SourceState> for Body {
     fn from(state: &SourceState) -> Body {
+        let one =
+            |(topic, at): (&TopicName, &u64)| Destination { topic: topic.into(), created_at: *at };
+        let all = |capture: &CaptureState| capture.destinations.iter().map(one).collect();
+        Body { fourth: BodyV4::from(state), destinations: state.captures.iter().map(all).collect() }
+    }
+}
+
+impl From<&SourceState> for BodyV4 {
+    fn from(state: &SourceState) -> BodyV4 {
         let tables = |capture: &CaptureState| capture.tables.iter().map(Table::from).collect();
-        Body { third: BodyV3::from(state), tables: state.captures.iter().map(tables).collect() }
+        BodyV4 { third: BodyV3::from(state), tables: state.captures.iter().map(tables).collect() }
     }
 }
 
@@ -357,6 +380,19 @@ impl From<&CaptureState> for Capture {
 
 impl ArchivedBody {
     pub(super) fn to_state(&self, generation: u64) -> SourceState {
+        let mut state = self.fourth.to_state(generation);
+        let one = |ArchivedDestination { topic, created_at }: &ArchivedDestination| {
+            (TopicName::new(&topic.stream, &topic.topic), created_at.to_native())
+        };
+        for (capture, all) in state.captures.iter_mut().zip(self.destinations.iter()) {
+            capture.destinations = all.iter().map(one).collect();
+        }
+        state
+    }
+}
+
+impl ArchivedBodyV4 {
+    pub(super) fn to_state(&self, generation: u64) -> SourceState {
         let mut state = self.third.to_state(generation);
         for (capture, tables) in state.captures.iter_mut().zip(self.tables.iter()) {
             capture.tables = tables.iter().map(ArchivedTable::to_table).collect();
@@ -460,6 +496,7 @@ impl ArchivedCapture {
             last_abandon_at: self.last_abandon_at.to_native(),
             routed: self.routed.iter().map(ArchivedRouted::to_table).collect(),
             tables: Vec::new(),
+            destinations: Default::default(),
         }
     }
 }

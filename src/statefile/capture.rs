@@ -3,9 +3,11 @@
 //! An LSN is a place in the write-ahead log of one (system identifier, timeline); both are kept,
 //! because the same number in another log means nothing. LSNs are plain `u64` here.
 
+use std::collections::BTreeMap;
+
 use super::MAX_GAPS;
 use super::format::Fault;
-use crate::batch::KnownTable;
+use crate::batch::{KnownTable, TopicName};
 
 /// One replication slot and where its copy stands.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,6 +46,10 @@ pub struct CaptureState {
     /// Tables that were captured, by their numbers: none is missed when it is renamed (P6). Empty
     /// in files older than version 4.
     pub tables: Vec<KnownTable>,
+    /// When each destination topic was created, microseconds since the Unix epoch, of at most
+    /// [`MAX_DESTINATIONS`]: one that is made anew is noticed, also after a restart (S5). Empty in
+    /// files older than version 5.
+    pub destinations: BTreeMap<TopicName, u64>,
 }
 
 /// A table and the columns of it that rows were routed by.
@@ -101,6 +107,8 @@ pub struct LsnGap {
     pub why: String,
 }
 
+/// Destinations whose identity is kept.
+pub const MAX_DESTINATIONS: usize = 4096;
 /// Tables whose routing columns are kept.
 pub const MAX_ROUTED: usize = 4096;
 /// Routing columns of one table: topic, stream and partition key, and those of other settings.
@@ -122,6 +130,17 @@ impl CaptureState {
         let end_lsn = self.end_lsn;
         self.unfinished.take_if(|next| next.final_lsn < end_lsn || next.ordinal == 0);
         self
+    }
+
+    /// Remembers when a destination was created, unless too many others are known. Gives the time
+    /// that was known before.
+    pub fn meet(&mut self, topic: &TopicName, created_at: u64) -> Option<u64> {
+        let has_room = self.destinations.len() < MAX_DESTINATIONS;
+        match self.destinations.get_mut(topic) {
+            Some(known) => Some(std::mem::replace(known, created_at)),
+            None if has_room => self.destinations.insert(topic.clone(), created_at),
+            None => None,
+        }
     }
 
     /// Remembers a gap and counts it; the oldest record makes room. An empty one holds its first

@@ -20,7 +20,9 @@ use rkyv::rancor;
 use rkyv::util::AlignedVec;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-use super::archive::{ArchivedBody, ArchivedBodyV1, ArchivedBodyV2, ArchivedBodyV3, Body};
+use super::archive::{
+    ArchivedBody, ArchivedBodyV1, ArchivedBodyV2, ArchivedBodyV3, ArchivedBodyV4, Body,
+};
 use super::inspect::{is_source_key, parse_file_name};
 use super::{FeedState, MAX_GAPS, SourceState, capture};
 
@@ -29,7 +31,7 @@ pub const BLOCK: usize = 4096;
 /// Bytes before the body.
 pub const HEADER_LEN: usize = 64;
 /// The version this program writes. It reads this one and all before it.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 /// The oldest version it reads: mirrors alone.
 pub const OLDEST_VERSION: u32 = 1;
 /// First bytes of a file. Not text, and a newline that text tools would change.
@@ -303,6 +305,10 @@ fn read_body(body: &[u8], header: &Header) -> Result<SourceState, Fault> {
             let archived = rkyv::access::<ArchivedBodyV3, rancor::Error>(aligned).map_err(bad)?;
             archived.to_state(generation)
         }
+        4 => {
+            let archived = rkyv::access::<ArchivedBodyV4, rancor::Error>(aligned).map_err(bad)?;
+            archived.to_state(generation)
+        }
         _ => {
             let archived = rkyv::access::<ArchivedBody, rancor::Error>(aligned).map_err(bad)?;
             archived.to_state(generation)
@@ -421,13 +427,15 @@ impl fmt::Display for Hex<'_> {
 mod tests {
     use super::super::archive::{BodyV1, BodyV2};
     use super::super::samples::{
-        any_state, full_capture, full_feed, full_state, mirror_state, second_state, third_state,
+        any_state, fourth_state, full_capture, full_feed, full_state, mirror_state, second_state,
+        third_state,
     };
     use super::*;
     use crate::batch::{DeltaPiece, Gap};
     use proptest::prelude::*;
 
-    const GOLDEN: &[u8] = include_bytes!("../../tests/golden/state/v4.state");
+    const GOLDEN: &[u8] = include_bytes!("../../tests/golden/state/v5.state");
+    const GOLDEN_V4: &[u8] = include_bytes!("../../tests/golden/state/v4.state");
     const GOLDEN_V3: &[u8] = include_bytes!("../../tests/golden/state/v3.state");
     const GOLDEN_V2: &[u8] = include_bytes!("../../tests/golden/state/v2.state");
     const GOLDEN_V1: &[u8] = include_bytes!("../../tests/golden/state/v1.state");
@@ -488,9 +496,14 @@ mod tests {
     }
 
     #[test]
-    fn version_4_files_stay_readable_and_writable() {
+    fn version_4_files_stay_readable() {
+        assert_eq!(decode(GOLDEN_V4, "orders.5.state").unwrap(), fourth_state());
+    }
+
+    #[test]
+    fn version_5_files_stay_readable_and_writable() {
         assert_eq!(decode(GOLDEN, "orders.5.state").unwrap(), full_state());
-        assert!(encode(&full_state()) == GOLDEN, "the bytes of version 4 changed: that needs a 5");
+        assert!(encode(&full_state()) == GOLDEN, "the bytes of version 5 changed: that needs a 6");
     }
 
     #[test]
@@ -579,12 +592,12 @@ mod tests {
 
     #[test]
     fn a_newer_version_is_named() {
-        let bytes = sealed(b"another layout", |h| h[8] = 5);
-        assert_eq!(fault(&bytes), Fault::NewerVersion { seen: 5, known: 4 });
+        let bytes = sealed(b"another layout", |h| h[8] = 6);
+        assert_eq!(fault(&bytes), Fault::NewerVersion { seen: 6, known: 5 });
         let text = decode(&bytes, "a.0.state").unwrap_err().to_string();
         assert_eq!(
             text,
-            "state file a.0.state: format version 5, this program reads versions 1 to 4; start the \
+            "state file a.0.state: format version 6, this program reads versions 1 to 5; start the \
              release that wrote it, or put back the file saved before the upgrade"
         );
     }

@@ -17,7 +17,8 @@ pub mod store;
 use crate::batch::{DeltaPiece, Fingerprint, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 
 pub use capture::{
-    CaptureCounters, CaptureState, LsnGap, MAX_ROUTED, MAX_WHY, RoutedTable, UnfinishedState,
+    CaptureCounters, CaptureState, LsnGap, MAX_DESTINATIONS, MAX_ROUTED, MAX_WHY, RoutedTable,
+    UnfinishedState,
 };
 
 /// All that one shard knows of one source; the content of one state file.

@@ -106,6 +106,7 @@ pub(super) fn full_capture() -> CaptureState {
             columns: vec!["region".into(), "tenant".into()],
         }],
         tables: known_tables(0x1_0000_0100),
+        destinations: [(TopicName::new("shop", "orders"), 1_700_000_000_000_009)].into(),
     }
 }
 
@@ -138,6 +139,7 @@ pub(super) fn fresh_capture() -> CaptureState {
         last_abandon_at: 0,
         routed: Vec::new(),
         tables: Vec::new(),
+        destinations: Default::default(),
         ..full_capture()
     }
 }
@@ -158,8 +160,15 @@ pub(super) fn second_state() -> SourceState {
 
 /// That of version 3.
 pub(super) fn third_state() -> SourceState {
-    let mut state = full_state();
+    let mut state = fourth_state();
     state.captures.iter_mut().for_each(|capture| capture.tables.clear());
+    state
+}
+
+/// That of version 4.
+pub(super) fn fourth_state() -> SourceState {
+    let mut state = full_state();
+    state.captures.iter_mut().for_each(|capture| capture.destinations.clear());
     state
 }
 
@@ -244,6 +253,9 @@ fn any_capture() -> impl Strategy<Value = CaptureState> {
                     last_abandon_at: at,
                     routed,
                     tables: known_tables(end).split_off(timeline as usize % 5),
+                    destinations: (0..timeline % 3)
+                        .map(|n| (TopicName::new("s", &n.to_string()), end))
+                        .collect(),
                 }
             },
         )

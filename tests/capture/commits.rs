@@ -442,3 +442,22 @@ fn a_destination_that_gives_out_an_offset_twice_has_lost_its_tail_and_that_is_sa
     stage.running(&mut daemon, "shop");
     daemon.stop();
 }
+
+#[test]
+fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once_s5() {
+    let stage = Stage::new(ORDERS, BOUND);
+    for (id, is_replaced) in [(1, false), (2, false), (3, true), (4, false)] {
+        if is_replaced {
+            stage.pair.down.delete_topic(&stage.topic("orders"));
+        }
+        let mut daemon = stage.streaming();
+        insert(&stage, id..=id);
+        stage.wait_confirmed_of(&mut daemon, "shop");
+        if is_replaced {
+            stage.degraded(&mut daemon, "shop", &["destination_lost_tail", "/orders"]);
+        }
+        assert_eq!(daemon.lines().iter().any(|line| line.contains("made anew")), is_replaced);
+        daemon.stop();
+    }
+    assert_eq!(row_ids(&stage.got("orders")), [3, 4]);
+}

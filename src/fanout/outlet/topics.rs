@@ -1,6 +1,7 @@
 //! Topics: looked up when a batch for them is closed, or at the start; made when missing (A5, A9).
 
 use super::{Ask, Notice, Outlet, Token, Wanted, recipe};
+use crate::batch::TopicName;
 use crate::config::RequireDurable;
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
@@ -103,17 +104,43 @@ impl Outlet {
         }
     }
 
+    /// Tells `meet` the creation time of each topic that was seen anew or for the first time; it
+    /// answers with the one that was known before this start (S5). Gives whether there were any.
+    pub fn compare_topics(
+        &mut self,
+        now: Millis,
+        mut meet: impl FnMut(&TopicName, u64) -> Option<u64>,
+    ) -> bool {
+        let has_news = !self.met.is_empty();
+        for (dest, is_first) in std::mem::take(&mut self.met) {
+            let record = self.table.at(dest);
+            let Some(created_at) = record.created_at else { continue };
+            if meet(&record.topic, created_at).is_some_and(|was| is_first && was != created_at) {
+                self.made_anew(now, dest);
+            }
+        }
+        has_news
+    }
+
+    fn made_anew(&mut self, now: Millis, dest: DestId) {
+        let record = self.table.at_mut(dest);
+        record.counters.lost_tails += 1;
+        let text = format!("topic {} was made anew: what it had acked is gone", record.topic);
+        record.last_error = Some(text.clone().into());
+        self.lost_tails.insert(dest, now);
+        self.lanes.forget_offsets(dest);
+        self.notices.push(Notice::Unusual(text));
+    }
+
     fn ready(&mut self, now: Millis, dest: DestId, facts: TopicFacts) {
         let record = self.table.at_mut(dest);
         let topic = record.topic.clone();
         let known = record.created_at.replace(facts.created_at);
+        if known != Some(facts.created_at) {
+            self.met.push((dest, known.is_none()));
+        }
         if known.is_some_and(|created_at| created_at != facts.created_at) {
-            record.counters.lost_tails += 1;
-            let text = format!("topic {topic} was made anew: what it had acked is gone");
-            record.last_error = Some(text.clone().into());
-            self.lost_tails.insert(dest, now);
-            self.lanes.forget_offsets(dest);
-            self.notices.push(Notice::Unusual(text));
+            self.made_anew(now, dest);
         }
         let require = self.plan.require_durable;
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {

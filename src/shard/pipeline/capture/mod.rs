@@ -286,5 +286,6 @@ fn fresh_entry(spec: &CaptureSpec) -> CaptureState {
         last_abandon_at: 0,
         routed: Vec::new(),
         tables: Vec::new(),
+        destinations: Default::default(),
     }
 }

@@ -92,6 +92,10 @@ impl Capture {
         let acked = self.sink.outlet.acked_so_far();
         self.entry.counters.messages += acked.0 - messages;
         self.entry.counters.bytes += acked.1 - bytes;
+        let meet = |topic: &_, created_at| self.entry.meet(topic, created_at);
+        if self.sink.outlet.compare_topics(ctx.now.mono, meet) && self.started {
+            self.touch(ctx);
+        }
         self.tell_notices(ctx);
     }
 

@@ -441,6 +441,7 @@ mod tests {
             last_abandon_at: 0,
             routed: Vec::new(),
             tables: Vec::new(),
+            destinations: Default::default(),
         };
         Progress::new(&entry, now)
     }
