@@ -12,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use iggy::prelude::*;
 use tidegate::batch::TopicName;
+use tidegate::config::KeyEncoding;
+use tidegate::fanout::partition::{Wish, among, wish};
 use tidegate::loopback::{Fault, Flavour, Restart, Scope, Server, ServerOptions};
 
 const STREAM: &str = "orders";
@@ -26,11 +28,12 @@ fn broker() -> Server {
 }
 
 async fn client(server: &Server) -> IggyClient {
-    let client = IggyClient::builder()
-        .with_tcp()
-        .with_server_address(server.address().to_string())
-        .build()
-        .expect("a client");
+    client_of(server.address().to_string()).await
+}
+
+async fn client_of(address: String) -> IggyClient {
+    let client =
+        IggyClient::builder().with_tcp().with_server_address(address).build().expect("a client");
     client.connect().await.expect("a connection");
     client
 }
@@ -385,4 +388,29 @@ async fn what_was_sent_one_by_one_reads_the_same_behind_a_mirror_m2_m16() {
         assert_eq!(told(there), told(here));
     }
     daemon.stop();
+}
+
+/// Against a real server where the environment names one.
+#[tokio::test]
+async fn a_key_falls_on_the_partition_that_the_server_chooses_r2() {
+    let pair = support::Pair::start();
+    let client = client_of(pair.down.address()).await;
+    client.login_user("iggy", "iggy").await.expect("a session");
+    for count in [3, 8, 13] {
+        let topic = support::unique_topic("keys");
+        pair.down.create_topic(&topic, count);
+        for n in 0..50u32 {
+            let (text, number) = ("ü".repeat(n as usize) + "k", n * 87_654_321);
+            for (encoding, text, key) in [
+                (KeyEncoding::Bytes, &text, Partitioning::messages_key_str(&text).expect("a key")),
+                (KeyEncoding::KeyU32, &number.to_string(), Partitioning::messages_key_u32(number)),
+            ] {
+                let Wish::Hash(hash) = wish(encoding, text.as_bytes()) else { panic!("{text}") };
+                let (stream, topic) = (id(&topic.stream), id(&topic.topic));
+                let sent = client.send_messages(&stream, &topic, &key, &mut messages(0, 1)).await;
+                let chosen = sent.expect("a confirmation").confirmations[0].partition_id;
+                assert_eq!(among(hash, count), chosen, "{text} among {count}");
+            }
+        }
+    }
 }

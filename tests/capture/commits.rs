@@ -461,3 +461,27 @@ fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once_s5() {
     }
     assert_eq!(row_ids(&stage.got("orders")), [3, 4]);
 }
+
+#[test]
+fn no_more_batches_are_out_than_may_be_c2() {
+    let mut stage = Stage::new(
+        ORDERS,
+        "tables = [\"public.orders\"]\nmax_in_flight_batches = 2\n[sources.shop.routing]\n\
+         topic_column = \"note\"\ndefault_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
+    );
+    let Some(control) = stage.switches("no_more_batches_are_out_than_may_be_c2") else { return };
+    stage.cluster = "request_timeout = \"30s\"".to_owned();
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into orders values (1, 'a'), (2, 'b'), (3, 'c')");
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    control.fault(Fault::HoldReply, Scope::sends(), Times::Next(2));
+    for (id, topic) in [(4, "a"), (5, "b")] {
+        stage.pg.sql(&format!("insert into orders values ({id}, '{topic}')"));
+        stage.wait_for(&mut daemon, topic, 2);
+    }
+    stage.pg.sql("insert into orders values (6, 'c')");
+    throughout(Duration::from_millis(1_500), "the third waits", || stage.got("c").len() == 1);
+    control.release_held();
+    stage.wait_for(&mut daemon, "c", 2);
+    daemon.stop();
+}

@@ -48,13 +48,13 @@ fn unanswered(test: &str, grace: &str) -> Option<(Stage, Control, Daemon)> {
 fn a_stop_waits_for_the_send_that_is_out_saves_it_and_repeats_nothing() {
     let test = "a_stop_waits_for_the_send_that_is_out_saves_it_and_repeats_nothing";
     let Some((stage, control, mut daemon)) = unanswered(test, "20s") else { return };
-    let end = stage.insert_lsn();
+    let commit: Lsn = stage.got("orders")[1].text("lsn").parse().expect("an LSN");
     ask_to_stop(&mut daemon);
     throughout(Duration::from_millis(400), "it waits", || daemon.try_wait().is_none());
     control.release_held();
     let ended = daemon.wait(Duration::from_secs(10)).expect("an end");
     assert!(ended.status.success(), "{}", ended.status);
-    assert!(stage.confirmed() >= end - 0x100, "{:X} {end:X}", stage.confirmed());
+    eventually(limit(), "the last status", || when(stage.confirmed() > commit.0));
     let mut daemon = stage.streaming();
     insert(&stage, 3);
     stage.wait_for(&mut daemon, "orders", 3);

@@ -149,7 +149,8 @@ fn numbers(stage: &Stage) -> Vec<u64> {
 
 #[test]
 fn a_long_transaction_over_a_slow_destination_keeps_its_connection_h11() {
-    let stage = Stage::new(TABLES, BOUND);
+    // So that reading stands still, and the server waits with its socket full.
+    let stage = Stage::new(TABLES, &format!("{BOUND}\nmax_in_flight_batches = 2"));
     let Some(down) = stage.pair.down.control() else {
         return skipped("a slow destination", "real servers have no fault switches");
     };
@@ -274,7 +275,7 @@ fn a_slot_in_other_hands_is_waited_for_and_its_reader_named() {
     let mut other = Daemon::start_written(&second, &[]);
     let source = stage.reason(&mut other, "capture_waiting");
     let detail = source["detail"].as_str().expect("text");
-    assert!(detail.contains(&pid) && detail.contains("tidegate"), "{detail}");
+    assert!(detail.contains(&pid) && detail.contains("127.0.0.1"), "{detail}");
     throughout(Duration::from_millis(500), "it is never taken", || walsender(&stage).1 == pid);
     first.stop();
     stage.reason(&mut other, "");

@@ -225,6 +225,21 @@ fn lose(stage: &Stage) {
 }
 
 #[test]
+fn a_slot_that_version_18_invalidated_is_told_with_the_servers_reason_h13() {
+    let Some(pg) = Postgres::start_second(&[("idle_replication_slot_timeout", "1s")]) else {
+        return;
+    };
+    let stage = Stage::on(pg, ORDERS, BOUND);
+    stage.pg.sql(&format!("create publication {SLOT} for table orders"));
+    stage.pg.sql(&format!("select pg_create_logical_replication_slot('{SLOT}', 'pgoutput')"));
+    eventually(limit(), "the slot to be invalid", || {
+        stage.pg.sql("select pg_logical_emit_message(false, 'filler', ''); checkpoint");
+        when(stage.pg.value("select count(invalidation_reason) from pg_replication_slots") == "1")
+    });
+    ends_with(&stage, &mut stage.start(), "slot_lost", &[SLOT, "idle_timeout"]);
+}
+
+#[test]
 fn a_slot_that_is_lost_while_it_is_read_ends_the_capture_h13() {
     let test = "a_slot_that_is_lost_while_it_is_read_ends_the_capture_h13";
     let stage = Stage::new(ORDERS, BOUND);
@@ -495,6 +510,10 @@ fn log_that_an_open_transaction_keeps_is_told_with_its_session() {
     eventually(limit(), "the session that keeps the log", || {
         let words = ["slot_wal_status", "oldest open transaction", &pid];
         when(daemon.lines().iter().any(|line| words.iter().all(|word| line.contains(word))))
+    });
+    stage.shows(&mut daemon, "shop", "keeping what is confirmed", |source| {
+        let bytes = |which| source["capture"]["wal"][which].as_u64();
+        bytes("retained_bytes") > Some(6 << 24) && bytes("unconfirmed_bytes") < Some(2 << 24)
     });
     older.sql("commit");
     stage.wait_for(&mut daemon, "orders", 8);

@@ -237,7 +237,7 @@ fn wait_confirmed(stage: &Stage, daemon: &mut Daemon) {
 fn committed_rows_survive_kills_restarts_and_cuts() {
     let test = "committed_rows_survive_kills_restarts_and_cuts";
     let mut rng = Rng::with_seed(seed(test));
-    let (kills, large) = if soak() { (200, 200_000) } else { (12, 20_000) };
+    let (kills, large) = (if soak() { 200 } else { 12 }, 200_000);
     let stage = both_sources();
     let Some(down) = stage.pair.down.control() else {
         return skipped(test, "real servers have no fault switches");
