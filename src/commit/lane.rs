@@ -86,6 +86,11 @@ impl Lane {
         }
     }
 
+    /// Another least time between saves that nobody waits for, from the last one on.
+    pub fn set_interval(&mut self, interval: Duration) {
+        self.interval = interval;
+    }
+
     /// A position moved.
     pub fn mark(&mut self) {
         self.dirty = true;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::stream::POSTGRES_EPOCH_US;
 
 /// Longest patience, µs.
-const LONGEST_US: i64 = 32_000;
+const LONGEST_US: i64 = 100_000;
 /// A shorter one is none, µs: rows that come thick gather so long anyway.
 const SHORTEST_US: i64 = 4_000;
 /// Patience is at most one part in so many of the age of the rows,
@@ -79,8 +79,8 @@ mod tests {
         assert_eq!(backlog.patience(0), Duration::ZERO, "not earned yet");
         let now = send_for(&mut backlog, now, 1_000_000);
         let aged = |age| backlog.patience(now + POSTGRES_EPOCH_US - age).as_millis();
-        assert_eq!([-5_000_000, 0, 100_000, 320_000, 60_000_000].map(aged), [0, 0, 0, 10, 32]);
-        for jump in [now + 50_000, now - 50_000, i64::MIN, i64::MAX] {
+        assert_eq!([-5_000_000, 0, 100_000, 320_000, 60_000_000].map(aged), [0, 0, 0, 10, 100]);
+        for jump in [now + LONGEST_US, now - LONGEST_US, i64::MIN, i64::MAX] {
             let mut backlog = backlog;
             backlog.sent(jump);
             assert_eq!(backlog.patience(i64::MIN), Duration::ZERO, "{jump}");
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn a_server_whose_socket_is_full_soon_waits_little() {
-        for room in (4_000..40_000).step_by(1_000) {
+        for room in (4_000..120_000).step_by(1_000) {
             let (mut backlog, mut now, mut waited) = (Backlog::default(), START, 0);
             for _ in 0..1_000 {
                 let pause = (backlog.patience(0).as_micros() as i64).max(SHORTEST_US);

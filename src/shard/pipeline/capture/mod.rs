@@ -173,6 +173,7 @@ impl Capture {
             _ => {}
         }
         self.flow(ctx);
+        self.pace_saves(ctx);
     }
 
     /// Everything that goes on in every stage: sends, look-ups, positions, then more to read.

@@ -19,6 +19,9 @@ use crate::time::{Millis, Now};
 /// 2000-01-01 in microseconds since 1970-01-01: Postgres counts from there.
 const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
+/// Saves of late rows may be so many times their patience apart.
+const PATIENCES_A_SAVE: u32 = 4;
+
 /// A batch on its way.
 struct Closed {
     batch: u64,
@@ -59,6 +62,8 @@ pub(super) struct Progress {
     /// When the save began that has not ended.
     pub saving_since: Option<Millis>,
     saving: Position,
+    /// Bytes that were acked when the last save began.
+    saved_bytes: u64,
     closed: VecDeque<Closed>,
     /// Position of the last batch, and transactions that ended since.
     submitted: Position,
@@ -83,6 +88,7 @@ impl Progress {
             stages: Stages::default(),
             saving_since: None,
             saving: durable,
+            saved_bytes: entry.counters.bytes,
             closed: VecDeque::new(),
             submitted: durable,
             transactions: 0,
@@ -269,7 +275,7 @@ impl Progress {
 
     /// A save begins: what it holds.
     pub fn saving(&mut self, now: Millis, entry: &CaptureState) -> u64 {
-        self.saving_since = Some(now);
+        (self.saving_since, self.saved_bytes) = (Some(now), entry.counters.bytes);
         self.saving = position_of(entry);
         self.saving.end_lsn.0
     }
@@ -292,6 +298,17 @@ impl Capture {
             self.touch(ctx);
             self.moved(ctx);
         }
+    }
+
+    /// Late rows share a save, for as long as a kill would repeat no more than may be in flight
+    /// (G2): what is acked and not saved counts as in flight.
+    pub(super) fn pace_saves(&self, ctx: &mut Ctx<'_>) {
+        let plan = &self.spec.plan;
+        let unsaved = self.entry.counters.bytes.saturating_sub(self.progress.saved_bytes);
+        let at_stake = unsaved + self.sink.outlet.pending_bytes() as u64;
+        let most = u64::from(plan.max_in_flight_batches) * u64::from(plan.max_batch_bytes);
+        let waits = at_stake < most && matches!(self.stage, Stage::Streaming);
+        ctx.lane.set_interval(self.patience() * if waits { PATIENCES_A_SAVE } else { 0 });
     }
 
     /// The position moved: whatever failed before is over.
