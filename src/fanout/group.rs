@@ -144,7 +144,10 @@ impl Groups {
             _ => self.turn_to(dest, slot(choice)),
         }
         let mut open = &mut self.open[self.current];
-        if !open.batch.takes(origin_us) {
+        // Rows that are told apart later would go partition by partition.
+        let parts = |last: &Wish| self.ordered && choice != KeyChoice::Later(*last);
+        let is_later = matches!(choice, KeyChoice::Later(_));
+        if !open.batch.takes(origin_us) || is_later && open.wishes.last().is_some_and(parts) {
             open = self.close_current();
         }
         open.batch.add(id, origin_us, most_record, body)?;

@@ -284,6 +284,7 @@ impl Outlet {
 
     /// The next request, if there is one to make now. To be called only with a connection.
     pub fn next(&mut self, now: Millis) -> Option<Ask> {
+        self.settle_outside(now);
         self.next_ensure(now).or_else(|| {
             let send = self.lanes.next(now, &mut self.table)?;
             let topic = &self.table.at(send.dest).topic;
@@ -402,8 +403,12 @@ impl Outlet {
         self.lanes.is_empty() && self.groups.is_empty()
     }
 
-    /// A destination that could take messages has none to take.
+    /// A destination that could take messages has none to take. None could where rows keep their
+    /// order across destinations and wait.
     pub fn has_idle(&self) -> bool {
+        if self.lanes.is_ordered() && !self.lanes.is_empty() {
+            return false;
+        }
         let letters = self.router.dead_letter();
         self.table.all().any(|(dest, record)| {
             let takes = record.is_live() && record.facts.is_some() && !record.breaker.is_open();
@@ -512,7 +517,8 @@ impl Outlet {
 
     /// Messages whose id turned out to be outside their topic.
     fn settle_outside(&mut self, now: Millis) {
-        for Outside { dest, batch, message } in self.lanes.take_outside() {
+        for outside in self.lanes.take_outside() {
+            let Outside { dest, message, .. } = &outside;
             self.router.reject(Reason::PartitionIdOutOfRange);
             let letters = self.router.dead_letter();
             let is_letter =
@@ -520,9 +526,9 @@ impl Outlet {
                     == Disposition::DeadLetter;
             let instead = letters
                 .filter(|_| is_letter)
-                .map(|letters| (letters, dead_letter(&message, &self.table.at(dest).topic)));
+                .map(|letters| (letters, dead_letter(message, &self.table.at(*dest).topic)));
             let letters = instead.as_ref().map(|(letters, _)| *letters);
-            self.lanes.settle_outside(now, &self.table, batch, instead);
+            self.lanes.settle_outside(now, &self.table, &outside, instead);
             if let Some(letters) = letters.filter(|dest| self.table.at(*dest).facts.is_none()) {
                 self.wanted.entry(letters).or_default();
             }

@@ -182,7 +182,7 @@ impl Lane {
             while let Some(Item { content: Content::Batch(next), batch, order }) =
                 self.queue.front()
                 && *batch < below
-                && (!ordered || *order == last + 1)
+                && (!ordered || *order <= last + 1)
                 && together.append(next, most)
             {
                 last = *order;

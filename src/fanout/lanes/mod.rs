@@ -112,10 +112,11 @@ pub struct Acked {
 pub struct Outside {
     /// Where it should have gone.
     pub dest: DestId,
-    /// Its batch.
-    pub batch: u64,
     /// It alone.
     pub message: BatchBuilder,
+    /// Of the group that it was in.
+    order: u64,
+    batch: u64,
 }
 
 /// Every lane of one feed.
@@ -221,7 +222,7 @@ impl Lanes {
                 && !(crowded && table.at(lane.dest).is_suspect())
         };
         let (order, index) = *self.ready.iter().find(fits)?;
-        if self.is_ordered() && self.oldest() != Some(order) {
+        if self.is_ordered() && self.oldest().is_some_and(|(oldest, _)| oldest < order) {
             return None;
         }
         self.send(now, table, index, below)
@@ -377,6 +378,9 @@ impl Lanes {
     /// A destination that the oldest batch waits for: of several always the same one.
     pub fn pinned_by(&self) -> Option<DestId> {
         let (batch, _) = self.left.first_key_value()?;
+        if self.is_ordered() {
+            return self.oldest().map(|(_, dest)| dest);
+        }
         let waiting = self
             .waiting
             .iter()
@@ -445,14 +449,16 @@ impl Lanes {
     }
 
     /// Groups go out in the order of their rows, across destinations.
-    fn is_ordered(&self) -> bool {
+    pub fn is_ordered(&self) -> bool {
         self.settings.concurrent == 1
     }
 
-    /// The order of the oldest group that is not acked, sendable or not.
-    fn oldest(&self) -> Option<u64> {
-        let unplaced = self.waiting.values().filter_map(|items| Some(items.front()?.item.order));
-        self.lanes.iter().filter_map(Lane::oldest).chain(unplaced).min()
+    /// Order and destination of the oldest group that is not acked, sendable or not.
+    fn oldest(&self) -> Option<(u64, DestId)> {
+        let unplaced = self.waiting.iter();
+        let unplaced =
+            unplaced.filter_map(|(dest, items)| Some((items.front()?.item.order, *dest)));
+        self.lanes.iter().filter_map(|lane| Some((lane.oldest()?, lane.dest))).chain(unplaced).min()
     }
 
     fn send(

@@ -15,19 +15,19 @@ impl Lanes {
         std::mem::take(&mut self.outside)
     }
 
-    /// Ends a message of [`Lanes::take_outside`]: dropped, or `instead` goes there in its place.
+    /// Ends a message of [`Lanes::take_outside`]: dropped, or `instead` goes there in its turn.
     pub fn settle_outside(
         &mut self,
         now: Millis,
         table: &Destinations,
-        batch: u64,
+        &Outside { order, batch, .. }: &Outside,
         instead: Option<(DestId, BatchBuilder)>,
     ) {
         if !self.left.contains_key(&batch) {
             return;
         }
         if let Some((dest, message)) = instead {
-            let item = self.item(batch, Content::Batch(message));
+            let item = self.counted(Item { order, batch, content: Content::Batch(message) });
             let waiting = Waiting { item, target: Target::Later(vec![Wish::Balanced]) };
             self.enter(now, table, dest, waiting);
         }
@@ -59,7 +59,9 @@ impl Lanes {
         {
             return self.place(now, table, dest, count, waiting);
         }
-        self.waiting.entry(dest).or_default().push_back(waiting);
+        let queue = self.waiting.entry(dest).or_default();
+        queue
+            .insert(queue.partition_point(|other| other.item.order <= waiting.item.order), waiting);
         self.admit_waiting(now, table, dest);
     }
 
@@ -185,7 +187,7 @@ impl Lanes {
                 let mut alone = BatchBuilder::default();
                 alone.push(message);
                 *self.left.entry(batch).or_insert(0) += 1;
-                self.outside.push(Outside { dest, batch, message: alone });
+                self.outside.push(Outside { dest, message: alone, order, batch });
                 continue;
             }
             let at = match parts.iter().position(|(other, _)| *other == partition) {
@@ -221,7 +223,8 @@ impl Lanes {
             self.by_dest.entry(dest).or_default().push(index);
         }
         if let Some(lane) = self.lanes.get_mut(index as usize) {
-            lane.queue.push_back(item);
+            // At the end, but for a dead letter that was found late.
+            lane.queue.insert(lane.queue.partition_point(|other| other.order <= item.order), item);
         }
         self.arm(now, table, index);
     }

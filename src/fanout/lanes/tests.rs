@@ -303,8 +303,8 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
     assert_eq!(given.len(), 2);
     let (dest, letter) = (B, batch_group(B, Target::Partition(0), &[3]));
     let Content::Batch(letter) = letter.content else { panic!("messages") };
-    world.lanes.settle_outside(world.now, &world.table, given[0].batch, None);
-    world.lanes.settle_outside(world.now, &world.table, given[1].batch, Some((dest, letter)));
+    world.lanes.settle_outside(world.now, &world.table, &given[0], None);
+    world.lanes.settle_outside(world.now, &world.table, &given[1], Some((dest, letter)));
     let (lane, sent) = world.sent();
     assert_eq!((sent, world.lanes.complete()), (vec![3], 0));
     world.ack(lane, 0);

@@ -520,3 +520,35 @@ fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others_o2() {
     assert_eq!(world.ids("s/new"), [3]);
     assert!(!format!("{:?}", world.outlet.take_notices()).contains("later"));
 }
+
+#[test]
+fn with_one_place_rows_and_letters_of_topics_not_known_yet_go_in_their_order() {
+    let mut world = World::new(&routed(
+        "partition_key_column = \"user\"\npartition_key_encoding = \"partition_id\"\n\
+         [sources.shop.routing.topic_defaults]\npartitions_count = 2\n\
+         [sources.shop.routing.admission]\nmax_concurrent_destinations = 1\n\
+         on_admission_failure = \"dead_letter\"\n\
+         dead_letter = { stream = \"s\", topic = \"dead\" }",
+    ));
+    let rows = [("a", "0"), ("a", "1"), ("a", "7"), ("a", "0"), ("b", "9"), ("b", "1"), ("a", "8")];
+    for (id, (topic, user)) in (0..).zip(rows.iter().chain(&rows)) {
+        world.write(id, &[Some(topic), Some("s"), Some(user)]);
+        if id % 5 == 4 {
+            world.outlet.close(world.now);
+        }
+    }
+    world.outlet.close(world.now);
+    let mut sent = Vec::new();
+    while let Some(ask) = world.outlet.next(world.now) {
+        if let Request::Send { topic, record, .. } = &ask.request {
+            assert_eq!(world.outlet.pinned_by().map(|name| &name.topic), Some(topic));
+            assert!(!world.outlet.has_idle(), "more to read would only be more to hold");
+            let records = scan(&record.stored(0, 0, 0), Verify::Full).unwrap();
+            sent.extend(records[0].messages().map(|message| message.id));
+        }
+        let answer = world.answer_to(&ask.request);
+        world.outlet.answer(world.now, ask.token, answer, &mut world.rng);
+    }
+    assert_eq!(sent, (0..14).collect::<Vec<_>>());
+    assert_eq!(world.topics["s/dead"].concat().len(), 6);
+}
