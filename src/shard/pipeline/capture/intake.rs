@@ -184,6 +184,10 @@ impl Capture {
         if !has_messages && !self.progress.is_behind(self.sink.last) {
             return;
         }
+        // An answer makes room, and is a turn.
+        if has_messages && self.has_most_batches() {
+            return;
+        }
         let most = self.spec.plan.max_in_flight_batches as usize;
         let open = Open::new(has_messages, self.sink.outlet.in_flight(), most);
         let open = Open { patience: self.patience(), ..open };
