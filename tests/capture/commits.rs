@@ -167,13 +167,19 @@ fn nothing_is_confirmed_before_the_directory_is_synced_h38() {
 fn a_save_that_does_not_end_is_a_stall_and_is_in_the_latencies_c3() {
     let stage = one_shard(&format!("{BOUND}degraded_after = \"500ms\""));
     let flag = stage.home.path().join("flag");
-    let fault = format!("sync:pause=4000:times=1:while={}", flag.display());
-    let mut daemon = stage.streaming_with(1, &rules(&fault));
-    stage.running(&mut daemon, "shop");
+    let fault = format!("sync:pause=4000:while={}", flag.display());
     fs::write(&flag, "").expect("a flag");
-    insert(&stage, 1..=1);
-    stage.degraded(&mut daemon, "shop", &["stalled", "state_dir"]);
-    stage.running(&mut daemon, "shop");
+    let mut daemon = stage.start_with(&rules(&fault));
+    // The first save, and one while it streams.
+    for is_streaming in [false, true] {
+        if is_streaming {
+            fs::write(&flag, "").expect("a flag");
+            insert(&stage, 1..=1);
+        }
+        stage.degraded(&mut daemon, "shop", &["stalled", "state_dir"]);
+        fs::remove_file(&flag).expect("a flag");
+        stage.running(&mut daemon, "shop");
+    }
     let (_, metrics) = daemon.get("/metrics").expect("metrics");
     let value = |part: &str, stage: &str| -> f64 {
         let name =

@@ -52,6 +52,14 @@ impl Capture {
     }
 
     fn shown_condition(&self, now: Now) -> Condition {
+        if let Some(took) = self.progress.saving_since.map(|since| now.mono.since(since))
+            && took > self.spec.plan.degraded_after
+            && matches!(self.condition.status, Status::Starting | Status::Running)
+        {
+            let seconds = took.as_secs();
+            let detail = format!("a save has not ended for {seconds} s, state_dir is waited for");
+            return lasting(took, reason::STALLED, detail, now);
+        }
         if self.condition.status != Status::Running || !matches!(self.stage, Stage::Streaming) {
             return self.condition.clone();
         }
@@ -80,15 +88,7 @@ impl Capture {
             let detail = format!("nothing was acked for {seconds} s, {topic} is waited for");
             return self.since_moved(reason::STALLED, detail, now);
         }
-        match self.progress.saving_since.map(|since| now.mono.since(since)) {
-            Some(took) if took > self.spec.plan.degraded_after => {
-                let seconds = took.as_secs();
-                let detail =
-                    format!("a save has not ended for {seconds} s, state_dir is waited for");
-                lasting(took, reason::STALLED, detail, now)
-            }
-            _ => self.condition.clone(),
-        }
+        self.condition.clone()
     }
 
     fn since_moved(&self, reason: Reason, detail: String, now: Now) -> Condition {
