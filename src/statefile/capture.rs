@@ -132,15 +132,16 @@ impl CaptureState {
         self
     }
 
-    /// Remembers when a destination was created, unless too many others are known. Gives the time
+    /// Remembers when a destination was created; the oldest other one makes room. Gives the time
     /// that was known before.
     pub fn meet(&mut self, topic: &TopicName, created_at: u64) -> Option<u64> {
-        let has_room = self.destinations.len() < MAX_DESTINATIONS;
-        match self.destinations.get_mut(topic) {
-            Some(known) => Some(std::mem::replace(known, created_at)),
-            None if has_room => self.destinations.insert(topic.clone(), created_at),
-            None => None,
+        if self.destinations.len() >= MAX_DESTINATIONS && !self.destinations.contains_key(topic) {
+            let oldest = self.destinations.iter().min_by_key(|(_, created_at)| **created_at);
+            if let Some(oldest) = oldest.map(|(topic, _)| topic.clone()) {
+                self.destinations.remove(&oldest);
+            }
         }
+        self.destinations.insert(topic.clone(), created_at)
     }
 
     /// Remembers a gap and counts it; the oldest record makes room. An empty one holds its first
@@ -208,6 +209,17 @@ pub(super) fn check(capture: &CaptureState) -> Result<(), Fault> {
 mod tests {
     use super::super::samples::full_capture;
     use super::*;
+
+    #[test]
+    fn endless_destinations_keep_the_youngest() {
+        let mut capture = CaptureState { destinations: BTreeMap::new(), ..full_capture() };
+        let day = |n: u64| TopicName::new("days", &n.to_string());
+        for n in 0..MAX_DESTINATIONS as u64 + 2 {
+            assert_eq!(capture.meet(&day(n), n), None);
+        }
+        assert_eq!(capture.destinations.len(), MAX_DESTINATIONS);
+        assert_eq!([2, 1].map(|n| capture.meet(&day(n), n)), [Some(2), None]);
+    }
 
     #[test]
     fn endless_gaps_keep_the_latest_records_and_count_all() {

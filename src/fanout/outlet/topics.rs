@@ -105,17 +105,19 @@ impl Outlet {
     }
 
     /// Tells `meet` the creation time of each topic that was seen anew or for the first time; it
-    /// answers with the one that was known before this start (S5). Gives whether there were any.
+    /// answers with the one that was known before this start (S5). Gives whether any was news.
     pub fn compare_topics(
         &mut self,
         now: Millis,
         mut meet: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
-        let has_news = !self.met.is_empty();
+        let mut has_news = false;
         for (dest, is_first) in std::mem::take(&mut self.met) {
             let record = self.table.at(dest);
             let Some(created_at) = record.created_at else { continue };
-            if meet(&record.topic, created_at).is_some_and(|was| is_first && was != created_at) {
+            let was = meet(&record.topic, created_at);
+            has_news |= was != Some(created_at);
+            if is_first && was.is_some_and(|was| was != created_at) {
                 self.made_anew(now, dest);
             }
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::batch::TopicName;
 use crate::statefile::{CaptureCounters, CaptureState, LsnGap, RoutedTable, SourceState};
 
 /// The newest entry of every slot in the files of one source, in order of name. Ties as in
@@ -69,6 +70,19 @@ pub struct CaptureReport {
     pub last_abandon_at_us: Option<u64>,
     /// Tables with the columns that rows were routed by.
     pub routed: Vec<RoutedReport>,
+    /// Topics that were seen.
+    pub destinations: Vec<DestinationReport>,
+}
+
+/// A topic and its identity.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct DestinationReport {
+    /// Its stream.
+    pub stream: String,
+    /// Its name.
+    pub topic: String,
+    /// Microseconds since the Unix epoch.
+    pub created_at_us: u64,
 }
 
 /// A table and its routing columns.
@@ -153,7 +167,13 @@ pub(super) fn report(file: &SourceState, capture: &CaptureState) -> CaptureRepor
         gaps: capture.gaps.iter().map(gap_report).collect(),
         last_abandon_at_us: Some(capture.last_abandon_at).filter(|at| *at > 0),
         routed: capture.routed.iter().map(routed_report).collect(),
+        destinations: capture.destinations.iter().map(destination_report).collect(),
     }
+}
+
+fn destination_report((name, created_at): (&TopicName, &u64)) -> DestinationReport {
+    let (stream, topic) = (name.stream.to_string(), name.topic.to_string());
+    DestinationReport { stream, topic, created_at_us: *created_at }
 }
 
 fn routed_report(table: &RoutedTable) -> RoutedReport {
