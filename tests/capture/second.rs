@@ -297,3 +297,17 @@ fn a_transaction_that_is_read_slowly_outlasts_the_roles_transaction_timeout() {
     assert_eq!(stage.pair.down.total(&stage.topic("all"), 1), 20_000);
     daemon.stop();
 }
+
+#[test]
+fn a_column_that_an_index_only_includes_is_no_part_of_the_key() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let table = "create table orders (id int, kind text, \
+                 twice int generated always as (id * 2) stored, \
+                 primary key (id) include (kind, twice))";
+    let stage = Stage::on(pg, table, ROUTED);
+    let mut daemon = stage.streaming();
+    assert!(daemon.lines().iter().any(|line| line.contains("routing_identity")));
+    stage.pg.sql("insert into orders values (1, 'a'); update orders set kind = 'b'");
+    stage.wait_for(&mut daemon, "b", 1);
+    daemon.stop();
+}

@@ -111,7 +111,7 @@ pub struct Table {
     pub has_key: bool,
     /// An index that is the identity.
     pub has_index: bool,
-    /// Tables that inherit from it and were not asked for, with commas between.
+    /// The first ten tables that inherit from it and were not asked for, with commas between.
     pub children: Option<String>,
     /// Whether a generated column is part of the identity; `None` if it has no such column.
     pub generated_identity: Option<bool>,

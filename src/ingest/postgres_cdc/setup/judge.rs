@@ -200,12 +200,12 @@ pub fn children(tables: &[Table]) -> Vec<Finding> {
             Level::Warning,
             "inheritance",
             format!(
-                "tables that inherit from {} are not captured: {}",
+                "tables that inherit from {} are not captured, such as {}",
                 table.table,
                 table.children.as_ref()?
             ),
             "every table whose rows are wanted: changes come under the name of the child",
-            "add them to `tables` and to the publication, each with a primary key of its own",
+            "give each a primary key, and add it to `tables` and to a publication that exists",
         ))
     };
     tables.iter().filter_map(finding).collect()

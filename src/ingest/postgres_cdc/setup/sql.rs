@@ -108,6 +108,9 @@ impl Which<'_> {
     }
 }
 
+/// Column `a` is in the key of index `i`, not only included in it.
+const IN_INDEX: &str = "a.attnum = ANY ((i.indkey::pg_catalog.int2[])[:i.indnkeyatts - 1])";
+
 /// About tables and, under each partitioned one, its partitions.
 pub fn tables(which: Which<'_>) -> String {
     format!(
@@ -123,11 +126,12 @@ pub fn tables(which: Which<'_>) -> String {
          AND i.indimmediate AND i.indisvalid) AS has_key, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
          AND i.indisreplident AND i.indisvalid) AS has_index, \
-         (SELECT pg_catalog.string_agg(h.inhrelid::pg_catalog.regclass::pg_catalog.text, ', ') \
+         (SELECT pg_catalog.array_to_string((pg_catalog.array_agg( \
+         h.inhrelid::pg_catalog.regclass ORDER BY h.inhrelid))[:10], ', ') \
          FROM pg_catalog.pg_inherits h WHERE h.inhparent = c.oid AND c.relkind = 'r' \
          AND h.inhrelid NOT IN (SELECT root FROM asked)) AS children, \
          (SELECT pg_catalog.bool_or(c.relreplident = 'f' OR EXISTS (SELECT FROM \
-         pg_catalog.pg_index i WHERE i.indrelid = c.oid AND a.attnum = ANY (i.indkey) \
+         pg_catalog.pg_index i WHERE i.indrelid = c.oid AND {IN_INDEX} \
          AND (i.indisreplident OR i.indisprimary AND c.relreplident = 'd'))) \
          FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attgenerated <> '' \
          AND NOT a.attisdropped) AS generated_identity \
@@ -150,7 +154,7 @@ pub fn columns(which: Which<'_>) -> String {
          (c.relreplident = 'f' AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i \
          WHERE i.indrelid = c.oid AND i.indisprimary)) \
          OR EXISTS (SELECT FROM pg_catalog.pg_index i \
-         WHERE i.indrelid = c.oid AND a.attnum = ANY (i.indkey) \
+         WHERE i.indrelid = c.oid AND {IN_INDEX} \
          AND CASE WHEN c.relreplident IN ('d', 'f') THEN i.indisprimary \
          ELSE i.indisreplident END) AS key \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
