@@ -34,7 +34,7 @@ pub struct ExplainArgs {
     /// The row as a JSON object, a member for each column; null is NULL
     #[arg(long, value_name = "JSON")]
     pub row: String,
-    /// A key column of the table, for partition_by = "identity"; may be repeated
+    /// A key column of the table, for partition_by = "identity"; one for each, in the table's order
     #[arg(long, value_name = "COLUMN")]
     pub key: Vec<String>,
     /// Print one JSON object

@@ -513,7 +513,8 @@ fn log_that_an_open_transaction_keeps_is_told_with_its_session() {
     });
     stage.shows(&mut daemon, "shop", "keeping what is confirmed", |source| {
         let bytes = |which| source["capture"]["wal"][which].as_u64();
-        bytes("retained_bytes") > Some(6 << 24) && bytes("unconfirmed_bytes") < Some(2 << 24)
+        let both = bytes("retained_bytes").zip(bytes("unconfirmed_bytes"));
+        both.is_some_and(|(retained, unconfirmed)| retained > 6 << 24 && unconfirmed < 2 << 24)
     });
     older.sql("commit");
     stage.wait_for(&mut daemon, "orders", 8);

@@ -21,7 +21,7 @@ use crate::ingest::postgres_cdc::envelope::NoPayload;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::{
-    Envelope, EnvelopeError, EnvelopeOptions, Relation, Rendered, Row, TxHead,
+    Envelope, EnvelopeError, EnvelopeOptions, Op, Relation, Rendered, Row, TxHead,
 };
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
@@ -50,7 +50,7 @@ pub(super) struct Sink {
     pub last: Option<(TxHead, u64)>,
     /// Rows without a payload, by `payload_column`, and the reasons that were told.
     pub without_payload: u64,
-    told: HashSet<NoPayload>,
+    told: HashSet<(NoPayload, Op)>,
     /// Values that went out as the server's text because they lack the form of their type.
     pub odd_values: u64,
     /// Of the log that is read.
@@ -287,11 +287,11 @@ impl Sink {
         }
     }
 
-    /// Counts a row that has no message, and says once for each reason that there are such (G7).
+    /// Counts a row that has no message, and says once of each kind that there are such (G7).
     #[cold]
     fn pass_over(&mut self, row: &Row<'_, '_>, why: NoPayload) {
         self.without_payload += 1;
-        if self.told.insert(why) {
+        if self.told.insert((why, row.op)) {
             self.outlet.tell(format!(
                 "without_payload: {} has no message, since {why}; further ones are only counted",
                 place(row)
@@ -340,7 +340,6 @@ impl Columns for RowText<'_, '_, '_> {
 mod tests {
     use super::*;
     use crate::config::Tables;
-    use crate::ingest::postgres_cdc::Op;
     use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
     use crate::pg_wire::pgoutput::{OldKind, TupleBuilder};
 
