@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use tidegate::config::{RootCert, SslMode};
+use tidegate::ingest::postgres_cdc::setup::{Session, Setup, SetupOptions, Step};
 use tidegate::pg_wire::Lsn;
 use tidegate::pg_wire::replication;
 use tidegate::shard::driver::runtime::IoDriver;
@@ -422,5 +423,36 @@ fn a_unix_socket_copies_as_well() {
         read_until(&client, &mut Seen::default(), 10_000).await;
         client.close().await;
         settled(pg, "local").await;
+    });
+}
+
+#[test]
+fn a_slot_that_waits_too_long_for_a_transaction_is_given_up_and_gone() {
+    let pg = Postgres::start();
+    pg.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION p FOR TABLE t");
+    let mut older = pg.session("postgres");
+    older.sql("BEGIN; INSERT INTO t VALUES (1)");
+    let slots = || pg.value("SELECT count(*) FROM pg_replication_slots");
+    on(IoDriver::Epoll, async || {
+        let (query, stream) =
+            (Client::up(plan(&pg), false).await, Client::up(plan(&pg), true).await);
+        let mut setup = Setup::new(SetupOptions { create_looks: 1, ..SetupOptions::new("s", "p") });
+        let mut step = setup.begin();
+        while let Step::Ask(ask) = &step {
+            step = match (ask.on, ask.within) {
+                (Session::Query, _) => setup.answer(ask.on, query.ask(&ask.sql).await),
+                (_, None) => setup.answer(ask.on, stream.ask(&ask.sql).await),
+                (_, Some(_)) => {
+                    stream.conn.query(&ask.sql);
+                    while slots() == "0" {
+                        monoio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    setup.overdue()
+                }
+            };
+        }
+        let Step::Refused(refusal) = step else { panic!("{step:?}") };
+        assert!(refusal.is_transient() && refusal.code() == "slot_creation_blocked", "{refusal}");
+        eventually(LONG, "the half-made slot to go", || when(slots() == "0"));
     });
 }

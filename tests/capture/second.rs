@@ -41,6 +41,9 @@ fn version_18_is_captured_routed_restarted_and_goes_on() {
     assert_eq!((ops(&got).as_str(), data(&got[1])["note"].as_str()), ("IU", Some("w")));
     // A DELETE has its key alone, which says nothing of the route.
     assert_eq!(ops(&stage.wait_for(&mut daemon, "unknown", 2)), "ID");
+    // Nor does a TRUNCATE: it is one message, not one for each topic.
+    stage.pg.sql("truncate orders");
+    assert_eq!(ops(&stage.wait_for(&mut daemon, "unknown", 3)), "IDT");
     stage.wait_confirmed_of(&mut daemon, "shop");
     daemon.stop();
     // Every stream is a transaction to this version, and one that lasts.
