@@ -517,6 +517,9 @@ impl Outlet {
 
     /// Messages whose id turned out to be outside their topic.
     fn settle_outside(&mut self, now: Millis) {
+        for _ in 0..self.lanes.take_kept_outside() {
+            self.router.reject(Reason::PartitionIdOutOfRange);
+        }
         for outside in self.lanes.take_outside() {
             let Outside { dest, message, .. } = &outside;
             self.router.reject(Reason::PartitionIdOutOfRange);

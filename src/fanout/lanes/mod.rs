@@ -145,6 +145,8 @@ pub struct Lanes {
     drain_until: Option<Millis>,
     /// Ids outside their topic, to be handled by the caller.
     outside: Vec<Outside>,
+    /// Those that were found here and wait in a lane, to be counted by the caller.
+    kept_outside: usize,
 }
 
 impl Lanes {
@@ -169,6 +171,7 @@ impl Lanes {
             begun: 0,
             drain_until: None,
             outside: Vec::new(),
+            kept_outside: 0,
         }
     }
 

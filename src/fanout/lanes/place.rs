@@ -15,6 +15,11 @@ impl Lanes {
         std::mem::take(&mut self.outside)
     }
 
+    /// How many such messages were kept instead, since this was last asked.
+    pub fn take_kept_outside(&mut self) -> usize {
+        std::mem::take(&mut self.kept_outside)
+    }
+
     /// Ends a message of [`Lanes::take_outside`]: dropped, or `instead` goes there in its turn.
     pub fn settle_outside(
         &mut self,
@@ -158,6 +163,10 @@ impl Lanes {
         let is_same = wishes.iter().all(|wish| Some(wish) == wishes.first());
         let first = partition_of(wishes.first().copied().unwrap_or(Wish::Balanced), count, turn);
         let is_kept = first < count || self.settings.outside == Disposition::Keep;
+        if self.settings.outside == Disposition::Keep {
+            let is_outside = |wish: &&Wish| partition_of(**wish, count, turn) >= count;
+            self.kept_outside += wishes.iter().filter(is_outside).count();
+        }
         let Item { order, batch, content } = item;
         match content {
             Content::Batch(whole) if !(is_same && is_kept) => {

@@ -552,3 +552,23 @@ fn with_one_place_rows_and_letters_of_topics_not_known_yet_go_in_their_order() {
     assert_eq!(sent, (0..14).collect::<Vec<_>>());
     assert_eq!(world.topics["s/dead"].concat().len(), 6);
 }
+
+#[test]
+fn an_id_outside_its_topic_is_counted_once_whether_that_was_known_or_not_a7() {
+    for policy in ["error", "drop"] {
+        let mut world = World::new(&routed(&format!(
+            "partition_key_column = \"user\"\npartition_key_encoding = \"partition_id\"\n\
+             [sources.shop.routing.topic_defaults]\npartitions_count = 2\n\
+             [sources.shop.routing.admission]\non_admission_failure = \"{policy}\""
+        )));
+        for rejected in [2, 4] {
+            for (id, user) in (0..).zip(["7", "1", "x"]) {
+                world.write(id, &[Some("a"), Some("s"), Some(user)]);
+            }
+            world.outlet.close(world.now);
+            world.run();
+            let counted = world.outlet.counters().rejected.rejected;
+            assert_eq!(counted[Reason::PartitionIdOutOfRange.index()], rejected, "{policy}");
+        }
+    }
+}
