@@ -54,6 +54,8 @@ pub(super) struct Intake {
     backlog: Backlog,
     /// Size of a message that is larger than a read.
     large: Option<u32>,
+    /// Since when that is known.
+    large_since: Millis,
     slot: Slot,
     in_slot: InSlot,
     /// A type without a binary form came by: values are asked for as text from then on.
@@ -103,9 +105,14 @@ impl Intake {
     }
 
     /// The next message needs a larger grant.
-    pub fn too_large(&mut self, size: u32) {
+    pub fn too_large(&mut self, now: Millis, size: u32) {
         self.reading = false;
-        self.large = Some(size);
+        (self.large, self.large_since) = (Some(size), now);
+    }
+
+    /// Size of a message that there is no room for, and since when.
+    pub fn waits_for_room(&self) -> Option<(u32, Millis)> {
+        self.large.filter(|_| !self.reading).map(|size| (size, self.large_since))
     }
 
     /// The daemon-wide slot is ours.
@@ -463,7 +470,9 @@ impl Capture {
                 ctx.budget.reserve(&mut self.holding, wanted, moving)
             };
         if !has_place {
-            if wanted > ctx.budget.ceiling() && self.intake.slot == Slot::None {
+            // No ack of its own will make room, and a stuck neighbour may keep the pool.
+            let is_crowded_out = self.intake.large.is_some() && self.sink.outlet.is_empty();
+            if (wanted > ctx.budget.ceiling() || is_crowded_out) && self.intake.slot == Slot::None {
                 self.intake.slot = Slot::Wanted;
                 let feed = self.spec.id;
                 ctx.out.push(Command::Control(ToControl::LargeSlotWanted { feed }));

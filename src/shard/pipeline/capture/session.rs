@@ -380,7 +380,7 @@ impl Capture {
             }
             PgEvent::Notice(notice) => self.noticed(ctx, &notice),
             PgEvent::Chunk(chunk) => self.intake.arrived(chunk),
-            PgEvent::TooLarge { size } => self.intake.too_large(size),
+            PgEvent::TooLarge { size } => self.intake.too_large(ctx.now.mono, size),
             PgEvent::Skipped { size, head } => self.skipped(ctx, &head, size),
             PgEvent::CopyEnded(error) => self.copy_ended(ctx, error),
         }

@@ -88,6 +88,15 @@ impl Capture {
             let detail = format!("nothing was acked for {seconds} s, {topic} is waited for");
             return self.since_moved(reason::STALLED, detail, now);
         }
+        if let Some((size, since)) = self.intake.waits_for_room()
+            && now.mono.since(since) > self.spec.plan.degraded_after
+        {
+            let detail = format!(
+                "a change of {size} bytes waits for room in max_buffered_bytes, or for the slot \
+                 for large messages: see which source holds its rows"
+            );
+            return lasting(now.mono.since(since), reason::STALLED, detail, now);
+        }
         self.condition.clone()
     }
 

@@ -2,6 +2,7 @@
 //! was read waits, and every command of the shard is carried out at once.
 
 mod backlog;
+mod crowded;
 mod failing;
 mod forks;
 mod given_up;
