@@ -30,6 +30,8 @@ const LARGEST_PLAIN: u32 = READ_BYTES;
 const MOVING_MS: u64 = 2_000;
 /// More than so many full batches that are not acked are a queue.
 const QUEUED_BATCHES: usize = 4;
+/// Behind so many batches, transactions whose rows are kept share theirs like any others.
+const MOST_APART: usize = 1024;
 /// Tag of CopyData.
 const COPY_DATA: u8 = b'd';
 
@@ -297,8 +299,10 @@ impl Capture {
             After::Ended { final_lsn, end_lsn, rows } => {
                 let spans = self.progress.transaction_ended(end_lsn, rows);
                 self.passed(ctx, final_lsn, end_lsn);
-                // What it began in an earlier batch can be given up with nothing behind it (C5).
-                if spans {
+                // What it began in an earlier batch, or has a row of that is kept, can be given up
+                // with nothing behind it (C5).
+                let keeps = std::mem::take(&mut self.sink.keeps);
+                if spans || keeps && self.progress.pending() < MOST_APART {
                     self.submit(ctx);
                 }
             }

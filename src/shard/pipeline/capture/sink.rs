@@ -46,6 +46,8 @@ pub(super) struct Sink {
     has_oids: bool,
     /// Rows of the transaction with this final LSN are passed over.
     pub given_up: Option<Lsn>,
+    /// A row of the transaction that is being read waits for somebody's decision.
+    pub keeps: bool,
     /// The last row that was taken: its transaction and its number.
     pub last: Option<(TxHead, u64)>,
     /// Rows without a payload, by `payload_column`, and the reasons that were told.
@@ -91,6 +93,7 @@ impl Sink {
             met: Vec::new(),
             has_oids: plan.decoder == Decoder::PgOutput,
             given_up: None,
+            keeps: false,
             last: None,
             without_payload: 0,
             told: HashSet::new(),
@@ -151,11 +154,11 @@ impl Sink {
             // An outage ends by itself: nobody has to decide about that row.
             Routed::Held(dest, choice, Reason::CircuitOpen) => (dest, choice, None),
             Routed::Held(dest, choice, _) => {
-                self.outlet.name_kept(dest, || place(row));
+                self.keep(dest, row);
                 (dest, choice, None)
             }
             Routed::Unmatched(dest) => {
-                self.outlet.name_kept(dest, || place(row));
+                self.keep(dest, row);
                 (dest, self.outlet.any_partition(dest), None)
             }
             Routed::DeadLetter(dest, reason) => {
@@ -163,6 +166,11 @@ impl Sink {
             }
             Routed::Dropped(_) => return None,
         })
+    }
+
+    fn keep(&mut self, dest: DestId, row: &Row<'_, '_>) {
+        self.keeps = true;
+        self.outlet.name_kept(dest, || place(row));
     }
 
     /// Makes this relation version the current one, for a row committed at `lsn`.
@@ -274,7 +282,7 @@ impl Sink {
     #[cold]
     fn written(&mut self, row: &Row<'_, '_>, written: Written) {
         if let Written::Held(dest) = written {
-            self.outlet.name_kept(dest, || place(row));
+            self.keep(dest, row);
         }
         if let Written::DeadLetter(letters, size) = written {
             let label = self.label(row, letters, self.outlet.any_partition(letters));

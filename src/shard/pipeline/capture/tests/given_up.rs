@@ -144,3 +144,16 @@ fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
         world.pass(10_000);
     }
 }
+
+#[test]
+fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it_c5() {
+    let mut plan = CapturePlan::clone(&plan("shop", ""));
+    plan.routing.default = plan.routing.bound.take();
+    plan.routing.topic_column = Some("note".into());
+    let mut world = World::streaming(&Arc::new(plan));
+    let kept = vec![table(), begin(0x3800), row(b" "), commit(0x3800, 0x3820)];
+    world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
+    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x3820)));
+    assert!(matches!(world.abandon(0, Some(0x3820)), Some(Ok(_))));
+    assert_eq!(world.capture(0).entry.end_lsn, 0x3820);
+}
