@@ -440,3 +440,29 @@ fn a_shape_that_came_in_pieces_and_was_rolled_back_is_forgotten() {
     }
     tape.end();
 }
+
+#[test]
+fn a_row_stays_in_its_partition_when_its_key_is_renamed_g4() {
+    let stage = Stage::new(
+        "create table t (y int, id int primary key); alter table t replica identity full",
+        "tables = [\"public.t\"]\nstream = \"$stream\"\ntopic = \"all\"\n\
+         [sources.shop.routing]\npartition_by = \"identity\"\n\
+         [sources.shop.routing.topic_defaults]\npartitions_count = 16",
+    );
+    let updates = "update t set y = y + 1;".repeat(5);
+    let mut daemon = stage.streaming();
+    stage.pg.sql(&format!("insert into t values (0, 1); alter table t rename id to b; {updates}"));
+    stage.wait_for(&mut daemon, "all", 6);
+    daemon.stop();
+    stage.pg.sql(&format!("{updates} alter table t rename b to c; {updates}"));
+    let mut daemon = stage.streaming();
+    stage.wait_for(&mut daemon, "all", 16);
+    assert_eq!(stage.got_in(&stage.topic("all")).iter().map(Vec::len).max(), Some(16));
+    // Without its key it cannot stay, and that is said.
+    assert!(!daemon.lines().iter().any(|line| line.contains("row_key")));
+    stage.pg.sql("alter table t drop y, drop c, add z int, add y int; update t set z = 1");
+    eventually(limit(), "a warning", || {
+        when(daemon.lines().iter().any(|line| line.contains("row_key")))
+    });
+    daemon.stop();
+}

@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 
 use super::StreamError;
 use super::lineage::{Claim, Claims};
-use super::test_lines::TableFact;
+use super::test_lines::{FactColumn, TableFact};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::like_array_of;
@@ -84,8 +84,8 @@ pub struct ColumnDraft<'a> {
 pub struct Relations {
     tables: Tables,
     snake_case: bool,
-    /// Columns that name a row, by schema, NUL and table, as set-up found them.
-    row_keys: HashMap<String, Vec<String>>,
+    /// Columns of tables that have a key, by schema, NUL and table, as set-up found them.
+    row_keys: HashMap<String, Vec<FactColumn>>,
     claims: Claims,
     /// Types of arrays that are not builtin, and as which their text is read.
     arrays: HashMap<u32, u32>,
@@ -157,15 +157,21 @@ impl Relations {
     }
 
     /// With REPLICA IDENTITY FULL the server marks every column, so that a row that changes would
-    /// be another one. What tells it apart is its primary key, if that is published whole.
+    /// be another one. What tells it apart is its primary key, if that is published whole. A
+    /// column of it that was renamed, before set-up or since, is known by its place.
     fn row_key(&self, schema: &str, body: &RelationBody<'_>) -> Option<Vec<String>> {
-        let names = self.row_keys.get(&full_name(schema, body.name)).or_else(|| {
+        let known = self.row_keys.get(&full_name(schema, body.name)).or_else(|| {
             let TableName { schema, name } = &self.claims.by_oid.get(&body.id)?.table;
             self.row_keys.get(&full_name(schema, name))
         });
-        let names = names.filter(|_| body.identity == b'f')?;
-        let is_there = |name: &String| body.columns().any(|column| column.name == name);
-        names.iter().all(is_there).then(|| names.clone())
+        let known = known.filter(|_| body.identity == b'f')?;
+        let is_new = |name: &&str| known.iter().all(|fact| fact.name != *name);
+        let names = || body.columns().map(|column| column.name);
+        let name_now = |(place, fact): (usize, &FactColumn)| {
+            let same = names().find(|name| *name == fact.name);
+            same.or_else(|| names().nth(place).filter(is_new)).map(str::to_owned)
+        };
+        known.iter().enumerate().filter(|(_, fact)| fact.key).map(name_now).collect()
     }
 
     /// The same from its parts.
@@ -368,13 +374,9 @@ impl RelationColumn {
     }
 }
 
-fn row_keys(facts: &[TableFact]) -> HashMap<String, Vec<String>> {
-    let keys = |fact: &TableFact| {
-        let keys = fact.columns.iter().filter(|column| column.key);
-        keys.map(|column| column.name.clone()).collect::<Vec<String>>()
-    };
-    let known = facts.iter().map(|fact| (full_name(&fact.schema, &fact.name), keys(fact)));
-    known.filter(|(_, keys)| !keys.is_empty()).collect()
+fn row_keys(facts: &[TableFact]) -> HashMap<String, Vec<FactColumn>> {
+    let keyed = facts.iter().filter(|fact| fact.columns.iter().any(|column| column.key));
+    keyed.map(|fact| (full_name(&fact.schema, &fact.name), fact.columns.clone())).collect()
 }
 
 fn full_name(schema: &str, name: &str) -> String {

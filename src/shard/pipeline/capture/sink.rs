@@ -9,7 +9,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 
 use crate::batch::{Custody, KnownTable};
-use crate::config::{CapturePlan, Decoder};
+use crate::config::{CapturePlan, Decoder, PartitionBy};
 use crate::fanout::admission::Reason;
 use crate::fanout::destinations::DestId;
 use crate::fanout::group::Label;
@@ -39,6 +39,7 @@ pub(super) struct Sink {
     current: Option<(u32, Arc<BoundRoute>)>,
     /// UPDATE or DELETE is captured.
     wants_rows_named: bool,
+    by_identity: bool,
     /// What tables are routed by has changed since it was last saved.
     rerouted: bool,
     /// Tables that rows came from since then, if the decoder tells their numbers.
@@ -89,6 +90,7 @@ impl Sink {
             bound: HashMap::new(),
             current: None,
             wants_rows_named: plan.operations.update || plan.operations.delete,
+            by_identity: plan.routing.partition_by == PartitionBy::Identity,
             rerouted: false,
             met: Vec::new(),
             has_oids: plan.decoder == Decoder::PgOutput,
@@ -204,6 +206,14 @@ impl Sink {
                 "replica_identity: {} has no primary key or replica identity any more: its UPDATE \
                  and DELETE fail in the application or do not say which row; give it a key, or \
                  ALTER TABLE ... REPLICA IDENTITY FULL",
+                relation.table
+            ));
+        }
+        let is_whole = relation.identity == b'f' && columns.iter().all(|(_, is_key)| *is_key);
+        if self.by_identity && is_whole && columns.len() > 1 {
+            self.outlet.tell(format!(
+                "row_key: rows of {} are partitioned by all their columns, so one that changes \
+                 moves out of its order; if its primary key has fewer, restart the source",
                 relation.table
             ));
         }
