@@ -133,7 +133,10 @@ fn what_version_18_leaves_out_with_a_warning_ends_the_capture() {
     let source = stage.shows(&mut daemon, "shop", "at its end", |s| s["status"] == "Error");
     assert_eq!(source["reason"], "publication_younger", "{source:#}");
     let detail = source["detail"].as_str().expect("text");
-    assert!(detail.contains(SLOT) && detail.contains("--accept-gap"), "{detail}");
+    assert!(
+        [SLOT, "pg_drop_replication_slot", "--accept-gap"].iter().all(|w| detail.contains(w)),
+        "{detail}"
+    );
     assert_eq!(stage.confirmed(), held, "nothing is confirmed behind what was left out");
     daemon.stop();
     // The operator accepts it: rows behind it arrive, and the gap is on record.

@@ -8,7 +8,7 @@ use tidegate::pg_wire::Lsn;
 
 use super::servers::{BOUND, ORDERS, SLOT, ends_with, insert};
 use super::stage::Stage;
-use super::support::{Pooler, skipped, soak, throughout};
+use super::support::{Pooler, Postgres, skipped, soak, throughout};
 use super::switches::{once, row_ids};
 
 #[test]
@@ -139,5 +139,28 @@ fn a_row_that_the_filter_of_the_publication_fails_on_stops_the_loop_and_can_be_p
     stage.pg.sql(&format!("select pg_replication_slot_advance('{SLOT}', '{}')", Lsn(behind)));
     let mut daemon = stage.start_accepting();
     assert_eq!(row_ids(&stage.wait_for(&mut daemon, "orders", 2)), [1, 3]);
+    daemon.stop();
+}
+
+#[test]
+fn what_would_hold_the_application_up_or_never_come_is_warned_of() {
+    let settings = [("synchronous_commit", "local"), ("synchronous_standby_names", "ANY 1 (a, *)")];
+    let stage = Stage::on(
+        Postgres::start_with(&settings),
+        "create table orders (id int primary key, kind text generated always as ('a') stored) \
+         partition by range (id); \
+         create unlogged table fast partition of orders for values from (0) to (9)",
+        "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
+         default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
+    );
+    let daemon = stage.streaming();
+    let lines = daemon.lines();
+    for (code, words) in [
+        ("synchronous_standby:", "may wait"),
+        ("table_kind:", "public.fast"),
+        ("routing_column:", "public.orders.kind"),
+    ] {
+        assert!(lines.iter().any(|line| line.contains(code) && line.contains(words)), "{code}");
+    }
     daemon.stop();
 }

@@ -312,6 +312,7 @@ impl Setup {
         }
         found.extend(judge::row_keys(&self.tables, &self.options));
         found.extend(judge::children(&self.tables));
+        found.extend(judge::unlogged(&self.tables));
         self.note(found)?;
         let lines = self.options.decoder == Decoder::TestDecoding;
         let routes = !self.options.routed.columns.is_empty();

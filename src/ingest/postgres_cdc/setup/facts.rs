@@ -36,6 +36,8 @@ pub struct Server {
     pub keep_size: String,
     /// In recovery.
     pub standby: bool,
+    /// synchronous_standby_names has a place for us.
+    pub may_wait_for_us: bool,
     /// Of the database.
     pub encoding: String,
     /// The role may make a publication.
@@ -294,6 +296,12 @@ fn odd(what: &'static str, seen: &str, wanted: &str) -> Finding {
     )
 }
 
+/// Whether a list such as `ANY 1 (a, "b")` has this application, or any.
+fn is_standby((list, application): (&str, &str)) -> bool {
+    let mut names = list.split(['(', ',', ')']).map(|name| name.trim().trim_matches('"'));
+    names.any(|name| name == "*" || !name.is_empty() && name.eq_ignore_ascii_case(application))
+}
+
 impl Server {
     /// From the answer.
     pub fn read(answer: &[Rows]) -> Result<Server, Finding> {
@@ -311,6 +319,10 @@ impl Server {
             senders: row.parsed("senders")?,
             keep_size: row.text("keep_size")?,
             standby: row.flag("standby")?,
+            may_wait_for_us: row
+                .value("synchronous")
+                .zip(row.value("application"))
+                .is_some_and(is_standby),
             encoding: row.text("encoding")?,
             may_create: row.flag("may_create")?,
         })

@@ -1,10 +1,13 @@
 //! What is wrong with a database for a capture: facts in, findings out. Nothing is asked here and
 //! nothing changed.
 
+mod columns;
+
 use std::time::Duration;
 
+pub use self::columns::{columns, routing};
 use super::SetupOptions;
-use super::facts::{ColumnFact, Publication, Server, Slot, Table};
+use super::facts::{Publication, Server, Slot, Table};
 use super::finding::{Finding, Level};
 use super::sql;
 use crate::config::{Decoder, Operations, TableName, Tables};
@@ -67,6 +70,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "raise it: a short stall would end the connection",
         ));
     }
+    findings.extend(server.may_wait_for_us.then(synchronous_standby));
     if server.keep_size == "-1" {
         findings.push(Finding::new(
             Level::Info,
@@ -77,6 +81,17 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+fn synchronous_standby() -> Finding {
+    Finding::new(
+        Level::Warning,
+        "synchronous_standby",
+        "synchronous_standby_names matches this capture: commits of the application may wait for \
+         Iggy, and count it as their second copy",
+        "the names of real standbys alone",
+        "list them in synchronous_standby_names, without *",
+    )
 }
 
 /// A slot that is there.
@@ -211,6 +226,23 @@ pub fn children(tables: &[Table]) -> Vec<Finding> {
     tables.iter().filter_map(finding).collect()
 }
 
+/// Partitions whose rows are in no log.
+pub fn unlogged(tables: &[Table]) -> Option<Finding> {
+    let unlogged = tables
+        .iter()
+        .filter(|table| !table.is_root && (table.kind == 'f' || table.persistence != 'p'));
+    let names: Vec<String> = unlogged.map(|table| table.table.to_string()).collect();
+    (!names.is_empty()).then(|| {
+        Finding::new(
+            Level::Warning,
+            "table_kind",
+            format!("rows of unlogged or foreign partitions are never captured: {}", few(&names)),
+            "partitions whose changes are in the log",
+            "ALTER TABLE ... SET LOGGED; rows that are there already do not come",
+        )
+    })
+}
+
 fn kind_name(table: &Table) -> &'static str {
     match (table.kind, table.persistence) {
         ('r' | 'p', 'u') => "unlogged",
@@ -324,7 +356,11 @@ pub fn publications(
             ));
         }
     }
-    for publication in found {
+    // Ages are a guess, since other slots hold a new one back. One that was read by is told by the
+    // stream if it was made anew.
+    let was_read =
+        options.saved.is_some() && options.known_by.as_ref() == Some(&options.publication);
+    for publication in found.iter().filter(|_| !was_read) {
         let Some(age) = slot.and_then(|slot| slot.age) else { continue };
         if publication.age < age {
             findings.push(Finding::new(
@@ -466,75 +502,6 @@ fn generated_identity(table: &Table) -> Option<Finding> {
 /// Whether changes of partitions have to come under the name of their root.
 pub fn via_root(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.is_root && table.kind == 'p')
-}
-
-/// Columns that behave in a way one should know of.
-pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) -> Vec<Finding> {
-    let list = |wanted: &dyn Fn(&&ColumnFact) -> bool| -> Vec<String> {
-        let chosen = columns.iter().filter(wanted);
-        chosen.map(|column| format!("{}.{}", column.table, column.name)).collect()
-    };
-    let mut findings = Vec::new();
-    let long = list(&|column| column.long && !column.full && !column.generated);
-    if options.operations.update && !long.is_empty() {
-        findings.push(Finding::new(
-            Level::Info,
-            "long_values",
-            format!("values that an UPDATE does not touch may be left out: {}", few(&long)),
-            "",
-            "they are named in `unchanged`; REPLICA IDENTITY FULL supplies them at the price of a \
-             larger log",
-        ));
-    }
-    let generated = list(&|column| column.generated);
-    if options.decoder == Decoder::PgOutput && !generated.is_empty() {
-        let fix = if server.version >= 180_000 {
-            "the publication's publish_generated_columns = stored adds stored ones; while one is \
-             left out, REPLICA IDENTITY FULL makes UPDATE and DELETE fail"
-        } else {
-            "compute them downstream, or use columns filled by a trigger"
-        };
-        let found = format!("by default changes lack generated columns: {}", few(&generated));
-        findings.push(Finding::new(Level::Info, "generated_columns", found, "", fix));
-    }
-    findings
-}
-
-/// Columns that rows are routed by: whether any table has them, and whether a DELETE does, which
-/// carries no more than the replica identity.
-pub fn routing(columns: &[ColumnFact], options: &SetupOptions) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for name in &options.routed.columns {
-        let having = columns.iter().filter(|column| column.name == *name);
-        if !columns.is_empty() && having.clone().next().is_none() {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_column",
-                format!("no captured table has column {name:?}, by which rows are routed"),
-                "a table that has it: without it every row goes to the default destination",
-                "correct the name in the routing; case counts",
-            ));
-        }
-        let own = having.filter(|column| !options.routed.fixed.contains(&column.table));
-        let silent = own.filter(|column| !column.key && !column.full);
-        let silent: Vec<String> = silent.map(|column| column.table.to_string()).collect();
-        if options.operations.delete && !silent.is_empty() {
-            findings.push(Finding::new(
-                Level::Warning,
-                "routing_identity",
-                format!(
-                    "rows are routed by column {name:?}, which is not in the replica identity of \
-                     {}",
-                    few(&silent)
-                ),
-                "a replica identity with that column: a DELETE carries no other, so it goes \
-                 where a row without the column goes and not to the row's destination",
-                "ALTER TABLE ... REPLICA IDENTITY FULL, or USING INDEX one that has the column; \
-                 or leave DELETE out of capture_operations",
-            ));
-        }
-    }
-    findings
 }
 
 fn names(options: &SetupOptions) -> String {

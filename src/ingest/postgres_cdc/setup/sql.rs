@@ -21,6 +21,8 @@ pub const SERVER: &str = "SELECT \
     (SELECT pg_catalog.count(*) FROM pg_catalog.pg_stat_replication) AS senders, \
     pg_catalog.current_setting('max_slot_wal_keep_size') AS keep_size, \
     pg_catalog.pg_is_in_recovery() AS standby, \
+    pg_catalog.current_setting('synchronous_standby_names') AS synchronous, \
+    pg_catalog.current_setting('application_name') AS application, \
     pg_catalog.current_setting('server_encoding') AS encoding, \
     pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE') AS may_create";
 

@@ -67,8 +67,8 @@ pub fn of_notice(slot: &str, notice: &Notice) -> Option<Finding> {
             "publication_younger",
             format!("slot {slot:?}: {notice}"),
             "a publication that is older than the changes to decode",
-            "changes were left out by the server: make the publication again if it is gone, then \
-             start with --accept-gap or take the tables anew",
+            "changes were left out by the server: drop the slot with pg_drop_replication_slot and \
+             start with --accept-gap",
         )
     })
 }

@@ -1,0 +1,86 @@
+//! What is to be said of columns: those that changes may lack, and those that rows are routed by.
+
+use super::super::SetupOptions;
+use super::super::facts::{ColumnFact, Server};
+use super::super::finding::{Finding, Level};
+use super::few;
+use crate::config::Decoder;
+
+/// Columns that behave in a way one should know of.
+pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) -> Vec<Finding> {
+    let list = |wanted: &dyn Fn(&&ColumnFact) -> bool| -> Vec<String> {
+        let chosen = columns.iter().filter(wanted);
+        chosen.map(|column| format!("{}.{}", column.table, column.name)).collect()
+    };
+    let mut findings = Vec::new();
+    let long = list(&|column| column.long && !column.full && !column.generated);
+    if options.operations.update && !long.is_empty() {
+        findings.push(Finding::new(
+            Level::Info,
+            "long_values",
+            format!("values that an UPDATE does not touch may be left out: {}", few(&long)),
+            "",
+            "they are named in `unchanged`; REPLICA IDENTITY FULL supplies them at the price of a \
+             larger log",
+        ));
+    }
+    let generated = list(&|column| column.generated);
+    if options.decoder == Decoder::PgOutput && !generated.is_empty() {
+        let fix = if server.version >= 180_000 {
+            "the publication's publish_generated_columns = stored adds stored ones; while one is \
+             left out, REPLICA IDENTITY FULL makes UPDATE and DELETE fail"
+        } else {
+            "compute them downstream, or use columns filled by a trigger"
+        };
+        let found = format!("by default changes lack generated columns: {}", few(&generated));
+        findings.push(Finding::new(Level::Info, "generated_columns", found, "", fix));
+    }
+    findings
+}
+
+/// Columns that rows are routed by: whether any table has them, and whether a DELETE does, which
+/// carries no more than the replica identity.
+pub fn routing(columns: &[ColumnFact], options: &SetupOptions) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for name in &options.routed.columns {
+        let having = columns.iter().filter(|column| column.name == *name);
+        if !columns.is_empty() && having.clone().next().is_none() {
+            findings.push(Finding::new(
+                Level::Warning,
+                "routing_column",
+                format!("no captured table has column {name:?}, by which rows are routed"),
+                "a table that has it: without it every row goes to the default destination",
+                "correct the name in the routing; case counts",
+            ));
+        }
+        let own = having.filter(|column| !options.routed.fixed.contains(&column.table));
+        let generated = own.clone().find(|column| column.generated);
+        if let Some(column) = generated.filter(|_| options.decoder == Decoder::PgOutput) {
+            findings.push(Finding::new(
+                Level::Warning,
+                "routing_column",
+                format!("rows are routed by {}.{name}, which is generated", column.table),
+                "a column that changes carry: without it every row goes to the default destination",
+                "fill it by a trigger; or, from Postgres 18 on, publish_generated_columns = stored",
+            ));
+        }
+        let silent = own.filter(|column| !column.key && !column.full);
+        let silent: Vec<String> = silent.map(|column| column.table.to_string()).collect();
+        if options.operations.delete && !silent.is_empty() {
+            findings.push(Finding::new(
+                Level::Warning,
+                "routing_identity",
+                format!(
+                    "rows are routed by column {name:?}, which is not in the replica identity of \
+                     {}",
+                    few(&silent)
+                ),
+                "a replica identity with that column: a DELETE carries no other, so it goes \
+                 where a row without the column goes and not to the row's destination",
+                "ALTER TABLE ... REPLICA IDENTITY FULL, or USING INDEX one that has the column; \
+                 or leave DELETE out of capture_operations",
+            ));
+        }
+    }
+    findings
+}
