@@ -55,7 +55,7 @@ impl Capture {
             ctx.out.push(Command::Pg { conn, command: PgCommand::Write(frame) });
         }
         self.end_sessions(ctx);
-        self.release_slot(ctx);
+        self.leave_slot(ctx);
         self.say(reason::DRAINED, "", ctx.now);
         self.stage = Stage::Ended;
     }
@@ -100,7 +100,7 @@ impl Capture {
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.forget(ctx);
         self.empty(ctx);
-        self.release_slot(ctx);
+        self.leave_slot(ctx);
         self.account(ctx);
         self.stage = Stage::Ended;
         if self.started {
@@ -118,7 +118,7 @@ impl Capture {
         // The daemon has one such slot: what fills it is read again when it goes on.
         if self.intake.holds_slot() {
             self.forget(ctx);
-            self.release_slot(ctx);
+            self.leave_slot(ctx);
         }
         self.stage = Stage::Paused;
     }

@@ -100,7 +100,9 @@ impl Intake {
     /// A chunk is there.
     pub fn arrived(&mut self, chunk: Bytes) {
         self.reading = false;
-        if self.large.take().is_some() && self.slot == Slot::Held {
+        // Behind one that is in the slot, another large message comes out of the pool.
+        if self.large.take().is_some() && self.slot == Slot::Held && self.in_slot == InSlot::Nothing
+        {
             self.in_slot = InSlot::Chunk;
         }
         self.chunk = Some(chunk);
@@ -506,12 +508,18 @@ impl Capture {
     pub fn granted(&mut self, ctx: &mut Ctx<'_>) {
         self.intake.slot = Slot::Held;
         ctx.budget.hold_slot(&mut self.holding, Some(0));
-        if self.intake.large.is_none() {
+        if self.intake.waits_for_room().is_none() {
             self.release_slot(ctx);
         }
     }
 
-    pub(super) fn release_slot(&mut self, ctx: &mut Ctx<'_>) {
+    /// Gives the slot up with whatever is in it. The next [`Capture::account`] books what stays.
+    pub(super) fn leave_slot(&mut self, ctx: &mut Ctx<'_>) {
+        ctx.budget.release(&mut self.holding);
+        self.release_slot(ctx);
+    }
+
+    fn release_slot(&mut self, ctx: &mut Ctx<'_>) {
         if self.intake.slot == Slot::Held {
             self.intake.slot = Slot::None;
             ctx.budget.hold_slot(&mut self.holding, None);

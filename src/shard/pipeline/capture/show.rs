@@ -89,6 +89,7 @@ impl Capture {
             return self.since_moved(reason::STALLED, detail, now);
         }
         if let Some((size, since)) = self.intake.waits_for_room()
+            && let since = since.max(self.progress.moved_at)
             && now.mono.since(since) > self.spec.plan.degraded_after
         {
             let detail = format!(
