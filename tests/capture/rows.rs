@@ -460,7 +460,7 @@ fn a_row_stays_in_its_partition_when_its_key_is_renamed_g4() {
     assert_eq!(stage.got_in(&stage.topic("all")).iter().map(Vec::len).max(), Some(16));
     // Without its key it cannot stay, and that is said.
     assert!(!daemon.lines().iter().any(|line| line.contains("row_key")));
-    stage.pg.sql("alter table t drop y, drop c, add z int, add y int; update t set z = 1");
+    stage.pg.sql("alter table t drop c, add note text; update t set y = 1");
     eventually(limit(), "a warning", || {
         when(daemon.lines().iter().any(|line| line.contains("row_key")))
     });

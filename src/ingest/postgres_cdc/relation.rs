@@ -13,7 +13,7 @@ use super::lineage::{Claim, Claims};
 use super::test_lines::{FactColumn, TableFact};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
-use crate::pg_wire::oid::like_array_of;
+use crate::pg_wire::oid::{like_array_of, of_type_name};
 use crate::pg_wire::pgoutput::RelationBody;
 use crate::pg_wire::value::{Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string};
 
@@ -158,18 +158,20 @@ impl Relations {
 
     /// With REPLICA IDENTITY FULL the server marks every column, so that a row that changes would
     /// be another one. What tells it apart is its primary key, if that is published whole. A
-    /// column of it that was renamed, before set-up or since, is known by its place.
+    /// column of it that was renamed, before set-up or since, is known by its place and type.
     fn row_key(&self, schema: &str, body: &RelationBody<'_>) -> Option<Vec<String>> {
         let known = self.row_keys.get(&full_name(schema, body.name)).or_else(|| {
             let TableName { schema, name } = &self.claims.by_oid.get(&body.id)?.table;
             self.row_keys.get(&full_name(schema, name))
         });
         let known = known.filter(|_| body.identity == b'f')?;
-        let is_new = |name: &&str| known.iter().all(|fact| fact.name != *name);
-        let names = || body.columns().map(|column| column.name);
         let name_now = |(place, fact): (usize, &FactColumn)| {
-            let same = names().find(|name| *name == fact.name);
-            same.or_else(|| names().nth(place).filter(is_new)).map(str::to_owned)
+            let renamed = body.columns().nth(place).filter(|column| {
+                known.iter().all(|fact| fact.name != column.name)
+                    && of_type_name(&fact.type_name).is_none_or(|oid| oid == column.type_oid)
+            });
+            let same = body.columns().find(|column| column.name == fact.name);
+            same.or(renamed).map(|column| column.name.to_owned())
         };
         known.iter().enumerate().filter(|(_, fact)| fact.key).map(name_now).collect()
     }
