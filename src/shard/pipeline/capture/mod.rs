@@ -15,6 +15,7 @@ mod give_up;
 mod guide;
 mod halt;
 mod intake;
+mod items;
 mod outflow;
 mod press;
 mod progress;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::intake::{After, Trouble};
+use super::items::{After, Trouble};
 use super::sink::Sink;
 use crate::config::CapturePlan;
 use crate::fanout::Failure;
