@@ -13,7 +13,7 @@ use crate::sim::{self, Figures};
 
 /// Seeds where nobody says how many, from 0 on: the same everywhere, so that what they cover is,
 /// too.
-const SEEDS: u64 = 20_000;
+const SEEDS: u64 = 30_000;
 
 /// A number from the environment.
 pub fn variable(name: &str) -> Option<u64> {
