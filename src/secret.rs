@@ -1,16 +1,19 @@
 //! A password or token on its way from the configuration to the wire.
 //!
 //! It shows itself to nobody who does not ask by name, and its memory is wiped when the last
-//! owner lets go. Copies that others make (the TOML parser, TLS, the kernel) are out of reach;
-//! what keeps those out of core dumps is [`crate::shard::driver::limits`].
+//! owner lets go. A buffer that grows leaves its old self behind, so whatever is to hold a secret
+//! is made at its full size. Copies that others make (the TOML parser, TLS, the kernel) are out
+//! of reach; what keeps those out of core dumps is [`crate::shard::driver::limits`].
 
 use std::fmt;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use zeroize::Zeroizing;
 
-/// Text that `Debug` hides and `Drop` wipes.
+/// Text that `Debug` hides and `Drop` wipes. Clones share one copy.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(Zeroizing<String>);
+pub struct Secret(Arc<Zeroizing<String>>);
 
 impl Secret {
     /// The text, for the one who needs it.
@@ -21,7 +24,7 @@ impl Secret {
 
 impl From<String> for Secret {
     fn from(text: String) -> Secret {
-        Secret(Zeroizing::new(text))
+        Secret(Arc::new(Zeroizing::new(text)))
     }
 }
 
@@ -35,6 +38,11 @@ impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hidden)")
     }
+}
+
+/// A frame with a secret in it, wiped when its last owner lets go.
+pub fn wiped(frame: Vec<u8>) -> Bytes {
+    Bytes::from_owner(Zeroizing::new(frame))
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use zeroize::Zeroizing;
+
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::plan::Plan;
 use super::secret::{SecretError, Secrets};
@@ -38,7 +40,7 @@ impl Secrets for SystemSecrets {
         let bytes = read_bounded(Path::new(path), SECRET_LIMIT)
             .map_err(|error| SecretError::Unreadable(error.to_string()))?
             .ok_or(SecretError::TooLarge { limit: SECRET_LIMIT })?;
-        String::from_utf8(bytes).map_err(|_| SecretError::NotText)
+        str::from_utf8(&bytes).map(str::to_owned).map_err(|_| SecretError::NotText)
     }
 
     fn private_file(&self, path: &str) -> Result<String, SecretError> {
@@ -76,9 +78,9 @@ fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
             return Err(whole_file(path, None, seen, advice));
         }
     };
-    String::from_utf8(bytes).map(Secret::from).map_err(|error| {
-        let valid = error.utf8_error().valid_up_to();
-        let text = String::from_utf8_lossy(&error.as_bytes()[..valid]).into_owned();
+    str::from_utf8(&bytes).map(Secret::from).map_err(|error| {
+        let valid = error.valid_up_to();
+        let text = String::from_utf8_lossy(&bytes[..valid]);
         let seen = "bytes that are not UTF-8".to_owned();
         whole_file(path, Some(Position::of(&text, valid)), seen, "save the file as UTF-8")
     })
@@ -96,8 +98,9 @@ fn whole_file(path: &Path, at: Option<Position>, seen: String, advice: &str) -> 
 }
 
 /// `None` when there is more than `limit`.
-fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
-    let mut bytes = Vec::new();
+fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    // It must not grow, and a pipe does not tell its length.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(2 + limit as usize));
     File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
     Ok(if bytes.len() as u64 > limit { None } else { Some(bytes) })
 }

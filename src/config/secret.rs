@@ -3,6 +3,8 @@
 //! What a reference expands to is returned and nowhere shown: errors carry the name of the
 //! variable or file. An expanded value is not expanded again.
 
+use crate::secret::Secret;
+
 /// Where references lead. The driver side reads the process's environment and files.
 pub trait Secrets {
     /// Value of an environment variable.
@@ -57,31 +59,30 @@ pub(super) fn expand(raw: &str, secrets: &dyn Secrets) -> Result<Option<String>,
     if !raw.contains("${") {
         return Ok(None);
     }
-    let mut out = String::with_capacity(raw.len());
+    let mut parts: Vec<Secret> = Vec::new();
     let mut rest = raw;
     while let Some(at) = rest.find("${") {
         if let Some(literal) = rest[..at].strip_suffix('$') {
-            out.push_str(literal);
-            out.push_str("${");
+            parts.extend([literal.into(), "${".into()]);
             rest = &rest[at + 2..];
             continue;
         }
-        out.push_str(&rest[..at]);
+        parts.push(rest[..at].into());
         let inner = &rest[at + 2..];
         let end = inner.find('}').ok_or_else(unfinished)?;
-        out.push_str(&resolve(&inner[..end], secrets)?);
+        parts.push(resolve(&inner[..end], secrets)?);
         rest = &inner[end + 1..];
     }
-    out.push_str(rest);
-    Ok(Some(out))
+    parts.push(rest.into());
+    Ok(Some(parts.iter().map(Secret::expose).collect::<Vec<_>>().concat()))
 }
 
-fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<String, BadReference> {
+fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReference> {
     if let Some(name) = reference.strip_prefix("env:") {
         if !is_variable_name(name) {
             return Err(malformed("an ${env:…} reference without a proper variable name"));
         }
-        return secrets.env(name).map_err(|error| BadReference {
+        return secrets.env(name).map(Secret::from).map_err(|error| BadReference {
             seen: format!("environment variable {name} {error}"),
             expected: "a variable that holds the value",
             advice: format!("set {name} for the process, or use ${{file:/path}}"),
@@ -91,14 +92,14 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<String, BadReferenc
         if !path.starts_with('/') {
             return Err(malformed("a ${file:…} reference without an absolute path"));
         }
-        let content = secrets.file(path).map_err(|error| BadReference {
+        let content = secrets.file(path).map(Secret::from).map_err(|error| BadReference {
             seen: format!("file {path:?} {error}"),
             expected: "a readable text file that holds the value",
             advice: format!(
                 "create {path:?} or let the user that runs tidegate read it, or use ${{env:NAME}}"
             ),
         })?;
-        return Ok(without_final_newline(&content).to_owned());
+        return Ok(without_final_newline(content.expose()).into());
     }
     Err(malformed("a reference that is neither ${env:NAME} nor ${file:/path}"))
 }

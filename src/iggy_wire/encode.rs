@@ -32,7 +32,7 @@ use super::frame::{
     OP_NON_REPLICATED, OP_REGISTER, OP_SEND, RequestHeader,
 };
 use super::record::{Relay, encode_header};
-use crate::secret::Secret;
+use crate::secret::{Secret, wiped};
 
 /// The consumer every poll names. Nothing is ever stored under it: polls carry an explicit
 /// position and never auto-commit, so sharing it with another consumer is harmless.
@@ -173,7 +173,7 @@ pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireErr
     seal(Outgoing { head: Bytes::new(), tail, more }, head, operation, code, stamp, envelope)
 }
 
-/// The frame that logs in.
+/// The frame that logs in; it is wiped when it is dropped.
 pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing, WireError> {
     let version_info = ClientVersionInfo {
         protocol_version: IGGY_PROTOCOL_VERSION,
@@ -195,7 +195,8 @@ pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing,
     };
     let outgoing = Outgoing { head: Bytes::new(), tail: None, more: Vec::new() };
     let envelope = Envelope { client, session: 0, number: 0 };
-    seal(outgoing, head, OP_REGISTER, 0, true, envelope)
+    let login = seal(outgoing, head, OP_REGISTER, 0, true, envelope)?;
+    Ok(Outgoing { head: wiped(login.head.into()), ..login })
 }
 
 /// Length of the frame that sends a record of `record_len` bytes: above [`MAX_REQUEST`] no

@@ -38,7 +38,8 @@ fn what_the_daemon_writes_is_its_users_alone() {
 fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     const PIECE: u64 = 1 << 20;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
-    let (mut found, mut piece) = (0, vec![0; PIECE as usize + bytes.len() - 1]);
+    let zeros = vec![0; PIECE as usize + bytes.len() - 1];
+    let (mut found, mut piece) = (0, zeros.clone());
     for line in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines() {
         let (range, rest) = line.split_once(' ').expect("a range");
         let (from, to) = range.split_once('-').expect("two addresses");
@@ -47,7 +48,9 @@ fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
             // One that begins in a piece may end behind it. What has no pages holds nothing.
             let most = piece.len().min((to - at) as usize);
             let length = memory.read_at(&mut piece[..most], at).unwrap_or(0);
-            found += piece[..length].windows(bytes.len()).filter(|some| *some == bytes).count();
+            if piece[..length] != zeros[..length] {
+                found += piece[..length].windows(bytes.len()).filter(|it| *it == bytes).count();
+            }
         }
     }
     Ok(found)
@@ -72,8 +75,11 @@ fn a_token_is_in_no_memory_and_a_password_only_where_a_login_needs_it() {
     match (count(&token), count(&password)) {
         (Ok(tokens), Ok(passwords)) => {
             assert_eq!(tokens, 0, "the digest is enough");
-            // Two clusters, and a login on its way to each.
-            assert!((1..=4).contains(&passwords), "{passwords} copies of a password");
+            assert!(passwords >= 2, "{passwords} copies of the password of two clusters");
+            // A login that is on its way holds one more, for a moment.
+            eventually(limit(), "one copy of the password for each cluster", || {
+                when(count(&password).expect("another look") == 2)
+            });
         }
         (Err(error), _) | (_, Err(error)) => skipped("a look at memory", &error.to_string()),
     }

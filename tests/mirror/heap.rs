@@ -1,14 +1,16 @@
-//! Which buffers are still in memory, asked of the allocator: a second owner that only watches
-//! would change what the pipeline may do with them.
+//! What only the allocator knows: which buffers are still in memory (a second owner that only
+//! watches would change what the pipeline may do with them), and what freed ones leave behind.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 
 thread_local! {
     /// Address and length.
     static WATCHED: RefCell<Vec<(usize, usize)>> = const { RefCell::new(Vec::new()) };
+    /// A text, and how many blocks were freed with it inside.
+    static SOUGHT: Cell<Option<(&'static str, usize)>> = const { Cell::new(None) };
 }
 
 /// The system's allocator, with an eye on some buffers of this thread.
@@ -39,7 +41,19 @@ pub fn is_watched(bytes: &Bytes) -> bool {
         .with_borrow(|watched| watched.iter().any(|(from, len)| (*from..from + len).contains(&at)))
 }
 
-fn freed(at: *mut u8) {
+/// How many blocks `work` frees or moves that hold `text` at that moment.
+pub fn freed_with(text: &'static str, work: impl FnOnce()) -> usize {
+    SOUGHT.set(Some((text, 0)));
+    work();
+    SOUGHT.take().map_or(0, |(_, found)| found)
+}
+
+fn freed(at: *mut u8, length: usize) {
+    if let Some((text, found)) = SOUGHT.get() {
+        // SAFETY: both are allocated at these lengths. C may look at bytes that nobody wrote.
+        let first = unsafe { libc::memmem(at.cast(), length, text.as_ptr().cast(), text.len()) };
+        SOUGHT.set(Some((text, found + usize::from(!first.is_null()))));
+    }
     let _ = WATCHED.try_with(|watched| {
         // Busy while the list itself is moved.
         let Ok(mut watched) = watched.try_borrow_mut() else { return };
@@ -57,13 +71,13 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        freed(at);
+        freed(at, layout.size());
         // SAFETY: as asked.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        freed(at);
+        freed(at, layout.size());
         // SAFETY: as asked.
         unsafe { System.realloc(at, layout, size) }
     }

@@ -19,6 +19,7 @@ mod random;
 mod reserve;
 mod retention;
 mod saves;
+mod secrets;
 mod setup;
 mod world;
 

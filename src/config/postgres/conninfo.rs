@@ -11,28 +11,30 @@
 
 use super::parameters::{self, Parameter};
 use super::{ConnInfoError, error};
+use crate::secret::Secret;
 
 /// Parameters and their values, each at most once.
 #[derive(Default)]
 pub(super) struct Raw {
-    values: Vec<(Parameter, String)>,
+    values: Vec<(Parameter, Secret)>,
 }
 
 impl Raw {
     /// The value of a parameter; an empty one counts as not given.
     pub(super) fn value(&self, name: &str) -> Option<&str> {
         let found = self.values.iter().find(|(parameter, _)| parameter.name == name);
-        found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+        found.map(|(_, value)| value.expose()).filter(|value| !value.is_empty())
     }
 
     /// Everything that was given.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Parameter, &str)> {
-        self.values.iter().map(|(parameter, value)| (parameter, value.as_str()))
+        self.values.iter().map(|(parameter, value)| (parameter, value.expose()))
     }
 
     fn set(&mut self, name: &str, value: String) -> Result<(), ConnInfoError> {
+        let value = Secret::from(value);
         let parameter = parameters::find(name)?;
-        if value.contains('\0') {
+        if value.expose().contains('\0') {
             return Err(error(format!("a NUL in {}", parameter.name), "text", "remove it"));
         }
         if self.values.iter().any(|(given, _)| given.name == parameter.name) {
@@ -228,7 +230,7 @@ fn read_value(text: &str) -> Result<(String, &str), ConnInfoError> {
         Some(text) => (true, text),
         None => (false, text),
     };
-    let mut value = String::new();
+    let mut value = String::with_capacity(text.len());
     let mut chars = text.char_indices();
     while let Some((at, c)) = chars.next() {
         match c {

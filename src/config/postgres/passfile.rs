@@ -19,9 +19,9 @@ impl PostgresPlan {
             return self;
         }
         let Some((path, named)) = self.passfile_path(secrets) else { return self };
-        match secrets.private_file(&path.display().to_string()) {
+        match secrets.private_file(&path.display().to_string()).map(Secret::from) {
             Ok(text) => {
-                let find = |host| lookup(&text, host, &self.database, &self.user);
+                let find = |host| lookup(text.expose(), host, &self.database, &self.user);
                 self.host_passwords = self.hosts.iter().map(find).collect();
             }
             Err(SecretError::Absent) if !named => {}
