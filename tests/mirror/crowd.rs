@@ -3,7 +3,7 @@
 use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::loopback::{Fault, Scope, Times};
 
-use super::{SECOND, copied, world};
+use super::{SECOND, Status, copied, world};
 use crate::world::World;
 
 const FEEDS: u32 = 32;
@@ -71,4 +71,61 @@ fn a_pool_that_stalled_feeds_hold_is_waited_for_a_moment_only() {
     let begun = w.now;
     w.until("copied", |w| copied(w, 0, 2 * MESSAGES));
     assert!((100..300).contains(&(w.now - begun)), "{} ms", w.now - begun);
+}
+
+/// Partitions 1 to 7 have copied `sizes` once. They read as much again, and their destination takes
+/// none of that.
+fn beside_refused_feeds(sizes: &[usize]) -> World {
+    let mut w = tight(8);
+    w.grant_large_slot = true;
+    w.start(8);
+    for partition in 1..8 {
+        w.write_batch(true, partition, sizes);
+        w.until("copied", |w| w.feed(partition).position == sizes.len() as u64);
+    }
+    for partition in 1..8 {
+        let refusal = Fault::Reject { code: 58, applied: false };
+        w.down.core.faults().set(refusal, Scope::sends().partition(partition), Times::UntilCleared);
+        w.write_batch(true, partition, sizes);
+    }
+    w.until("they hold much", |w| w.memory.replies > 2 << 20);
+    w.run(SECOND);
+    w
+}
+
+fn take_them_again(w: &mut World, sizes: &[usize]) {
+    w.down.core.faults().clear_all();
+    w.until("the others", |w| (1..8).all(|at| w.feed(at).position == 2 * sizes.len() as u64));
+    w.assert_equal(8);
+}
+
+#[test]
+fn feeds_that_are_refused_keep_no_message_of_another_from_passing_g6() {
+    // Within a share, out of the pool, through the slot.
+    let sizes = [10_000, 2 << 20, 6 << 20];
+    for (theirs, ours) in sizes.into_iter().flat_map(|theirs| sizes.map(|ours| (theirs, ours))) {
+        let backlog = vec![theirs; (6 << 20) / theirs];
+        let mut w = beside_refused_feeds(&backlog);
+        w.write_sized(true, 0, &[ours; 3]);
+        w.until(&format!("{ours} bytes pass {theirs}"), |w| w.feed(0).position == 3);
+        take_them_again(&mut w, &backlog);
+    }
+}
+
+#[test]
+fn a_feed_that_is_refused_keeps_its_share_says_why_and_goes_on_at_once_g6() {
+    let backlog = [10_000; MESSAGES as usize];
+    let mut w = beside_refused_feeds(&backlog);
+    w.run(10 * SECOND);
+    let polls = w.polls(8);
+    for _ in 0..300 {
+        w.run(SECOND / 10);
+        assert!(w.memory.total() <= 8 * FEED_SHARE, "{:?}", w.memory);
+        assert!((1..8).all(|at| w.feed(at).condition.reason == "not_accepted"));
+    }
+    assert!(w.polls(8) - polls < 30, "nothing is read again and again");
+    let begun = w.now;
+    take_them_again(&mut w, &backlog);
+    assert!(w.now - begun < 2000, "{} ms", w.now - begun);
+    assert!(w.feeds().iter().all(|feed| feed.condition.status == Status::Running));
 }

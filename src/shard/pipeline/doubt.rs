@@ -10,7 +10,8 @@
 //! which came after its own trouble began: another partition's, or that of the first part of the
 //! record it stood in. A message that nothing can be measured against, first in the only
 //! partition that has something to send, is sent again for ever; the feed is degraded and says
-//! so. Nothing is sent around it: that would change the order.
+//! so. Nothing is sent around it: that would change the order. Meanwhile it keeps no more than
+//! its share of the buffers, like a feed that is refused for long (G6).
 
 use super::feed::{Ctx, Feed, Stage};
 use crate::commit::policy::Backoff;
@@ -24,7 +25,7 @@ pub(super) struct Doubt {
     /// The newest ack of the source when the send under way went out.
     behind: Option<Millis>,
     backoff: Backoff,
-    /// The last message sent was not taken, and nobody knows why.
+    /// The destination has taken nothing for a while: no answer, or refusals for now.
     is_open: bool,
 }
 
@@ -43,6 +44,11 @@ impl Doubt {
     pub(super) fn ends(&mut self) -> bool {
         self.backoff.reset();
         std::mem::take(&mut self.is_open)
+    }
+
+    /// One message at a time is enough to see whether that has changed.
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open
     }
 
     /// While nothing is taken the feed is not running, whatever else works.
@@ -87,8 +93,14 @@ impl Feed {
              {offset}, and took no other one since"
         );
         self.error(detail.clone());
-        self.doubt.is_open = true;
         self.say(reason::UNANSWERED, detail, ctx.now);
+        self.step_aside(ctx);
+    }
+
+    /// The destination takes nothing: gives back all memory, and tries again after a pause that
+    /// grows until a send is taken.
+    pub(super) fn step_aside(&mut self, ctx: &mut Ctx<'_>) {
+        self.doubt.is_open = true;
         self.drop_buffers(ctx);
         self.round += 1;
         self.stage = Stage::Held { until: ctx.now.mono + self.doubt.backoff.failed(ctx.rng) };

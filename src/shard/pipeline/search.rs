@@ -379,7 +379,11 @@ impl Feed {
         self.writer.not_accepted(now);
         let others = ctx.conns.nodes(self.down).map(Nodes::to_try).unwrap_or_default();
         if others.len() < 2 {
-            return self.say(reason::NOT_ACCEPTED, "code 58, not accepted", ctx.now);
+            self.say(reason::NOT_ACCEPTED, "code 58, not accepted", ctx.now);
+            if self.is_in_the_way(now) {
+                self.step_aside(ctx);
+            }
+            return;
         }
         let here = ctx.conns.slot(self.down).address();
         let detail = format!("code 58, not accepted by {here}");

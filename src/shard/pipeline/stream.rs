@@ -8,11 +8,10 @@ use super::conns::Purpose;
 use super::feed::{Bad, Ctx, Feed};
 use super::holdings::LargeSlot;
 use super::resume::{TOPIC_REPLY, look_up};
+use crate::config::budget::FEED_SHARE;
 use crate::fanout::dispatch::{Ack, Most};
-
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
-
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{Batch, PollFrom, Polled, Request, Run, SendTo, TopicInfo};
 use crate::ingest::Source;
@@ -20,6 +19,7 @@ use crate::ingest::iggy::{Ask, Outcome, RESERVE_LEAST};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::reason;
+use crate::time::Millis;
 
 /// Replies a feed holds or awaits: one being sent, one ready behind it.
 const REPLIES_AHEAD: usize = 2;
@@ -95,6 +95,16 @@ impl Feed {
         self.reader.is_waiting() || (replies >= REPLIES_AHEAD && !is_short)
     }
 
+    /// Whether it may draw from the pool.
+    fn is_moving(&self, now: Millis) -> bool {
+        self.writer.is_empty() || (now.since(self.moved_at) < MOVING && !self.doubt.is_open())
+    }
+
+    /// Does not move, and holds what others may need: bytes of the pool, or the slot (G6).
+    pub(super) fn is_in_the_way(&self, now: Millis) -> bool {
+        !self.is_moving(now) && (self.holding.total() > FEED_SHARE || self.large == LargeSlot::Held)
+    }
+
     fn pump_poll(&mut self, ctx: &mut Ctx<'_>) {
         if let Some(Bad { offset, why, seen, .. }) = &self.bad
             && *seen > 1
@@ -114,8 +124,9 @@ impl Feed {
         if self.wide && self.large != LargeSlot::Held {
             return self.want_slot_while_streaming(ctx);
         }
-        let moving = self.writer.is_empty() || ctx.now.mono.since(self.moved_at) < MOVING;
-        let room = ctx.budget.available(&self.holding, moving);
+        let moving = self.is_moving(ctx.now.mono);
+        let room =
+            if self.doubt.is_open() { 0 } else { ctx.budget.available(&self.holding, moving) };
         let target = u64::from(self.spec.plan.max_batch_bytes).min(room / 2);
         let Some(mut ask) = self.reader.ask(ctx.now.mono, target) else {
             return self.wake_for(Some(self.reader.next_at()));
@@ -131,7 +142,7 @@ impl Feed {
         } else if ask.count <= 2 && ask.reserve > ctx.budget.ceiling() / 2 {
             self.wide = true;
             return self.want_slot_while_streaming(ctx);
-        } else if moving && self.awaits_room(ctx, target) {
+        } else if moving && !self.doubt.is_open() && self.awaits_room(ctx, target) {
             self.crowded = true;
             return;
         } else if !ctx.budget.reserve(&mut self.holding, ask.reserve, moving) {
@@ -507,7 +518,7 @@ impl Feed {
         Source::position(&self.reader)
     }
 
-    fn wake_for(&mut self, at: Option<crate::time::Millis>) {
+    fn wake_for(&mut self, at: Option<Millis>) {
         if let Some(at) = at {
             self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
         }
