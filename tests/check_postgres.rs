@@ -385,3 +385,52 @@ fn routing_columns_that_no_table_or_no_delete_has_are_a_warning() {
     let about = |note: &[String; 5]| note[1].contains("routing_");
     assert!(!checked.all("notes").iter().any(about), "{:#}", checked.report);
 }
+
+#[test]
+fn what_a_publication_leaves_out_is_told_and_a_column_that_is_needed_is_a_warning() {
+    let mut place = Place::new(
+        "create table orders (id int primary key, \"a, \"\"kind\"\"\" text, body text, note text); \
+         create table other (id int primary key); \
+         create publication tidegate_shop for table orders (id, note) where (id > 7), \
+         other where (id > 9)",
+    );
+    let checked = place.check();
+    checked.ok();
+    let (seen, _) = checked.noted("note", ": publication_filter");
+    let left_out = "public.orders only where (id > 7), public.orders without (a, \"kind\", body)";
+    assert_eq!(seen, format!("publication \"tidegate_shop\" has {left_out}"));
+    place.source = "tables = [\"public.orders\"]\npayload_column = \"body\"\n\
+                    payload_format = \"text\"\n[sources.shop.routing]\n\
+                    topic_column = 'a, \"kind\"'\ndefault_topic = \"t\"\ndefault_stream = \"s\""
+        .to_owned();
+    let checked = place.check();
+    for about in [": routing_column", ": payload_column_missing"] {
+        let (seen, _) = checked.noted("warning", about);
+        assert!(seen.ends_with("column list of public.orders"), "{seen}");
+    }
+    place.pg.sql("alter publication tidegate_shop set table orders");
+    let told = |note: &[String; 5]| note[1].contains("_column") || note[1].contains("_filter");
+    assert!(!place.check().all("notes").iter().any(told));
+}
+
+#[test]
+fn tables_that_cannot_give_what_is_asked_of_them_are_found() {
+    let mut place = Place::new(
+        "create table orders (n int, id int generated always as (n + 1) stored primary key); \
+         create table parts (id int primary key, body text) partition by range (id); \
+         create table part partition of parts default",
+    );
+    // From 18 on it is refused.
+    if place.pg.sql("show server_version_num")[0][0].as_deref() < Some("18") {
+        let (seen, _) = place.check().noted("warning", ": replica_identity");
+        assert!(seen.ends_with("public.orders.id"), "{seen}");
+    }
+    place.pg.sql("alter table orders alter id drop expression");
+    let payload = "payload_column = \"body\"\npayload_format = \"text\"";
+    place.source = format!("tables = [\"public.orders\", \"public.parts\"]\n{payload}\n{BOUND}");
+    let (seen, _) = place.check().noted("warning", ": payload_column_missing");
+    assert_eq!(seen, "payload_column \"body\" is not in public.orders");
+    place.source = format!("tables = [\"public.part\", \"public.parts\"]\n{BOUND}");
+    let (_, advice) = place.check().only(1, ": partition_root");
+    assert!(advice.starts_with("leave public.part out"), "{advice}");
+}

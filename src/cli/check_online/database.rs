@@ -5,10 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{CapturePlan, PartitionBy};
-use crate::ingest::postgres_cdc::setup::{
-    Ask, Finding, RoutedBy, Saved, Session, Setup, SetupOptions, Step,
-};
+use crate::config::CapturePlan;
+use crate::ingest::postgres_cdc::setup::{Ask, Finding, Saved, Session, Setup, SetupOptions, Step};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::shard::driver::pg::link::{PgLink, PgLinkError};
@@ -59,19 +57,12 @@ fn options(plan: &CapturePlan, saved: Option<CaptureState>) -> SetupOptions {
         end_lsn: Lsn(entry.end_lsn),
     });
     SetupOptions {
-        tables: plan.tables.clone(),
-        decoder: plan.decoder,
-        operations: plan.operations,
-        routed: RoutedBy::of(&plan.routing),
-        streaming: plan.streaming,
-        binary: plan.binary,
-        row_keys: plan.routing.partition_by == PartitionBy::Identity,
         known: saved.iter().flat_map(|entry| entry.tables.clone()).collect(),
         known_by: saved.as_ref().map(|entry| entry.publication.clone()),
         database: saved.map(|entry| entry.database),
         saved: position,
         check: true,
-        ..SetupOptions::new(&plan.slot, &plan.publication)
+        ..SetupOptions::of(plan)
     }
 }
 

@@ -25,7 +25,7 @@ mod watch;
 use std::time::Duration;
 
 use super::position::{Timelines, config_hash};
-use crate::config::{Decoder, TableName, Tables};
+use crate::config::{Decoder, Tables};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
     Identity, SlotCreated, SlotOptions, create_slot_sql, identify_system, read_timeline_history,
@@ -34,7 +34,7 @@ use crate::pg_wire::replication::{
 use crate::pg_wire::value::has_binary_codec;
 use crate::pg_wire::{Lsn, PgWireError, ServerError};
 
-use facts::{ColumnFact, Publication, Server, Slot, Table};
+use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
 
 pub use finding::{Finding, Level, Refusal};
@@ -54,7 +54,7 @@ pub struct Setup {
     timelines: Timelines,
     slot: Option<Slot>,
     publications: Vec<Publication>,
-    published: Vec<TableName>,
+    published: Vec<Published>,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     findings: Vec<Finding>,
@@ -279,7 +279,7 @@ impl Setup {
     }
 
     fn on_published(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        self.published = facts::published(rows)?;
+        self.published = Published::read(rows)?;
         Ok(self.ask(State::Tables))
     }
 
@@ -311,17 +311,21 @@ impl Setup {
             found.extend(names::disputes(&self.tables, &self.options));
         }
         found.extend(judge::row_keys(&self.tables, &self.options));
+        found.extend(judge::narrowed(&self.published, &self.options));
         found.extend(judge::children(&self.tables));
         found.extend(judge::unlogged(&self.tables));
         self.note(found)?;
-        let lines = self.options.decoder == Decoder::TestDecoding;
-        let routes = !self.options.routed.columns.is_empty();
-        let keys = self.options.row_keys;
+        if self.needs_columns() { Ok(self.ask(State::Columns)) } else { self.make() }
+    }
+
+    /// A database may have very many: they are asked for only where something depends on them.
+    fn needs_columns(&self) -> bool {
+        let options = &self.options;
+        let reads_by_them =
+            options.decoder == Decoder::TestDecoding || options.binary || options.row_keys;
+        let names_some = !options.routed.columns.is_empty() || options.payload_column.is_some();
         let generates = self.tables.iter().any(|table| table.generated_identity.is_some());
-        if lines || routes || keys || generates || self.options.binary || self.options.check {
-            return Ok(self.ask(State::Columns));
-        }
-        self.make()
+        reads_by_them || names_some || generates || options.check
     }
 
     fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
@@ -329,6 +333,7 @@ impl Setup {
         if let Some(server) = &self.server {
             let mut found = judge::columns(&self.columns, server, &self.options);
             found.extend(judge::routing(&self.columns, &self.options));
+            found.extend(judge::payload(&self.columns, &self.options));
             self.note(found)?;
         }
         let text = self.columns.iter().find(|column| !has_binary_codec(column.type_oid));
@@ -482,7 +487,7 @@ impl Setup {
             State::History => timeline_history_sql(self.timelines.current()),
             State::Slot => sql::slot(&options.slot, version),
             State::Publications => sql::publications(&publications),
-            State::Published => sql::published(&publications),
+            State::Published => sql::published(&publications, version),
             State::Tables => sql::tables(which),
             State::Columns => sql::columns(which),
             State::CreatePublication => {

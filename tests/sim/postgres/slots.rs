@@ -147,8 +147,8 @@ impl Postgres {
             let template = Fake::set_up().slot.expect("a slot");
             self.fake.slot = self.slots.get(&name).map(|slot| slot.record(&template));
         }
-        if sql.contains("WHERE pubname IN") {
-            self.show_publication(&name);
+        if let Some((_, names)) = sql.split_once("WHERE pubname IN") {
+            self.show_publication(&quoted(names, '\''));
         }
         let answer = self.fake.answer(ask);
         self.fake.asked.clear();

@@ -141,6 +141,17 @@ impl Table {
     }
 }
 
+/// A table of a publication.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Published {
+    /// Which.
+    pub table: TableName,
+    /// Its row filter, as SQL.
+    pub filter: Option<String>,
+    /// Columns that its column list leaves out, other than generated ones.
+    pub unlisted: Vec<String>,
+}
+
 /// A column.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnFact {
@@ -377,9 +388,20 @@ impl Publication {
     }
 }
 
-/// The tables of a publication, from the answer.
-pub fn published(answer: &[Rows]) -> Result<Vec<TableName>, Finding> {
-    Answer::new("published tables", answer).read(|row| row.table("schema", "name"))
+impl Published {
+    /// From the answer.
+    pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
+        const WHAT: &str = "published tables";
+        Answer::new(WHAT, answer).read(|row| {
+            let unlisted = row.value("unlisted").unwrap_or("[]");
+            Ok(Published {
+                table: row.table("schema", "name")?,
+                filter: row.value("filter").map(str::to_owned),
+                unlisted: serde_json::from_str(unlisted)
+                    .map_err(|_| odd(WHAT, unlisted, "names of columns in JSON"))?,
+            })
+        })
+    }
 }
 
 impl Table {

@@ -5,9 +5,9 @@ mod columns;
 
 use std::time::Duration;
 
-pub use self::columns::{columns, routing};
+pub use self::columns::{columns, narrowed, payload, routing};
 use super::SetupOptions;
-use super::facts::{Publication, Server, Slot, Table};
+use super::facts::{Publication, Published, Server, Slot, Table};
 use super::finding::{Finding, Level};
 use super::sql;
 use crate::config::{Decoder, Operations, TableName, Tables};
@@ -203,6 +203,15 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
                 "",
                 "name the partitions in `tables`, or use decoder = \"pgoutput\"",
             ));
+        } else if let Some(Table { root, .. }) =
+            tables.iter().find(|it| !it.is_root && it.table == *name)
+        {
+            findings.push(Finding::refusal(
+                "partition_root",
+                format!("`tables` has {root} and its partition {name}"),
+                "one of the two: a change comes under one name",
+                format!("leave {name} out, its rows come as those of {root}"),
+            ));
         }
     }
     findings
@@ -336,7 +345,7 @@ pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
 /// The publications that are there, against the configuration.
 pub fn publications(
     found: &[Publication],
-    published: &[TableName],
+    published: &[Published],
     tables: &[Table],
     slot: Option<&Slot>,
     options: &SetupOptions,
@@ -381,12 +390,12 @@ pub fn publications(
 
 fn membership(
     found: &[Publication],
-    published: &[TableName],
+    published: &[Published],
     tables: &[Table],
     options: &SetupOptions,
 ) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
-    let is_published = |name: &TableName| published.contains(name);
+    let is_published = |name: &TableName| published.iter().any(|it| it.table == *name);
     let mut findings = Vec::new();
     let exists = |name: &TableName| tables.iter().any(|table| table.table == *name);
     for name in wanted.iter().filter(|name| !is_published(name) && exists(name)) {
@@ -405,8 +414,8 @@ fn membership(
         }
         findings.push(unpublished(name, &options.publication));
     }
-    let others: Vec<String> =
-        published.iter().filter(|table| !wanted.contains(table)).map(ToString::to_string).collect();
+    let others = published.iter().filter(|it| !wanted.contains(&it.table));
+    let others: Vec<String> = others.map(|it| it.table.to_string()).collect();
     if !others.is_empty() && !found.iter().any(|publication| publication.all_tables) {
         findings.push(Finding::new(
             Level::Info,

@@ -65,11 +65,19 @@ pub fn publications(names: &[String]) -> String {
     )
 }
 
-/// Which tables they hold.
-pub fn published(names: &[String]) -> String {
+/// Which tables they hold, and from Postgres 15 on which rows and columns of those they leave out.
+pub fn published(names: &[String], version: u32) -> String {
+    const NARROWING: &str = ", rowfilter AS filter, \
+        (SELECT pg_catalog.json_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a \
+        JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
+        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+        WHERE n.nspname = schemaname AND c.relname = tablename AND a.attnum > 0 \
+        AND NOT a.attisdropped AND a.attgenerated = '' \
+        AND a.attname <> ALL (attnames)) AS unlisted";
+    let narrowing = if version >= 150_000 { NARROWING } else { "" };
     format!(
-        "SELECT schemaname AS schema, tablename AS name FROM pg_catalog.pg_publication_tables \
-         WHERE pubname IN ({}) ORDER BY 1, 2",
+        "SELECT schemaname AS schema, tablename AS name{narrowing} \
+         FROM pg_catalog.pg_publication_tables WHERE pubname IN ({}) ORDER BY 1, 2",
         literals(names)
     )
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::finding::{Finding, Refusal};
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
-use crate::config::{Decoder, Operations, RoutingPlan, TableName, Tables};
+use crate::config::{
+    CapturePlan, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName, Tables,
+};
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::test_lines::TableFact;
 use crate::pg_wire::Lsn;
@@ -26,6 +28,8 @@ pub struct SetupOptions {
     pub operations: Operations,
     /// By what rows are routed.
     pub routed: RoutedBy,
+    /// The column that is the payload.
+    pub payload_column: Option<String>,
     /// Transactions before their commit.
     pub streaming: bool,
     /// Binary values, if every type has a codec.
@@ -64,6 +68,7 @@ impl SetupOptions {
             decoder: Decoder::PgOutput,
             operations: Operations { insert: true, update: true, delete: true, truncate: true },
             routed: RoutedBy::default(),
+            payload_column: None,
             streaming: false,
             binary: false,
             row_keys: false,
@@ -79,6 +84,24 @@ impl SetupOptions {
             create_looks: 30,
         }
     }
+
+    /// For a capture of which nothing is saved.
+    pub fn of(plan: &CapturePlan) -> SetupOptions {
+        SetupOptions {
+            tables: plan.tables.clone(),
+            decoder: plan.decoder,
+            operations: plan.operations,
+            routed: RoutedBy::of(&plan.routing),
+            payload_column: match &plan.envelope {
+                EnvelopePlan::Column { column, .. } => Some(column.clone()),
+                EnvelopePlan::Record | EnvelopePlan::Flat => None,
+            },
+            streaming: plan.streaming,
+            binary: plan.binary,
+            row_keys: plan.routing.partition_by == PartitionBy::Identity,
+            ..SetupOptions::new(&plan.slot, &plan.publication)
+        }
+    }
 }
 
 /// By what rows are routed, as far as the tables have to know.
@@ -92,7 +115,7 @@ pub struct RoutedBy {
 
 impl RoutedBy {
     /// What a plan says.
-    pub fn of(plan: &RoutingPlan) -> RoutedBy {
+    fn of(plan: &RoutingPlan) -> RoutedBy {
         let RoutingPlan { topic_column, stream_column, partition_key_column, by_table, .. } = plan;
         let mut columns: Vec<String> = Vec::new();
         for column in [topic_column, stream_column, partition_key_column].into_iter().flatten() {

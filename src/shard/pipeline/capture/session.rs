@@ -2,16 +2,15 @@
 
 mod watch;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use super::{Capture, Stage};
 use crate::batch::FeedId;
-use crate::config::PartitionBy;
 use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions};
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::setup::{
-    Finding, Poison, Refusal, RoutedBy, Saved, Session as Which, Setup, SetupDone, SetupOptions,
-    Step, Trouble, Watch, of_notice, of_passing_login, of_stream_error,
+    Finding, Level, Poison, Refusal, Saved, Session as Which, Setup, SetupDone, SetupOptions, Step,
+    Trouble, Watch, of_notice, of_passing_login, of_stream_error,
 };
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamOptions};
 use crate::pg_wire::query::Rows;
@@ -40,7 +39,7 @@ pub(super) struct Sessions {
     watch_at: Millis,
     done: Option<SetupDone>,
     /// What the last set-up remarked.
-    noted: BTreeSet<String>,
+    noted: Vec<Finding>,
     /// The saved position that set-up was begun with.
     set_up_from: Lsn,
     /// Set-up waits, or its question has a time limit, until then.
@@ -91,7 +90,7 @@ impl Sessions {
             named_at: None,
             watch_at: Millis(0),
             done: None,
-            noted: BTreeSet::new(),
+            noted: Vec::new(),
             set_up_from: Lsn(0),
             set_up_at: None,
             poison: Poison::default(),
@@ -161,19 +160,13 @@ impl Capture {
             end_lsn: Lsn(entry.end_lsn),
         };
         SetupOptions {
-            tables: plan.tables.clone(),
-            decoder: plan.decoder,
-            operations: plan.operations,
-            routed: RoutedBy::of(&plan.routing),
-            streaming: plan.streaming,
-            row_keys: plan.routing.partition_by == PartitionBy::Identity,
             binary: plan.binary && !self.intake.no_binary,
             database: self.started.then(|| entry.database.clone()),
             saved: self.started.then_some(saved),
             accept_gap: self.spec.accept_gap,
             known: entry.tables.clone(),
             known_by: Some(entry.publication.clone()),
-            ..SetupOptions::new(&plan.slot, &plan.publication)
+            ..SetupOptions::of(plan)
         }
     }
 
@@ -230,12 +223,10 @@ impl Capture {
 
     /// What was found is saved before anything is read.
     fn set_up_done(&mut self, ctx: &mut Ctx<'_>, done: SetupDone) {
-        let notes = done.notes.iter().map(|note| format!("{}: {note}", note.code));
-        let notes: BTreeSet<String> = notes.collect();
         // What was said at the last set-up is not said again at every reconnect.
-        let before = std::mem::replace(&mut self.sessions.noted, notes);
-        for news in self.sessions.noted.difference(&before).cloned().collect::<Vec<_>>() {
-            self.note(ctx, true, news);
+        let before = std::mem::replace(&mut self.sessions.noted, done.notes.clone());
+        for news in done.notes.iter().filter(|note| !before.contains(note)) {
+            self.note(ctx, news.level > Level::Info, format!("{}: {news}", news.code));
         }
         let entry = &mut self.entry;
         // Acks of what was read before may have moved the position since set-up began.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::{self, CapturePlan, SecretError, Secrets};
-use crate::ingest::postgres_cdc::setup::fixture::{Fake, rows};
+use crate::ingest::postgres_cdc::setup::fixture::{self, Fake, rows};
 use crate::ingest::postgres_cdc::setup::{Ask, Session as Which, watch_sql};
 use crate::ingest::postgres_cdc::{Spill, wire};
 use crate::pg_wire::Lsn;
@@ -70,6 +70,8 @@ struct World {
     /// Logins that were asked for.
     logins: usize,
     notes: Vec<String>,
+    /// Those that are no warning.
+    plain_notes: Vec<String>,
     answers: Vec<Answer>,
     /// Large slots that were asked for and given back.
     slots: Vec<(FeedId, bool)>,
@@ -99,6 +101,7 @@ impl World {
             starts: Vec::new(),
             logins: 0,
             notes: Vec::new(),
+            plain_notes: Vec::new(),
             answers: Vec::new(),
             slots: Vec::new(),
             saved: None,
@@ -215,7 +218,10 @@ impl World {
                 }
                 self.events.push(Event::Spilled { feed, result: Ok(read) });
             }
-            Command::Control(ToControl::Note { text, .. }) => self.notes.push(text),
+            Command::Control(ToControl::Note { text, unusual, .. }) => {
+                self.plain_notes.extend((!unusual).then(|| text.clone()));
+                self.notes.push(text);
+            }
             Command::Control(ToControl::Abandoned { answer, .. }) => self.answers.push(answer),
             Command::Control(ToControl::LargeSlotWanted { feed }) => self.slots.push((feed, true)),
             Command::Control(ToControl::LargeSlotReleased { feed }) => {
@@ -455,8 +461,11 @@ fn a_remark_of_set_up_is_made_once_and_again_when_it_is_news() {
     };
     let mut db = Fake::set_up();
     set(&mut db, "1000");
+    fixture::set(&mut db.server, "keep_size", "-1");
     let mut world = World::new(db, &[plan("shop", "")]);
     assert_eq!(remarks(&world), 1, "{:?}", world.notes);
+    let is_plain = |code| world.plain_notes.iter().any(|note| note.starts_with(code));
+    assert!(is_plain("max_slot_wal_keep_size") && !is_plain("wal_sender_timeout"));
     let again = |world: &mut World, timeout: &str| {
         set(&mut world.db, timeout);
         world.lose(0);

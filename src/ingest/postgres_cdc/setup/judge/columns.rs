@@ -1,7 +1,7 @@
-//! What is to be said of columns: those that changes may lack, and those that rows are routed by.
+//! What is to be said of columns: those that changes may lack, and those that the plan names.
 
 use super::super::SetupOptions;
-use super::super::facts::{ColumnFact, Server};
+use super::super::facts::{ColumnFact, Published, Server};
 use super::super::finding::{Finding, Level};
 use super::few;
 use crate::config::Decoder;
@@ -34,6 +34,75 @@ pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) 
         };
         let found = format!("by default changes lack generated columns: {}", few(&generated));
         findings.push(Finding::new(Level::Info, "generated_columns", found, "", fix));
+    }
+    let keys = list(&|column| column.generated && column.key && !column.full);
+    let is_never_sent = options.decoder == Decoder::PgOutput && server.version < 180_000;
+    if is_never_sent && (options.operations.update || options.operations.delete) && !keys.is_empty()
+    {
+        findings.push(Finding::new(
+            Level::Warning,
+            "replica_identity",
+            format!("rows are named by generated columns, which changes lack: {}", few(&keys)),
+            "a replica identity that comes: without it a DELETE does not say which row",
+            "ALTER TABLE ... REPLICA IDENTITY FULL, or USING INDEX one without them",
+        ));
+    }
+    findings
+}
+
+/// Tables whose first change will stop the capture. No refusal: the log may hold rows that had it.
+pub fn payload(columns: &[ColumnFact], options: &SetupOptions) -> Option<Finding> {
+    let name = options.payload_column.as_ref()?;
+    let tables = columns.chunk_by(|one, other| one.table == other.table);
+    let lacking = tables.filter(|table| table.iter().all(|column| column.name != *name));
+    let lacking: Vec<String> = lacking.map(|table| table[0].table.to_string()).collect();
+    (!lacking.is_empty()).then(|| without_payload(name, &few(&lacking)))
+}
+
+fn without_payload(column: &str, place: &str) -> Finding {
+    Finding::new(
+        Level::Warning,
+        "payload_column_missing",
+        format!("payload_column {column:?} is not in {place}"),
+        "a column of every captured table: a change without it stops the capture",
+        "correct the name (case counts), publish the column, or leave the table out of `tables`",
+    )
+}
+
+/// What row filters and column lists keep from coming. Somebody wrote them, so they are only told,
+/// unless the plan needs a column that is left out.
+pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding> {
+    let (mut findings, mut narrowings) = (Vec::new(), Vec::new());
+    for Published { table, filter, unlisted } in published {
+        if !options.tables.includes(&table.schema, &table.name) {
+            continue;
+        }
+        narrowings.extend(filter.iter().map(|filter| format!("{table} only where {filter}")));
+        if !unlisted.is_empty() {
+            narrowings.push(format!("{table} without ({})", few(unlisted)));
+        }
+        let place = || format!("the publication's column list of {table}");
+        let payload = options.payload_column.as_ref().filter(|name| unlisted.contains(name));
+        findings.extend(payload.map(|name| without_payload(name, &place())));
+        let routing = options.routed.columns.iter().find(|name| unlisted.contains(name));
+        if let Some(name) = routing.filter(|_| !options.routed.fixed.contains(table)) {
+            findings.push(Finding::new(
+                Level::Warning,
+                "routing_column",
+                format!("rows are routed by column {name:?}, which is not in {}", place()),
+                "a column that changes carry: without it every row goes to the default destination",
+                "ALTER PUBLICATION ... SET TABLE ... with that column",
+            ));
+        }
+    }
+    if !narrowings.is_empty() {
+        findings.push(Finding::new(
+            Level::Info,
+            "publication_filter",
+            format!("publication {:?} has {}", options.publication, few(&narrowings)),
+            "",
+            "the rest never comes, and leaves no gap record",
+        ));
     }
     findings
 }
