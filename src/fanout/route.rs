@@ -149,6 +149,8 @@ pub struct Router {
     /// Routing columns that a table had, by schema and name.
     seen: BTreeMap<(String, String), BTreeSet<String>>,
     dead_letter: Option<DestId>,
+    /// The same where the lists do not admit it: it has a record, and no row may name it.
+    reserved: Option<(DestId, Reason)>,
     counters: RouteCounters,
 }
 
@@ -159,9 +161,13 @@ impl Router {
         for name in plan.routing.literals() {
             table.admit(&name.stream, &name.topic);
         }
-        let dead_letter = plan.routing.admission.dead_letter.as_ref();
-        let dead_letter = dead_letter.and_then(|name| table.admit(&name.stream, &name.topic));
-        Router { plan, seen: BTreeMap::new(), dead_letter, counters: RouteCounters::default() }
+        let admission = &plan.routing.admission;
+        let letters = admission.dead_letter.as_ref();
+        let dead_letter = letters.and_then(|to| table.admit(&to.stream, &to.topic));
+        let refusal = letters
+            .and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
+        let (reserved, counters) = (dead_letter.zip(refusal), RouteCounters::default());
+        Router { plan, seen: BTreeMap::new(), dead_letter, reserved, counters }
     }
 
     /// Remembers the routing columns that tables had before this start.
@@ -298,6 +304,9 @@ impl Router {
                 )?
             }
         };
+        if self.reserved_for(dest).is_some() {
+            return None;
+        }
         let record = table.at(dest);
         let count =
             record.partitions().filter(|_| record.is_live() && !record.breaker.is_open())?;
@@ -338,6 +347,12 @@ impl Router {
         self.towards(table, dest, bound, row)
     }
 
+    /// Why a row may not go to this record by its own choice.
+    #[inline(always)]
+    fn reserved_for(&self, dest: DestId) -> Option<Reason> {
+        self.reserved.filter(|(letters, _)| *letters == dest).map(|(_, reason)| reason)
+    }
+
     /// A row on its way to a record.
     fn towards(
         &mut self,
@@ -346,6 +361,9 @@ impl Router {
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Routed {
+        if let Some(reason) = self.reserved_for(dest) {
+            return self.refused(Verdict::DeadLetter(reason));
+        }
         let record = table.at(dest);
         let choice = choose(bound.wish(row), record.partitions(), record.turn);
         let reason = match record.standing {

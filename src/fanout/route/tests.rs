@@ -200,6 +200,24 @@ fn a_dead_letter_names_what_its_row_was_meant_for() {
 }
 
 #[test]
+fn a_row_that_names_the_dead_letter_topic_is_judged_like_any_other() {
+    let admission = "[sources.shop.routing.admission]\non_admission_failure = \"dead_letter\"\n\
+                     dead_letter = { stream = \"ops\", topic = \"dead\" }\n";
+    let allowlist = "mode = \"allowlist\"\nallowlist = [{ stream = \"default\", topic = \"*\" }]\n";
+    for (lists, is_admitted) in [("", true), (allowlist, false)] {
+        let mut world = World::new(&routed(&format!("{admission}{lists}")));
+        let letters = world.router.dead_letter().unwrap();
+        ready(&mut world, letters, 1);
+        let expected = match is_admitted {
+            true => Routed::Destination(letters, KeyChoice::Partition(0)),
+            false => Routed::DeadLetter(letters, Reason::Unknown),
+        };
+        assert_eq!(world.place(Some("dead"), Some("ops")), expected);
+        assert_eq!(world.rejected(Reason::Unknown), u64::from(!is_admitted));
+    }
+}
+
+#[test]
 fn a_full_table_holds_unless_the_operator_wrote_otherwise() {
     let cap = "[sources.shop.routing.admission]\nmax_destinations = 2\n";
     for (more, mode) in [
