@@ -3,7 +3,7 @@
 use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::loopback::{Fault, Scope, Times};
 
-use super::{SECOND, Status, copied, world};
+use super::{SECOND, Status, copied, nodes, world};
 use crate::world::World;
 
 const FEEDS: u32 = 32;
@@ -75,8 +75,12 @@ fn a_pool_that_stalled_feeds_hold_is_waited_for_a_moment_only() {
 
 /// Partitions 1 to 7 have copied `sizes` once. They read as much again, and their destination takes
 /// none of that.
-fn beside_refused_feeds(sizes: &[usize]) -> World {
+fn beside_refused_feeds(nodes: usize, sizes: &[usize]) -> World {
     let mut w = tight(8);
+    if nodes > 1 {
+        w.plan = nodes::plan_to(&Vec::from_iter(0..nodes)).into();
+        w.cluster(nodes);
+    }
     w.grant_large_slot = true;
     w.start(8);
     for partition in 1..8 {
@@ -105,7 +109,7 @@ fn feeds_that_are_refused_keep_no_message_of_another_from_passing_g6() {
     let sizes = [10_000, 2 << 20, 6 << 20];
     for (theirs, ours) in sizes.into_iter().flat_map(|theirs| sizes.map(|ours| (theirs, ours))) {
         let backlog = vec![theirs; (6 << 20) / theirs];
-        let mut w = beside_refused_feeds(&backlog);
+        let mut w = beside_refused_feeds(1, &backlog);
         w.write_sized(true, 0, &[ours; 3]);
         w.until(&format!("{ours} bytes pass {theirs}"), |w| w.feed(0).position == 3);
         take_them_again(&mut w, &backlog);
@@ -113,9 +117,64 @@ fn feeds_that_are_refused_keep_no_message_of_another_from_passing_g6() {
 }
 
 #[test]
+fn large_messages_that_are_refused_are_read_ever_more_rarely() {
+    let mut w = beside_refused_feeds(1, &[1 << 20; 3]);
+    let [early, late] = [0, 60].map(|before| {
+        w.run(before * SECOND);
+        let polls = w.polls(8);
+        w.run(10 * SECOND);
+        w.polls(8) - polls
+    });
+    assert!(late * 3 < early, "polls in ten seconds: first {early}, later {late}");
+}
+
+#[test]
+fn feeds_that_every_node_refuses_try_with_one_message_g6() {
+    let backlog = [10_000; MESSAGES as usize];
+    let mut w = beside_refused_feeds(3, &backlog);
+    w.run(5 * SECOND);
+    for _ in 0..3_000 {
+        w.run(SECOND / 1_000);
+        assert!(w.memory.replies <= 8 * FEED_SHARE, "{:?}", w.memory);
+    }
+    take_them_again(&mut w, &backlog);
+}
+
+#[test]
+fn a_feed_that_was_refused_runs_again_when_nothing_is_left_to_send() {
+    let mut w = beside_refused_feeds(1, &[10_000; MESSAGES as usize]);
+    w.run(10 * SECOND);
+    w.down.core.faults().clear_all();
+    for partition in 1..8 {
+        w.up.core.log("orders", "events", partition).unwrap().retain_from(2 * MESSAGES);
+    }
+    // With the connection they drop what they still hold.
+    w.cut(false, true);
+    w.until("running", |w| w.feeds().iter().all(|feed| feed.condition.status == Status::Running));
+}
+
+#[test]
+fn what_stands_before_a_damaged_record_is_copied_although_it_was_refused_for_long() {
+    let mut w = world(1);
+    w.start(1);
+    w.write_batch(true, 0, &[10_000; 100]);
+    w.until("copied", |w| w.feed(0).position == 100);
+    let refusal = Fault::Reject { code: 58, applied: false };
+    w.down.core.faults().set(refusal, Scope::sends(), Times::UntilCleared);
+    let damage = Fault::CorruptRecord { offset: 200 };
+    w.up.core.faults().set(damage, Scope::polls(), Times::UntilCleared);
+    w.write_batch(true, 0, &[10_000; 100]);
+    w.write_batch(true, 0, &[10; 1]);
+    w.run(10 * SECOND);
+    w.down.core.faults().clear_all();
+    w.until("stopped", |w| w.feed(0).condition.reason == "bad_record");
+    assert_eq!(w.feed(0).position, 200);
+}
+
+#[test]
 fn a_feed_that_is_refused_keeps_its_share_says_why_and_goes_on_at_once_g6() {
     let backlog = [10_000; MESSAGES as usize];
-    let mut w = beside_refused_feeds(&backlog);
+    let mut w = beside_refused_feeds(1, &backlog);
     w.run(10 * SECOND);
     let polls = w.polls(8);
     for _ in 0..300 {

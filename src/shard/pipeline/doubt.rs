@@ -40,10 +40,15 @@ impl Doubt {
         self.behind = acked_at;
     }
 
-    /// A send was taken. True if that ends a doubt.
+    /// A send was taken, or nothing is left to send. True if that ends a doubt.
     pub(super) fn ends(&mut self) -> bool {
         self.backoff.reset();
         std::mem::take(&mut self.is_open)
+    }
+
+    /// The destination has taken nothing for a while.
+    pub(super) fn opens(&mut self) {
+        self.is_open = true;
     }
 
     /// One message at a time is enough to see whether that has changed.
@@ -100,7 +105,7 @@ impl Feed {
     /// The destination takes nothing: gives back all memory, and tries again after a pause that
     /// grows until a send is taken.
     pub(super) fn step_aside(&mut self, ctx: &mut Ctx<'_>) {
-        self.doubt.is_open = true;
+        self.doubt.opens();
         self.drop_buffers(ctx);
         self.round += 1;
         self.stage = Stage::Held { until: ctx.now.mono + self.doubt.backoff.failed(ctx.rng) };

@@ -405,6 +405,8 @@ impl Feed {
         self.return_question(ctx);
         self.release_slot(ctx);
         self.wide = false;
+        // What stands before a damaged record is read anew, and copied first.
+        self.bad.take_if(|bad| bad.cursor != position);
         self.absent_since = None;
         if self.barrier_owed {
             self.save_first(ctx);

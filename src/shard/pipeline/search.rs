@@ -390,6 +390,7 @@ impl Feed {
         self.say(reason::NOT_ACCEPTED, detail, ctx.now);
         let since = *self.search.refused_since.get_or_insert(now);
         if now.since(since) >= WALK_AFTER {
+            self.doubt.opens();
             self.walk(ctx, &others);
         } else if !self.is_balanced() {
             self.look_again_soon(ctx);

@@ -239,7 +239,10 @@ impl Feed {
             Outcome::Records(run) => self.take(ctx, *run, bytes),
             Outcome::Idle => {
                 if self.writer.is_empty() && self.reader.reported_end() <= self.cursor() {
+                    // Nothing is owed: whatever failed before is over.
                     self.search.accepted();
+                    self.doubt.ends();
+                    self.commit_failures = 0;
                 }
                 self.running(ctx);
             }
