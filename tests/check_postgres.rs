@@ -410,7 +410,9 @@ fn what_a_publication_leaves_out_is_told_and_a_column_that_is_needed_is_a_warnin
     }
     place.pg.sql("alter publication tidegate_shop set table orders");
     let told = |note: &[String; 5]| note[1].contains("_column") || note[1].contains("_filter");
-    assert!(!place.check().all("notes").iter().any(told));
+    let checked = place.check();
+    checked.ok();
+    assert!(!checked.all("notes").iter().any(told), "{:#}", checked.report);
 }
 
 #[test]
@@ -429,7 +431,9 @@ fn tables_that_cannot_give_what_is_asked_of_them_are_found() {
     let payload = "payload_column = \"body\"\npayload_format = \"text\"";
     place.source = format!("tables = [\"public.orders\", \"public.parts\"]\n{payload}\n{BOUND}");
     let (seen, _) = place.check().noted("warning", ": payload_column_missing");
-    assert_eq!(seen, "payload_column \"body\" is not in public.orders");
+    assert_eq!(seen, "payload_column \"body\" is not in the changes of public.orders");
+    place.pg.sql("alter table orders add body text generated always as (n::text) stored");
+    assert_eq!(place.check().noted("warning", ": payload_column_missing").0, seen);
     place.source = format!("tables = [\"public.part\", \"public.parts\"]\n{BOUND}");
     let (_, advice) = place.check().only(1, ": partition_root");
     assert!(advice.starts_with("leave public.part out"), "{advice}");

@@ -54,9 +54,11 @@ pub fn columns(columns: &[ColumnFact], server: &Server, options: &SetupOptions) 
 pub fn payload(columns: &[ColumnFact], options: &SetupOptions) -> Option<Finding> {
     let name = options.payload_column.as_ref()?;
     let tables = columns.chunk_by(|one, other| one.table == other.table);
-    let lacking = tables.filter(|table| table.iter().all(|column| column.name != *name));
+    let is_sent = |column: &ColumnFact| !column.generated || options.decoder != Decoder::PgOutput;
+    let lacking = tables.filter(|table| !table.iter().any(|it| it.name == *name && is_sent(it)));
     let lacking: Vec<String> = lacking.map(|table| table[0].table.to_string()).collect();
-    (!lacking.is_empty()).then(|| without_payload(name, &few(&lacking)))
+    (!lacking.is_empty())
+        .then(|| without_payload(name, &format!("the changes of {}", few(&lacking))))
 }
 
 fn without_payload(column: &str, place: &str) -> Finding {
@@ -65,7 +67,8 @@ fn without_payload(column: &str, place: &str) -> Finding {
         "payload_column_missing",
         format!("payload_column {column:?} is not in {place}"),
         "a column of every captured table: a change without it stops the capture",
-        "correct the name (case counts), publish the column, or leave the table out of `tables`",
+        "correct the name (case counts), or leave the table out of `tables`; a generated column \
+         comes only from Postgres 18 on, with publish_generated_columns = stored",
     )
 }
 
