@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tidegate::batch::TopicName;
 use tidegate::config::*;
-use tidegate::loopback::{Control, Message, Server, ServerOptions};
+use tidegate::loopback::{Control, Fault, Message, Scope, Server, ServerOptions};
 use tidegate::shard::driver::control::{
     Ended, RunOptions, RunOutcome, StartError, plan_shards, run,
 };
@@ -525,14 +525,13 @@ fn a_stop_waits_no_longer_than_the_drain_timeout_for_a_silent_destination() {
     let daemon = Daemon::start(plan, 1, IoDriver::Uring);
     produce(&brokers.up, "a", 0, 0..10);
     assert_copied(&brokers, "a", 0, 10);
-    brokers.down.pause();
+    brokers.down.fault_once(Fault::HoldReply, Scope::sends());
     produce(&brokers.up, "a", 0, 10..20);
-    std::thread::sleep(Duration::from_millis(100));
+    assert_copied(&brokers, "a", 0, 20);
     let asked = Instant::now();
     let outcome = daemon.stop();
     assert!(asked.elapsed() < Duration::from_secs(4), "{:?}", asked.elapsed());
     assert_eq!(outcome.ended, Ended::TimedOut { shards: vec![0] });
-    brokers.down.resume();
 }
 
 /// Signals reach the whole process, so each test runs in a process of its own.

@@ -166,8 +166,8 @@ fn a_letter_wakes_a_sleeping_shard_within_milliseconds() {
 fn the_wake_of_a_step_is_kept_without_any_event() {
     both(|driver| {
         let mut rig = Rig::start(driver, |now, _, _| Some(now.mono + Duration::from_millis(120)));
-        rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
         let sent = Instant::now();
+        rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
         drained(rig.letter());
         let waited = sent.elapsed();
         assert!(waited >= Duration::from_millis(118), "{waited:?}");

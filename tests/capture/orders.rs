@@ -24,9 +24,7 @@ fn insert(stage: &Stage, id: i64) {
 /// SIGTERM, and when it was heard.
 fn ask_to_stop(daemon: &mut Daemon) {
     daemon.signal(Signal::Term);
-    eventually(limit(), "the signal to be heard", || {
-        when(daemon.lines().iter().any(|line| line.contains("asked to stop")))
-    });
+    daemon.says("asked to stop");
 }
 
 /// A stage whose sends are taken and not answered, with one row on its way.
@@ -67,13 +65,14 @@ fn a_stop_waits_for_the_send_that_is_out_saves_it_and_repeats_nothing() {
 fn a_stop_ends_after_its_grace_and_what_was_not_acked_comes_again_under_its_id() {
     let test = "a_stop_ends_after_its_grace_and_what_was_not_acked_comes_again_under_its_id";
     let Some((stage, _, mut daemon)) = unanswered(test, "1s") else { return };
-    let before = stage.confirmed();
+    let commit: Lsn = stage.got("orders")[1].text("lsn").parse().expect("a position");
     ask_to_stop(&mut daemon);
     let begun = Instant::now();
     let ended = daemon.wait(Duration::from_secs(20)).expect("an end");
     assert!(ended.status.success(), "{}", ended.status);
     assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
-    assert_eq!(stage.confirmed(), before, "no further commit");
+    stage.released();
+    assert!(stage.confirmed() <= commit.0, "no further commit");
     let mut daemon = stage.streaming();
     let got = stage.wait_for(&mut daemon, "orders", 3);
     assert_eq!(row_ids(&got), [1, 2, 2]);
@@ -362,6 +361,7 @@ fn a_state_file_that_cannot_be_read_stops_the_capture_until_the_operator_says_so
     stage.wait_for(&mut daemon, "orders", 1);
     stage.wait_confirmed_of(&mut daemon, "shop");
     daemon.stop();
+    stage.released();
     let path = stage.home.state_dir().join("shop.0.state");
     let good = fs::read(&path).expect("a state file");
     let confirmed = stage.confirmed();

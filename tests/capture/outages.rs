@@ -340,6 +340,7 @@ fn a_large_row_to_a_black_hole_lets_nobody_read_without_end() {
              repeat(E'\\x02', 500) from generate_series({from}, {from} + 1999) n"
         ));
     }
+    stage.wait_for(&mut daemon, "a", 3);
     let mut last = (0, Instant::now());
     eventually(limit(), "reading to pause", || {
         daemon.assert_running();

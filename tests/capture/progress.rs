@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tidegate::cli::demo::process::Signal;
 use tidegate::loopback::{Fault, Scope, Times};
 
 use super::stage::{Stage, limit};
@@ -222,13 +223,17 @@ fn what_is_acked_is_not_sent_again_by_a_server_that_crashed() {
     let mut daemon = stage.streaming();
     // The slot on the server's disk is as old as its last checkpoint.
     stage.pg.sql("checkpoint");
+    // The first confirmation behind one is written too.
+    stage.wait_confirmed(&mut daemon);
     insert(&stage, "orders", 1, 100);
     stage.wait_for(&mut daemon, "orders", 100);
     let end = stage.wal_end();
     eventually(limit(), "the confirmation", || when(stage.confirmed() >= end));
+    daemon.signal(Signal::Stop);
     stage.pg.stop(Stop::Immediate);
     stage.pg.launch();
     assert!(stage.confirmed() < end, "the slot went back");
+    daemon.signal(Signal::Continue);
     insert(&stage, "orders", 101, 1);
     stage.wait_for(&mut daemon, "orders", 101);
     stage.wait_confirmed(&mut daemon);

@@ -128,6 +128,7 @@ fn what_version_18_leaves_out_with_a_warning_ends_the_capture() {
     stage.pg.sql(&format!("drop publication {SLOT}; insert into orders values (2, '', '')"));
     stage.pg.sql(&format!("create publication {SLOT} for table orders"));
     stage.pg.sql("insert into orders values (3, '', '')");
+    stage.released();
     let held = stage.confirmed();
     let mut daemon = stage.start();
     let source = stage.shows(&mut daemon, "shop", "at its end", |s| s["status"] == "Error");
@@ -140,6 +141,7 @@ fn what_version_18_leaves_out_with_a_warning_ends_the_capture() {
     assert_eq!(stage.confirmed(), held, "nothing is confirmed behind what was left out");
     daemon.stop();
     // The operator accepts it: rows behind it arrive, and the gap is on record.
+    stage.released();
     stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
     let mut daemon = stage.start_accepting();
     stage.running(&mut daemon, "shop");

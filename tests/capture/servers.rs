@@ -206,6 +206,7 @@ fn a_slot_whose_log_is_gone_ends_the_capture_with_its_name_h13() {
     let mut daemon = stage.start_accepting();
     ends_with(&stage, &mut daemon, "slot_lost", &[SLOT]);
     daemon.stop();
+    stage.released();
     stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
     let gap = goes_on_with_a_gap(&stage, &[1, 2, 3], 4);
     assert!(gap["first"].is_string() && gap["last"].is_string(), "{gap:#}");
@@ -283,12 +284,14 @@ fn a_publication_that_was_made_again_is_explained_h15() {
     insert(&stage.pg, 4..=4);
     stage.pg.sql(&format!("create publication {SLOT} for table orders"));
     insert(&stage.pg, 5..=5);
+    stage.released();
     let held = stage.confirmed();
     let mut daemon = stage.start();
     let words = [SLOT, "publication", "--accept-gap"];
     ends_with(&stage, &mut daemon, "publication_younger", &words);
     assert_eq!(stage.confirmed(), held, "nothing is confirmed that did not arrive");
     daemon.stop();
+    stage.released();
     stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
     goes_on_with_a_gap(&stage, &[1, 2, 3], 6);
 }
@@ -302,6 +305,7 @@ fn a_slot_that_somebody_else_read_or_dropped_is_never_taken_up_in_silence() {
     daemon.stop();
     insert(&stage.pg, 4..=5);
     let to = stage.pg.value("select pg_current_wal_flush_lsn()");
+    stage.released();
     stage.pg.sql(&format!("select pg_replication_slot_advance('{SLOT}', '{to}')"));
     let mut daemon = stage.start();
     ends_with(&stage, &mut daemon, "confirmed_ahead", &[SLOT, &to, "--accept-gap"]);
@@ -309,6 +313,7 @@ fn a_slot_that_somebody_else_read_or_dropped_is_never_taken_up_in_silence() {
     let gap = goes_on_with_a_gap(&stage, &[1, 2, 3], 6);
     assert_eq!(gap["last"], to.as_str(), "{gap:#}");
 
+    stage.released();
     stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
     insert(&stage.pg, 7..=7);
     let mut daemon = stage.start();
@@ -482,9 +487,7 @@ fn a_stop_while_a_new_slot_waits_leaves_no_slot_behind() {
     assert_eq!(count("pg_replication_slots"), "1", "half made");
     daemon.stop();
     older.sql("commit");
-    eventually(limit(), "its maker to end", || {
-        when(count("pg_replication_slots where active") == "0")
-    });
+    stage.released();
     assert_eq!(count("pg_replication_slots"), "0", "it would keep log for nobody");
     let mut daemon = stage.streaming();
     insert(&stage.pg, 2..=2);

@@ -175,6 +175,14 @@ impl Stage {
         )
     }
 
+    /// Waits until the server has heard the last of a daemon that ended, and freed its slot.
+    #[track_caller]
+    pub fn released(&self) {
+        eventually(limit(), "the walsender to end", || {
+            when(self.pg.value("select count(*) from pg_replication_slots where active") == "0")
+        });
+    }
+
     /// The server's end of the log.
     pub fn wal_end(&self) -> u64 {
         self.lsn("select pg_current_wal_flush_lsn()")

@@ -137,12 +137,16 @@ fn a_connect_that_is_never_answered_ends_in_time() {
 #[test]
 fn a_close_ends_a_dial_at_once() {
     on_both(|| async {
-        let (address, server) = serve_one(|mut peer| {
+        let (heard, login) = std::sync::mpsc::channel();
+        let (address, server) = serve_one(move |mut peer| {
             peer.frame();
+            heard.send(()).expect("the test");
             assert!(peer.ended_by_reset());
         });
         let client = Client::open(cluster(&[&address]));
-        monoio::time::sleep(Duration::from_millis(20)).await;
+        while login.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            monoio::time::sleep(Duration::from_millis(1)).await;
+        }
         client.conn.close();
         assert_eq!(client.down().await, ConnError::Closed);
         server.join().expect("reset");
@@ -192,7 +196,8 @@ fn a_node_of_an_untested_version_does_not_hide_the_others_m14() {
                     peer.login();
                     peer.ended_by_reset();
                 });
-                let dead = dead_port();
+                let closed = port::Port::hold();
+                let dead = closed.address().to_string();
                 let other = if alive { good.as_str() } else { dead.as_str() };
                 let events = Rc::new(EventQueue::default());
                 let client = if resolved {
@@ -215,10 +220,4 @@ fn a_node_of_an_untested_version_does_not_hide_the_others_m14() {
             }
         }
     });
-}
-
-/// An address that nobody listens at.
-fn dead_port() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("an address").to_string()
 }

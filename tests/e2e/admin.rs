@@ -104,8 +104,8 @@ fn nothing_that_is_shown_or_logged_holds_a_password() {
         let body = daemon.get(path).expect("an answer").1;
         assert!(!body.contains(secret), "{path} shows the password: {body}");
     }
-    let log = daemon.lines().join("\n");
-    assert!(log.contains("login_refused") && !log.contains(secret), "{log}");
+    let log = daemon.says("login_refused");
+    assert!(!log.contains(secret), "{log}");
     daemon.stop();
 }
 
@@ -151,6 +151,11 @@ fn lag_is_what_is_left_to_copy_whatever_the_offsets_are_h32() {
     brokers.up.recreate(stream, topic).expect("a topic");
     write(&*rig.pair.up, &rig.topic, &Workload::new(7), 0, 0..5);
     rig.ends_at(&mut daemon, 0, 1_235);
+    eventually(limit(), "a status of the new history", || {
+        daemon
+            .feed(&rig.topic, 0)
+            .filter(|feed| feed["position"] == 5 && feed["status"] == "Running")
+    });
     lag(&mut daemon, &rig, 0);
     // Idle.
     let idle = Duration::from_secs(if soak() { 120 } else { 2 });

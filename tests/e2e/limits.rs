@@ -137,6 +137,8 @@ fn a_daemon_out_of_memory_ends_and_the_next_one_loses_and_repeats_nothing() {
         brokers.pair.up.append(&rig.topic, partition, &[large]);
     }
     let ended = eventually(limit(), "an end", || daemon.try_wait());
+    // It has ended; what it wrote is read to the end.
+    (*daemon).kill();
     let said = daemon.last_lines(5);
     assert!(ended.status.signal().is_some() || !ended.status.success(), "{ended:?}");
     assert!(said.contains("memory"), "it says why: {said}");

@@ -71,7 +71,8 @@ fn a_token_is_in_no_memory_and_a_password_only_where_a_login_needs_it() {
     fs::write(rig.home.config_file(), text).expect("a configuration file");
     let mut daemon = Daemon::start_written(&rig.home, &[]);
     rig.source_reason(&mut daemon, "login_refused");
-    let count = |text: &str| occurrences(daemon.id(), text.as_bytes());
+    // The allocator writes over the first word of what is freed.
+    let count = |text: &str| occurrences(daemon.id(), &text.as_bytes()[8..]);
     match (count(&token), count(&password)) {
         (Ok(tokens), Ok(passwords)) => {
             assert_eq!(tokens, 0, "the digest is enough");

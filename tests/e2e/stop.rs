@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidegate::cli::demo::process::Signal;
+use tidegate::loopback::{Control, Fault, Scope};
 
 use super::support::{Pair, Writer, eventually, seed, throughout, when};
 use super::{Rig, limit, loopbacks, number, ready};
@@ -52,6 +53,13 @@ fn sigterm_drains_saves_and_prints_the_final_positions() {
     rig.assert_exact();
 }
 
+/// Has the daemon send ten messages, and waits until the destination keeps its answer back.
+fn leave_unanswered(down: &Control, rig: &Rig) {
+    down.fault_once(Fault::HoldReply, Scope::sends());
+    rig.write_all(50..60);
+    eventually(limit(), "a send", || when(down.held() > 0));
+}
+
 #[test]
 fn a_second_sigterm_leaves_at_once_with_143_and_loses_nothing() {
     let test = "a_second_sigterm_leaves_at_once_with_143_and_loses_nothing";
@@ -62,14 +70,9 @@ fn a_second_sigterm_leaves_at_once_with_143_and_loses_nothing() {
     rig.copied(&mut daemon);
     ready(&mut daemon);
     // A send that is not answered holds an orderly stop.
-    brokers.down.pause();
-    rig.write_all(50..60);
-    std::thread::sleep(Duration::from_millis(200));
+    leave_unanswered(&brokers.down, &rig);
     daemon.signal(Signal::Term);
-    let asked = |daemon: &super::support::Daemon| {
-        daemon.lines().iter().any(|line| line.contains("asked to stop"))
-    };
-    eventually(limit(), "the first signal to be heard", || when(asked(&daemon)));
+    daemon.says("asked to stop");
     throughout(Duration::from_millis(300), "it waits for the answer", || {
         daemon.try_wait().is_none()
     });
@@ -78,7 +81,6 @@ fn a_second_sigterm_leaves_at_once_with_143_and_loses_nothing() {
     let ended = daemon.wait(Duration::from_secs(5)).expect("it leaves at once");
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
     assert_eq!(ended.status.code(), Some(143), "{}", ended.status);
-    brokers.down.resume();
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     daemon.stop();
@@ -94,15 +96,12 @@ fn a_stop_waits_for_drain_timeout_and_no_longer() {
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     ready(&mut daemon);
-    brokers.down.pause();
-    rig.write_all(50..60);
-    std::thread::sleep(Duration::from_millis(200));
+    leave_unanswered(&brokers.down, &rig);
     let begun = Instant::now();
     let ended = daemon.terminate();
     assert_eq!(ended.status.code(), Some(1), "{}", ended.status);
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(500) && took < Duration::from_secs(8), "{took:?}");
-    brokers.down.resume();
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     daemon.stop();

@@ -259,6 +259,13 @@ impl Daemon {
         Daemon { process, admin: home.admin() }
     }
 
+    /// Waits until its log has these words, and gives all of it: lines come later than the status.
+    #[track_caller]
+    pub fn says(&self, words: &str) -> String {
+        let log = || Some(self.lines().join("\n")).filter(|log| log.contains(words));
+        eventually(STOP_LIMIT, &format!("{words:?} in the log"), log)
+    }
+
     /// SIGKILL, and waits until it is gone.
     pub fn kill(mut self) -> Ended {
         let ended = self.process.kill();
