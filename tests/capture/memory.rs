@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::stage::{Stage, limit};
-use super::support::{Daemon, Postgres, eventually, soak, when};
+use super::support::{Daemon, Postgres, eventually, skipped, soak, when};
+use super::switches::row_ids;
 
 const TABLES: &str = "create table big (id bigint primary key, note text);\
                       alter table big alter note set storage external;\
@@ -264,6 +265,38 @@ fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
         let peak = daemon.most_memory();
         println!("{more}: {} MiB resident at most", peak / MIB);
         assert!(peak < most * MIB, "{more}: {} MiB resident at most", peak / MIB);
+        daemon.stop();
+    }
+}
+
+/// The server spills them to its disk, streams them later, and sends no abort for them.
+#[test]
+fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out_p8() {
+    let settings = [("logical_decoding_work_mem", "64kB")];
+    for pg in [Postgres::start_with(&settings)].into_iter().chain(Postgres::start_second(&settings))
+    {
+        let stage = Stage::on(pg, TABLES, &format!("{BOUND}streaming = \"on\"\n"));
+        stage.streaming().stop();
+        // A value whose pieces are each a change, which cannot be streamed until they are whole.
+        let large = |id| format!("insert into big values ({id}, repeat('x', 9000000));");
+        stage.pg.sql(&format!(
+            "begin; {} savepoint s; {} rollback to s; {} release s; {} commit",
+            large(1),
+            large(100),
+            insert("big", 2, 1),
+            insert("big", 3, 1)
+        ));
+        let peek = "select count(*) from pg_logical_slot_peek_binary_changes('tidegate_shop', \
+                    null, null, 'proto_version', '2', 'streaming', 'on', 'publication_names', \
+                    'tidegate_shop') where get_byte(data, 0) = ascii('A')";
+        stage.released();
+        if stage.pg.value(peek) != "0" {
+            skipped("an abort that is not sent", "this server sends it");
+        }
+        let mut daemon = stage.streaming();
+        stage.wait_for(&mut daemon, "big", 3);
+        stage.wait_confirmed(&mut daemon);
+        assert_eq!(row_ids(&stage.got("big")), [1, 2, 3]);
         daemon.stop();
     }
 }

@@ -19,6 +19,7 @@ pub mod row;
 pub mod setup;
 pub mod spill;
 pub mod stream;
+mod subtransactions;
 pub mod test_lines;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod wire;

@@ -16,6 +16,7 @@ use hashbrown::HashMap;
 use twox_hash::XxHash3_64;
 
 use super::row::Spill;
+use super::subtransactions::{MAX_RUNS, Subtransactions};
 
 /// Bytes of a chunk, a multiple of every block size.
 pub const CHUNK: usize = 256 * 1024;
@@ -23,8 +24,6 @@ pub const CHUNK: usize = 256 * 1024;
 pub const CHUNK_HEADER: usize = 32;
 /// Open transactions at most (I5).
 pub const MAX_OPEN: usize = 4_096;
-/// Runs of aborted sub-transactions at most, per transaction (I5).
-pub const MAX_ABORTED_RUNS: usize = 1 << 20;
 
 const BODY: usize = CHUNK - CHUNK_HEADER;
 /// A message of so many bytes begins a chunk of its own, and is never copied to make room.
@@ -42,7 +41,7 @@ pub enum SpillError {
     TooManyOpen,
     /// Too many aborted pieces.
     #[error(
-        "transaction {xid} has more than {MAX_ABORTED_RUNS} separate runs of aborted \
+        "transaction {xid} has more than {MAX_RUNS} separate runs of aborted \
          sub-transactions; set streaming = \"off\", the server then leaves them out"
     )]
     TooManyAborted {
@@ -89,7 +88,7 @@ pub struct Spool {
 struct Open {
     chunks: u64,
     tail: Vec<u8>,
-    aborted: XidRuns,
+    subtransactions: Subtransactions,
 }
 
 impl Spool {
@@ -122,6 +121,17 @@ impl Spool {
             self.open.insert(xid, Open::default());
         }
         Ok(())
+    }
+
+    /// A change of pgoutput, or its beginning, is about to be kept: its sub-transaction has rows.
+    pub fn meet(&mut self, xid: u32, change: &[u8]) {
+        let subxid =
+            change.get(1..).and_then(<[u8]>::first_chunk).map(|it| u32::from_be_bytes(*it));
+        if let Some(subxid) = subxid.filter(|subxid| *subxid != xid)
+            && let Some(open) = self.open.get_mut(&xid)
+        {
+            open.subtransactions.meet(subxid);
+        }
     }
 
     /// Keeps a message; gives what is to be written now.
@@ -162,7 +172,7 @@ impl Spool {
             }));
         }
         if let Some(open) = self.open.get_mut(&xid)
-            && !open.aborted.insert(subxid)
+            && !open.subtransactions.abort(subxid)
         {
             return Err(SpillError::TooManyAborted { xid });
         }
@@ -178,7 +188,7 @@ impl Spool {
             chunks: open.chunks,
             next: 0,
             tail: open.tail,
-            aborted: open.aborted,
+            subtransactions: open.subtransactions,
             window: Vec::new(),
             at: 0,
         }
@@ -217,7 +227,7 @@ pub struct Replay {
     /// Number of the chunk to read next.
     next: u64,
     tail: Vec<u8>,
-    aborted: XidRuns,
+    subtransactions: Subtransactions,
     /// The stream from `at` on, as far as it was read.
     window: Vec<u8>,
     at: usize,
@@ -262,7 +272,20 @@ impl Replay {
 
     /// Whether a sub-transaction was aborted.
     pub fn is_aborted(&self, subxid: u32) -> bool {
-        self.aborted.contains(subxid)
+        self.subtransactions.is_aborted(subxid)
+    }
+
+    /// What has to be asked before a row of it is believed: see [`Subtransactions::question`].
+    pub fn question(&self) -> Option<String> {
+        self.subtransactions.question(self.xid)
+    }
+
+    /// The answer: those that were rolled back.
+    pub fn answer(&mut self, aborted: &[u32]) -> Result<(), SpillError> {
+        match self.subtransactions.answer(aborted) {
+            true => Ok(()),
+            false => Err(SpillError::TooManyAborted { xid: self.xid }),
+        }
     }
 
     /// What the ranges of [`ReplayStep::Message`] point into, until the next call of
@@ -379,38 +402,6 @@ fn checksum(header: &[u8; CHUNK_HEADER], body: &[u8]) -> u64 {
 
 fn field<const N: usize>(header: &[u8; CHUNK_HEADER], at: usize) -> [u8; N] {
     std::array::from_fn(|i| header[at + i])
-}
-
-/// A set of transaction ids that mostly come one after the other.
-#[derive(Debug, Default)]
-struct XidRuns(Vec<(u32, u32)>);
-
-impl XidRuns {
-    /// False if there is no more room.
-    fn insert(&mut self, xid: u32) -> bool {
-        let at = self.0.partition_point(|(_, last)| *last < xid);
-        if self.0.get(at).is_some_and(|(first, _)| *first <= xid) {
-            return true;
-        }
-        let joins_before = at > 0 && self.0[at - 1].1.checked_add(1) == Some(xid);
-        let joins_behind = self.0.get(at).is_some_and(|(first, _)| *first == xid.wrapping_add(1));
-        match (joins_before, joins_behind) {
-            (true, true) => {
-                self.0[at - 1].1 = self.0[at].1;
-                self.0.remove(at);
-            }
-            (true, false) => self.0[at - 1].1 = xid,
-            (false, true) => self.0[at].0 = xid,
-            (false, false) if self.0.len() >= MAX_ABORTED_RUNS => return false,
-            (false, false) => self.0.insert(at, (xid, xid)),
-        }
-        true
-    }
-
-    fn contains(&self, xid: u32) -> bool {
-        let at = self.0.partition_point(|(_, last)| *last < xid);
-        self.0.get(at).is_some_and(|(first, _)| *first <= xid)
-    }
 }
 
 #[cfg(test)]

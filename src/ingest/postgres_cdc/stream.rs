@@ -23,6 +23,7 @@ use crate::config::{Decoder, Operations, Tables};
 use crate::ingest::{Mode, Source};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message, OldKind, RelationIds, Tuple};
+use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{self, Replication};
 
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
@@ -220,6 +221,23 @@ impl Stream {
         }
     }
 
+    /// A query whose answer [`Stream::more`] needs first, or it gives rows that were rolled back.
+    pub fn question(&self) -> Option<String> {
+        self.replay.as_ref()?.question()
+    }
+
+    /// The answer to [`Stream::question`].
+    pub fn answer(&mut self, answer: &[Rows]) -> Result<(), StreamError> {
+        let Some(replay) = &mut self.replay else { return Ok(()) };
+        let xid = replay.xid();
+        let subxid = |row: &Vec<Option<String>>| row.first()?.as_ref()?.parse().ok();
+        let aborted = answer.first().and_then(|rows| rows.rows.iter().map(subxid).collect());
+        match aborted.filter(|aborted: &Vec<u32>| !aborted.contains(&xid)) {
+            Some(aborted) => Ok(replay.answer(&aborted)?),
+            None => Err(self.misplaced("an answer of the commit log", "aborted sub-transactions")),
+        }
+    }
+
     /// The next item of a message that amounts to several; `None` after the last one.
     pub fn more(&mut self) -> Result<Option<Item<'_, '_>>, StreamError> {
         if let Some(relation) = self.truncated.pop() {
@@ -334,6 +352,7 @@ impl Stream {
     ) -> Result<Item<'_, 'a>, StreamError> {
         match data.first() {
             Some(b'I' | b'U' | b'D' | b'T' | b'R') => {
+                self.spool.meet(xid, data);
                 let append = self.spool.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
             }

@@ -160,9 +160,10 @@ impl Sender {
         self.stopped = self.out.len();
     }
 
-    /// Rolls back the subtransaction, if there is one.
+    /// Rolls back the subtransaction, if there is one. A server does not always say so.
     fn undo(&mut self, transaction: &Transaction) {
-        if transaction.changes.iter().any(|change| change.undone) {
+        let says = transaction.xid.is_multiple_of(2);
+        if says && transaction.changes.iter().any(|change| change.undone) {
             let xid = transaction.xid;
             self.put(Lsn(0), &wire::stream_abort(xid, xid | UNDONE));
         }
@@ -231,7 +232,7 @@ impl Sender {
 /// Changes from which on a transaction is sent in pieces.
 const LARGE: usize = 24;
 /// In the id of a subtransaction that is rolled back.
-const UNDONE: u32 = 1 << 24;
+pub const UNDONE: u32 = 1 << 24;
 
 /// A CopyData message.
 pub fn frame(to: &mut Vec<u8>, body: &[u8]) {

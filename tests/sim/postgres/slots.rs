@@ -8,6 +8,7 @@ use tidegate::pg_wire::query::Rows;
 use tidegate::pg_wire::{Lsn, ServerError};
 use tidegate::shard::event::PgEvent;
 
+use super::sender::UNDONE;
 use super::{Due, FULL, Fate, Postgres, Publication, TABLES, VERSION};
 use crate::agenda::{Agenda, Due as Agendum};
 
@@ -126,6 +127,12 @@ impl Postgres {
         if sql.starts_with("CREATE PUBLICATION") {
             self.publish(sql);
             return Asked::Answer(Ok(Vec::new()));
+        }
+        if sql.contains("pg_xact_status") {
+            let undone = self.log.transactions.iter().map(|transaction| transaction.xid | UNDONE);
+            let asked = undone.filter(|xid| sql.contains(&format!("({xid}, {xid})")));
+            let aborted = asked.map(|xid| vec![Some(xid.to_string())]).collect();
+            return Asked::Answer(Ok(rows(&["xid"], aborted)));
         }
         // It ends with the name of the slot.
         let watched = sql.rsplit('\'').nth(1).unwrap_or_default();

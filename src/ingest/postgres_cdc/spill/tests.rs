@@ -2,7 +2,6 @@
 
 use super::*;
 use proptest::prelude::*;
-use std::collections::BTreeSet;
 
 /// Files in memory.
 #[derive(Default)]
@@ -94,27 +93,6 @@ proptest! {
         }
         prop_assert_eq!((spool.in_memory(), spool.len()), (0, 0));
     }
-
-    #[test]
-    fn runs_are_a_set(xids in prop::collection::vec(0u32..60, 0..80)) {
-        let mut runs = XidRuns::default();
-        let mut set = BTreeSet::new();
-        for xid in xids {
-            prop_assert!(runs.insert(xid));
-            set.insert(xid);
-            (0..62).for_each(|xid| assert_eq!(runs.contains(xid), set.contains(&xid)));
-            prop_assert!(runs.0.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
-        }
-    }
-}
-
-#[test]
-fn runs_reach_the_ends_of_the_numbers() {
-    let mut runs = XidRuns::default();
-    for xid in [u32::MAX, 0, u32::MAX - 1, 1] {
-        assert!(runs.insert(xid));
-    }
-    assert_eq!(runs.0, [(0, 1), (u32::MAX - 1, u32::MAX)]);
 }
 
 #[test]

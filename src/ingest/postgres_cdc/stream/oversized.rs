@@ -25,6 +25,9 @@ impl Stream {
                 Ok(Item::Nothing)
             }
             (_, _, Inside::Piece { xid } | Inside::Lines { xid }) => {
+                if self.options.decoder == Decoder::PgOutput {
+                    self.spool.meet(xid, data);
+                }
                 let marked = [&[MARK][..], &size.to_le_bytes(), data].concat();
                 Ok(self.spool.append(xid, &marked)?.map_or(Item::Nothing, Item::Spill))
             }

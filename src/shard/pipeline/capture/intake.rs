@@ -13,7 +13,9 @@ use super::{Capture, Stage};
 use crate::fanout::linger::{Linger, Open};
 use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamError};
+use crate::pg_wire::ServerError;
 use crate::pg_wire::frame::Messages;
+use crate::pg_wire::query::Rows;
 use crate::shard::event::{Command, PgCommand, ToControl};
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::shard::pipeline::feed::{Ctx, condition};
@@ -56,6 +58,8 @@ pub(super) struct Intake {
     large: Option<u32>,
     /// Since when that is known.
     large_since: Millis,
+    /// Since when a transaction waits to hear which parts of it were rolled back.
+    pub asks_since: Option<Millis>,
     slot: Slot,
     in_slot: InSlot,
     /// A type without a binary form came by: values are asked for as text from then on.
@@ -89,7 +93,7 @@ impl Intake {
         self.reading = false;
         self.chunk = None;
         self.deferred = None;
-        self.large = None;
+        (self.large, self.asks_since) = (None, None);
         if self.in_slot == InSlot::Chunk {
             self.in_slot = InSlot::Nothing;
         }
@@ -270,6 +274,10 @@ impl Capture {
                 return;
             }
             let Some(stream) = &mut self.intake.stream else { return };
+            if let Some(sql) = stream.question() {
+                self.intake.asks_since.get_or_insert(ctx.now.mono);
+                return self.ask_commit_log(ctx, sql);
+            }
             let taken = match stream.more() {
                 Ok(Some(item)) => self.sink.item(item),
                 Ok(None) => break,
@@ -344,6 +352,26 @@ impl Capture {
             }
             (Ok(_), _) => {}
             (Err(why), _) => self.hold(ctx, reason::SPILL_FAILED, why),
+        }
+    }
+
+    /// The server's commit log has said which sub-transactions were rolled back.
+    pub(super) fn rolled_back(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        answer: Result<Vec<Rows>, ServerError>,
+    ) {
+        let (Stage::Streaming, Some(stream)) = (&self.stage, &mut self.intake.stream) else {
+            return;
+        };
+        self.intake.asks_since = None;
+        match answer.map(|rows| stream.answer(&rows)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => self.stream_failed(ctx, Trouble::Stream(error)),
+            Err(error) => {
+                let detail = format!("query_failed: asking what was rolled back: {error}");
+                self.hold(ctx, reason::CAPTURE_WAITING, detail);
+            }
         }
     }
 

@@ -74,6 +74,7 @@ enum Asked {
     Start,
     Wal,
     Names,
+    CommitLog,
 }
 
 impl Sessions {
@@ -398,11 +399,20 @@ impl Capture {
                 }
             }
             Some(Asked::Names) => self.named(ctx, answer),
+            Some(Asked::CommitLog) => self.rolled_back(ctx, answer),
             Some(Asked::Wal) => {
                 let wal = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
                 self.watched(ctx, wal);
             }
             None => {}
+        }
+    }
+
+    /// Asks, unless that is done. A session that is down comes back with the next look at the slot.
+    pub(super) fn ask_commit_log(&mut self, ctx: &mut Ctx<'_>, sql: String) {
+        let session = &mut self.sessions.query;
+        if session.server().is_some() && !session.asked.contains(&Asked::CommitLog) {
+            session.ask(ctx, Asked::CommitLog, sql);
         }
     }
 

@@ -88,6 +88,13 @@ impl Capture {
             let detail = format!("nothing was acked for {seconds} s, {topic} is waited for");
             return self.since_moved(reason::STALLED, detail, now);
         }
+        if let Some(waited) = self.intake.asks_since.map(|since| now.mono.since(since))
+            && waited > self.spec.plan.degraded_after
+        {
+            let detail = "the database does not say which parts of a transaction were rolled \
+                          back: see whether it takes and answers an ordinary session";
+            return lasting(waited, reason::STALLED, detail.to_owned(), now);
+        }
         if let Some((size, since)) = self.intake.waits_for_room()
             && let since = since.max(self.progress.moved_at)
             && now.mono.since(since) > self.spec.plan.degraded_after

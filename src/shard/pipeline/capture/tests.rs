@@ -7,6 +7,7 @@ mod failing;
 mod forks;
 mod given_up;
 mod idle;
+mod rolled_back;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -69,6 +70,8 @@ struct World {
     starts: Vec<String>,
     /// Logins that were asked for.
     logins: usize,
+    /// Questions about sub-transactions.
+    questions: usize,
     notes: Vec<String>,
     /// Those that are no warning.
     plain_notes: Vec<String>,
@@ -100,6 +103,7 @@ impl World {
             granted: Vec::new(),
             starts: Vec::new(),
             logins: 0,
+            questions: 0,
             notes: Vec::new(),
             plain_notes: Vec::new(),
             answers: Vec::new(),
@@ -247,6 +251,11 @@ impl World {
             PgCommand::Query(sql) if sql == watch_sql("slot", VERSION) => {
                 let values = vec![Some(self.db.wal_end.to_string()), Some("reserved".into())];
                 PgEvent::Answer(Ok(rows(&["wal_end", "wal_status"], vec![values])))
+            }
+            // The test answers.
+            PgCommand::Query(sql) if sql.contains("pg_xact_status") => {
+                self.questions += 1;
+                return;
             }
             PgCommand::Query(sql) => {
                 if sql.starts_with("TIMELINE_HISTORY")
