@@ -126,15 +126,19 @@ impl Budget {
     }
 
     /// This much is kept now, and a request under way can still bring `asked`. What was made of a
-    /// large row may pass the limit: then nothing fits until it is gone. `large`: so many of the
-    /// bytes belong to the message that the daemon-wide slot is for; the others are drawn as ever.
+    /// large row may pass the limit: then others have their shares and no more until it is gone.
+    /// `large`: so many of the bytes belong to the message that the daemon-wide slot is for; the
+    /// others are drawn as ever.
     pub fn keep(&mut self, holding: &mut Holding, asked: u64, bytes: u64, large: u64) {
         let large = if holding.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
         holding.slot = holding.slot.map(|_| large);
         holding.chunks.clear();
         holding.reserved = asked.min(holding.reserved);
         let others = self.polled.saturating_sub(holding.counted.polled);
-        let room = self.poll_limit().saturating_sub(others + holding.reserved);
+        let drawn_by_others = self.pooled.saturating_sub(holding.counted.pooled);
+        let room = self.ceiling().saturating_sub(drawn_by_others).max(FEED_SHARE);
+        let room = room.min(self.poll_limit().saturating_sub(others));
+        let room = room.saturating_sub(holding.reserved);
         let is_split = budget::pool(self.limit, self.feeds).is_some();
         let plain = bytes - large;
         holding.chunk_bytes = large + if is_split { plain.min(room) } else { plain };
@@ -231,6 +235,30 @@ mod tests {
         assert_eq!(budget.available(&holding, true), 0);
         budget.keep(&mut holding, 0, MIB, 0);
         assert_eq!(budget.available(&holding, true), 7 * MIB);
+    }
+
+    #[test]
+    fn what_passes_the_limit_takes_no_share_of_another() {
+        let mut budget = Budget::new(16 * MIB);
+        let (mut large, mut other) = (Holding::default(), Holding::default());
+        budget.add_feed();
+        budget.add_feed();
+        budget.keep(&mut large, 0, 30 * MIB, 0);
+        assert_eq!(budget.available(&large, true), 0);
+        assert!(budget.reserve(&mut other, FEED_SHARE, true));
+        assert_eq!(budget.available(&other, true), 0);
+    }
+
+    #[test]
+    fn a_share_is_booked_also_where_others_hold_more_than_the_pool_has_become() {
+        let mut budget = Budget::new(16 * MIB);
+        let (mut stuck, mut capture) = (Holding::default(), Holding::default());
+        budget.add_feed();
+        budget.add_feed();
+        assert!(budget.reserve(&mut stuck, budget.ceiling(), true));
+        budget.add_feed();
+        budget.keep(&mut capture, 0, MIB, 0);
+        assert_eq!(budget.available(&capture, true), 0);
     }
 
     #[test]
