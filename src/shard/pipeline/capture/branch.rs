@@ -30,11 +30,13 @@ impl Capture {
             self.hold(ctx, reason::CAPTURE_WAITING, detail);
             return false;
         }
-        if !position.lies_before(end) {
+        // test_decoding names a commit by its end, which may be that of the log.
+        let reach = Lsn(end.0.saturating_add(u64::from(self.reads_lines())));
+        if !position.lies_before(reach) {
             self.entry.unfinished = None;
         }
         let read = self.progress.read_until();
-        if !read.lies_before(end) {
+        if !read.lies_before(reach) {
             let messages = self.progress.messages_beyond(end);
             self.forget(ctx);
             let text = format!(

@@ -66,3 +66,27 @@ fn an_ack_that_moves_the_position_behind_the_fork_has_set_up_look_again() {
 fn position_at(end: u64) -> crate::ingest::postgres_cdc::Position {
     crate::ingest::postgres_cdc::Position::at(Lsn(end))
 }
+
+#[test]
+fn a_transaction_of_lines_that_ends_with_the_log_is_part_of_it() {
+    for (wal_end, is_kept) in [(0x4000, true), (0x3ff8, false)] {
+        let mut db = Fake::set_up();
+        db.slot.as_mut().expect("a slot")[0].1 = Some("test_decoding".into());
+        db.wal_end = Lsn(wal_end);
+        let mut world = World::new(db, &[plan("shop", "decoder = \"test_decoding\"")]);
+        // As JSON they are more than there is room for.
+        let table = format!("table public.orders: INSERT: n[text]:'{}'", "\x02".repeat(100_000));
+        let rows = std::iter::repeat_n(table, 150);
+        let commit = "COMMIT 7 (at 2024-03-01 00:00:00+00)".to_owned();
+        for line in ["BEGIN 7".to_owned()].into_iter().chain(rows).chain([commit]) {
+            world.bring(0, &[wire::data(Lsn(0x4000), line.as_bytes())]);
+        }
+        world.pass(200);
+        let read = world.capture(0).progress.read_until();
+        assert!(read.unfinished.is_some(), "{read:?}, {:?}", world.notes);
+        world.lose(0);
+        world.pass(60_000);
+        assert_eq!(world.capture(0).progress.read_until().unfinished.is_some(), is_kept);
+        assert_eq!(world.notes.iter().any(|note| note.starts_with("timeline_left")), !is_kept);
+    }
+}
