@@ -52,15 +52,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "connect to that database, or forget the position with `tidegate state reset`",
         ));
     }
-    if server.encoding == "SQL_ASCII" {
-        findings.push(Finding::new(
-            Level::Warning,
-            "encoding",
-            "the database's encoding is SQL_ASCII",
-            "UTF8",
-            "bytes that are not UTF-8 become U+FFFD; keep them in bytea columns",
-        ));
-    }
+    findings.extend(encoding(&server.encoding, options.decoder));
     if server.sender_timeout.is_some_and(|timeout| timeout < Duration::from_secs(3)) {
         findings.push(Finding::new(
             Level::Warning,
@@ -81,6 +73,25 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+fn encoding(name: &str, decoder: Decoder) -> Option<Finding> {
+    match (name, decoder) {
+        ("SQL_ASCII", _) => Some(Finding::new(
+            Level::Warning,
+            "encoding",
+            "the database's encoding is SQL_ASCII",
+            "UTF8",
+            "bytes that are not UTF-8 become U+FFFD; keep them in bytea columns",
+        )),
+        ("UTF8", _) | (_, Decoder::PgOutput) => None,
+        (_, Decoder::TestDecoding) => Some(Finding::refusal(
+            "encoding",
+            format!("the database's encoding is {name}, and test_decoding sends text in it"),
+            "UTF8: other letters would be lost",
+            "use decoder = \"pgoutput\", for which the server converts them",
+        )),
+    }
 }
 
 fn synchronous_standby() -> Finding {
@@ -406,7 +417,9 @@ fn membership(
                 format!("{} names the partitions of {name}, not {name}", names(options)),
                 "changes under the name of the root, which `tables` has",
                 format!(
-                    "ALTER PUBLICATION {} SET (publish_via_partition_root = true)",
+                    "ALTER PUBLICATION {} SET (publish_via_partition_root = true); changes from \
+                     before that keep the names of their partitions and are left out: to get \
+                     them, first name the partitions in `tables` until the capture has caught up",
                     first_name(options)
                 ),
             ));

@@ -251,6 +251,15 @@ fn a_check_changes_nothing_and_finds_everything() {
 }
 
 #[test]
+fn lines_in_another_encoding_are_refused_and_converted_values_are_not() {
+    let latin = || Fake::healthy().with_server("encoding", "LATIN1");
+    ready(latin().run(options()));
+    let lines = SetupOptions { decoder: Decoder::TestDecoding, ..options() };
+    let Step::Refused(refusal) = latin().run(lines) else { panic!("not refused") };
+    assert_eq!(refusal.code(), "encoding");
+}
+
+#[test]
 fn a_database_without_an_encoding_is_asked_for_its_bytes_as_they_are() {
     let sets = |fake: &Fake| fake.asked.iter().any(|ask| ask.sql.starts_with("SET "));
     let mut fake = Fake::set_up().with_server("encoding", "SQL_ASCII");
