@@ -174,8 +174,15 @@ pub fn json_least(form: Form, value: Column<'_>) -> usize {
         }
         // Numbers and elements may be shorter than their other form.
         _ if is_text => bytes.len() / 2,
+        Codec::Numeric => number::numeric_least(bytes),
+        Codec::Array(oid::NUMERIC) => array::elements(bytes).map(number::numeric_least).sum(),
         _ => 0,
     }
+}
+
+/// Whether a value of few bytes in binary form can have JSON of any length.
+pub fn may_swell(form: Form) -> bool {
+    matches!(form.codec, Codec::Array(oid::NUMERIC))
 }
 
 /// Whether [`json_from_binary`] knows the type.

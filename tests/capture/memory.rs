@@ -269,6 +269,23 @@ fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
     }
 }
 
+#[test]
+fn a_small_row_of_huge_numbers_is_refused_before_it_is_written_out_g6() {
+    let stage = stage("binary = true\n");
+    stage.pg.sql("alter table big add numbers numeric[]");
+    let mut daemon = stage.streaming();
+    let insert = |id, count| {
+        format!("insert into big values ({id}, '', array_fill(1e131071::numeric, array[{count}]))")
+    };
+    stage.pg.sql(&insert(1, 2));
+    stage.wait_for(&mut daemon, "big", 1);
+    stage.pg.sql(&insert(2, 2_000));
+    let shown = stage.reason(&mut daemon, "destination_refused");
+    assert!(shown["detail"].as_str().is_some_and(|it| it.contains("too_large")), "{shown:#}");
+    assert!(daemon.most_memory() < most(), "{} MiB", daemon.most_memory() / MIB);
+    daemon.kill();
+}
+
 /// The server spills them to its disk, streams them later, and sends no abort for them.
 #[test]
 fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out_p8() {

@@ -15,7 +15,9 @@ use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::{like_array_of, of_type_name};
 use crate::pg_wire::pgoutput::RelationBody;
-use crate::pg_wire::value::{Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string};
+use crate::pg_wire::value::{
+    Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string, may_swell,
+};
 
 /// Relations kept per connection (I5). Beyond that the connection is made anew: the server then
 /// describes again what it still needs.
@@ -41,6 +43,8 @@ pub struct Relation {
     /// Replica identity: `d`efault, `n`othing, `f`ull or `i`ndex; 0 where the decoder does not
     /// tell it.
     pub identity: u8,
+    /// A column can make a large message of a small row: see [`may_swell`].
+    pub swells: bool,
     /// Whether the configuration asks for this table.
     pub captured: bool,
     /// It does not under this name, and does under another that the table had or will have.
@@ -205,16 +209,18 @@ impl Relations {
         json_string(&mut table_json, table.as_bytes());
         let captured = self.tables.includes(schema, name);
         let claim = if captured { None } else { self.claim(oid, schema, name) };
+        let columns = self.columns(columns);
         let relation = Relation {
             oid,
             version,
+            swells: columns.iter().any(|column| may_swell(column.form)),
             captured,
             claim,
             schema: schema.to_owned(),
             name: name.to_owned(),
             table,
             table_json,
-            columns: self.columns(columns),
+            columns,
             identity,
         };
         match known.and_then(|place| self.known.get_mut(place)) {

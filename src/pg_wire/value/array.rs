@@ -185,16 +185,20 @@ pub(super) fn strings_least(bytes: &[u8], is_text: bool) -> usize {
         let between = without_bounds(bytes).unwrap_or(bytes).split(|byte| b"\"\\".contains(byte));
         return between.map(string::escaped_len).sum();
     }
+    elements(bytes).map(string::escaped_len).sum()
+}
+
+/// The elements of an array in binary form, as far as they can be read; NULL as no bytes.
+pub(super) fn elements(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let dimensions = bytes.first_chunk().map_or(0, |count| wide(u32::from_be_bytes(*count)));
     let mut rest = bytes.get(dimensions.saturating_mul(8).saturating_add(12)..).unwrap_or_default();
-    let elements = std::iter::from_fn(|| {
+    std::iter::from_fn(move || {
         let (length, behind) = rest.split_first_chunk()?;
         let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
         let (element, behind) = behind.split_at_checked(length)?;
         rest = behind;
         Some(element)
-    });
-    elements.map(string::escaped_len).sum()
+    })
 }
 
 pub(super) fn from_binary(

@@ -146,6 +146,17 @@ pub(super) fn upper_hex(out: &mut Vec<u8>, number: u64) {
     }
 }
 
+/// Digits that a numeric in binary form has at least: ten bytes may stand for 147,000.
+pub(super) fn numeric_least(bytes: &[u8]) -> usize {
+    let (fields, _) = bytes.as_chunks::<2>();
+    let [_, weight, sign, scale, ..] = *fields else { return 0 };
+    if !matches!(u16::from_be_bytes(sign), POSITIVE | NEGATIVE) {
+        return 0;
+    }
+    let groups = usize::try_from(i16::from_be_bytes(weight)).unwrap_or(0);
+    groups.saturating_mul(4).saturating_add(usize::from(u16::from_be_bytes(scale)))
+}
+
 pub(super) fn numeric_binary(
     out: &mut Vec<u8>,
     bytes: &[u8],

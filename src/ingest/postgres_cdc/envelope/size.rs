@@ -10,6 +10,8 @@ use crate::pg_wire::value::json_least;
 
 /// Rows of less than this need no look.
 const LARGE: usize = 4 << 20;
+/// The same where values may swell: what is less fits a frame.
+const SWELLING: usize = 4 << 10;
 
 impl Envelope {
     /// Makes room for a large row at once, rather than by doubling; gives the least length of its
@@ -23,7 +25,8 @@ impl Envelope {
     ) -> Option<usize> {
         let wire = |tuple: Option<Tuple<'_>>| tuple.map_or(0, |tuple| tuple.wire().len());
         let old = row.old.map(|(_, old)| old);
-        if wire(row.new) + wire(old) < LARGE {
+        let bytes = wire(row.new) + wire(old);
+        if bytes < SWELLING || bytes < LARGE && !row.relation.swells {
             return None;
         }
         let least = self.least(row, strip);
