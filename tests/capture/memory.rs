@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::stage::{Stage, limit};
-use super::support::{Daemon, Postgres, eventually, skipped, soak, when};
+use super::support::{Daemon, Postgres, eventually, soak, when};
 use super::switches::row_ids;
 
 const TABLES: &str = "create table big (id bigint primary key, note text);\
@@ -293,27 +293,34 @@ fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out_p8() {
     for pg in [Postgres::start_with(&settings)].into_iter().chain(Postgres::start_second(&settings))
     {
         let stage = Stage::on(pg, TABLES, &format!("{BOUND}streaming = \"on\"\n"));
-        stage.streaming().stop();
+        let mut daemon = stage.streaming();
         // A value whose pieces are each a change, which cannot be streamed until they are whole.
         let large = |id| format!("insert into big values ({id}, repeat('x', 9000000));");
-        stage.pg.sql(&format!(
-            "begin; {} savepoint s; {} rollback to s; {} release s; {} commit",
-            large(1),
-            large(100),
-            insert("big", 2, 1),
-            insert("big", 3, 1)
-        ));
-        let peek = "select count(*) from pg_logical_slot_peek_binary_changes('tidegate_shop', \
-                    null, null, 'proto_version', '2', 'streaming', 'on', 'publication_names', \
-                    'tidegate_shop') where get_byte(data, 0) = ascii('A')";
-        stage.released();
-        if stage.pg.value(peek) != "0" {
-            skipped("an abort that is not sent", "this server sends it");
-        }
-        let mut daemon = stage.streaming();
+        let mut session = stage.pg.session("postgres");
+        session.sql(&format!("begin; {} savepoint s; {}", large(1), large(100)));
+        stage.pg.sql(&insert("busy", 1, 1));
+        eventually(limit(), "both rows in a file", || when(spilled(&stage).1 > 17_000_000));
+        let (inside, behind) = (insert("big", 2, 1), insert("big", 3, 1));
+        session.sql(&format!("rollback to s; {inside} release s; {behind} commit"));
         stage.wait_for(&mut daemon, "big", 3);
         stage.wait_confirmed(&mut daemon);
-        assert_eq!(row_ids(&stage.got("big")), [1, 2, 3]);
+        assert_eq!(row_ids(&stage.got("big")), [1, 2, 3], "Postgres {}", stage.pg.major());
         daemon.stop();
     }
+}
+
+#[test]
+fn a_locked_table_keeps_no_transaction_with_savepoints_waiting() {
+    let Some(pg) = Postgres::start_second(&[("logical_decoding_work_mem", "64kB")]) else { return };
+    let source = BOUND.replace("\"public.big\"", "\"public.big\", \"public.busy\"");
+    let stage = Stage::on(pg, TABLES, &format!("{source}streaming = \"on\"\n"));
+    let mut daemon = stage.streaming();
+    let mut session = stage.pg.session("postgres");
+    session.sql("begin; lock busy");
+    eventually(limit(), "the look at the tables to wait", || {
+        when(stage.pg.value("select count(*) from pg_locks where not granted") != "0")
+    });
+    stage.pg.sql(&format!("begin; savepoint s; {} commit", insert("big", 1, 200)));
+    stage.wait_for(&mut daemon, "big", 200);
+    daemon.stop();
 }

@@ -40,6 +40,7 @@ use sql::Which;
 pub use finding::{Finding, Level, Refusal};
 pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
+pub(super) use sql::WAL_END;
 pub use step::{Ask, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, Trouble, of_notice, of_passing_login, of_stream_error};
 pub use watch::{Watch, watch_sql};

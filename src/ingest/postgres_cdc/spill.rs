@@ -17,6 +17,7 @@ use twox_hash::XxHash3_64;
 
 use super::row::Spill;
 use super::subtransactions::{MAX_RUNS, Subtransactions};
+use crate::pg_wire::Lsn;
 
 /// Bytes of a chunk, a multiple of every block size.
 pub const CHUNK: usize = 256 * 1024;
@@ -275,9 +276,9 @@ impl Replay {
         self.subtransactions.is_aborted(subxid)
     }
 
-    /// What has to be asked before a row of it is believed: see [`Subtransactions::question`].
-    pub fn question(&self) -> Option<String> {
-        self.subtransactions.question(self.xid)
+    /// What has to be asked before a row of it is believed: a query about its sub-transactions.
+    pub fn question(&self, final_lsn: Lsn) -> Option<String> {
+        self.subtransactions.question(self.xid, final_lsn)
     }
 
     /// The answer: those that were rolled back.

@@ -223,7 +223,8 @@ impl Stream {
 
     /// A query whose answer [`Stream::more`] needs first, or it gives rows that were rolled back.
     pub fn question(&self) -> Option<String> {
-        self.replay.as_ref()?.question()
+        let Inside::Transaction(tx) = &self.inside else { return None };
+        self.replay.as_ref()?.question(tx.head.final_lsn)
     }
 
     /// The answer to [`Stream::question`].
@@ -234,7 +235,9 @@ impl Stream {
         let aborted = answer.first().and_then(|rows| rows.rows.iter().map(subxid).collect());
         match aborted.filter(|aborted: &Vec<u32>| !aborted.contains(&xid)) {
             Some(aborted) => Ok(replay.answer(&aborted)?),
-            None => Err(self.misplaced("an answer of the commit log", "aborted sub-transactions")),
+            None => {
+                Err(self.misplaced("an answer about aborts", "that of the server that streams"))
+            }
         }
     }
 

@@ -7,6 +7,9 @@
 
 use std::fmt::Write;
 
+use super::setup::WAL_END;
+use crate::pg_wire::Lsn;
+
 /// Runs of sub-transactions at most, per transaction (I5).
 pub const MAX_RUNS: usize = 1 << 20;
 /// Sub-transactions in one question.
@@ -37,9 +40,9 @@ impl Subtransactions {
     }
 
     /// The next query, `None` when all is known. Its answer has a row for each aborted one, in
-    /// column `xid`. Their transaction `xid` is asked about too: a server that calls it aborted is
-    /// not the one that sent it.
-    pub fn question(&self, xid: u32) -> Option<String> {
+    /// column `xid`. A server that cannot know names their transaction `xid` itself: one that
+    /// calls it aborted, or whose log does not reach beyond its commit at `final_lsn`.
+    pub fn question(&self, xid: u32, final_lsn: Lsn) -> Option<String> {
         let mut runs = String::new();
         for (first, last) in self.unchecked.top(ASKED_AT_ONCE) {
             // Writing into a String does not fail.
@@ -54,7 +57,8 @@ impl Subtransactions {
                  ::pg_catalog.text) present \
                  WHERE pg_catalog.pg_xact_status((present - 2147483648 \
                  + ((xid - present + 2147483648) & 4294967295)) \
-                 ::pg_catalog.text::pg_catalog.xid8) = 'aborted' ORDER BY 1"
+                 ::pg_catalog.text::pg_catalog.xid8) = 'aborted' \
+                 UNION ALL SELECT {xid} WHERE {WAL_END} <= '{final_lsn}' ORDER BY 1"
             )
         })
     }
@@ -96,11 +100,18 @@ impl XidRuns {
 
     /// The same; without room a run grows up to it, and the set has more than was put in.
     fn cover(&mut self, xid: u32) {
-        if !self.insert(xid) {
-            match self.0.partition_point(|(_, last)| *last < xid) {
-                0 => self.0[0].0 = xid,
-                at => self.0[at - 1].1 = xid,
-            }
+        if self.insert(xid) {
+            return;
+        }
+        // Not across the wrap-around of ids: what lies between was never given out.
+        let is_near = |other: u32| other.abs_diff(xid) < 1 << 31;
+        let at = self.0.partition_point(|(_, last)| *last < xid);
+        if at > 0 && is_near(self.0[at - 1].1) {
+            self.0[at - 1].1 = xid;
+        } else if self.0.get(at).is_some_and(|(first, _)| is_near(*first)) {
+            self.0[at].0 = xid;
+        } else {
+            self.0.insert(at, (xid, xid));
         }
     }
 

@@ -140,7 +140,7 @@ impl Postgres {
             return Asked::Answer(Ok(self.watch(watched)));
         }
         // No table leaves its publication while it is captured.
-        let about_names = sql.starts_with("WITH known");
+        let about_names = sql.contains("WITH known");
         if about_names || sql.contains("pg_terminate_backend") || sql.contains("pg_prepared_xacts")
         {
             return Asked::Answer(Ok(Vec::new()));

@@ -228,9 +228,9 @@ pub struct Record<'r> {
 }
 
 impl<'r> Answer<'r> {
-    /// The answer to the question about `what`.
+    /// The answer to the question about `what`: that of its last statement.
     pub fn new(what: &'static str, answer: &'r [Rows]) -> Answer<'r> {
-        Answer { what, rows: answer.first() }
+        Answer { what, rows: answer.last() }
     }
 
     /// Its rows.

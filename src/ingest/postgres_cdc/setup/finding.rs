@@ -96,7 +96,7 @@ impl Finding {
     }
 
     /// A query that failed while `doing`.
-    pub(super) fn of_error(doing: &str, error: &ServerError) -> Finding {
+    pub fn of_error(doing: &str, error: &ServerError) -> Finding {
         let class = error.code.get(..2).unwrap_or_default();
         let (level, code, fix) = match (class, error.code.as_str()) {
             _ if is_in_recovery(error) => {

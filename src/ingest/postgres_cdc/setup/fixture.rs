@@ -249,7 +249,7 @@ impl Fake {
                 let values = if slot.is_empty() { Vec::new() } else { vec![values] };
                 Ok(rows(&columns, values))
             }
-            (Session::Query, sql) if sql.starts_with("WITH known") => Ok(self.names()),
+            (Session::Query, sql) if sql.contains("WITH known") => Ok(self.names()),
             (Session::Query, sql) if sql.contains("FROM pg_catalog.pg_publication WHERE") => {
                 Ok(records(&self.publications))
             }

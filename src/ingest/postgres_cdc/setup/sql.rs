@@ -221,14 +221,16 @@ pub fn abort_creation(slot: &str) -> String {
     )
 }
 
+/// Where the log of a primary or of a standby ends.
+pub const WAL_END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END";
+
 /// How much log a slot keeps, for how long it may, and who is oldest of those that may be why
 /// (P11).
 pub fn watch(slot: &str, version: u32) -> String {
     let reason = if version >= 170_000 { "invalidation_reason" } else { "NULL" };
     format!(
-        "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
-         THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END \
-         AS wal_end, \
+        "SELECT {WAL_END} AS wal_end, \
          restart_lsn, confirmed_flush_lsn, wal_status, safe_wal_size, {reason} AS invalid, \
          (SELECT pg_catalog.format('%s (%s, for %s)', who, what, since) \
          FROM ({BLOCKERS}) b LIMIT 1) \
@@ -240,6 +242,7 @@ pub fn watch(slot: &str, version: u32) -> String {
 
 /// What became of these tables: what is called so now, and whether that, or else the table itself,
 /// is in the publication, if one is asked for. A publication that is gone is told by the stream.
+/// Postgres 18 locks published tables for it; it gives up soon, since others wait behind it.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let table = |(at, KnownTable { oid, schema, name, .. }): (usize, &KnownTable)| {
         let (schema, name) = (quote_literal(schema), quote_literal(name));
@@ -255,7 +258,7 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
         )
     });
     format!(
-        "WITH known (place, id, schema, name) AS (VALUES {}) \
+        "SET LOCAL lock_timeout TO '1s'; WITH known (place, id, schema, name) AS (VALUES {}) \
          SELECT k.id, k.schema, k.name, n.nspname AS now_schema, c.relname AS now_name, \
          t.oid AS holder, t.relkind = 'p' AS is_partitioned, \
          k.place = pg_catalog.max(k.place) OVER (PARTITION BY k.schema, k.name) AS is_latest, \

@@ -32,20 +32,22 @@ fn runs_reach_the_ends_of_the_numbers() {
 #[test]
 fn a_set_without_room_covers_what_it_is_given() {
     let mut runs = XidRuns((0..MAX_RUNS as u32).map(|n| (10 + 4 * n, 10 + 4 * n)).collect());
-    for xid in [3, 12, u32::MAX] {
+    for xid in [3, 12, 1 << 30] {
         runs.cover(xid);
         assert!(runs.contains(xid) && runs.contains(10) && runs.0.len() == MAX_RUNS);
     }
+    [u32::MAX, u32::MAX - 9].into_iter().for_each(|xid| runs.cover(xid));
+    assert_eq!(runs.0[MAX_RUNS..], [(u32::MAX - 9, u32::MAX)]);
 }
 
 #[test]
 fn each_that_had_a_row_is_asked_about_once_in_questions_of_bounded_size() {
     let met: Vec<u32> = [0, 1].into_iter().chain(100..40_000).chain([50_000, u32::MAX]).collect();
     let mut subtransactions = Subtransactions::default();
-    assert_eq!(subtransactions.question(7), None);
+    assert_eq!(subtransactions.question(7, Lsn(1)), None);
     met.iter().for_each(|subxid| subtransactions.meet(*subxid));
     let mut asked = Vec::new();
-    while let Some(sql) = subtransactions.question(7) {
+    while let Some(sql) = subtransactions.question(7, Lsn(1)) {
         let runs: Vec<_> = subtransactions.unchecked.top(ASKED_AT_ONCE).collect();
         assert!(runs.iter().chain(&[(7, 7)]).all(|run| sql.contains(&format!("{run:?}"))), "{sql}");
         let before = asked.len();

@@ -12,6 +12,7 @@ use super::sink::RowError;
 use super::{Capture, Stage};
 use crate::fanout::linger::{Linger, Open};
 use crate::ingest::postgres_cdc::backlog::Backlog;
+use crate::ingest::postgres_cdc::setup::Finding;
 use crate::ingest::postgres_cdc::{Spill, Stream, StreamError};
 use crate::pg_wire::ServerError;
 use crate::pg_wire::frame::Messages;
@@ -369,8 +370,7 @@ impl Capture {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.stream_failed(ctx, Trouble::Stream(error)),
             Err(error) => {
-                let detail = format!("query_failed: asking what was rolled back: {error}");
-                self.hold(ctx, reason::CAPTURE_WAITING, detail);
+                self.refused(ctx, &Finding::of_error("asking what was rolled back", &error))
             }
         }
     }

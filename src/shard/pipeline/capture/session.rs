@@ -460,6 +460,9 @@ impl Capture {
             return;
         }
         if is_query && matches!(self.stage, Stage::Streaming | Stage::Finishing { .. }) {
+            if self.intake.asks_since.is_some() {
+                self.error(cause.to_string());
+            }
             // Soon: a server that takes it is not shutting down.
             self.sessions.watch_at = Millis(ctx.now.mono.0 + AGAIN_MS);
             if let (Some(confirm), Some(error)) = (&mut self.progress.confirm, cause.server())

@@ -114,6 +114,11 @@ impl Capture {
         if !matches!(self.stage, Stage::Streaming) {
             return;
         }
+        // Somebody alters a table: the next look will do.
+        let is_locked = answer.as_ref().is_err_and(|error| error.code == "55P03");
+        if is_locked && self.sessions.named_at.is_some() {
+            return;
+        }
         let read = answer.map_err(|error| error.to_string());
         let missed = match read
             .and_then(|rows| self.read_names(ctx, &rows).map_err(|odd| odd.to_string()))

@@ -53,3 +53,11 @@ fn an_answer_that_fails_or_calls_the_transaction_itself_aborted_has_it_read_anew
         assert_eq!((taken(&world), world.starts.len()), (0, 2));
     }
 }
+
+#[test]
+fn a_role_that_may_not_ask_is_told_so() {
+    let mut world = committed();
+    tell(&mut world, PgEvent::Answer(Err(fixture::error("42501", "permission denied"))));
+    world.pass(60_000);
+    assert_eq!((world.reason(0), taken(&world)), ("privilege_missing", 0));
+}
