@@ -38,5 +38,9 @@ pub mod pg_wire;
 pub mod sabotage;
 pub mod secret;
 pub mod shard;
+// The simulator drives crate-private code, so it is compiled with the unit tests.
+#[cfg(test)]
+#[path = "../tests/sim/mod.rs"]
+mod sim;
 pub mod statefile;
 pub mod time;

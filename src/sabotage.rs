@@ -57,26 +57,26 @@ impl Sabotage {
     ];
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(test, feature = "sabotage"))]
 thread_local! {
     static CHOSEN: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
 }
 
 /// Breaks the program on this thread, or mends it.
-#[cfg(feature = "sabotage")]
+#[cfg(any(test, feature = "sabotage"))]
 pub fn choose(sabotage: Option<Sabotage>) {
     CHOSEN.set(sabotage);
 }
 
 /// Whether the program is broken in this way.
-#[cfg(feature = "sabotage")]
+#[cfg(any(test, feature = "sabotage"))]
 #[inline]
 pub fn is(sabotage: Sabotage) -> bool {
     CHOSEN.get() == Some(sabotage)
 }
 
 /// Whether the program is broken in this way: never.
-#[cfg(not(feature = "sabotage"))]
+#[cfg(not(any(test, feature = "sabotage")))]
 #[inline(always)]
 pub const fn is(_: Sabotage) -> bool {
     false

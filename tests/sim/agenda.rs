@@ -3,10 +3,10 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-use tidegate::shard::event::Event;
-use tidegate::time::{Millis, Now, UnixMicros};
+use crate::shard::event::Event;
+use crate::time::{Millis, Now, UnixMicros};
 
-use crate::{cluster, disk, postgres, wire};
+use crate::sim::{cluster, disk, postgres, wire};
 
 /// Wall time at virtual 0, µs.
 pub const EPOCH: u64 = 1_700_000_000_000_000;

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use tidegate::batch::TopicName;
-use tidegate::iggy_wire::{Reply, Request, ServerError};
-use tidegate::shard::event::{Failure, Ticket};
+use crate::batch::TopicName;
+use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::shard::event::{Failure, Ticket};
 
 #[derive(Default)]
 pub struct Blame {

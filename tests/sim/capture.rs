@@ -5,16 +5,16 @@ mod operator;
 mod oracle;
 mod policy;
 
-use tidegate::shard::snapshot::{CaptureSnapshot, Condition, Status};
+use crate::shard::snapshot::{CaptureSnapshot, Condition, Status};
 
 use self::operator::Operator;
 use self::oracle::Expected;
 use self::policy::Policy;
-use crate::coverage::Reach;
-use crate::daemon::Daemon;
-use crate::faults::Fault;
-use crate::postgres::{Change, Op, TABLES};
-use crate::world::World;
+use crate::sim::coverage::Reach;
+use crate::sim::daemon::Daemon;
+use crate::sim::faults::Fault;
+use crate::sim::postgres::{Change, Op, TABLES};
+use crate::sim::world::World;
 
 /// Every capture of a seed, and what is expected of it.
 #[derive(Default)]

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use tidegate::iggy_wire::session::{Credentials, Session};
-use tidegate::iggy_wire::{MessageView, Relay, Reply, Request, Verify, record};
-use tidegate::loopback::LateSend;
-use tidegate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
-use tidegate::loopback::frame::RequestHead;
-use tidegate::loopback::log::{Log, VerifiedBatch};
+use crate::iggy_wire::session::{Credentials, Session};
+use crate::iggy_wire::{MessageView, Relay, Reply, Request, Verify, record};
+use crate::loopback::LateSend;
+use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
+use crate::loopback::frame::RequestHead;
+use crate::loopback::log::{Log, VerifiedBatch};
 
 /// Inside a cluster.
 #[derive(Debug)]
@@ -143,10 +143,10 @@ impl Cluster {
         &mut self,
         transport: u64,
         session: &mut Session,
-        outgoing: &tidegate::iggy_wire::session::Outgoing,
+        outgoing: &crate::iggy_wire::session::Outgoing,
         now: u64,
     ) -> Option<Result<Reply, u32>> {
-        use tidegate::iggy_wire::session::Delivery as Means;
+        use crate::iggy_wire::session::Delivery as Means;
         let effects = self.core.handle(transport, inbound(outgoing), now);
         let Some(Effect::Reply(frame, Delivery::Now)) = effects.into_iter().next() else {
             panic!("an administrator meets a fault");
@@ -166,7 +166,7 @@ pub fn credentials() -> Credentials {
 }
 
 /// A request as the broker's front would hand it in.
-pub fn inbound(outgoing: &tidegate::iggy_wire::session::Outgoing) -> Inbound {
+pub fn inbound(outgoing: &crate::iggy_wire::session::Outgoing) -> Inbound {
     let mut parts = outgoing.parts();
     let first = parts.next().expect("a header");
     let header: [u8; 256] = first[..256].try_into().expect("a header");

@@ -3,24 +3,24 @@
 
 use std::sync::Arc;
 
-use tidegate::batch::{FeedId, SourceKey};
-use tidegate::config::{ClusterPlan, MirrorPlan, Plan};
-use tidegate::iggy_wire::Request;
-use tidegate::shard::event::{CaptureSpec, ConnId, Event, Failure, FromControl, Ticket, ToControl};
-use tidegate::shard::large_slot::LargeSlot;
-use tidegate::shard::placement::{first_capture, first_topics, place};
-use tidegate::shard::provision::{NewFeed, Next, Output, Provisioner, Side, Trouble};
-use tidegate::shard::saved::{
+use crate::batch::{FeedId, SourceKey};
+use crate::config::{ClusterPlan, MirrorPlan, Plan};
+use crate::iggy_wire::Request;
+use crate::shard::event::{CaptureSpec, ConnId, Event, Failure, FromControl, Ticket, ToControl};
+use crate::shard::large_slot::LargeSlot;
+use crate::shard::placement::{first_capture, first_topics, place};
+use crate::shard::provision::{NewFeed, Next, Output, Provisioner, Side, Trouble};
+use crate::shard::saved::{
     CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
 };
-use tidegate::shard::snapshot::FeedSnapshot;
-use tidegate::statefile::inspect::FoundFile;
-use tidegate::statefile::{SourceState, format};
-use tidegate::time::Millis;
+use crate::shard::snapshot::FeedSnapshot;
+use crate::statefile::inspect::FoundFile;
+use crate::statefile::{SourceState, format};
+use crate::time::Millis;
 
-use crate::agenda::{Due, Owner};
-use crate::wire::Wires;
-use crate::world::World;
+use crate::sim::agenda::{Due, Owner};
+use crate::sim::wire::Wires;
+use crate::sim::world::World;
 
 /// Largest reply to a question of the control thread.
 const REPLY_LIMIT: u32 = 1 << 20;

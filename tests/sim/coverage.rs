@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use tidegate::batch::{SourceKey, TopicName};
-use tidegate::shard::reason;
-use tidegate::shard::snapshot::{Condition, Status};
+use crate::batch::{SourceKey, TopicName};
+use crate::shard::reason;
+use crate::shard::snapshot::{Condition, Status};
 
-use crate::faults::Fault;
+use crate::sim::faults::Fault;
 
 /// Hits that a possible pair needs over the seeds of CI.
 pub const LEAST: u64 = 20;

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidegate::batch::{FeedId, TopicName};
-use tidegate::config::Plan;
-use tidegate::iggy_wire::{Request, SendTo};
-use tidegate::ingest::postgres_cdc::Spill;
-use tidegate::shard::event::{Command, Event, FromControl, ToControl};
-use tidegate::shard::pipeline::{Pipeline, PipelineConfig};
-use tidegate::shard::snapshot::FeedSnapshot;
+use crate::batch::{FeedId, TopicName};
+use crate::config::Plan;
+use crate::iggy_wire::{Request, SendTo};
+use crate::ingest::postgres_cdc::Spill;
+use crate::shard::event::{Command, Event, FromControl, ToControl};
+use crate::shard::pipeline::{Pipeline, PipelineConfig};
+use crate::shard::snapshot::FeedSnapshot;
 
-use crate::agenda::{Due, Owner};
-use crate::control::{Control, tell};
-use crate::faults::Fault;
-use crate::invariants;
-use crate::memory::Memory;
-use crate::wire::Wires;
-use crate::world::World;
+use crate::sim::agenda::{Due, Owner};
+use crate::sim::control::{Control, tell};
+use crate::sim::faults::Fault;
+use crate::sim::invariants;
+use crate::sim::memory::Memory;
+use crate::sim::wire::Wires;
+use crate::sim::world::World;
 
 /// Commands of one turn at most: what a shard does at once has a bound (I5).
 const MOST_COMMANDS: usize = 4096;
@@ -129,6 +129,7 @@ impl Daemon {
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));
             for command in out {
+                super::trace(clock.mono.0, &command);
                 self.perform(world, u16::try_from(number).expect("few shards"), command);
             }
         }

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use tidegate::batch::{SourceKey, TopicName};
-use tidegate::shard::event::Event;
-use tidegate::statefile::format::decode;
-use tidegate::statefile::inspect::{FoundFile, StateError, file_name, parse_file_name};
-use tidegate::statefile::model_disk::{self, Direct, Survival};
-use tidegate::statefile::store::{Op, Save};
-use tidegate::statefile::{CaptureState, FeedState, SourceState};
+use crate::batch::{SourceKey, TopicName};
+use crate::shard::event::Event;
+use crate::statefile::format::decode;
+use crate::statefile::inspect::{FoundFile, StateError, file_name, parse_file_name};
+use crate::statefile::model_disk::{self, Direct, Survival};
+use crate::statefile::store::{Op, Save};
+use crate::statefile::{CaptureState, FeedState, SourceState};
 
-pub use tidegate::statefile::model_disk::Fault;
+pub use crate::statefile::model_disk::Fault;
 
-use crate::agenda::{Agenda, Due, Owner};
-use crate::coverage::Reach;
+use crate::sim::agenda::{Agenda, Due, Owner};
+use crate::sim::coverage::Reach;
 
 const DIR: &str = "/state";
 

@@ -6,18 +6,18 @@
 use std::mem::replace;
 use std::time::Duration;
 
-use tidegate::batch::TopicName;
-use tidegate::iggy_wire::Request;
-use tidegate::loopback::{AppliedFault, EvictionReason, Fault as Named, Op, Scope, Times};
+use crate::batch::TopicName;
+use crate::iggy_wire::Request;
+use crate::loopback::{AppliedFault, EvictionReason, Fault as Named, Op, Scope, Times};
 
-use crate::agenda::Due;
-use crate::coverage::Reach;
-use crate::disk::{Fault as FileFault, Trouble};
-use crate::scenario::{EAST, Topic, WEST};
-use crate::shadow::Line;
-use crate::sim::Sim;
-use crate::workload;
-use crate::world::World;
+use crate::sim::agenda::Due;
+use crate::sim::coverage::Reach;
+use crate::sim::disk::{Fault as FileFault, Trouble};
+use crate::sim::run::Sim;
+use crate::sim::scenario::{EAST, Topic, WEST};
+use crate::sim::shadow::Line;
+use crate::sim::workload;
+use crate::sim::world::World;
 
 macro_rules! faults {
     ($($name:ident,)*) => {

@@ -1,15 +1,15 @@
 //! What must hold after every step (I1 to I5); ARCHITECTURE.md says it in words. I6 is about
 //! threads, of which there are none here: `tests/tidy` and `clippy.toml` keep it.
 
-use tidegate::batch::{OffsetMap, SourceKey, TopicName};
-use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
-use tidegate::shard::pipeline::budget::LARGE_SLOT;
-use tidegate::shard::snapshot::{FeedSnapshot, Status};
+use crate::batch::{OffsetMap, SourceKey, TopicName};
+use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
+use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::snapshot::{FeedSnapshot, Status};
 
-use crate::daemon::{Daemon, Shard};
-use crate::scenario::{Topic, WEST};
-use crate::shadow::Line;
-use crate::world::World;
+use crate::sim::daemon::{Daemon, Shard};
+use crate::sim::scenario::{Topic, WEST};
+use crate::sim::shadow::Line;
+use crate::sim::world::World;
 
 /// Things on the agenda at most: whatever is asked for is bounded (I5).
 const MOST_DUE: usize = 2000;

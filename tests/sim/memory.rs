@@ -1,10 +1,10 @@
 //! What the mirror of a shard has in memory as the outside sees it, to hold its accounts against.
 
-use tidegate::batch::FeedId;
-use tidegate::iggy_wire::Request;
-use tidegate::shard::event::{Command, ConnId, Event, FromControl, Ticket, ToControl};
+use crate::batch::FeedId;
+use crate::iggy_wire::Request;
+use crate::shard::event::{Command, ConnId, Event, FromControl, Ticket, ToControl};
 
-use crate::scenario::STREAM;
+use crate::sim::scenario::STREAM;
 
 #[derive(Default)]
 pub struct Memory {

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use tidegate::shard::reason;
-use tidegate::shard::snapshot::{FeedSnapshot, Status};
+use crate::shard::reason;
+use crate::shard::snapshot::{FeedSnapshot, Status};
 
-use crate::scenario::{EAST, Topic, WEST};
-use crate::shadow::Line;
-use crate::workload::{FOREIGN, number};
-use crate::world::World;
+use crate::sim::scenario::{EAST, Topic, WEST};
+use crate::sim::shadow::Line;
+use crate::sim::workload::{FOREIGN, number};
+use crate::sim::world::World;
 
 /// All that is upstream is copied, and that is on disk; the destination ends where the feed
 /// believes, or the feed will notice. One that nobody can help has stopped.

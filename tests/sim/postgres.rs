@@ -8,20 +8,20 @@ mod troubles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidegate::ingest::postgres_cdc::setup::fixture::{Fake, error};
-use tidegate::ingest::postgres_cdc::setup::{Ask, Session as Which};
-use tidegate::ingest::postgres_cdc::wire;
-use tidegate::pg_wire::frame::Messages;
-use tidegate::pg_wire::startup::{ServerInfo, StartupError};
-use tidegate::pg_wire::{Lsn, ServerError};
-use tidegate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::ingest::postgres_cdc::setup::fixture::{Fake, error};
+use crate::ingest::postgres_cdc::setup::{Ask, Session as Which};
+use crate::ingest::postgres_cdc::wire;
+use crate::pg_wire::frame::Messages;
+use crate::pg_wire::startup::{ServerInfo, StartupError};
+use crate::pg_wire::{Lsn, ServerError};
+use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
 
 use self::log::Log;
 pub use self::log::{Change, FULL, Fate, Op, TABLES, Table};
 pub use self::sender::Publication;
 use self::sender::{Sender, frame};
 use self::slots::{Asked, Slot};
-use crate::agenda::{Agenda, Due as Agendum, Owner};
+use crate::sim::agenda::{Agenda, Due as Agendum, Owner};
 
 const VERSION: u32 = 150_018;
 const ADDRESS: &str = "db:5432";

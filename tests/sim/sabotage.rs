@@ -1,8 +1,8 @@
 //! Is the simulator any good? Fifteen deliberately broken programs must each be caught.
 
-use tidegate::sabotage::{Sabotage, choose};
+use crate::sabotage::{Sabotage, choose};
 
-use crate::seeds::{self, Outcome};
+use crate::sim::seeds::{self, Outcome};
 
 /// Seeds within which each has to be caught.
 const WITHIN: u64 = 2000;

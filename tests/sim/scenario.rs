@@ -3,14 +3,14 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use tidegate::batch::TopicName;
-use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
-use tidegate::config::{Plan, SecretError, Secrets, parse};
-use tidegate::iggy_wire::Request;
+use crate::batch::TopicName;
+use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
+use crate::config::{Plan, SecretError, Secrets, parse};
+use crate::iggy_wire::Request;
 
-use crate::agenda::EPOCH;
-use crate::cluster::Cluster;
-use crate::faults::{GRACE, MOST_PARTITIONS, SETTLE};
+use crate::sim::agenda::EPOCH;
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::{GRACE, MOST_PARTITIONS, SETTLE};
 
 /// Number of the cluster that is copied from.
 pub const EAST: usize = 0;

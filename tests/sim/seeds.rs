@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, Once};
 use std::time::Instant;
 
-use crate::coverage::{Coverage, LEAST};
-use crate::sim::{self, Figures};
+use crate::sim::coverage::{Coverage, LEAST};
+use crate::sim::run::{self, Figures};
 
 /// Seeds where nobody says how many, from 0 on: the same everywhere, so that what they cover is,
 /// too.
@@ -43,7 +43,7 @@ pub fn attempt(seed: u64) -> Outcome {
         }));
     });
     IS_ATTEMPT.set(true);
-    let result = catch_unwind(AssertUnwindSafe(|| sim::run(seed, false)));
+    let result = catch_unwind(AssertUnwindSafe(|| run::run(seed, false)));
     IS_ATTEMPT.set(false);
     match result {
         Ok(figures) => Outcome::Passed(figures),
@@ -61,7 +61,7 @@ pub fn run_one(seed: u64) -> Figures {
     match attempt(seed) {
         Outcome::Passed(figures) => figures,
         Outcome::Failed(why) => {
-            panic!("{why}\nreplay it: SEED={seed} cargo test --release --test sim every_seed")
+            panic!("{why}\nreplay it: SEED={seed} cargo test --lib every_seed")
         }
     }
 }
@@ -119,7 +119,7 @@ pub fn run_all() {
     show(&format!("{listing} seeds listed topics, {large} needed the slot for large messages"));
     assert!(
         failed.is_empty(),
-        "{} seeds failed; replay one: SEED=n cargo test --release --test sim every_seed\n{}",
+        "{} seeds failed; replay one: SEED=n cargo test --lib every_seed\n{}",
         failed.len(),
         failed.iter().take(SHOWN).cloned().collect::<Vec<_>>().join("\n")
     );

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use tidegate::shard::reason;
+use crate::shard::reason;
 
-use crate::cluster::Found;
-use crate::scenario::Topic;
+use crate::sim::cluster::Found;
+use crate::sim::scenario::Topic;
 
 /// One mirrored partition.
 #[derive(Clone, Debug)]

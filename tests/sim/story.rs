@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tidegate::shard::snapshot::Condition;
+use crate::shard::snapshot::Condition;
 
-use crate::daemon::Daemon;
+use crate::sim::daemon::Daemon;
 
 #[derive(Default)]
 pub struct Story {
@@ -30,7 +30,7 @@ impl Story {
     }
 
     /// Tells whose status is another one now.
-    pub fn look(&mut self, daemon: &Daemon, clock: tidegate::time::Now) {
+    pub fn look(&mut self, daemon: &Daemon, clock: crate::time::Now) {
         if !self.is_told {
             return;
         }

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::ClusterPlan;
+use crate::iggy_wire::session::{Delivery, Outgoing, Session};
+use crate::iggy_wire::{Request, SendTo};
+use crate::loopback::core::{Delivery as How, Effect};
+use crate::loopback::frame::Frame;
+use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
 use bytes::Bytes;
-use tidegate::config::ClusterPlan;
-use tidegate::iggy_wire::session::{Delivery, Outgoing, Session};
-use tidegate::iggy_wire::{Request, SendTo};
-use tidegate::loopback::core::{Delivery as How, Effect};
-use tidegate::loopback::frame::Frame;
-use tidegate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
 
-use crate::agenda::{Due as Agendum, Owner};
-use crate::cluster::{self, Cluster, credentials, inbound};
-use crate::faults::{Fault, reach_of};
-use crate::world::World;
+use crate::sim::agenda::{Due as Agendum, Owner};
+use crate::sim::cluster::{self, Cluster, credentials, inbound};
+use crate::sim::faults::{Fault, reach_of};
+use crate::sim::world::World;
 
 /// On a connection, by its number.
 #[derive(Debug)]

@@ -1,13 +1,13 @@
 //! Writers of the mirrored topics. A message is known by its number in the partition.
 
-use tidegate::batch::TopicName;
-use tidegate::iggy_wire::build::{Message, build_record};
+use crate::batch::TopicName;
+use crate::iggy_wire::build::{Message, build_record};
 
-use crate::agenda::EPOCH;
-use crate::cluster::Found;
-use crate::scenario::{EAST, Topic, WEST};
-use crate::shadow::Line;
-use crate::world::World;
+use crate::sim::agenda::EPOCH;
+use crate::sim::cluster::Found;
+use crate::sim::scenario::{EAST, Topic, WEST};
+use crate::sim::shadow::Line;
+use crate::sim::world::World;
 
 /// What others write to a destination.
 pub const FOREIGN: &[u8] = b"foreign";

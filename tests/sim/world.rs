@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidegate::batch::{SourceKey, TopicName};
-use tidegate::shard::order::Answer;
-use tidegate::statefile::model_disk::Direct;
+use crate::batch::{SourceKey, TopicName};
+use crate::shard::order::Answer;
+use crate::statefile::model_disk::Direct;
 
-use crate::agenda::{Agenda, Due};
-use crate::blame::Blame;
-use crate::cluster::{self, Cluster};
-use crate::coverage::Reach;
-use crate::disk::Disk;
-use crate::faults::Fault;
-use crate::postgres::Postgres;
-use crate::story::Story;
+use crate::sim::agenda::{Agenda, Due};
+use crate::sim::blame::Blame;
+use crate::sim::cluster::{self, Cluster};
+use crate::sim::coverage::Reach;
+use crate::sim::disk::Disk;
+use crate::sim::faults::Fault;
+use crate::sim::postgres::Postgres;
+use crate::sim::story::Story;
 
 pub struct World {
     pub rng: fastrand::Rng,

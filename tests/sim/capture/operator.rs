@@ -1,14 +1,14 @@
 //! What a person does about captures: begins them again, accepts what is gone, gives up what is
 //! stuck.
 
-use tidegate::pg_wire::Lsn;
-use tidegate::shard::event::FromControl;
-use tidegate::shard::order::Abandon;
-use tidegate::shard::snapshot::{CaptureSnapshot, Status};
+use crate::pg_wire::Lsn;
+use crate::shard::event::FromControl;
+use crate::shard::order::Abandon;
+use crate::shard::snapshot::{CaptureSnapshot, Status};
 
-use crate::control::tell;
-use crate::daemon::{Daemon, Shard};
-use crate::world::World;
+use crate::sim::control::tell;
+use crate::sim::daemon::{Daemon, Shard};
+use crate::sim::world::World;
 
 #[derive(Default)]
 pub struct Operator {

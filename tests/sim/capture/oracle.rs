@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use tidegate::ingest::postgres_cdc::ids::cdc_id;
-use tidegate::ingest::postgres_cdc::setup::fixture::SYSTEM;
-use tidegate::pg_wire::Lsn;
-use tidegate::shard::snapshot::CaptureSnapshot;
-use tidegate::statefile::CaptureState;
+use crate::ingest::postgres_cdc::ids::cdc_id;
+use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
+use crate::pg_wire::Lsn;
+use crate::shard::snapshot::CaptureSnapshot;
+use crate::statefile::CaptureState;
 
 use super::policy::{Place, Policy};
-use crate::postgres::{Change, Op, Postgres};
-use crate::scenario::WEST;
-use crate::world::World;
+use crate::sim::postgres::{Change, Op, Postgres};
+use crate::sim::scenario::WEST;
+use crate::sim::world::World;
 
 /// One row for a capture.
 struct Row {

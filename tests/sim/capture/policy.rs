@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::postgres::{Change, FULL, Op, TABLES, Table};
+use crate::sim::postgres::{Change, FULL, Op, TABLES, Table};
 
 /// What decides the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::agenda::EPOCH;
+use crate::sim::agenda::EPOCH;
 
 pub const TABLES: [&str; 4] = ["orders", "events", "users", "audit"];
 /// With REPLICA IDENTITY FULL.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tidegate::ingest::postgres_cdc::wire;
-use tidegate::pg_wire::Lsn;
-use tidegate::pg_wire::pgoutput::{Column, OldKind};
+use crate::ingest::postgres_cdc::wire;
+use crate::pg_wire::Lsn;
+use crate::pg_wire::pgoutput::{Column, OldKind};
 
 use super::log::{Change, Entry, FULL, Log, Op, TABLES, Table, Transaction};
 

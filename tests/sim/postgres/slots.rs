@@ -1,16 +1,16 @@
 //! Slots and publications, and the questions about them.
 
-use tidegate::ingest::postgres_cdc::setup::fixture::{
+use crate::ingest::postgres_cdc::setup::fixture::{
     Fake, Record, column_of, error, publication_record, published, rows, set, table_record,
 };
-use tidegate::ingest::postgres_cdc::setup::{Ask, watch_sql};
-use tidegate::pg_wire::query::Rows;
-use tidegate::pg_wire::{Lsn, ServerError};
-use tidegate::shard::event::PgEvent;
+use crate::ingest::postgres_cdc::setup::{Ask, watch_sql};
+use crate::pg_wire::query::Rows;
+use crate::pg_wire::{Lsn, ServerError};
+use crate::shard::event::PgEvent;
 
 use super::sender::UNDONE;
 use super::{Due, FULL, Fate, Postgres, Publication, TABLES, VERSION};
-use crate::agenda::{Agenda, Due as Agendum};
+use crate::sim::agenda::{Agenda, Due as Agendum};
 
 #[derive(Clone, Debug, Default)]
 pub struct Slot {

@@ -1,13 +1,13 @@
 //! What befalls a database server and the ways to it. Each says whether it did anything, or to
 //! which slot.
 
-use tidegate::ingest::postgres_cdc::setup::fixture::SYSTEM;
-use tidegate::ingest::postgres_cdc::wire;
-use tidegate::pg_wire::Lsn;
-use tidegate::shard::event::{PgConnError, PgEvent};
+use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
+use crate::ingest::postgres_cdc::wire;
+use crate::pg_wire::Lsn;
+use crate::shard::event::{PgConnError, PgEvent};
 
 use super::{Due, Postgres, State, USER_TIMEOUT, fatal, frame};
-use crate::agenda::{Agenda, Due as Agendum};
+use crate::sim::agenda::{Agenda, Due as Agendum};
 
 impl Postgres {
     /// Sessions that a client knows of.

@@ -2,9 +2,9 @@
 //! a model that may fail. One seed decides everything.
 //!
 //! ```text
-//! cargo test --release --test sim            CI's seeds
-//! SEED=n cargo test --release --test sim     replays one and tells its story
-//! SEEDS=n FIRST_SEED=m …                     others, for a night
+//! cargo test --lib sim::               CI's seeds
+//! SEED=n cargo test --lib every_seed   replays one seed and prints its story
+//! SEEDS=n FIRST_SEED=m …               other seeds
 //! ```
 #![allow(clippy::disallowed_methods)] // threads and the clock of the tests themselves
 
@@ -21,11 +21,11 @@ mod invariants;
 mod memory;
 mod oracle;
 mod postgres;
+mod run;
 mod sabotage;
 mod scenario;
 mod seeds;
 mod shadow;
-mod sim;
 mod story;
 mod wire;
 mod workload;
@@ -53,7 +53,7 @@ const REGRESSIONS: [u64; 11] = [
 #[test]
 fn every_seed_ends_with_nothing_lost_and_nothing_twice() {
     if let Some(seed) = seeds::variable("SEED") {
-        let figures = sim::run(seed, true);
+        let figures = run::run(seed, true);
         eprintln!("seed {seed}: {} steps, {} faults", figures.steps, figures.faults);
         return;
     }
@@ -70,7 +70,47 @@ fn seeds_that_found_something_find_nothing_more() {
 #[test]
 fn a_seed_decides_everything() {
     for seed in 0..20 {
-        let [one, two] = [(); 2].map(|()| sim::run(seed, false));
+        let [one, two] = [(); 2].map(|()| run::run(seed, false));
         assert_eq!((one.digest, one.steps), (two.digest, two.steps), "seed {seed}");
+    }
+}
+
+thread_local! {
+    static TRACE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+/// Adds a command to the hash of this thread's trace, if one is taken.
+fn trace(now: u64, command: &crate::shard::event::Command) {
+    use crate::iggy_wire::Request;
+    use crate::shard::event::{Command, PgCommand};
+    let Some(sum) = TRACE.get() else { return };
+    let text = match command {
+        Command::Request { conn, request: Request::Send { stream, topic, to, record }, .. } => {
+            format!("{conn:?} {stream} {topic} {to:?} {}", record.count())
+        }
+        Command::Pg { conn, command: PgCommand::Connect { .. } } => format!("{conn:?}"),
+        Command::Persist { image, .. } => twox_hash::XxHash3_64::oneshot(image).to_string(),
+        other => format!("{other:?}"),
+    };
+    if std::env::var_os("TRACE_SEED").is_some() {
+        println!("{now} {text}");
+    }
+    TRACE.set(Some(twox_hash::XxHash3_64::oneshot_with_seed(sum ^ now, text.as_bytes())));
+}
+
+/// Prints a hash of all commands of 500 seeds, to compare two builds.
+#[test]
+fn trace_hash() {
+    let hash = |seed| {
+        TRACE.set(Some(0));
+        run::run(seed, false);
+        TRACE.take().expect("the trace is taken")
+    };
+    if let Some(seed) = seeds::variable("TRACE_SEED") {
+        hash(seed);
+    } else if let Some(all) = seeds::variable("TRACE") {
+        let hashes = seeds::on_all_cores(500, |seed| hash(seed as u64));
+        (0..).zip(&hashes).filter(|_| all > 1).for_each(|(seed, hash)| println!("{seed} {hash:x}"));
+        println!("trace {:x}", hashes.iter().fold(0, |sum, hash| sum ^ hash));
     }
 }

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use tidegate::batch::SourceKey;
-use tidegate::config::Plan;
-use tidegate::shard::snapshot::FeedSnapshot;
+use crate::batch::SourceKey;
+use crate::config::Plan;
+use crate::shard::snapshot::FeedSnapshot;
 
-use crate::agenda::Due;
-use crate::capture::Captures;
-use crate::coverage::{Coverage, Met, Reach, State};
-use crate::daemon::{Daemon, Shard};
-use crate::faults::{self, Fault};
-use crate::invariants;
-use crate::oracle;
-use crate::scenario::{Policy, Scenario, Topic};
-use crate::shadow::{Line, lines};
-use crate::workload;
-use crate::world::World;
+use crate::sim::agenda::Due;
+use crate::sim::capture::Captures;
+use crate::sim::coverage::{Coverage, Met, Reach, State};
+use crate::sim::daemon::{Daemon, Shard};
+use crate::sim::faults::{self, Fault};
+use crate::sim::invariants;
+use crate::sim::oracle;
+use crate::sim::scenario::{Policy, Scenario, Topic};
+use crate::sim::shadow::{Line, lines};
+use crate::sim::workload;
+use crate::sim::world::World;
 
 /// Turns of the daemon's shards before everything is mended.
 const TURNS: std::ops::Range<u64> = 1500..3000;
