@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../tests/fuzz/targets/mod.rs"]
+#[path = "../../tests/library/fuzz/targets/mod.rs"]
 #[allow(dead_code, reason = "a program has one target")]
 mod targets;
 

@@ -1,0 +1,22 @@
+//! Captures end to end: a real Postgres, the real binary, a destination cluster, one oracle.
+
+mod admission;
+mod basics;
+mod commits;
+mod memory;
+mod nodes;
+mod orders;
+mod outages;
+mod payloads;
+mod progress;
+mod renames;
+mod routing;
+mod rows;
+mod second;
+mod servers;
+mod sessions;
+mod surroundings;
+mod switches;
+mod tape;
+mod trial;
+mod values;

@@ -1,0 +1,13 @@
+//! Tests against real Postgres servers, which the tests start themselves: the protocol, the
+//! driver's connections, and captures run by the real binary.
+#![allow(clippy::disallowed_methods, reason = "tests own their processes, files and clock")]
+
+mod capture;
+mod check;
+mod conn;
+mod copy;
+mod server;
+#[path = "../support/mod.rs"]
+mod support;
+mod values;
+mod wire;
