@@ -27,9 +27,13 @@
 
 pub mod admin;
 pub mod batch;
+mod bench;
 pub mod cli;
 pub mod commit;
+mod compat;
 pub mod config;
+mod control;
+mod demo;
 pub mod fanout;
 pub mod iggy_wire;
 pub mod ingest;
@@ -38,6 +42,7 @@ pub mod pg_wire;
 pub mod sabotage;
 pub mod secret;
 pub mod shard;
+mod status;
 // The simulator drives crate-private code, so it is compiled with the unit tests.
 #[cfg(test)]
 #[path = "../tests/sim/mod.rs"]

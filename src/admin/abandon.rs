@@ -4,7 +4,7 @@
 use serde::Deserialize;
 
 use crate::pg_wire::Lsn;
-use crate::shard::order::Abandon;
+use crate::shard::admin_command::Abandon;
 
 /// What a caller must send, for the answers to those who did not.
 const FORM: &str = r#"{"oldest": "<LSN>", "through": "<LSN>" or "current", "confirm": "<key>"}"#;

@@ -11,9 +11,8 @@ use super::derive::Deriver;
 use super::ledger::{Change, Rates, Totals};
 use crate::batch::SourceKey;
 use crate::config::{CapturePlan, MirrorPlan, Partitions, Plan};
-use crate::shard::snapshot::{
-    CaptureSnapshot, Condition, FeedSnapshot, ShardSnapshot, SourceFinding,
-};
+use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::status::Condition;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// What does not change while the daemon runs.

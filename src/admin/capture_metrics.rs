@@ -180,7 +180,8 @@ mod tests {
     use super::super::fixture::{at, capture, condition, info_of, running, scrape, shard};
     use super::super::metrics::TextFormat;
     use super::*;
-    use crate::shard::snapshot::{CaptureSnapshot, Status};
+    use crate::shard::snapshot::CaptureSnapshot;
+    use crate::status::Status;
 
     fn view_of(captures: Vec<CaptureSnapshot>) -> View {
         let mut deriver = Deriver::new(info_of(1, &["orders"], &["shop", "late"]));

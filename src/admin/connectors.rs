@@ -159,7 +159,7 @@ mod tests {
     use super::super::derive::Deriver;
     use super::super::fixture::{at, capture, condition, info, info_of, running, shard};
     use super::*;
-    use crate::shard::snapshot::Status;
+    use crate::status::Status;
 
     #[test]
     fn a_source_is_listed_with_the_topics_it_writes_to() {

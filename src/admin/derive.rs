@@ -12,9 +12,8 @@ use super::board::{
 };
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{
-    CaptureSnapshot, Condition, FeedSnapshot, ShardSnapshot, SourceFinding, Status,
-};
+use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
 /// Changes of status kept per feed and per source.

@@ -9,9 +9,10 @@ use super::process::ProcessUsage;
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{
-    CaptureSnapshot, Condition, DestinationSnapshot, FeedSnapshot, LsnGap, OutletCounters,
-    Rejection, ShardSnapshot, SourceFinding, Status, StreamCounters, Watch,
+    CaptureSnapshot, DestinationSnapshot, FeedSnapshot, LsnGap, ProducerCounters, Rejection,
+    ShardSnapshot, SourceFinding, StreamCounters, Watch,
 };
+use crate::status::{Condition, Status};
 use crate::time::{Millis, Now, UnixMicros};
 
 pub(crate) const START: u64 = 1_750_000_000_000_000;
@@ -134,12 +135,12 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         without_payload: 17,
         odd_values: 18,
         stages: Default::default(),
-        outlet: OutletCounters {
+        outlet: ProducerCounters {
             routed: 498,
             destinations: 2,
             circuits_open: 1,
             lost_tails: 1,
-            ..OutletCounters::default()
+            ..ProducerCounters::default()
         },
         destinations: vec![failing_destination(), destination()],
         gaps: vec![LsnGap { first: 0x10, last: 0x20, found_at: START, why: "gone".to_owned() }],

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{CaptureSnapshot, Condition, FeedSnapshot, Status, StreamCounters};
+use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, StreamCounters};
+use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
 /// Rates are taken over this much time.

@@ -22,7 +22,8 @@ use super::board::{FeedView, ShardView, SourceKind, SourceView, View};
 use super::capture_metrics::encode_captures;
 use super::ledger::Totals;
 use super::process::ProcessUsage;
-use crate::shard::snapshot::{Condition, ShardSnapshot, Status};
+use crate::shard::snapshot::ShardSnapshot;
+use crate::status::{Condition, Status};
 use crate::time::Now;
 
 const STATUSES: [Status; 6] = [

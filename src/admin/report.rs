@@ -13,7 +13,8 @@ use super::board::{FeedView, ShardView, SourceKind, SourceView, View};
 use super::capture::CaptureReport;
 use super::ledger::{Change, Rates};
 use crate::batch::{Gap, Repeat, TopicName};
-use crate::shard::snapshot::{Condition, SourceFinding, Status};
+use crate::shard::snapshot::SourceFinding;
+use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
 
 /// Gap records shown per feed or capture; the state file keeps more, the counters count all.

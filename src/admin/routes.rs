@@ -26,8 +26,8 @@ use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
 use super::{STATUS_SCHEMA, liveness, readiness, status_report};
 use crate::config::AdminToken;
-use crate::shard::mailbox::Post;
-use crate::shard::order::{Action, Answer, Ask, Refused};
+use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
+use crate::shard::mailbox::ChannelSender;
 
 /// Everything that can be read.
 const PATHS: [&str; 8] = [
@@ -56,7 +56,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(super) struct Desk {
     pub board: Board,
-    pub orders: Post<Ask>,
+    pub orders: ChannelSender<AdminRequest>,
     pub token: Option<AdminToken>,
     /// Callers may come from other machines.
     pub is_exposed: bool,
@@ -214,7 +214,7 @@ fn unread(rejection: &BytesRejection) -> Response {
 async fn order(desk: &Desk, key: &str, action: Action) -> Response {
     let (reply, answered) = oneshot::channel::<Answer>();
     let reply = Box::new(move |answer| drop(reply.send(answer)));
-    if desk.orders.send(Ask { source: key.into(), action, reply }).is_err() {
+    if desk.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {
         let text = "too many orders wait; nothing was changed, try again".to_owned();
         return refusal(StatusCode::SERVICE_UNAVAILABLE, text);
     }

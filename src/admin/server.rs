@@ -28,8 +28,8 @@ use tokio::task::AbortHandle;
 use super::board::Board;
 use super::routes::{Desk, router};
 use crate::config::{AdminPlan, Listen};
-use crate::shard::mailbox::Post;
-use crate::shard::order::Ask;
+use crate::shard::admin_command::AdminRequest;
+use crate::shard::mailbox::ChannelSender;
 
 /// Connections served at the same time.
 const MAX_CONNECTIONS: usize = 16;
@@ -83,7 +83,11 @@ impl Drop for AdminServer {
 
 /// Listens and serves `board` on a thread of its own, and passes on `orders` of callers who may
 /// give them. When this returns, requests are answered.
-pub fn start(plan: &AdminPlan, board: Board, orders: Post<Ask>) -> io::Result<AdminServer> {
+pub fn start(
+    plan: &AdminPlan,
+    board: Board,
+    orders: ChannelSender<AdminRequest>,
+) -> io::Result<AdminServer> {
     let explain = |error: io::Error| {
         let text = format!(
             "the admin interface cannot listen on {}: {error}; free that address or set another \
@@ -286,8 +290,8 @@ mod tests {
     use super::super::routes::MAX_BODY_BYTES;
     use super::*;
     use crate::config::AdminToken;
+    use crate::shard::admin_command::{Abandon, Action, Answer, Refused};
     use crate::shard::mailbox::{Inbox, mailbox};
-    use crate::shard::order::{Abandon, Action, Answer, Refused};
 
     fn plan(listen: &str, token: Option<&str>) -> AdminPlan {
         let listen = Listen::Tcp(listen.parse().unwrap());
@@ -299,7 +303,7 @@ mod tests {
         (server, board)
     }
 
-    fn serve_with(plan: &AdminPlan) -> (AdminServer, Board, Inbox<Ask>) {
+    fn serve_with(plan: &AdminPlan) -> (AdminServer, Board, Inbox<AdminRequest>) {
         let board = Board::new(info(1, &["orders"]));
         board.publish(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
         let (post, inbox, heard) = mailbox(4).unwrap();

@@ -5,9 +5,8 @@ use std::collections::HashMap;
 
 use crate::batch::FeedId;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{
-    CaptureSnapshot, Condition, FeedSnapshot, ShardSnapshot, SourceFinding, Status,
-};
+use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::status::{Condition, Status};
 
 /// Remembers what was said last.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use super::report::{self, Class, Finding, exit_of};
 use super::statedir::{self, StateDirError};
 use super::{Exit, check_online, route};
 use crate::config::{self, CapturePlan, ConfigError, OnCorruptState, Partitions, Plan};
-use crate::shard::driver::control;
+use crate::control;
 use crate::statefile::inspect::FoundFile;
 
 /// Arguments of `tidegate check`.

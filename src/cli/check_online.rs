@@ -14,8 +14,8 @@ mod survey;
 use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
 use crate::config::{CapturePlan, MirrorPlan, OnCorruptState, Plan};
+use crate::control::saved::{CaptureStart, capture_start};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::saved::{CaptureStart, capture_start};
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::{CaptureState, FeedState};
 

@@ -6,18 +6,14 @@
 //! wrong configuration.
 
 pub mod announce;
-pub mod bench;
 pub mod check;
 pub mod check_online;
-pub mod demo;
 mod exit;
 pub mod log;
 pub mod loopback;
-pub mod null_sink;
 pub mod report;
 pub mod route;
 pub mod run;
-pub mod scratch;
 pub mod state;
 pub mod statedir;
 
@@ -28,6 +24,7 @@ use clap::{Parser, Subcommand};
 
 pub use exit::Exit;
 
+pub use crate::compat::paths::cli::*;
 use crate::config::{self, LogFormat};
 
 /// Moves messages into Apache Iggy: mirrors topics of other clusters, captures Postgres changes.

@@ -6,17 +6,17 @@ use clap::Args;
 
 use super::Exit;
 use super::announce::Announcer;
-use super::null_sink::{NullSink, NullSinkArgs};
 use super::report;
 use super::statedir::{StateDir, StateDirError};
 use crate::admin::{self, AdminServer, Board, DaemonInfo};
+use crate::bench::null_sink::{NullSink, NullSinkArgs};
 use crate::config::{ConfigError, Plan};
-use crate::shard::driver::control::{self, Ended, RunOptions, RunOutcome};
+use crate::control::{self, Ended, RunOptions, RunOutcome};
+use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
-use crate::shard::mailbox::{Post, mailbox};
-use crate::shard::order::Ask;
+use crate::shard::mailbox::{ChannelSender, mailbox};
 
 /// Orders of operators that wait for the control thread, at most.
 const ORDERS_WAITING: usize = 64;
@@ -114,7 +114,11 @@ fn warn(warnings: &[ConfigError]) {
     }
 }
 
-fn admin_of(plan: &Plan, board: &Board, orders: Post<Ask>) -> Result<Option<AdminServer>, String> {
+fn admin_of(
+    plan: &Plan,
+    board: &Board,
+    orders: ChannelSender<AdminRequest>,
+) -> Result<Option<AdminServer>, String> {
     let Some(admin) = &plan.admin else { return Ok(None) };
     let server = admin::start(admin, board.clone(), orders).map_err(|error| error.to_string())?;
     tracing::info!(address = %server.address(), "admin interface");

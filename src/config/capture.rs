@@ -9,11 +9,11 @@ use super::capture_plan::{
     Tables,
 };
 use super::capture_routing::read_routing;
-use super::capture_tests::read_tests;
 use super::clusters::Clusters;
 use super::plan::OnCorruptState;
 use super::postgres::{ConnInfoError, PostgresPlan};
 use super::reader::{Section, Text, short, words};
+use super::route_assertions::read_tests;
 use super::routing_plan::{PartitionBy, RoutingPlan};
 use super::sources::{check_retry_order, policy, read_batch_bytes, read_cluster_key};
 use super::value::show_duration;

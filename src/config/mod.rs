@@ -19,7 +19,6 @@ mod capture_admission;
 pub mod capture_plan;
 mod capture_reach;
 mod capture_routing;
-mod capture_tests;
 mod clusters;
 mod crossing;
 mod daemon;
@@ -28,6 +27,7 @@ mod load;
 pub mod plan;
 pub mod postgres;
 mod reader;
+mod route_assertions;
 pub mod routing_plan;
 mod secret;
 mod sources;
@@ -140,8 +140,8 @@ mod tests {
             .chain(capture_admission::ADMISSION_KEYS)
             .chain(capture_admission::BREAKER_KEYS)
             .chain(capture_admission::TOPIC_KEYS)
-            .chain(capture_tests::TEST_KEYS)
-            .chain(capture_tests::EXPECT_KEYS);
+            .chain(route_assertions::TEST_KEYS)
+            .chain(route_assertions::EXPECT_KEYS);
         for key in keys {
             assert!(text.contains(&format!("`{key}`")), "docs/config.md does not explain `{key}`");
         }

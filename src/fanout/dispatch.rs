@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+pub use crate::compat::paths::fanout_dispatch::*;
 use crate::iggy_wire::run::{Limits, SMALL_RECORD};
 use crate::iggy_wire::{Batch, Relay, Run, Runs};
 use crate::sabotage::{self, Sabotage};
@@ -24,7 +25,7 @@ pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
 
 /// How much may go out at once.
 #[derive(Clone, Copy, Debug)]
-pub struct Most {
+pub struct SendLimits {
     /// Bytes of a batch beside the names of its destination.
     pub bytes: usize,
     /// Bytes of several records merged into one batch (M16).
@@ -176,7 +177,7 @@ impl Writer {
 
     /// The next batch to send: what waits, as far as `most` allows. `Err` names the upstream
     /// offset of a message that fits no frame.
-    pub fn next(&mut self, now: Millis, most: Most) -> Result<Option<Relay>, u64> {
+    pub fn next(&mut self, now: Millis, most: SendLimits) -> Result<Option<Relay>, u64> {
         let is_busy = self.in_flight.is_some() && !sabotage::is(Sabotage::WindowOfTwo);
         if is_busy || now < self.not_before {
             return Ok(None);
@@ -192,7 +193,7 @@ impl Writer {
     }
 
     /// Less than `most` where the destination does not take as much (M15).
-    fn limits(&self, most: Most) -> Limits {
+    fn limits(&self, most: SendLimits) -> Limits {
         Limits {
             bytes: most.bytes,
             merged: most.merged.min(most.bytes),
@@ -293,8 +294,8 @@ mod tests {
     use crate::iggy_wire::record::{Message, build_record};
     use crate::iggy_wire::{Polled, Verify};
 
-    const NEAR: Most = Most { bytes: 64 << 20, merged: 8 << 20, is_far: false };
-    const FAR: Most = Most { is_far: true, ..NEAR };
+    const NEAR: SendLimits = SendLimits { bytes: 64 << 20, merged: 8 << 20, is_far: false };
+    const FAR: SendLimits = SendLimits { is_far: true, ..NEAR };
     const NOW: Millis = Millis(0);
 
     /// A reply with `records` records of `count` messages of `size` bytes from offset `first` on.
@@ -310,7 +311,7 @@ mod tests {
     }
 
     /// Sends everything: first offset, messages and records of each send.
-    fn send_all(writer: &mut Writer, most: Most) -> Vec<(u64, u32, u32)> {
+    fn send_all(writer: &mut Writer, most: SendLimits) -> Vec<(u64, u32, u32)> {
         let mut sent = Vec::new();
         while let Some(relay) = writer.next(NOW, most).unwrap() {
             assert!(writer.next(NOW, most).unwrap().is_none(), "one send at a time");
@@ -345,8 +346,11 @@ mod tests {
         let alone: Vec<_> = (0..10).map(|n| (10 * n, 10, 1)).collect();
         assert_eq!(filled(NEAR), alone);
         assert_eq!(filled(FAR), [(0, 80, 8), (80, 20, 2)]);
-        assert_eq!(filled(Most { merged: 4 << 20, ..FAR }), [(0, 40, 4), (40, 40, 4), (80, 20, 2)]);
-        assert_eq!(filled(Most { merged: 1, ..FAR }), alone);
+        assert_eq!(
+            filled(SendLimits { merged: 4 << 20, ..FAR }),
+            [(0, 40, 4), (40, 40, 4), (80, 20, 2)]
+        );
+        assert_eq!(filled(SendLimits { merged: 1, ..FAR }), alone);
     }
 
     #[test]
@@ -451,7 +455,7 @@ mod tests {
     fn a_message_that_fits_no_frame_is_named_and_stays() {
         let mut writer = Writer::default();
         writer.push(run(100, 1, 2, 1000));
-        let most = Most { bytes: 900, ..NEAR };
+        let most = SendLimits { bytes: 900, ..NEAR };
         assert_eq!(writer.next(NOW, most).unwrap_err(), 100);
         assert_eq!(writer.next_upstream(), Some(100));
         assert!(!writer.is_empty());
@@ -461,7 +465,7 @@ mod tests {
     fn a_record_longer_than_a_frame_goes_out_in_pieces() {
         let mut writer = Writer::default();
         writer.push(run(100, 1, 41, 1000));
-        let sent = send_all(&mut writer, Most { bytes: 12_000, ..NEAR });
+        let sent = send_all(&mut writer, SendLimits { bytes: 12_000, ..NEAR });
         assert!(sent.len() > 3 && sent.iter().all(|(_, count, _)| *count <= 11), "{sent:?}");
         let next = sent.iter().fold(100, |at, (first, count, _)| {
             assert_eq!(*first, at);

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::admission::Reason;
 use super::destinations::Destinations;
-use super::partition::Wish;
+use super::partition::PartitionRequest;
 use super::route::{Columns, KeyChoice, Routed, Router, choose};
 use crate::batch::TopicName;
 use crate::config::{CapturePlan, Expectation, OnMissingDestination, PartitionBy, TableName};
@@ -186,7 +186,7 @@ fn destination(
 
 fn partition(
     plan: &CapturePlan,
-    wish: Wish,
+    wish: PartitionRequest,
     partitions: u32,
     key: &[String],
     why: &mut Vec<String>,
@@ -195,11 +195,11 @@ fn partition(
     let by_identity = routing.partition_by == PartitionBy::Identity;
     let KeyChoice::Partition(id) = choose(wish, Some(partitions), 0) else { return None };
     match (wish, &routing.partition_key_column) {
-        (Wish::Balanced, Some(column)) => {
+        (PartitionRequest::Balanced, Some(column)) => {
             why.push(format!("partition key {column:?} is NULL or missing: any partition"));
             None
         }
-        (Wish::Balanced, None) if by_identity => {
+        (PartitionRequest::Balanced, None) if by_identity => {
             let words = if key.is_empty() {
                 "name the key columns with --key to see the partition of this row"
             } else {
@@ -208,17 +208,17 @@ fn partition(
             why.push(format!("partition_by = \"identity\": {words}"));
             None
         }
-        (Wish::Balanced, None) => None,
-        (Wish::Hash(_), column) => {
+        (PartitionRequest::Balanced, None) => None,
+        (PartitionRequest::Hash(_), column) => {
             let what = column.as_ref().map_or_else(|| key.join(", "), Clone::clone);
             why.push(format!("the key {what} falls on partition {id} of {partitions}"));
             Some(id)
         }
-        (Wish::Id(id), _) if id < partitions => {
+        (PartitionRequest::Id(id), _) if id < partitions => {
             why.push(format!("the row asks for partition {id} of {partitions}"));
             Some(id)
         }
-        (Wish::Id(id), _) => {
+        (PartitionRequest::Id(id), _) => {
             why.push(format!("the row asks for a partition that {partitions} partitions lack"));
             Some(id)
         }
@@ -324,7 +324,9 @@ mod tests {
         );
         for (key, texts) in [(["tenant", "id"], ["t", "1"]), (["id", "tenant"], ["1", "t"])] {
             let texts = texts.iter().map(|text| Some(text.as_bytes()));
-            let Wish::Hash(hash) = crate::fanout::partition::identity(2, texts) else { panic!() };
+            let PartitionRequest::Hash(hash) = crate::fanout::partition::identity(2, texts) else {
+                panic!()
+            };
             let seen = explained(&plan, "events", r#"{"id": 1, "tenant": "t"}"#, &key);
             assert_eq!(seen.partition, Some(hash % 1000));
         }

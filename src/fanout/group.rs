@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 
 use super::admission::Reason;
 use super::destinations::DestId;
-use super::partition::Wish;
+use super::partition::PartitionRequest;
 use super::route::KeyChoice;
 use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 
@@ -39,7 +39,7 @@ pub enum Target {
     /// This one.
     Partition(u32),
     /// One for each message, worked out when the topic's partitions are known.
-    Later(Vec<Wish>),
+    Later(Vec<PartitionRequest>),
 }
 
 /// What a group holds.
@@ -75,7 +75,7 @@ struct Open {
     dest: DestId,
     slot: Slot,
     batch: BatchBuilder,
-    wishes: Vec<Wish>,
+    wishes: Vec<PartitionRequest>,
 }
 
 /// What the last record of a destination says about its next one.
@@ -145,7 +145,7 @@ impl Groups {
         }
         let mut open = &mut self.open[self.current];
         // Rows that are told apart later would go partition by partition.
-        let parts = |last: &Wish| self.ordered && choice != KeyChoice::Later(*last);
+        let parts = |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
         let is_later = matches!(choice, KeyChoice::Later(_));
         if !open.batch.takes(origin_us) || is_later && open.wishes.last().is_some_and(parts) {
             open = self.close_current();
@@ -347,7 +347,7 @@ fn slot(choice: KeyChoice) -> Slot {
     }
 }
 
-fn target(slot: Slot, wishes: Vec<Wish>) -> Target {
+fn target(slot: Slot, wishes: Vec<PartitionRequest>) -> Target {
     match slot {
         Slot::Partition(partition) => Target::Partition(partition),
         Slot::Later => Target::Later(wishes),
@@ -357,7 +357,7 @@ fn target(slot: Slot, wishes: Vec<Wish>) -> Target {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fanout::partition::Wish;
+    use crate::fanout::partition::PartitionRequest;
     use crate::iggy_wire::assemble::copy_of;
 
     const A: DestId = DestId(0);
@@ -404,13 +404,14 @@ mod tests {
     fn wishes_stand_beside_their_messages() {
         let mut groups = Groups::new(1 << 20, false);
         let later = |wish| KeyChoice::Later(wish);
-        write(&mut groups, A, later(Wish::Balanced), 1, b"x");
-        write(&mut groups, A, later(Wish::Hash(7)), 2, b"x");
-        let left_out = label(A, later(Wish::Id(3)), 9);
+        write(&mut groups, A, later(PartitionRequest::Balanced), 1, b"x");
+        write(&mut groups, A, later(PartitionRequest::Hash(7)), 2, b"x");
+        let left_out = label(A, later(PartitionRequest::Id(3)), 9);
         groups.add(left_out, 300, |_| Err(LeftOut::Declined(()))).unwrap_err();
         groups.add(left_out, 300, copy_of(&[0; 200], b"")).unwrap_err();
-        write(&mut groups, A, later(Wish::Id(4)), 3, b"x");
-        let wishes = vec![Wish::Balanced, Wish::Hash(7), Wish::Id(4)];
+        write(&mut groups, A, later(PartitionRequest::Id(4)), 3, b"x");
+        let wishes =
+            vec![PartitionRequest::Balanced, PartitionRequest::Hash(7), PartitionRequest::Id(4)];
         assert_eq!(shown(groups.close()), [(A, Target::Later(wishes), vec![1, 2, 3])]);
     }
 
@@ -418,10 +419,11 @@ mod tests {
     fn a_record_that_would_pass_a_frame_is_followed_by_another() {
         let mut groups = Groups::new(1 << 20, false);
         for id in 1..=3u8 {
-            let label = label(A, KeyChoice::Later(Wish::Hash(id.into())), id.into());
+            let label = label(A, KeyChoice::Later(PartitionRequest::Hash(id.into())), id.into());
             groups.add(label, 256 + 2 * 148, copy_of(&[id; 100], b"")).unwrap();
         }
-        let hashes = |range: std::ops::RangeInclusive<u32>| range.map(Wish::Hash).collect();
+        let hashes =
+            |range: std::ops::RangeInclusive<u32>| range.map(PartitionRequest::Hash).collect();
         let expected = [
             (A, Target::Later(hashes(1..=2)), vec![1, 2]),
             (A, Target::Later(hashes(3..=3)), vec![3]),
@@ -443,7 +445,7 @@ mod tests {
 
     #[test]
     fn what_is_placed_by_other_facts_stands_behind_what_was_placed_before() {
-        let later = KeyChoice::Later(Wish::Hash(4));
+        let later = KeyChoice::Later(PartitionRequest::Hash(4));
         for ordered in [false, true] {
             let mut groups = Groups::new(1 << 20, ordered);
             write(&mut groups, A, P0, 1, b"x");

@@ -19,10 +19,12 @@ pub mod failure;
 #[cfg(test)]
 mod fixture;
 pub mod group;
-pub mod lanes;
 pub mod linger;
-pub mod outlet;
 pub mod partition;
+pub(crate) mod producer;
+pub(crate) mod queues;
 pub mod route;
 
 pub use failure::Failure;
+
+pub use crate::compat::paths::fanout::*;

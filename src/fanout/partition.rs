@@ -13,6 +13,7 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash32;
 
+pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 
 /// More than any topic has: a lane that nothing is sent from.
@@ -22,7 +23,7 @@ pub const MOST_PARTITIONS: u32 = 1000;
 
 /// Which partition a message should go to, as far as its row says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum PartitionRequest {
     /// Any.
     Balanced,
     /// The one that this hash falls on.
@@ -37,26 +38,29 @@ pub fn hash(key: &[u8]) -> u32 {
 }
 
 /// The wish of a key column's text.
-pub fn wish(encoding: KeyEncoding, text: &[u8]) -> Wish {
+pub fn wish(encoding: KeyEncoding, text: &[u8]) -> PartitionRequest {
     match encoding {
-        KeyEncoding::Bytes => Wish::Hash(hash(text)),
+        KeyEncoding::Bytes => PartitionRequest::Hash(hash(text)),
         KeyEncoding::KeyU32 => match whole(text) {
-            Some(number) => Wish::Hash(hash(&number.to_le_bytes())),
-            None => Wish::Id(NOWHERE),
+            Some(number) => PartitionRequest::Hash(hash(&number.to_le_bytes())),
+            None => PartitionRequest::Id(NOWHERE),
         },
         KeyEncoding::PartitionId => {
             let id = whole(text).filter(|id| *id < MOST_PARTITIONS);
-            Wish::Id(id.unwrap_or(NOWHERE))
+            PartitionRequest::Id(id.unwrap_or(NOWHERE))
         }
     }
 }
 
 /// The wish of a row whose key columns' texts are these; `None` is NULL.
-pub fn identity<'a>(columns: usize, mut texts: impl Iterator<Item = Option<&'a [u8]>>) -> Wish {
+pub fn identity<'a>(
+    columns: usize,
+    mut texts: impl Iterator<Item = Option<&'a [u8]>>,
+) -> PartitionRequest {
     if columns <= 1 {
         return match texts.next().flatten() {
-            Some(text) => Wish::Hash(hash(text)),
-            None => Wish::Balanced,
+            Some(text) => PartitionRequest::Hash(hash(text)),
+            None => PartitionRequest::Balanced,
         };
     }
     let mut hasher = XxHash32::with_seed(0);
@@ -65,7 +69,7 @@ pub fn identity<'a>(columns: usize, mut texts: impl Iterator<Item = Option<&'a [
         hasher.write(&length.to_le_bytes());
         hasher.write(text.unwrap_or_default());
     }
-    Wish::Hash(hasher.finish_32())
+    PartitionRequest::Hash(hasher.finish_32())
 }
 
 /// The partition of a hash among `count` of them; 0 for a topic that has none.
@@ -118,16 +122,20 @@ mod tests {
     #[test]
     fn encodings_turn_text_into_keys() {
         let wish_of = |encoding, text: &str| wish(encoding, text.as_bytes());
-        assert_eq!(wish_of(KeyEncoding::Bytes, "7"), Wish::Hash(hash(b"7")));
-        assert_eq!(wish_of(KeyEncoding::KeyU32, "7"), Wish::Hash(0xe68b_c8f8));
-        assert_eq!(wish_of(KeyEncoding::KeyU32, "4294967295"), Wish::Hash(0x0407_9e5f));
-        assert_eq!(wish_of(KeyEncoding::PartitionId, "7"), Wish::Id(7));
-        assert_eq!(wish_of(KeyEncoding::PartitionId, "999"), Wish::Id(999));
+        assert_eq!(wish_of(KeyEncoding::Bytes, "7"), PartitionRequest::Hash(hash(b"7")));
+        assert_eq!(wish_of(KeyEncoding::KeyU32, "7"), PartitionRequest::Hash(0xe68b_c8f8));
+        assert_eq!(wish_of(KeyEncoding::KeyU32, "4294967295"), PartitionRequest::Hash(0x0407_9e5f));
+        assert_eq!(wish_of(KeyEncoding::PartitionId, "7"), PartitionRequest::Id(7));
+        assert_eq!(wish_of(KeyEncoding::PartitionId, "999"), PartitionRequest::Id(999));
         for text in ["", "-1", "+1", "1.0", "4294967296", "99999999999999999999", "x", " 1"] {
-            assert_eq!(wish_of(KeyEncoding::KeyU32, text), Wish::Id(NOWHERE), "{text}");
-            assert_eq!(wish_of(KeyEncoding::PartitionId, text), Wish::Id(NOWHERE), "{text}");
+            assert_eq!(wish_of(KeyEncoding::KeyU32, text), PartitionRequest::Id(NOWHERE), "{text}");
+            assert_eq!(
+                wish_of(KeyEncoding::PartitionId, text),
+                PartitionRequest::Id(NOWHERE),
+                "{text}"
+            );
         }
-        assert_eq!(wish_of(KeyEncoding::PartitionId, "1000"), Wish::Id(NOWHERE));
+        assert_eq!(wish_of(KeyEncoding::PartitionId, "1000"), PartitionRequest::Id(NOWHERE));
     }
 
     #[test]
@@ -135,8 +143,15 @@ mod tests {
         let of = |texts: &[Option<&str>]| {
             identity(texts.len(), texts.iter().map(|text| text.map(str::as_bytes)))
         };
-        assert_eq!(of(&[Some("abc")]), Wish::Hash(hash(b"abc")), "as a column of that text");
-        assert_eq!((of(&[]), of(&[None])), (Wish::Balanced, Wish::Balanced));
+        assert_eq!(
+            of(&[Some("abc")]),
+            PartitionRequest::Hash(hash(b"abc")),
+            "as a column of that text"
+        );
+        assert_eq!(
+            (of(&[]), of(&[None])),
+            (PartitionRequest::Balanced, PartitionRequest::Balanced)
+        );
         let pairs = [
             of(&[Some("ab"), Some("c")]),
             of(&[Some("a"), Some("bc")]),
@@ -149,6 +164,6 @@ mod tests {
             assert!(!pairs[..index].contains(wish), "{index}");
         }
         let joined = [2u32.to_le_bytes().as_slice(), b"ab", &1u32.to_le_bytes(), b"c"].concat();
-        assert_eq!(pairs[0], Wish::Hash(hash(&joined)), "the documented joint");
+        assert_eq!(pairs[0], PartitionRequest::Hash(hash(&joined)), "the documented joint");
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::destinations::{DestId, Destinations, Standing};
-use super::partition::{self, Wish};
+use super::partition::{self, PartitionRequest};
 use crate::batch::TopicName;
 use crate::config::{
     AdmissionPlan, CapturePlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan,
@@ -45,8 +45,8 @@ impl BoundRoute {
 
     /// Which partition a row asks for.
     #[inline(always)]
-    pub fn wish(&self, row: &impl Columns) -> Wish {
-        if matches!(self.key, Key::None) { Wish::Balanced } else { self.key.wish(row) }
+    pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
+        if matches!(self.key, Key::None) { PartitionRequest::Balanced } else { self.key.wish(row) }
     }
 
     /// Positions of the columns that routing reads: their values must be text.
@@ -96,7 +96,7 @@ pub enum KeyChoice {
     /// This partition.
     Partition(u32),
     /// One that is worked out when the topic's partitions are known.
-    Later(Wish),
+    Later(PartitionRequest),
 }
 
 /// Where a row goes.
@@ -467,12 +467,12 @@ fn admit_new(
 }
 
 impl Key {
-    fn wish(&self, row: &impl Columns) -> Wish {
+    fn wish(&self, row: &impl Columns) -> PartitionRequest {
         match self {
-            Key::None => Wish::Balanced,
+            Key::None => PartitionRequest::Balanced,
             Key::Column { index, encoding } => match row.text(*index) {
                 Some(text) => partition::wish(*encoding, text),
-                None => Wish::Balanced,
+                None => PartitionRequest::Balanced,
             },
             Key::Identity(indexes) => {
                 partition::identity(indexes.len(), indexes.iter().map(|index| row.text(*index)))
@@ -484,12 +484,16 @@ impl Key {
 /// What a wish means for a topic of so many partitions, when it is the turn of `turn`. An id
 /// outside them is passed on: the caller refuses it. A balanced message joins the others of the
 /// batch in one partition, so that a partition's messages stay in the order of the rows.
-pub fn choose(wish: Wish, partitions: Option<u32>, turn: u32) -> KeyChoice {
+pub fn choose(wish: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
     match (wish, partitions) {
         (_, None) => KeyChoice::Later(wish),
-        (Wish::Balanced, Some(count)) => KeyChoice::Partition(partition::among(turn, count)),
-        (Wish::Hash(hash), Some(count)) => KeyChoice::Partition(partition::among(hash, count)),
-        (Wish::Id(id), Some(_)) => KeyChoice::Partition(id),
+        (PartitionRequest::Balanced, Some(count)) => {
+            KeyChoice::Partition(partition::among(turn, count))
+        }
+        (PartitionRequest::Hash(hash), Some(count)) => {
+            KeyChoice::Partition(partition::among(hash, count))
+        }
+        (PartitionRequest::Id(id), Some(_)) => KeyChoice::Partition(id),
     }
 }
 

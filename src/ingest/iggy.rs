@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::history::{end_of_log_read, fingerprint};
 use super::{Mode, Source};
 use crate::batch::Fingerprint;
+pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::SMALL_RECORD;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
 use crate::sabotage::{self, Sabotage};
@@ -40,7 +41,7 @@ const REPLY_SLACK: u64 = 4096;
 
 /// What the shard should ask upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct PollRequest {
     /// Where to start.
     pub from: PollFrom,
     /// How many messages.
@@ -81,7 +82,7 @@ pub struct Reader {
     /// The copy begins at the cursor, which was chosen by number: the log may end before it.
     ahead: bool,
     prove: bool,
-    asked: Option<Ask>,
+    asked: Option<PollRequest>,
     per_message: u64,
     count: u32,
     /// The last reply brought nothing.
@@ -230,7 +231,7 @@ impl Reader {
     }
 
     /// What to ask with a reply of about `target` bytes; not while one is outstanding.
-    pub fn ask(&self, now: Millis, target: u64) -> Option<Ask> {
+    pub fn ask(&self, now: Millis, target: u64) -> Option<PollRequest> {
         if self.asked.is_some() || now < self.next_at {
             return None;
         }
@@ -240,7 +241,7 @@ impl Reader {
         let count = self.wanted().min(fits) + lead;
         let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
         let reserve = expected.saturating_add(expected / 2).max(RESERVE_LEAST);
-        Some(Ask {
+        Some(PollRequest {
             from: PollFrom::Offset(self.cursor - lead),
             count: u32::try_from(count).unwrap_or(u32::MAX),
             reserve,
@@ -253,7 +254,7 @@ impl Reader {
     }
 
     /// The ask went out.
-    pub fn asked(&mut self, ask: Ask) {
+    pub fn asked(&mut self, ask: PollRequest) {
         self.asked = Some(ask);
     }
 
@@ -360,7 +361,7 @@ impl Reader {
     fn advance(
         &mut self,
         now: Millis,
-        ask: Ask,
+        ask: PollRequest,
         count: u32,
         run: Option<Run>,
         proven: bool,

@@ -15,7 +15,7 @@ use crate::ingest::postgres_cdc::Spill;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
 use crate::pg_wire::{Notice, ServerError};
-use crate::shard::order::{Abandon, Answer};
+use crate::shard::admin_command::{Abandon, Answer};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
 use crate::time::Millis;
@@ -242,6 +242,15 @@ pub enum Failure {
     },
     /// The reply does not decode; the connection is being closed.
     Malformed(String),
+}
+
+/// Why a request that dials its own connection has no reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestError {
+    /// No connection: the request was not sent.
+    Unreachable(ConnError),
+    /// The request was sent and failed.
+    Failed(Failure),
 }
 
 /// Why a connection is down.

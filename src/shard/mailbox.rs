@@ -14,6 +14,7 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::event::{FromControl, ToControl};
 use super::snapshot::ShardSnapshot;
+pub use crate::compat::paths::shard_mailbox::*;
 
 /// Letters the control thread writes to a shard.
 #[derive(Debug)]
@@ -40,37 +41,37 @@ pub type Signed = (u16, FromShard);
 
 /// The writing end. Cloning makes another writer to the same mailbox.
 #[derive(Debug)]
-pub struct Post<T> {
+pub struct ChannelSender<T> {
     letters: Sender<T>,
-    bell: Arc<Bell>,
+    bell: Arc<Waker>,
 }
 
 /// The reading end without the socket on which the bell is heard: a runtime waits on that.
 #[derive(Debug)]
 pub struct Inbox<T> {
     letters: Receiver<T>,
-    bell: Arc<Bell>,
+    bell: Arc<Waker>,
 }
 
 /// Tells a sleeping reader that something waits for it.
 #[derive(Debug)]
-pub struct Bell {
+pub struct Waker {
     ringing: AtomicBool,
     rope: UnixStream,
 }
 
 /// A mailbox that holds up to `capacity` letters: writing end, reading end, and the socket that
 /// becomes readable when the bell rings.
-pub fn mailbox<T>(capacity: usize) -> io::Result<(Post<T>, Inbox<T>, UnixStream)> {
+pub fn mailbox<T>(capacity: usize) -> io::Result<(ChannelSender<T>, Inbox<T>, UnixStream)> {
     let (rope, heard) = UnixStream::pair()?;
     rope.set_nonblocking(true)?;
-    let bell = Arc::new(Bell { ringing: AtomicBool::new(false), rope });
+    let bell = Arc::new(Waker { ringing: AtomicBool::new(false), rope });
     let (sender, receiver) = bounded(capacity);
     let inbox = Inbox { letters: receiver, bell: bell.clone() };
-    Ok((Post { letters: sender, bell }, inbox, heard))
+    Ok((ChannelSender { letters: sender, bell }, inbox, heard))
 }
 
-impl<T> Post<T> {
+impl<T> ChannelSender<T> {
     /// Puts a letter in and rings; gives it back when the mailbox is full or nobody reads it.
     pub fn send(&self, letter: T) -> Result<(), T> {
         match self.letters.try_send(letter) {
@@ -83,9 +84,9 @@ impl<T> Post<T> {
     }
 }
 
-impl<T> Clone for Post<T> {
-    fn clone(&self) -> Post<T> {
-        Post { letters: self.letters.clone(), bell: self.bell.clone() }
+impl<T> Clone for ChannelSender<T> {
+    fn clone(&self) -> ChannelSender<T> {
+        ChannelSender { letters: self.letters.clone(), bell: self.bell.clone() }
     }
 }
 
@@ -101,7 +102,7 @@ impl<T> Inbox<T> {
     }
 }
 
-impl Bell {
+impl Waker {
     /// At most one byte is on its way; the socket buffer cannot fill.
     fn ring(&self) {
         if !self.ringing.swap(true, Ordering::SeqCst) {

@@ -5,18 +5,16 @@
 //! reads a lost position back, for the command line; [`nodes`] tells the servers of a cluster
 //! apart, [`ballot`] what they say together.
 
-pub mod ballot;
+pub(crate) mod admin_command;
+pub(crate) mod cluster;
 pub mod driver;
 pub mod event;
-pub mod large_slot;
 pub mod mailbox;
-pub mod nodes;
-pub mod order;
+pub(crate) mod mirror;
 pub mod pin;
 pub mod pipeline;
-pub mod placement;
-pub mod provision;
-pub mod reason;
 pub mod rebuild;
-pub mod saved;
+pub(crate) mod routed;
 pub mod snapshot;
+
+pub use crate::compat::paths::shard::*;

@@ -5,58 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, Gap, Repeat, SourceKey, TopicName};
+pub use crate::compat::paths::shard_snapshot::*;
 pub use crate::fanout::admission::Reason as Rejection;
-pub use crate::fanout::outlet::{DestinationSnapshot, Latency, OutletCounters};
+pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
 pub use crate::ingest::postgres_cdc::StreamCounters;
 pub use crate::ingest::postgres_cdc::setup::Watch;
 pub use crate::statefile::LsnGap;
 use crate::statefile::{CaptureCounters, Counters};
-
-/// C6.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Status {
-    /// Connecting, settling, comparing.
-    Starting,
-    /// Copying or caught up.
-    Running,
-    /// Retrying; nothing is lost, nothing moves.
-    Degraded,
-    /// Draining.
-    Stopping,
-    /// Ended in order.
-    Stopped,
-    /// Ended until someone acts.
-    Error,
-}
-
-impl Status {
-    /// The word in status and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Status::Starting => "Starting",
-            Status::Running => "Running",
-            Status::Degraded => "Degraded",
-            Status::Stopping => "Stopping",
-            Status::Stopped => "Stopped",
-            Status::Error => "Error",
-        }
-    }
-}
-
-/// Status with its reason, since when, and what to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
-    /// Status.
-    pub status: Status,
-    /// Machine-readable reason, for example `diverged`, `waiting_upstream`; empty when all is well.
-    pub reason: &'static str,
-    /// What was seen, with figures; empty when there is nothing to say.
-    pub detail: String,
-    /// What an operator should do; empty when nothing.
-    pub advice: &'static str,
-    /// Since when, microseconds since the Unix epoch.
-    pub since: u64,
-}
+pub use crate::status::{Condition, Status};
 
 /// One shard at one moment.
 #[derive(Clone, Debug)]
@@ -146,7 +102,7 @@ pub struct CaptureSnapshot {
     /// How long things took.
     pub stages: Stages,
     /// Messages by what became of them, since this start.
-    pub outlet: OutletCounters,
+    pub outlet: ProducerCounters,
     /// Every destination, refused ones included.
     pub destinations: Vec<DestinationSnapshot>,
     /// Latest gap records.

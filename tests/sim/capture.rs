@@ -5,7 +5,8 @@ mod operator;
 mod oracle;
 mod policy;
 
-use crate::shard::snapshot::{CaptureSnapshot, Condition, Status};
+use crate::shard::snapshot::CaptureSnapshot;
+use crate::status::{Condition, Status};
 
 use self::operator::Operator;
 use self::oracle::Expected;

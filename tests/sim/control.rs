@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{ClusterPlan, MirrorPlan, Plan};
-use crate::iggy_wire::Request;
-use crate::shard::event::{CaptureSpec, ConnId, Event, Failure, FromControl, Ticket, ToControl};
-use crate::shard::large_slot::LargeSlot;
-use crate::shard::placement::{first_capture, first_topics, place};
-use crate::shard::provision::{NewFeed, Next, Output, Provisioner, Side, Trouble};
-use crate::shard::saved::{
+use crate::control::large_slot::LargeSlot;
+use crate::control::placement::{first_capture, first_topics, place};
+use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side};
+use crate::control::saved::{
     CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
+};
+use crate::iggy_wire::Request;
+use crate::shard::event::{
+    CaptureSpec, ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl,
 };
 use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::inspect::FoundFile;
@@ -266,14 +268,14 @@ impl Control {
                 if line != Line::Dialling {
                     return;
                 }
-                Err(Trouble::Unreachable(cause))
+                Err(RequestError::Unreachable(cause))
             }
             Event::Replied { result, .. } => {
                 if let (Err(Failure::Refused(58)), Some((side, _))) = (&result, &source.asked) {
                     source.wants_leader[*side as usize] = true;
                     wires.close(world, Owner::Control(index), ConnId(*side as u32));
                 }
-                result.map_err(Trouble::Failed)
+                result.map_err(RequestError::Failed)
             }
             other => panic!("the control thread hears {other:?}"),
         };

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::reason;
-use crate::shard::snapshot::{Condition, Status};
+use crate::status::{Condition, Status, reason};
 
 use crate::sim::faults::Fault;
 

@@ -4,7 +4,8 @@
 use crate::batch::{OffsetMap, SourceKey, TopicName};
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use crate::shard::pipeline::budget::LARGE_SLOT;
-use crate::shard::snapshot::{FeedSnapshot, Status};
+use crate::shard::snapshot::FeedSnapshot;
+use crate::status::Status;
 
 use crate::sim::daemon::{Daemon, Shard};
 use crate::sim::scenario::{Topic, WEST};

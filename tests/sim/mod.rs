@@ -109,7 +109,10 @@ fn trace_hash() {
     if let Some(seed) = seeds::variable("TRACE_SEED") {
         hash(seed);
     } else if let Some(all) = seeds::variable("TRACE") {
-        let hashes = seeds::on_all_cores(500, |seed| hash(seed as u64));
+        let hashes =
+            seeds::on_all_cores(seeds::variable("SEEDS").unwrap_or(500) as usize, |seed| {
+                hash(seed as u64)
+            });
         (0..).zip(&hashes).filter(|_| all > 1).for_each(|(seed, hash)| println!("{seed} {hash:x}"));
         println!("trace {:x}", hashes.iter().fold(0, |sum, hash| sum ^ hash));
     }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::shard::reason;
-use crate::shard::snapshot::{FeedSnapshot, Status};
+use crate::shard::snapshot::FeedSnapshot;
+use crate::status::{Status, reason};
 
 use crate::sim::scenario::{EAST, Topic, WEST};
 use crate::sim::shadow::Line;

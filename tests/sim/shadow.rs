@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::shard::reason;
+use crate::status::reason;
 
 use crate::sim::cluster::Found;
 use crate::sim::scenario::Topic;

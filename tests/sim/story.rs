@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::shard::snapshot::Condition;
+use crate::status::Condition;
 
 use crate::sim::daemon::Daemon;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::order::Answer;
+use crate::shard::admin_command::Answer;
 use crate::statefile::model_disk::Direct;
 
 use crate::sim::agenda::{Agenda, Due};

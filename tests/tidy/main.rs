@@ -30,7 +30,9 @@ fn imports_follow_the_table_in_the_architecture() {
         };
         for (line, target) in file.imports() {
             let own = target.first() == Some(&module);
-            if !own && !allowed.permits(&target) {
+            let text = file.shipped.lines().nth(line - 1).unwrap_or_default();
+            let re_export = text.starts_with("pub use crate::compat::") && text.ends_with("::*;");
+            if !own && !re_export && !allowed.permits(&target) {
                 let target = target.join("::");
                 wrong.push(format!("{}:{line}: `{module}` may not import `{target}`", file.path));
             }
@@ -105,7 +107,7 @@ fn every_file_says_briefly_what_it_is() {
 
 #[test]
 fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
-    const PURE: [&str; 15] = [
+    const PURE: [&str; 18] = [
         "src/batch.rs",
         "src/time.rs",
         "src/iggy_wire/",
@@ -118,8 +120,11 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "src/shard/rebuild",
         "src/shard/event.rs",
         "src/shard/snapshot.rs",
-        "src/shard/reason.rs",
-        "src/shard/placement.rs",
+        "src/shard/cluster/q",
+        "src/shard/mirror/",
+        "src/shard/routed/",
+        "src/status/",
+        "src/control/placement.rs",
         "src/admin/derive.rs",
     ];
     const IMPURE: [&str; 12] = [
@@ -416,7 +421,8 @@ struct Allowed {
 
 impl Allowed {
     fn permits(&self, target: &[String]) -> bool {
-        self.everything || self.targets.iter().any(|allowed| target.starts_with(allowed))
+        let everything = self.everything && target.first().is_none_or(|first| first != "compat");
+        everything || self.targets.iter().any(|allowed| target.starts_with(allowed))
     }
 }
 

@@ -8,14 +8,14 @@ use crate::config::{
     MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
     Partitions, Plan, TopicPlan,
 };
+use crate::control::placement::fullest;
+use crate::control::plan_shards;
+use crate::control::provision::options::options_for;
 use crate::iggy_wire::{ServerError, TopicInfo};
-use crate::shard::driver::control::plan_shards;
 use crate::shard::event::ConnError;
-use crate::shard::placement::fullest;
-use crate::shard::provision::options::options_for;
-use crate::shard::reason;
 use crate::statefile::FeedState;
 use crate::statefile::inspect::FoundFile;
+use crate::status::reason;
 
 /// Which clusters can be reached and logged in to.
 pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {

@@ -12,8 +12,7 @@ use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo,
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::event::{ConnError, Failure};
-use crate::shard::provision::Trouble;
+use crate::shard::event::{ConnError, Failure, RequestError};
 use crate::statefile::{CaptureState, FeedState};
 
 /// Positions by source, in the order of the plan.
@@ -184,8 +183,8 @@ async fn ask_cluster(
     for (address, dial) in cluster.addresses.iter().zip(dials) {
         let (mut link, answer) = dial.await;
         let error = match answer {
-            Err(Trouble::Unreachable(error)) => Some(error),
-            Err(Trouble::Failed(failure)) => {
+            Err(RequestError::Unreachable(error)) => Some(error),
+            Err(RequestError::Failed(failure)) => {
                 let why = format!("logged in, but a ping failed: {}", words(&failure));
                 Some(ConnError::Dial { address: address.clone(), why })
             }
@@ -242,9 +241,9 @@ impl Answers {
 async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerError>, String> {
     match link.ask(&request).await {
         Ok(reply) => Ok(Ok(reply)),
-        Err(Trouble::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
-        Err(Trouble::Failed(failure)) => Err(words(&failure)),
-        Err(Trouble::Unreachable(error)) => Err(error.to_string()),
+        Err(RequestError::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
+        Err(RequestError::Failed(failure)) => Err(words(&failure)),
+        Err(RequestError::Unreachable(error)) => Err(error.to_string()),
     }
 }
 
@@ -264,9 +263,11 @@ async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
             let message = messages.find(|message| Some(message.offset) == *offset);
             Ok(Some(Log { end, message: message.map(|message| fingerprint(&message)) }))
         }
-        Ok(_) | Err(Trouble::Failed(Failure::Refused(_) | Failure::TooLarge { .. })) => Ok(None),
-        Err(Trouble::Failed(failure)) => Err(words(&failure)),
-        Err(Trouble::Unreachable(error)) => Err(error.to_string()),
+        Ok(_) | Err(RequestError::Failed(Failure::Refused(_) | Failure::TooLarge { .. })) => {
+            Ok(None)
+        }
+        Err(RequestError::Failed(failure)) => Err(words(&failure)),
+        Err(RequestError::Unreachable(error)) => Err(error.to_string()),
     }
 }
 

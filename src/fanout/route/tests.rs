@@ -74,7 +74,10 @@ fn columns_name_the_destination_and_null_means_the_default_of_that_part() {
         (Some("a/b"), Some("ünï"), "ünï/a/b"),
     ] {
         let routed = world.place(topic, stream);
-        assert!(matches!(routed, Routed::Destination(_, KeyChoice::Later(Wish::Balanced))));
+        assert!(matches!(
+            routed,
+            Routed::Destination(_, KeyChoice::Later(PartitionRequest::Balanced))
+        ));
         assert_eq!(world.name(routed), expected);
     }
     let counters = *world.router.counters();
@@ -299,7 +302,7 @@ fn keys_choose_partitions_once_these_are_known() {
     let mut world = World::new(&plan);
     let of = |user| row(&[Some("1"), Some("t"), Some("s"), user]);
     let Routed::Destination(dest, choice) = world.send(&of(Some("abc"))) else { panic!("sent") };
-    assert_eq!(choice, KeyChoice::Later(Wish::Hash(hash(b"abc"))));
+    assert_eq!(choice, KeyChoice::Later(PartitionRequest::Hash(hash(b"abc"))));
     ready(&mut world, dest, 2);
     let known = |world: &mut World, user| match world.send(&of(user)) {
         Routed::Destination(_, choice) => choice,
@@ -316,7 +319,7 @@ fn keys_choose_partitions_once_these_are_known() {
 fn the_identity_is_every_key_column() {
     let plan = routed("partition_by = \"identity\"");
     let mut world = World::new(&plan);
-    assert_eq!(world.bound.wish(&row(&[Some("17")])), Wish::Hash(hash(b"17")));
+    assert_eq!(world.bound.wish(&row(&[Some("17")])), PartitionRequest::Hash(hash(b"17")));
     let two = [("id", true), ("region", true), ("x", false)];
     world.bound = world
         .router
@@ -328,11 +331,11 @@ fn the_identity_is_every_key_column() {
         )
         .unwrap();
     let both = world.bound.wish(&row(&[Some("17"), Some("t"), None]));
-    assert!(matches!(both, Wish::Hash(found) if found != hash(b"17")));
+    assert!(matches!(both, PartitionRequest::Hash(found) if found != hash(b"17")));
     world.bound = world.router.bind(&mut world.table, "public", "free", &two).unwrap();
     assert_eq!(world.bound.wish(&row(&[Some("17"), Some("t")])), both);
     let none = world.router.bind(&mut world.table, "public", "log", &[("x", false)]).unwrap();
-    assert_eq!(none.wish(&row(&[Some("1")])), Wish::Balanced, "a table without a key");
+    assert_eq!(none.wish(&row(&[Some("1")])), PartitionRequest::Balanced, "a table without a key");
 }
 
 #[test]

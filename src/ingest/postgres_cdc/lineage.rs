@@ -6,7 +6,7 @@
 
 use hashbrown::HashMap;
 
-use super::test_lines::TableFact;
+use super::test_decoding::TableFact;
 use crate::batch::{Custody, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;

@@ -3,7 +3,7 @@
 //! [`Setup`] checks or makes slot and publication; [`Stream`] turns replication messages
 //! into [`Row`]s; [`Envelope`] writes a row as a message; [`confirm::Confirm`] decides what the
 //! server is told. The rest is what these share: [`position`], [`relation`], [`spill`],
-//! [`lineage`], [`test_lines`], [`ids`], [`coalesce`], [`backlog`].
+//! [`lineage`], [`test_decoding`], [`ids`], [`coalesce`], [`backlog`].
 
 pub mod backlog;
 pub mod coalesce;
@@ -20,7 +20,7 @@ pub mod setup;
 pub mod spill;
 pub mod stream;
 mod subtransactions;
-pub mod test_lines;
+pub(crate) mod test_decoding;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod wire;
 
@@ -31,3 +31,5 @@ pub use relation::{Relation, RelationColumn};
 pub use row::{Item, Op, Row, Spill, TxHead};
 pub use setup::{Setup, SetupDone, SetupOptions};
 pub use stream::{Stream, StreamCounters, StreamOptions};
+
+pub use crate::compat::paths::ingest_postgres_cdc::*;

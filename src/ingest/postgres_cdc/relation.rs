@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 
 use super::StreamError;
 use super::lineage::{Claim, Claims};
-use super::test_lines::{FactColumn, TableFact};
+use super::test_decoding::{FactColumn, TableFact};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::{like_array_of, of_type_name};
@@ -414,7 +414,7 @@ fn snake_case(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingest::postgres_cdc::test_lines::FactColumn;
+    use crate::ingest::postgres_cdc::test_decoding::FactColumn;
     use crate::ingest::postgres_cdc::wire;
     use crate::pg_wire::pgoutput::{self, Message};
 

@@ -25,6 +25,7 @@ mod watch;
 use std::time::Duration;
 
 use super::position::{Timelines, config_hash};
+pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, Tables};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
@@ -41,8 +42,8 @@ pub use finding::{Finding, Level, Refusal};
 pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
 pub(super) use sql::WAL_END;
-pub use step::{Ask, RoutedBy, Session, SetupDone, SetupOptions, Step};
-pub use trouble::{Poison, Trouble, of_notice, of_passing_login, of_stream_error};
+pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
+pub use trouble::{Poison, StreamFailure, of_notice, of_passing_login, of_stream_error};
 pub use watch::{Watch, watch_sql};
 
 /// The machine.
@@ -469,7 +470,7 @@ impl Setup {
             State::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
             _ => (Session::Query, None),
         };
-        Step::Ask(Ask { on, sql: self.sql(state), within })
+        Step::Ask(QueryRequest { on, sql: self.sql(state), within })
     }
 
     fn sql(&self, state: State) -> String {

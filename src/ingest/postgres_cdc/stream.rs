@@ -17,7 +17,7 @@ use super::position::Position;
 use super::relation::Relations;
 use super::row::{Item, Op, Row, Spill, TxHead};
 use super::spill::{Replay, ReplayStep, Spool};
-use super::test_lines::{Lines, TableFact};
+use super::test_decoding::{Lines, TableFact};
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, Tables};
 use crate::ingest::{Mode, Source};

@@ -14,9 +14,8 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
-use crate::shard::nodes::address_of;
-use crate::shard::provision::Trouble;
+use crate::shard::cluster::nodes::address_of;
+use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
 
 /// Largest reply to `ask`: a topic with a thousand partitions and every option is a tenth of it.
 const REPLY_LIMIT: u32 = 1 << 20;
@@ -64,18 +63,22 @@ impl Link {
     }
 
     /// Sends one request, over a new connection if there is none.
-    pub async fn ask(&mut self, request: &Request) -> Result<Reply, Trouble> {
+    pub async fn ask(&mut self, request: &Request) -> Result<Reply, RequestError> {
         self.ask_within(request, REPLY_LIMIT).await
     }
 
     /// The same with another bound on the reply.
-    pub async fn ask_within(&mut self, request: &Request, limit: u32) -> Result<Reply, Trouble> {
+    pub async fn ask_within(
+        &mut self,
+        request: &Request,
+        limit: u32,
+    ) -> Result<Reply, RequestError> {
         self.notice_the_end();
         if self.conn.is_none() {
             self.connect().await?;
         }
         let answer = self.exchange(request, limit).await;
-        if let Err(Trouble::Failed(Failure::Refused(code))) = answer {
+        if let Err(RequestError::Failed(Failure::Refused(code))) = answer {
             let error = ServerError { code };
             if error.is_unauthenticated() {
                 self.close().await;
@@ -86,7 +89,7 @@ impl Link {
         answer
     }
 
-    async fn exchange(&mut self, request: &Request, limit: u32) -> Result<Reply, Trouble> {
+    async fn exchange(&mut self, request: &Request, limit: u32) -> Result<Reply, RequestError> {
         self.ticket += 1;
         let ticket = Ticket(self.ticket);
         if let Some(conn) = &self.conn {
@@ -95,12 +98,12 @@ impl Link {
         loop {
             match self.events.next().await {
                 Event::Replied { ticket: seen, result } if seen == ticket => {
-                    return result.map_err(Trouble::Failed);
+                    return result.map_err(RequestError::Failed);
                 }
                 Event::ConnDown { .. } => {
                     self.conn = None;
                     self.node = self.home.clone();
-                    return Err(Trouble::Failed(Failure::Lost));
+                    return Err(RequestError::Failed(Failure::Lost));
                 }
                 _ => {}
             }
@@ -132,7 +135,7 @@ impl Link {
         while !matches!(self.events.next().await, Event::ConnDown { .. }) {}
     }
 
-    async fn connect(&mut self) -> Result<(), Trouble> {
+    async fn connect(&mut self) -> Result<(), RequestError> {
         self.conn = Some(Conn::open(Dial {
             conn: CONN,
             cluster: self.cluster.clone(),
@@ -149,7 +152,7 @@ impl Link {
                 Event::ConnDown { cause, .. } => {
                     self.conn = None;
                     self.unreachable = std::mem::replace(&mut self.node, self.home.clone());
-                    return Err(Trouble::Unreachable(cause));
+                    return Err(RequestError::Unreachable(cause));
                 }
                 _ => {}
             }
@@ -157,7 +160,7 @@ impl Link {
     }
 
     /// A leader that only the cluster names must know the cluster.
-    async fn check_leader(&mut self) -> Result<(), Trouble> {
+    async fn check_leader(&mut self) -> Result<(), RequestError> {
         let is_known = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
         };
@@ -177,7 +180,10 @@ impl Link {
         let why = "names other nodes than the node that named it as the leader: it belongs to \
                    another cluster; correct what the nodes advertise, or name every node in \
                    addresses";
-        Err(Trouble::Unreachable(ConnError::Dial { address: node.to_string(), why: why.into() }))
+        Err(RequestError::Unreachable(ConnError::Dial {
+            address: node.to_string(),
+            why: why.into(),
+        }))
     }
 
     /// Where it leads, while it is connected or was.

@@ -17,7 +17,7 @@ use std::task::{Poll, Waker};
 use std::thread;
 
 use super::wake::listen;
-use crate::shard::mailbox::{Post, mailbox};
+use crate::shard::mailbox::{ChannelSender, mailbox};
 
 /// Names being looked up at a time; each has a thread for as long as it takes.
 const THREADS: usize = 8;
@@ -30,7 +30,7 @@ pub type Answer = Result<Vec<SocketAddr>, String>;
 /// Somebody who waits for a name.
 struct Asker {
     id: u64,
-    reply: Post<(u64, Answer)>,
+    reply: ChannelSender<(u64, Answer)>,
     /// Gone when the asker has given up.
     alive: Weak<()>,
 }
@@ -163,7 +163,7 @@ enum Slot {
 /// One thread's access to the resolver.
 pub struct Resolver {
     thread: ResolverThread,
-    reply: Post<(u64, Answer)>,
+    reply: ChannelSender<(u64, Answer)>,
     slots: RefCell<(u64, HashMap<u64, Slot>)>,
 }
 

@@ -22,7 +22,7 @@ use super::alarm::Alarm;
 use super::clock::Clock;
 use super::conn::{Conn, Dial};
 use super::files::{self, FileFaults, StateDir};
-use super::inside::{self, InsideConn, MakeBroker, Peer};
+use super::in_process::{self, InProcessConn, MakeBroker, Peer};
 use super::pg::conn::{PgConn, PgDial};
 use super::queue::EventQueue;
 use super::resolve::{Resolver, ResolverThread};
@@ -34,7 +34,7 @@ use crate::config::ClusterPlan;
 use crate::shard::event::{
     Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, ToControl, Wake,
 };
-use crate::shard::mailbox::{FromShard, Inbox, Post, Signed, ToShard};
+use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, Signed, ToShard};
 use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
 use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot};
@@ -107,7 +107,7 @@ pub struct ShardStart {
     /// Letters from the control thread, and the bell that announces them.
     pub inbox: (Inbox<ToShard>, UnixStream),
     /// Letters to the control thread.
-    pub post: Post<Signed>,
+    pub post: ChannelSender<Signed>,
 }
 
 /// Starts the thread. Its last letter is [`FromShard::Ended`], also after a panic.
@@ -170,13 +170,13 @@ struct Shard<D> {
     events: Rc<EventQueue>,
     /// What stands for clusters instead of servers, and what was made of it.
     inside: Option<MakeBroker>,
-    brokers: HashMap<Arc<str>, inside::Shared>,
+    brokers: HashMap<Arc<str>, in_process::Shared>,
     conns: HashMap<ConnId, Peer>,
     pg_conns: HashMap<PgConnId, PgConn>,
     saving: Rc<Cell<u32>>,
     spills: Spills,
     stopped: Rc<Cell<bool>>,
-    post: Post<Signed>,
+    post: ChannelSender<Signed>,
     outbox: VecDeque<ToControl>,
     batch: Vec<Event>,
     commands: Vec<Command>,
@@ -314,7 +314,7 @@ impl<D: Decide> Shard<D> {
             Some(make) => {
                 let broker = self.brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
-                Peer::Inside(InsideConn::open(&dial, broker.clone()))
+                Peer::Inside(InProcessConn::open(&dial, broker.clone()))
             }
         };
         let previous = self.conns.insert(conn, peer);

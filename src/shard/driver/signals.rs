@@ -8,16 +8,18 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{flag, low_level};
 
+pub use crate::compat::paths::shard_driver_signals::*;
+
 /// Exit status at a second signal (O1).
 pub const SECOND_SIGNAL: i32 = 143;
 
 /// Becomes readable when the daemon is asked to stop.
-pub type StopBell = UnixStream;
+pub type StopWaker = UnixStream;
 
 /// The bell of SIGTERM and SIGINT. The first of either asks for an orderly stop; a second one
 /// ends the process inside the signal handler, whatever its threads are doing (O2). SIGHUP, which
 /// would end the process by default, has no effect from here on: nothing is read again.
-pub fn stop_signals() -> io::Result<StopBell> {
+pub fn stop_signals() -> io::Result<StopWaker> {
     let (rope, heard) = UnixStream::pair()?;
     let asked = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
@@ -39,7 +41,7 @@ pub struct Stopper {
 
 impl Stopper {
     /// A stopper and its bell.
-    pub fn new() -> io::Result<(Stopper, StopBell)> {
+    pub fn new() -> io::Result<(Stopper, StopWaker)> {
         let (rope, heard) = UnixStream::pair()?;
         Ok((Stopper { rope }, heard))
     }

@@ -13,8 +13,9 @@
 
 use std::collections::VecDeque;
 
-use super::crowd::Crowd;
+use super::buffer_wait::BufferWaitQueue;
 use super::reserve::Reserve;
+pub use crate::compat::paths::shard_pipeline_budget::*;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 
 /// Bytes of the daemon-wide slot: one message that fills a frame.
@@ -32,12 +33,12 @@ pub struct Budget {
     /// What polls can never take.
     pub reserve: Reserve,
     /// Who waits for the pool.
-    pub(super) crowd: Crowd,
+    pub(super) crowd: BufferWaitQueue,
 }
 
 /// What one feed holds for its polls.
 #[derive(Debug, Default)]
-pub struct Holding {
+pub struct Reservation {
     reserved: u64,
     chunks: VecDeque<(u64, u64)>,
     chunk_bytes: u64,
@@ -82,7 +83,7 @@ impl Budget {
     }
 
     /// Bytes a feed could reserve now. `moving`: its destination acked lately or owes nothing.
-    pub fn available(&self, holding: &Holding, moving: bool) -> u64 {
+    pub fn available(&self, holding: &Reservation, moving: bool) -> u64 {
         let share = FEED_SHARE.saturating_sub(holding.drawn());
         let pool = budget::pool(self.limit, self.feeds);
         let left = pool.unwrap_or(0).saturating_sub(self.pooled);
@@ -97,7 +98,7 @@ impl Budget {
     }
 
     /// Reserves; false when it does not fit.
-    pub fn reserve(&mut self, holding: &mut Holding, bytes: u64, moving: bool) -> bool {
+    pub fn reserve(&mut self, holding: &mut Reservation, bytes: u64, moving: bool) -> bool {
         if bytes > self.available(holding, moving) {
             return false;
         }
@@ -107,7 +108,7 @@ impl Budget {
     }
 
     /// The reply is there: `bytes` stay until `until` (upstream offset) is acked.
-    pub fn arrived(&mut self, holding: &mut Holding, bytes: u64, until: u64) {
+    pub fn arrived(&mut self, holding: &mut Reservation, bytes: u64, until: u64) {
         holding.reserved = 0;
         if bytes > 0 {
             holding.chunks.push_back((until, bytes));
@@ -117,7 +118,7 @@ impl Budget {
     }
 
     /// Everything below `position` is acked.
-    pub fn acked(&mut self, holding: &mut Holding, position: u64) {
+    pub fn acked(&mut self, holding: &mut Reservation, position: u64) {
         while holding.chunks.front().is_some_and(|(until, _)| *until <= position) {
             let (_, bytes) = holding.chunks.pop_front().unwrap_or_default();
             holding.chunk_bytes -= bytes;
@@ -129,7 +130,7 @@ impl Budget {
     /// large row may pass the limit: then others have their shares and no more until it is gone.
     /// `large`: so many of the bytes belong to the message that the daemon-wide slot is for; the
     /// others are drawn as ever.
-    pub fn keep(&mut self, holding: &mut Holding, asked: u64, bytes: u64, large: u64) {
+    pub fn keep(&mut self, holding: &mut Reservation, asked: u64, bytes: u64, large: u64) {
         let large = if holding.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
         holding.slot = holding.slot.map(|_| large);
         holding.chunks.clear();
@@ -146,7 +147,7 @@ impl Budget {
     }
 
     /// The feed dropped its reservation and everything it buffered.
-    pub fn release(&mut self, holding: &mut Holding) {
+    pub fn release(&mut self, holding: &mut Reservation) {
         holding.reserved = 0;
         holding.chunks.clear();
         holding.chunk_bytes = 0;
@@ -155,7 +156,7 @@ impl Budget {
 
     /// The daemon-wide slot is this feed's, or no longer (`None`): at most so many of the bytes
     /// that it holds are in there, `u64::MAX` all.
-    pub fn hold_slot(&mut self, holding: &mut Holding, part: Option<u64>) {
+    pub fn hold_slot(&mut self, holding: &mut Reservation, part: Option<u64>) {
         holding.slot = part;
         self.settle(holding);
     }
@@ -165,7 +166,7 @@ impl Budget {
     }
 
     /// Brings the accounts in line with what the feed holds.
-    fn settle(&mut self, holding: &mut Holding) {
+    fn settle(&mut self, holding: &mut Reservation) {
         let known = holding.counted;
         let now = holding.count();
         assert!(
@@ -187,7 +188,7 @@ impl Budget {
     }
 }
 
-impl Holding {
+impl Reservation {
     /// Bytes held.
     pub fn total(&self) -> u64 {
         self.reserved + self.chunk_bytes
@@ -222,7 +223,7 @@ mod tests {
     fn a_reservation_ends_with_its_read_and_what_became_of_it_never_passes_the_books() {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
-        let mut holding = Holding::default();
+        let mut holding = Reservation::default();
         for _ in 0..1_000 {
             assert!(budget.reserve(&mut holding, FEED_SHARE, true));
             budget.keep(&mut holding, FEED_SHARE, 10, 0);
@@ -240,7 +241,7 @@ mod tests {
     #[test]
     fn what_passes_the_limit_takes_no_share_of_another() {
         let mut budget = Budget::new(16 * MIB);
-        let (mut large, mut other) = (Holding::default(), Holding::default());
+        let (mut large, mut other) = (Reservation::default(), Reservation::default());
         budget.add_feed();
         budget.add_feed();
         budget.keep(&mut large, 0, 30 * MIB, 0);
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn a_share_is_booked_also_where_others_hold_more_than_the_pool_has_become() {
         let mut budget = Budget::new(16 * MIB);
-        let (mut stuck, mut capture) = (Holding::default(), Holding::default());
+        let (mut stuck, mut capture) = (Reservation::default(), Reservation::default());
         budget.add_feed();
         budget.add_feed();
         assert!(budget.reserve(&mut stuck, budget.ceiling(), true));
@@ -264,7 +265,7 @@ mod tests {
     #[test]
     fn a_stalled_feed_keeps_only_its_share() {
         let mut budget = Budget::new(64 * MIB);
-        let (mut one, two) = (Holding::default(), Holding::default());
+        let (mut one, two) = (Reservation::default(), Reservation::default());
         budget.add_feed();
         budget.add_feed();
         assert!(budget.reserve(&mut one, 8 * MIB, true));
@@ -283,7 +284,7 @@ mod tests {
     #[test]
     fn the_pool_is_never_overdrawn() {
         let mut budget = Budget::new(16 * MIB);
-        let mut feeds: Vec<Holding> = (0..4).map(|_| Holding::default()).collect();
+        let mut feeds: Vec<Reservation> = (0..4).map(|_| Reservation::default()).collect();
         feeds.iter().for_each(|_| budget.add_feed());
         let mut granted = 0;
         for feed in &mut feeds {
@@ -303,7 +304,7 @@ mod tests {
     fn polls_leave_the_reserve_alone_and_it_leaves_them_alone() {
         let mut budget = Budget::new(SHARD_RESERVE + FEED_SHARE + 2 * MIB);
         budget.add_feed();
-        let mut feed = Holding::default();
+        let mut feed = Reservation::default();
         let all = budget.available(&feed, true);
         assert_eq!(all, FEED_SHARE + 2 * MIB);
         assert!(budget.reserve.borrow(FeedId(9), Use::Question, SHARD_RESERVE));
@@ -322,7 +323,7 @@ mod tests {
     fn a_feed_that_came_late_waits_for_a_share_that_is_drawn() {
         let mut budget = Budget::new(SHARD_RESERVE + 4 * FEED_SHARE);
         budget.add_feed();
-        let (mut early, mut late) = (Holding::default(), Holding::default());
+        let (mut early, mut late) = (Reservation::default(), Reservation::default());
         assert!(budget.reserve(&mut early, 4 * FEED_SHARE, true));
         budget.add_feed();
         assert_eq!(budget.available(&late, true), 0);
@@ -336,7 +337,7 @@ mod tests {
     #[test]
     fn feeds_without_a_share_of_their_own_read_all_the_same() {
         let mut budget = Budget::new(SHARD_RESERVE + FEED_SHARE);
-        let mut feeds = [Holding::default(), Holding::default()];
+        let mut feeds = [Reservation::default(), Reservation::default()];
         feeds.iter().for_each(|_| budget.add_feed());
         for feed in &mut feeds {
             assert!(budget.reserve(feed, FEED_SHARE, false));
@@ -349,7 +350,7 @@ mod tests {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
         budget.add_feed();
-        let (mut large, other) = (Holding::default(), Holding::default());
+        let (mut large, other) = (Reservation::default(), Reservation::default());
         let all = budget.available(&other, true);
         budget.hold_slot(&mut large, Some(u64::MAX));
         assert_eq!(budget.held(), LARGE_SLOT);
@@ -365,7 +366,7 @@ mod tests {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
         budget.add_feed();
-        let mut holding = Holding::default();
+        let mut holding = Reservation::default();
         budget.hold_slot(&mut holding, Some(0));
         budget.keep(&mut holding, 0, 20 * MIB, 20 * MIB);
         assert_eq!((budget.held(), holding.total()), (LARGE_SLOT, 20 * MIB));
@@ -385,7 +386,7 @@ mod tests {
         budget.keep(&mut holding, 0, plain, 0);
         budget.hold_slot(&mut holding, None);
         assert_eq!(budget.held(), plain);
-        let mut other = Holding::default();
+        let mut other = Reservation::default();
         budget.hold_slot(&mut other, Some(0));
         assert_eq!(budget.held(), plain + LARGE_SLOT);
     }
@@ -394,7 +395,7 @@ mod tests {
     #[should_panic(expected = "G6: the slot holds")]
     fn two_holders_of_the_slot_are_a_bug() {
         let mut budget = Budget::new(16 * MIB);
-        budget.hold_slot(&mut Holding::default(), Some(0));
-        budget.hold_slot(&mut Holding::default(), Some(0));
+        budget.hold_slot(&mut Reservation::default(), Some(0));
+        budget.hold_slot(&mut Reservation::default(), Some(0));
     }
 }

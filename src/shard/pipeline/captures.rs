@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::capture::{Capture, feed_of};
-use super::feed::Ctx;
 use super::{Pipeline, Source};
 use crate::batch::FeedId;
 use crate::commit::lane::Lane;
 use crate::shard::event::{CaptureSpec, Command, PgConnId, PgEvent};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::routed::{Capture, feed_of};
 use crate::shard::snapshot::CaptureSnapshot;
 use crate::statefile::CaptureState;
 use crate::time::{Millis, Now};

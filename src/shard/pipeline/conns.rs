@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
+pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
-use crate::fanout::outlet::Token;
+use crate::fanout::producer::Token;
 use crate::iggy_wire::{Node, Request};
+use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Place, Ticket};
-use crate::shard::nodes::Nodes;
 use crate::time::Millis;
 
 /// Poll connections of one source on one shard, at most: the server answers the polls of a
@@ -100,7 +101,7 @@ enum State {
 
 /// Who wants a slot, for what, and where it is to lead.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish<'a> {
+pub struct ConnOptions<'a> {
     /// Who.
     pub feed: FeedId,
     /// Its source.
@@ -167,7 +168,7 @@ pub struct Conns {
 impl Conns {
     /// Gives a feed a slot to use: a new one until there are the most that may lead there, then
     /// the one with the fewest feeds.
-    pub fn assign(&mut self, wish: Wish<'_>, now: Millis, backoff: Backoff) -> ConnId {
+    pub fn assign(&mut self, wish: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let most = match wish.side {
             Side::Upstream => UPSTREAM_CONNECTIONS,
             Side::Downstream => DOWNSTREAM_CONNECTIONS,
@@ -184,7 +185,7 @@ impl Conns {
     }
 
     /// Gives a feed a slot to visit, of those that lead there already if there is one.
-    pub fn visit(&mut self, wish: Wish<'_>, now: Millis, backoff: Backoff) -> ConnId {
+    pub fn visit(&mut self, wish: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let known = self.slots.iter().position(|slot| slot.leads_to(&wish) && slot.is_wanted());
         let index = known.unwrap_or_else(|| self.vacant(&wish, now, backoff));
         let visitors = &mut self.slots[index].visitors;
@@ -195,7 +196,7 @@ impl Conns {
     }
 
     /// A slot that leads there and is not used, one whose node nobody wants, or a new one.
-    fn vacant(&mut self, wish: &Wish<'_>, now: Millis, backoff: Backoff) -> usize {
+    fn vacant(&mut self, wish: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
         let free = |slot: &Slot| slot.leads_to(wish) && slot.feeds.is_empty();
         if let Some(index) = self.slots.iter().position(free) {
             return index;
@@ -250,7 +251,7 @@ impl Conns {
     }
 
     /// Why a node cannot be reached: its last dial failed and the next one is not due.
-    pub fn unreachable(&self, wish: Wish<'_>, now: Millis) -> Option<String> {
+    pub fn unreachable(&self, wish: ConnOptions<'_>, now: Millis) -> Option<String> {
         let there = (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&wish));
         let mut reaches = there.map(|index| self.reach(conn_of(index), now)).peekable();
         reaches.peek()?;
@@ -414,7 +415,7 @@ impl Conns {
 }
 
 impl Slot {
-    fn new(wish: &Wish<'_>, backoff: Backoff) -> Slot {
+    fn new(wish: &ConnOptions<'_>, backoff: Backoff) -> Slot {
         Slot {
             source: wish.source.clone(),
             side: wish.side,
@@ -464,7 +465,7 @@ impl Slot {
         self.place.as_ref()
     }
 
-    fn leads_to(&self, wish: &Wish<'_>) -> bool {
+    fn leads_to(&self, wish: &ConnOptions<'_>) -> bool {
         (&self.source, self.side, self.node.as_ref()) == (wish.source, wish.side, wish.node)
     }
 

@@ -9,27 +9,11 @@
 //! node to send to.
 
 pub mod budget;
-mod capture;
+pub(crate) mod buffer_wait;
 mod captures;
-mod compare;
 pub mod conns;
-mod crowd;
-mod doubt;
-pub(super) mod emptied;
-mod feed;
-mod gap;
-mod halt;
-mod holdings;
-mod lag;
-mod locate;
+pub(crate) mod context;
 pub mod reserve;
-mod resume;
-mod search;
-mod show;
-mod strangers;
-mod stream;
-mod trip;
-mod watch;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
@@ -37,23 +21,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::budget::Budget;
-use self::capture::Capture;
-pub use self::capture::Press;
-use self::conns::{Conns, Purpose, Side, Wish};
-use self::feed::{Ctx, Feed, Stage};
-use self::watch::Watches;
+use self::conns::{ConnOptions, Conns, Purpose, Side};
 use super::event::{
     Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket,
     ToControl, Wake,
 };
-use super::reason;
-use super::snapshot::{Condition, FeedSnapshot};
+use super::snapshot::FeedSnapshot;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::{Lane, Saved};
 use crate::commit::policy::Backoff;
+pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
+use crate::shard::mirror::feed::{Feed, Stage};
+use crate::shard::mirror::watch::Watches;
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::routed::Capture;
+pub use crate::shard::routed::RoutingBenchmark;
 use crate::statefile::{CaptureState, FeedState, SourceState, format};
+use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
 /// Feeds that try again when bytes are given back: one ack makes room for a poll or two.
@@ -73,8 +59,8 @@ pub struct PipelineConfig {
 }
 
 /// One source on this shard: its lane and the highest generation found on disk.
-struct Source {
-    lane: Lane,
+pub(super) struct Source {
+    pub(super) lane: Lane,
     problem: Option<SaveError>,
     feeds: Vec<FeedId>,
     /// When a send of it was acked last.
@@ -94,7 +80,7 @@ impl Source {
             SaveError::DiskFull { .. } => reason::DISK_FULL,
             SaveError::Io { .. } => reason::SAVE_FAILED,
         };
-        Condition { since: own.since, ..feed::condition(reason, problem.to_string(), now) }
+        Condition { since: own.since, ..crate::status::condition(reason, problem.to_string(), now) }
     }
 }
 
@@ -102,12 +88,12 @@ impl Source {
 pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,
-    budget: Budget,
-    conns: Conns,
-    feeds: BTreeMap<FeedId, Feed>,
-    captures: BTreeMap<FeedId, Capture>,
-    sources: BTreeMap<SourceKey, Source>,
-    ready: VecDeque<FeedId>,
+    pub(super) budget: Budget,
+    pub(super) conns: Conns,
+    pub(super) feeds: BTreeMap<FeedId, Feed>,
+    pub(super) captures: BTreeMap<FeedId, Capture>,
+    pub(super) sources: BTreeMap<SourceKey, Source>,
+    pub(super) ready: VecDeque<FeedId>,
     /// Feeds that could not reserve, in the order of trying.
     starved: VecDeque<FeedId>,
     /// The same ones.
@@ -115,12 +101,12 @@ pub struct Pipeline {
     /// When all of them try again.
     retry_at: Option<Millis>,
     timers: BinaryHeap<Reverse<(Millis, FeedId)>>,
-    watches: Watches,
+    pub(super) watches: Watches,
     /// Sources that rest by the operator's word.
     paused: BTreeSet<SourceKey>,
     /// When partitions that do not poll are looked at again.
-    look_at: Millis,
-    draining: bool,
+    pub(super) look_at: Millis,
+    pub(super) draining: bool,
     drained: bool,
 }
 
@@ -299,7 +285,7 @@ impl Pipeline {
         let (id, plan) = (spec.id, spec.plan.clone());
         let backoff = || Backoff::new(plan.retry_interval, plan.max_retry_interval);
         let mut assign = |side, cluster| {
-            let wish = Wish { feed: id, source: &plan.key, side, cluster, node: None };
+            let wish = ConnOptions { feed: id, source: &plan.key, side, cluster, node: None };
             self.conns.assign(wish, now.mono, backoff())
         };
         let up = assign(Side::Upstream, &plan.from);
@@ -418,7 +404,7 @@ impl Pipeline {
     }
 
     /// Lets one feed act, then lets it take its turn.
-    fn with_feed(
+    pub(super) fn with_feed(
         &mut self,
         now: Now,
         id: FeedId,
@@ -452,7 +438,7 @@ impl Pipeline {
     }
 
     /// Feeds that there is room for now.
-    fn wake_waiting(&mut self) {
+    pub(super) fn wake_waiting(&mut self) {
         self.ready.extend(self.budget.reserve.take_granted());
         if self.budget.take_freed() {
             self.retry_starved(STARVED_TRIES);

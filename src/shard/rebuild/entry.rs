@@ -9,7 +9,7 @@
 
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
-use crate::shard::pipeline::emptied::forget_doubt;
+use crate::shard::mirror::emptied::forget_doubt;
 use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
 
 /// Which feed, and who its topics are today.

@@ -24,6 +24,7 @@ use self::matching::{Matcher, Place};
 pub use self::refusal::Refusal;
 use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
+pub use crate::compat::paths::shard_rebuild::*;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::shard::event::Failure;
@@ -57,7 +58,7 @@ pub enum Side {
 
 /// A poll of the partition on one side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct ReadRequest {
     /// Which side.
     pub side: Side,
     /// Where to start.
@@ -72,9 +73,9 @@ pub struct Ask {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Ask this.
-    Ask(Ask),
+    Ask(ReadRequest),
     /// Ask this after a moment, on a new connection.
-    AskAgain(Ask),
+    AskAgain(ReadRequest),
     /// Finished.
     Done(Verdict),
 }
@@ -184,7 +185,7 @@ impl Search {
     }
 
     /// What to ask now.
-    pub fn ask(&self) -> Ask {
+    pub fn ask(&self) -> ReadRequest {
         let side = self.side();
         let limit = if self.wide { LARGEST_REPLY } else { REPLY_LIMIT };
         let (from, count) = match self.stage {
@@ -196,7 +197,7 @@ impl Search {
             }
             Stage::Copy | Stage::Original => (PollFrom::Offset(self.cursor), 1),
         };
-        Ask { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
+        ReadRequest { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
     }
 
     /// How far the upstream log has been read, and to where it goes.

@@ -296,9 +296,12 @@ fn a_server_that_answers_as_if_empty_is_not_believed() {
     // It has started.
     let ask = search.ask();
     let step = search.polled(&down.answer(ask.from, ask.count));
-    assert!(matches!(step, Step::Ask(Ask { side: Side::Destination, count: 16, .. })), "{step:?}");
+    assert!(
+        matches!(step, Step::Ask(ReadRequest { side: Side::Destination, count: 16, .. })),
+        "{step:?}"
+    );
     let step = search.polled(&down.answer(search.ask().from, 16));
-    assert!(matches!(step, Step::Ask(Ask { side: Side::Upstream, .. })), "{step:?}");
+    assert!(matches!(step, Step::Ask(ReadRequest { side: Side::Upstream, .. })), "{step:?}");
     for _ in 0..TRIES {
         let ask = search.ask();
         assert_eq!(search.polled(&nothing.answer(ask.from, ask.count)), Step::AskAgain(ask));
@@ -324,7 +327,7 @@ fn a_jump_is_a_hole_only_when_it_is_seen_twice() {
     let ask = search.ask();
     let step = search.polled(&late.answer(ask.from, ask.count));
     assert!(
-        matches!(step, Step::AskAgain(Ask { from: PollFrom::First, .. })),
+        matches!(step, Step::AskAgain(ReadRequest { from: PollFrom::First, .. })),
         "the log has to say by itself that it begins there: {step:?}"
     );
     // The second answer is the good one.

@@ -2,9 +2,10 @@
 //! stuck.
 
 use crate::pg_wire::Lsn;
+use crate::shard::admin_command::Abandon;
 use crate::shard::event::FromControl;
-use crate::shard::order::Abandon;
-use crate::shard::snapshot::{CaptureSnapshot, Status};
+use crate::shard::snapshot::CaptureSnapshot;
+use crate::status::Status;
 
 use crate::sim::control::tell;
 use crate::sim::daemon::{Daemon, Shard};

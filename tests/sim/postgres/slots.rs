@@ -3,7 +3,7 @@
 use crate::ingest::postgres_cdc::setup::fixture::{
     Fake, Record, column_of, error, publication_record, published, rows, set, table_record,
 };
-use crate::ingest::postgres_cdc::setup::{Ask, watch_sql};
+use crate::ingest::postgres_cdc::setup::{QueryRequest, watch_sql};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::shard::event::PgEvent;
@@ -114,7 +114,7 @@ fn quoted(sql: &str, quote: char) -> String {
 
 impl Postgres {
     /// What becomes of a question.
-    pub(super) fn ask(&mut self, ask: &Ask) -> Asked {
+    pub(super) fn ask(&mut self, ask: &QueryRequest) -> Asked {
         let sql = &ask.sql;
         if sql.starts_with("START_REPLICATION") {
             let at = sql.split(' ').nth(4).and_then(|at| at.parse().ok()).map_or(0, |Lsn(at)| at);

@@ -1,7 +1,7 @@
 //! The node of the destination whose word counts for a partition (M6): its primary where a server
 //! says who that is, else the one with the highest end that a majority of the nodes shows. Asked
-//! and counted as a running feed does it, see [`crate::shard::ballot`] and
-//! [`crate::shard::nodes`].
+//! and counted as a running feed does it, see [`crate::shard::cluster::quorum`] and
+//! [`crate::shard::cluster::nodes`].
 
 use std::sync::Arc;
 
@@ -9,11 +9,10 @@ use super::look::{Links, cluster, words};
 use crate::batch::TopicName;
 use crate::config::MirrorPlan;
 use crate::iggy_wire::{Reply, Request, ServerError};
-use crate::shard::ballot::{self, Inquiry, Shown, Silence};
+use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters, address_of};
+use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
 use crate::shard::driver::link::Link;
-use crate::shard::event::{Failure, Place};
-use crate::shard::nodes::{Heard, MOST_HOPS, Nodes, Voters, address_of};
-use crate::shard::provision::Trouble;
+use crate::shard::event::{Failure, Place, RequestError};
 
 /// Which partition, and of which topic.
 #[derive(Clone, Copy)]
@@ -26,8 +25,8 @@ struct Of<'a> {
 }
 
 impl Of<'_> {
-    fn inquiry(&self) -> Inquiry {
-        Inquiry::new(self.topic, self.partition, self.created_at)
+    fn inquiry(&self) -> EndOffsetQuery {
+        EndOffsetQuery::new(self.topic, self.partition, self.created_at)
     }
 }
 
@@ -117,9 +116,9 @@ impl Links {
                     }
                 }
             }
-            (heard, silent) = (heard.max(ballot::heard(nodes, None, &shown)), mute);
+            (heard, silent) = (heard.max(quorum::heard(nodes, None, &shown)), mute);
             let is_majority = heard.nodes >= nodes.majority();
-            if let Some(highest) = ballot::highest(&shown).filter(|_| is_majority) {
+            if let Some(highest) = quorum::highest(&shown).filter(|_| is_majority) {
                 return Ok(self.link(of, &highest.place.address));
             }
         }
@@ -133,7 +132,9 @@ async fn nodes_of(link: &mut Link, source: &MirrorPlan) -> Result<Nodes, String>
     let roster = match link.ask(&Request::ClusterMetadata).await {
         Ok(Reply::Cluster(roster)) => roster,
         Ok(_) => return Err(format!("cluster {}: another kind of reply", source.to.key)),
-        Err(Trouble::Failed(Failure::Refused(code))) if !(ServerError { code }).is_passing() => {
+        Err(RequestError::Failed(Failure::Refused(code)))
+            if !(ServerError { code }).is_passing() =>
+        {
             Vec::new()
         }
         Err(trouble) => return Err(words(&cluster(&source.to.key), trouble)),
@@ -143,11 +144,14 @@ async fn nodes_of(link: &mut Link, source: &MirrorPlan) -> Result<Nodes, String>
 }
 
 /// Where the partition ends as this node shows it.
-async fn end_at(link: &mut Link, mut inquiry: Inquiry) -> Result<Result<u64, Silence>, Trouble> {
+async fn end_at(
+    link: &mut Link,
+    mut inquiry: EndOffsetQuery,
+) -> Result<Result<u64, Silence>, RequestError> {
     loop {
         let result = match link.ask(&inquiry.request()).await {
             Ok(reply) => Ok(reply),
-            Err(Trouble::Failed(failure)) => Err(failure),
+            Err(RequestError::Failed(failure)) => Err(failure),
             Err(unreachable) => return Err(unreachable),
         };
         if let Some(said) = inquiry.answered(&result) {

@@ -13,10 +13,9 @@ use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo}
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::event::Failure;
-use crate::shard::provision::Trouble;
+use crate::shard::event::{Failure, RequestError};
 use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::{Ask, Counted, Search, Side, Step, Verdict, end_of};
+use crate::shard::rebuild::{Counted, ReadRequest, Search, Side, Step, Verdict, end_of};
 use crate::statefile::FeedState;
 
 /// Pause before a question is repeated.
@@ -92,7 +91,7 @@ pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u
                 links.go_to_authority(source, topic, *partition, down.created_at).await?;
             }
             let (from, count, limit) = (PollFrom::Last, 1, crate::shard::rebuild::LARGEST_REPLY);
-            let ask = Ask { side: Side::Destination, from, count, limit };
+            let ask = ReadRequest { side: Side::Destination, from, count, limit };
             let polled = links.poll(ask, topic, *partition).await;
             let polled = polled.map_err(|trouble| words(&cluster(&source.to.key), trouble))?;
             ends.push(end_of(&polled).map_err(|error| error.to_string())?);
@@ -217,7 +216,7 @@ impl Links {
             };
             let step = match self.poll(ask, name, partition).await {
                 Ok(polled) => search.polled(&polled),
-                Err(Trouble::Failed(failure)) => search.failed(&failure),
+                Err(RequestError::Failed(failure)) => search.failed(&failure),
                 Err(unreachable) => return Err(words(&cluster(key), unreachable)),
             };
             ask = match step {
@@ -242,17 +241,17 @@ impl Links {
 
     async fn poll(
         &mut self,
-        ask: Ask,
+        ask: ReadRequest,
         name: &TopicName,
         partition: u32,
-    ) -> Result<Polled, Trouble> {
-        let Ask { side, from, count, limit } = ask;
+    ) -> Result<Polled, RequestError> {
+        let ReadRequest { side, from, count, limit } = ask;
         let (stream, topic) = (name.stream.clone(), name.topic.clone());
         let poll = Request::Poll { stream, topic, partition, from, count };
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         match self.side(side).ask_within(&poll, limit).await? {
             Reply::Polled(polled) => Ok(polled),
-            other => Err(Trouble::Failed(Failure::Malformed(format!("{other:?} to a poll")))),
+            other => Err(RequestError::Failed(Failure::Malformed(format!("{other:?} to a poll")))),
         }
     }
 
@@ -273,7 +272,9 @@ async fn describe(
     match link.ask(&Request::Topic { stream, topic }).await {
         Ok(Reply::Topic(info)) => Ok(info),
         Ok(_) => Ok(None),
-        Err(Trouble::Failed(Failure::Refused(code))) if (ServerError { code }).is_not_found() => {
+        Err(RequestError::Failed(Failure::Refused(code)))
+            if (ServerError { code }).is_not_found() =>
+        {
             Ok(None)
         }
         Err(trouble) => Err(words(&cluster(key), trouble)),
@@ -289,11 +290,11 @@ pub(super) fn cluster(key: &str) -> String {
     format!("cluster {key}")
 }
 
-pub(super) fn words(peer: &str, trouble: Trouble) -> String {
+pub(super) fn words(peer: &str, trouble: RequestError) -> String {
     let why = match trouble {
-        Trouble::Unreachable(error) => error.to_string(),
-        Trouble::Failed(Failure::Refused(code)) => ServerError { code }.to_string(),
-        Trouble::Failed(failure) => format!("{failure:?}"),
+        RequestError::Unreachable(error) => error.to_string(),
+        RequestError::Failed(Failure::Refused(code)) => ServerError { code }.to_string(),
+        RequestError::Failed(failure) => format!("{failure:?}"),
     };
     format!("{peer}: {why}")
 }

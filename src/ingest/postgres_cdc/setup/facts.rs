@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::finding::Finding;
 use crate::config::TableName;
-use crate::ingest::postgres_cdc::test_lines::{FactColumn, TableFact};
+use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 

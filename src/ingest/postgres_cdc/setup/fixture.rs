@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, Ask, Session, sql};
+use super::{Answer, QueryRequest, Session, sql};
 use crate::config::TableName;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, Notice, ServerError};
@@ -37,7 +37,7 @@ pub struct Fake {
     /// Their columns.
     pub columns: Vec<Record>,
     /// Every question.
-    pub asked: Vec<Ask>,
+    pub asked: Vec<QueryRequest>,
     /// How long was waited.
     pub waits: Vec<Duration>,
 }
@@ -219,7 +219,7 @@ impl Fake {
     ///
     /// # Panics
     /// If nobody asks such a question.
-    pub fn answer(&mut self, ask: &Ask) -> Answer {
+    pub fn answer(&mut self, ask: &QueryRequest) -> Answer {
         self.asked.push(ask.clone());
         let one = |columns: &[&str], values: &[&str]| {
             Ok(rows(columns, vec![values.iter().map(|v| Some((*v).to_owned())).collect()]))

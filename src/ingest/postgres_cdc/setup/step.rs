@@ -9,7 +9,7 @@ use crate::config::{
     CapturePlan, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName, Tables,
 };
 use crate::ingest::postgres_cdc::position::Timelines;
-use crate::ingest::postgres_cdc::test_lines::TableFact;
+use crate::ingest::postgres_cdc::test_decoding::TableFact;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::publication_list;
 
@@ -138,7 +138,7 @@ pub enum Session {
 
 /// A question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct QueryRequest {
     /// For whom.
     pub on: Session,
     /// What.
@@ -151,7 +151,7 @@ pub struct Ask {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Put this question and hand its answer to [`super::Setup::answer`].
-    Ask(Ask),
+    Ask(QueryRequest),
     /// Wait and call [`super::Setup::waited`]; `why` is for status.
     Wait {
         /// How long.

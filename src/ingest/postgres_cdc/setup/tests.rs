@@ -312,8 +312,8 @@ fn names_cannot_leave_their_quotes() {
 #[test]
 fn the_end_of_a_stream_is_explained() {
     let stop = |code, message| match of_stream_error("slot", &error(code, message)) {
-        Trouble::Stop(finding) => finding.code,
-        Trouble::Retry(finding) => panic!("{finding}"),
+        StreamFailure::Stop(finding) => finding.code,
+        StreamFailure::Retry(finding) => panic!("{finding}"),
     };
     assert_eq!(stop("42704", "replication slot \"publication\" does not exist"), "slot_missing");
     assert_eq!(
@@ -328,7 +328,7 @@ fn the_end_of_a_stream_is_explained() {
         ("53300", "too many"),
         ("0A000", "logical decoding cannot be used while in recovery"),
     ] {
-        assert!(matches!(of_stream_error("slot", &error(code, message)), Trouble::Retry(_)));
+        assert!(matches!(of_stream_error("slot", &error(code, message)), StreamFailure::Retry(_)));
     }
 }
 
@@ -339,7 +339,9 @@ fn what_the_server_says_is_understood_in_any_language() {
         ServerError::parse(body.as_bytes()).unwrap()
     };
     let missing = of_stream_error("slot", &said("42704", "get_publication_oid"));
-    assert!(matches!(missing, Trouble::Stop(finding) if finding.code == "publication_younger"));
+    assert!(
+        matches!(missing, StreamFailure::Stop(finding) if finding.code == "publication_younger")
+    );
     let skipped = of_notice("slot", &said("55000", "LoadPublications"));
     assert_eq!(skipped.unwrap().code, "publication_younger");
     assert_eq!(of_notice("slot", &said("55000", "CheckPointGuts")), None);

@@ -13,7 +13,7 @@ const SKIP: &str = "no change of row or publication reaches what is in the log: 
 
 /// The end of a stream by the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum StreamFailure {
     /// Connect again after a pause.
     Retry(Finding),
     /// Somebody has to do something first.
@@ -21,10 +21,10 @@ pub enum Trouble {
 }
 
 /// Classifies the error that ended a stream of `slot`.
-pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
+pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
     let said = error.to_string();
     let stop = |code, wanted: &str, fix: &str| {
-        Trouble::Stop(Finding::refusal(code, format!("slot {slot:?}: {said}"), wanted, fix))
+        StreamFailure::Stop(Finding::refusal(code, format!("slot {slot:?}: {said}"), wanted, fix))
     };
     match error.code.as_str() {
         "42704" if is_of_publication(error) => stop(
@@ -49,7 +49,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> Trouble {
         "42501" => {
             stop("privilege_missing", "the REPLICATION attribute", "ALTER ROLE ... REPLICATION")
         }
-        _ => Trouble::Retry(Finding::of_error(&format!("slot {slot:?}"), error)),
+        _ => StreamFailure::Retry(Finding::of_error(&format!("slot {slot:?}"), error)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! test_decoding: the lines of a transaction wait for the one that says where it was committed.
 
 use super::{Filter, Inside, Item, Stream, StreamError, TxHead};
-use crate::ingest::postgres_cdc::test_lines::commit_time;
+use crate::ingest::postgres_cdc::test_decoding::commit_time;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::test_decoding::{self, Line};
 

@@ -139,7 +139,7 @@ impl FileFaults {
     }
 
     /// The error that a step of a pause's marker ends with instead of being done.
-    pub(in crate::shard::driver) fn errno(&self, step: &str, marker: &Path) -> Option<i32> {
+    pub(crate) fn errno(&self, step: &str, marker: &Path) -> Option<i32> {
         match self.before(step, marker).1 {
             Verdict::Fail(errno) => Some(errno),
             Verdict::Perform | Verdict::Short(_) => None,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::tls::{Check, Roots, Wish};
+use super::tls::{Check, Roots, TlsOptions};
 use super::transport::{KeepAlive, Patience, Target};
 use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
@@ -64,7 +64,7 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupCo
 }
 
 /// For the TLS session: a root certificate makes every mode check the chain.
-pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> Wish<'a> {
+pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> TlsOptions<'a> {
     let check = match plan.ssl_mode {
         SslMode::VerifyFull => Check::ChainAndName,
         SslMode::VerifyCa => Check::Chain,
@@ -75,7 +75,7 @@ pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> Wish<'a> {
         Some(RootCert::File(path)) => Roots::File(path),
         Some(RootCert::System) | None => Roots::Host,
     };
-    Wish {
+    TlsOptions {
         check,
         roots,
         client: plan.client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())),

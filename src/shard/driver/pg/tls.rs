@@ -57,7 +57,7 @@ pub enum Roots<'a> {
 }
 
 /// What a session is made from.
-pub struct Wish<'a> {
+pub struct TlsOptions<'a> {
     /// How much is checked.
     pub check: Check,
     /// Against what.
@@ -87,7 +87,7 @@ pub struct Session {
 
 impl Session {
     /// Reads the files and begins a handshake; nothing is sent before [`Session::take_output`].
-    pub fn begin(wish: &Wish<'_>) -> Result<Session, TlsError> {
+    pub fn begin(wish: &TlsOptions<'_>) -> Result<Session, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(Verifier::new(wish, &provider)?);
         let builder = ClientConfig::builder_with_provider(provider)
@@ -130,7 +130,7 @@ impl Session {
         self.tls.is_handshaking()
     }
 
-    /// True if the server chose the protocol that was offered to it with [`Wish::direct`].
+    /// True if the server chose the protocol that was offered to it with [`TlsOptions::direct`].
     pub fn agreed_on_protocol(&self) -> bool {
         self.tls.alpn_protocol() == Some(ALPN)
     }
@@ -218,7 +218,7 @@ struct Verifier {
 }
 
 impl Verifier {
-    fn new(wish: &Wish<'_>, provider: &Arc<CryptoProvider>) -> Result<Verifier, TlsError> {
+    fn new(wish: &TlsOptions<'_>, provider: &Arc<CryptoProvider>) -> Result<Verifier, TlsError> {
         let mut roots = RootCertStore::empty();
         let mut pinned = Vec::new();
         match (wish.check, wish.roots) {
@@ -413,7 +413,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), &server.ca_pem).unwrap();
         let roots = Roots::File(file.path());
-        let wish = Wish { check, roots, client: None, host: "db.test", direct: false };
+        let wish = TlsOptions { check, roots, client: None, host: "db.test", direct: false };
         Session::begin(&wish).unwrap()
     }
 
@@ -494,7 +494,7 @@ mod tests {
         for roots in [Roots::File(Path::new("/nonexistent/ca.crt")), Roots::File(file.path())] {
             let Roots::File(path) = roots else { unreachable!() };
             let check = Check::Chain;
-            let wish = Wish { check, roots, client: None, host: "db", direct: false };
+            let wish = TlsOptions { check, roots, client: None, host: "db", direct: false };
             let Err(error) = Session::begin(&wish) else { panic!("it begins") };
             assert_eq!(error.fault, TlsFault::Setup);
             assert!(error.why.contains(path.to_str().unwrap()), "{}", error.why);

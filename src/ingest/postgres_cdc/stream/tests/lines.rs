@@ -1,7 +1,7 @@
 //! Lines of test_decoding.
 
 use super::*;
-use crate::ingest::postgres_cdc::test_lines::{FactColumn, TableFact};
+use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 
 fn lines_options() -> StreamOptions {
     StreamOptions { decoder: Decoder::TestDecoding, ..options() }

@@ -1,0 +1,7 @@
+//! Paths, names and shapes that a release exported and that the product does not use itself.
+//!
+//! Programs written against a release keep compiling through this module. Nothing else imports it,
+//! apart from one glob re-export in each module that lost an item.
+
+#[rustfmt::skip]
+pub mod paths;

@@ -1,0 +1,60 @@
+//! Released paths and names of items that have moved or were renamed.
+//!
+//! Each module here is named after the module that lost the items, which re-exports it with a glob.
+#![allow(missing_docs, reason = "the items carry their own documentation")]
+
+pub mod cli {
+    pub mod bench { pub use crate::bench::{BenchCommand, capture, hop, postgres, relay, route, run,
+        saves}; }
+    pub mod demo { pub use crate::demo::{DemoArgs, compare, process, run, workload}; }
+    pub mod null_sink { pub use crate::bench::null_sink::{NullSink, NullSinkArgs, Report, SLOTS}; }
+    pub mod scratch { pub use crate::demo::scratch::{Scratch, free_port}; }
+}
+pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
+pub mod fanout {
+    pub mod lanes { pub use crate::fanout::queues::{Acked, QueueId as LaneId, QueueOptions as
+        LaneSettings, PartitionQueues as Lanes, Outside, Send}; }
+    pub mod outlet { pub use crate::fanout::producer::{ProducerRequest as Ask, DestinationSnapshot,
+        Latency, Notice, Producer as Outlet, ProducerCounters as OutletCounters, Token,
+        DestinationError as Trouble, Written}; }
+}
+pub mod fanout_partition { pub use crate::fanout::partition::PartitionRequest as Wish; }
+pub mod ingest_iggy { pub use crate::ingest::iggy::PollRequest as Ask; }
+pub mod ingest_postgres_cdc_setup {
+    pub use crate::ingest::postgres_cdc::setup::{QueryRequest as Ask, StreamFailure as Trouble};
+}
+pub mod ingest_postgres_cdc {
+    pub mod test_lines { pub use crate::ingest::postgres_cdc::test_decoding::{FactColumn, Known,
+        Lines, TableFact, commit_time}; }
+}
+pub mod loopback { pub use crate::loopback::InProcessBroker as Inside; }
+pub mod shard {
+    pub mod ballot { pub use crate::shard::cluster::quorum::{EndOffsetQuery as Inquiry, Shown,
+        Silence, heard, highest, stranger}; }
+    pub mod large_slot { pub use crate::control::large_slot::LargeSlot; }
+    pub mod nodes { pub use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters,
+        address_of}; }
+    pub mod order { pub use crate::shard::admin_command::{Abandon, Action, Answer, AdminRequest as
+        Ask, Refused}; }
+    pub mod placement { pub use crate::control::placement::{first_capture, first_topics, fullest,
+        place}; }
+    pub mod provision {
+        pub use crate::{shard::event::RequestError as Trouble, status::condition};
+        pub use crate::control::provision::{NewFeed, Next, Notice, Output,
+        Provisioner, Side, options}; }
+    pub mod reason { pub use crate::status::reason::*; }
+    pub mod saved { pub use crate::control::saved::{CaptureStart, SavedCapture, SavedSource,
+        SourceStart, capture_start, known_feeds, source_start}; }
+}
+pub mod shard_driver {
+    pub mod control { pub use crate::control::{Ended, Publish, RunOptions, RunOutcome, STOP_TIMEOUT,
+        StartError, plan_shards, run}; }
+    pub mod inside { pub use crate::shard::driver::in_process::{Broker, MakeBroker}; }
+}
+pub mod shard_driver_signals { pub use crate::shard::driver::signals::StopWaker as StopBell; }
+pub mod shard_mailbox { pub use crate::shard::mailbox::{Waker as Bell, ChannelSender as Post}; }
+pub mod shard_pipeline { pub use crate::shard::pipeline::RoutingBenchmark as Press; }
+pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::Reservation as Holding; }
+pub mod shard_pipeline_conns { pub use crate::shard::pipeline::conns::ConnOptions as Wish; }
+pub mod shard_rebuild { pub use crate::shard::rebuild::ReadRequest as Ask; }
+pub mod shard_snapshot { pub use crate::shard::snapshot::ProducerCounters as OutletCounters; }

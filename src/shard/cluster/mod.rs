@@ -1,0 +1,5 @@
+//! A cluster of several nodes: its members, the quorum read of a log end, and untrusted addresses.
+
+pub(crate) mod nodes;
+pub(crate) mod quarantine;
+pub(crate) mod quorum;
