@@ -1,110 +1,51 @@
 //! The channel binding `tls-server-end-point` (RFC 5929): a hash of the server's certificate,
 //! by the hash function the certificate is signed with, MD5 and SHA-1 replaced by SHA-256.
-//!
-//! ```text
-//! Certificate ::= SEQUENCE { tbs SEQUENCE, algorithm SEQUENCE { oid, parameters }, signature }
-//! RSASSA-PSS parameters ::= SEQUENCE { [0] SEQUENCE { oid of the hash, … }, … }; absent: SHA-1
-//! ```
 
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
+use x509_cert::der::oid::db::rfc5912 as oid;
+use x509_cert::der::{AnyRef, Decode, Tagged};
+use x509_cert::spki::{AlgorithmIdentifierRef, ObjectIdentifier};
 
-/// The binding of a certificate in DER. `None` where the algorithm has no hash of its own
-/// (Ed25519) or is unknown: such a certificate cannot be bound to.
+const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
+
+/// The binding of a certificate in DER. `None` if the signature algorithm has no hash of its own
+/// (Ed25519) or is unknown: a login cannot be bound to such a certificate.
 pub fn server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
-    let (_, inner, _) = element(certificate).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, _, behind_tbs) = element(inner)?;
-    let (_, algorithm, _) = element(behind_tbs).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, oid, parameters) = element(algorithm).filter(|(tag, ..)| *tag == OID)?;
-    let hash = match oid {
-        RSA_PSS => pss_hash(parameters)?,
-        other => signature_hash(other)?,
+    // The signed part is not decoded: an unusual date or serial number must not cost the binding.
+    let parts = Vec::<AnyRef<'_>>::from_der(certificate).ok()?;
+    let signature: AlgorithmIdentifierRef<'_> = parts.get(1)?.decode_as().ok()?;
+    let algorithm = match signature.oid {
+        oid::ID_RSASSA_PSS => pss_hash(signature.parameters?)?,
+        other => other,
     };
-    Some(match hash {
-        Hash::Sha224 => Sha224::digest(certificate).to_vec(),
-        Hash::Sha256 => Sha256::digest(certificate).to_vec(),
-        Hash::Sha384 => Sha384::digest(certificate).to_vec(),
-        Hash::Sha512 => Sha512::digest(certificate).to_vec(),
+    Some(match algorithm {
+        oid::MD_5_WITH_RSA_ENCRYPTION
+        | oid::SHA_1_WITH_RSA_ENCRYPTION
+        | ECDSA_WITH_SHA_1
+        | oid::ID_SHA_1 => Sha256::digest(certificate).to_vec(),
+        oid::SHA_224_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_224 | oid::ID_SHA_224 => {
+            Sha224::digest(certificate).to_vec()
+        }
+        oid::SHA_256_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_256 | oid::ID_SHA_256 => {
+            Sha256::digest(certificate).to_vec()
+        }
+        oid::SHA_384_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_384 | oid::ID_SHA_384 => {
+            Sha384::digest(certificate).to_vec()
+        }
+        oid::SHA_512_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_512 | oid::ID_SHA_512 => {
+            Sha512::digest(certificate).to_vec()
+        }
+        _ => return None,
     })
 }
 
-#[derive(Clone, Copy)]
-enum Hash {
-    Sha224,
-    Sha256,
-    Sha384,
-    Sha512,
-}
-
-const SEQUENCE: u8 = 0x30;
-const OID: u8 = 0x06;
-const FIRST_PARAMETER: u8 = 0xa0;
-
-/// 1.2.840.113549.1.1.10
-const RSA_PSS: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
-
-fn signature_hash(oid: &[u8]) -> Option<Hash> {
-    match oid {
-        // 1.2.840.113549.1.1: RSA with MD5, SHA-1, SHA-256, -384, -512, -224
-        [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, last] => match last {
-            0x04 | 0x05 | 0x0b => Some(Hash::Sha256),
-            0x0c => Some(Hash::Sha384),
-            0x0d => Some(Hash::Sha512),
-            0x0e => Some(Hash::Sha224),
-            _ => None,
-        },
-        // 1.2.840.10045.4.1: ECDSA with SHA-1
-        [0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01] => Some(Hash::Sha256),
-        // 1.2.840.10045.4.3: ECDSA with SHA-224, -256, -384, -512
-        [0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, last] => match last {
-            0x01 => Some(Hash::Sha224),
-            0x02 => Some(Hash::Sha256),
-            0x03 => Some(Hash::Sha384),
-            0x04 => Some(Hash::Sha512),
-            _ => None,
-        },
-        _ => None,
+/// The hash function in RSASSA-PSS parameters: their optional field `[0]`, or else SHA-1.
+fn pss_hash(parameters: AnyRef<'_>) -> Option<ObjectIdentifier> {
+    let fields: Vec<AnyRef<'_>> = parameters.decode_as().ok()?;
+    match fields.first().filter(|field| field.tag().number().value() == 0) {
+        Some(hash) => Some(AlgorithmIdentifierRef::from_der(hash.value()).ok()?.oid),
+        None => Some(oid::ID_SHA_1),
     }
-}
-
-fn pss_hash(parameters: &[u8]) -> Option<Hash> {
-    let (_, fields, _) = element(parameters).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let Some((_, hash, _)) = element(fields).filter(|(tag, ..)| *tag == FIRST_PARAMETER) else {
-        return Some(Hash::Sha256);
-    };
-    let (_, algorithm, _) = element(hash).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, oid, _) = element(algorithm).filter(|(tag, ..)| *tag == OID)?;
-    match oid {
-        // 1.3.14.3.2.26
-        [0x2b, 0x0e, 0x03, 0x02, 0x1a] => Some(Hash::Sha256),
-        // 2.16.840.1.101.3.4.2
-        [0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, last] => match last {
-            0x01 => Some(Hash::Sha256),
-            0x02 => Some(Hash::Sha384),
-            0x03 => Some(Hash::Sha512),
-            0x04 => Some(Hash::Sha224),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-/// The first element: tag, content, and what is behind it.
-fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (tag, rest) = der.split_first()?;
-    let (first, mut rest) = rest.split_first()?;
-    let mut length = usize::from(*first);
-    if *first >= 0x80 {
-        let digits = usize::from(*first & 0x7f);
-        // Longer lengths are no certificate, and none is of indefinite length.
-        if digits == 0 || digits > 4 {
-            return None;
-        }
-        let (bytes, behind) = rest.split_at_checked(digits)?;
-        length = bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-        rest = behind;
-    }
-    let (content, behind) = rest.split_at_checked(length)?;
-    Some((*tag, content, behind))
 }
 
 #[cfg(test)]
@@ -209,6 +150,15 @@ mod tests {
             let seen = hash.as_deref().and_then(|hash| hash.first_chunk::<4>().copied());
             assert_eq!(seen, start, "{name}");
         }
+    }
+
+    #[test]
+    fn a_certificate_from_before_1970_has_a_binding() {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_before = rcgen::date_time_ymd(1960, 1, 1);
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let der = certificate.der();
+        assert_eq!(server_end_point(der), Some(Sha256::digest(der).to_vec()));
     }
 
     #[test]

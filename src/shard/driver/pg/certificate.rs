@@ -1,81 +1,38 @@
-//! The names in the subject of an X.509 certificate, which TLS libraries do not look at any more
-//! and certificates made as Postgres' manual shows still rely on. Pure; a malformed certificate
-//! has no names.
-//!
-//! ```text
-//! Certificate ::= SEQUENCE { tbs, signatureAlgorithm, signature }
-//! tbs ::= SEQUENCE { [0] version?, serial, signature, issuer, validity, subject, key,
-//!                    [1]?, [2]?, [3] extensions? }
-//! subject ::= SEQUENCE OF SET OF SEQUENCE { OID, string }
-//! ```
+//! Matches a host against the common name of an X.509 certificate. rustls ignores that name, but
+//! certificates created as the Postgres manual shows have no other.
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const OID: u8 = 0x06;
-const INTEGER: u8 = 0x02;
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
+use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
+use x509_cert::der::{AnyRef, Decode, Tagged};
+use x509_cert::ext::Extensions;
+use x509_cert::name::Name;
 
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
-
-/// True if the subject's common name names `host`. Asked only where the certificate has no
-/// alternative names at all, as libpq does; `*.` stands for one label.
+/// Whether the subject's common name matches `host`, where `*.` stands for one label. As in libpq,
+/// it counts only if there are no alternative names. A malformed certificate matches nothing.
 pub fn common_name_matches(der: &[u8], host: &str) -> bool {
-    let Some(tbs) = Tbs::read(der) else { return false };
-    if contains_oid(tbs.extensions, ALTERNATIVE_NAMES) {
-        return false;
-    }
-    let mut names = tbs.subject;
-    while let Some((set, rest)) = expect(names, SET) {
-        names = rest;
-        let named = expect(set, SEQUENCE).and_then(|(pair, _)| expect(pair, OID));
-        let Some((COMMON_NAME, value)) = named else { continue };
-        let Some((_, text, _)) = element(value) else { continue };
-        if std::str::from_utf8(text).is_ok_and(|pattern| name_matches(pattern, host)) {
-            return true;
-        }
-    }
-    false
+    let Some((subject, extensions)) = subject_and_extensions(der) else { return false };
+    let has_alternatives = extensions.iter().any(|each| each.extn_id == ID_CE_SUBJECT_ALT_NAME);
+    let mut common_names = subject
+        .iter_rdn()
+        .filter_map(|part| part.iter().next().filter(|attribute| attribute.oid == COMMON_NAME))
+        .filter_map(|attribute| std::str::from_utf8(attribute.value.value()).ok());
+    !has_alternatives && common_names.any(|pattern| name_matches(pattern, host))
 }
 
-struct Tbs<'a> {
-    subject: &'a [u8],
-    extensions: &'a [u8],
-}
-
-impl<'a> Tbs<'a> {
-    fn read(der: &'a [u8]) -> Option<Tbs<'a>> {
-        let (certificate, _) = expect(der, SEQUENCE)?;
-        let (tbs, _) = expect(certificate, SEQUENCE)?;
-        let rest = expect(tbs, VERSION).map_or(tbs, |(_, rest)| rest);
-        let (_, rest) = expect(rest, INTEGER)?;
-        let (_signature, rest) = expect(rest, SEQUENCE)?;
-        let (_issuer, rest) = expect(rest, SEQUENCE)?;
-        let (_validity, rest) = expect(rest, SEQUENCE)?;
-        let (subject, rest) = expect(rest, SEQUENCE)?;
-        let (_key, mut rest) = expect(rest, SEQUENCE)?;
-        let mut extensions: &[u8] = &[];
-        while let Some((tag, content, behind)) = element(rest) {
-            if tag == EXTENSIONS {
-                extensions = content;
-            }
-            rest = behind;
-        }
-        Some(Tbs { subject, extensions })
-    }
-}
-
-/// Extensions are a sequence of sequences that begin with their OID.
-fn contains_oid(extensions: &[u8], wanted: &[u8]) -> bool {
-    let Some((mut list, _)) = expect(extensions, SEQUENCE) else { return false };
-    while let Some((extension, rest)) = expect(list, SEQUENCE) {
-        if expect(extension, OID).is_some_and(|(oid, _)| oid == wanted) {
-            return true;
-        }
-        list = rest;
-    }
-    false
+/// Decodes these two fields alone. `x509_cert::Certificate` would refuse dates before 1970 and
+/// long serial numbers, which libpq accepts.
+fn subject_and_extensions(der: &[u8]) -> Option<(Name, Extensions)> {
+    let parts = Vec::<AnyRef<'_>>::from_der(der).ok()?;
+    let fields: Vec<AnyRef<'_>> = parts.first()?.decode_as().ok()?;
+    let (optional, required): (Vec<_>, Vec<_>) =
+        fields.into_iter().partition(|field| field.tag().is_context_specific());
+    let [_serial, _algorithm, _issuer, _validity, subject, _key] = required[..] else {
+        return None;
+    };
+    let extensions = match optional.iter().find(|field| field.tag().number().value() == 3) {
+        Some(extensions) => Extensions::from_der(extensions.value()).ok()?,
+        None => Extensions::new(),
+    };
+    Some((subject.decode_as().ok()?, extensions))
 }
 
 fn name_matches(pattern: &str, host: &str) -> bool {
@@ -90,30 +47,10 @@ fn name_matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// The content of the element at the front, if it has this tag, and what follows.
-fn expect(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (seen, content, rest) = element(bytes)?;
-    (seen == tag).then_some((content, rest))
-}
-
-/// Tag, content and what follows, of a definite-length DER element.
-fn element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[tag, first], mut rest) = bytes.split_first_chunk::<2>()?;
-    let length = match first {
-        0..=0x7f => usize::from(first),
-        0x81..=0x84 => {
-            let (size, behind) = rest.split_at_checked(usize::from(first & 0x7f))?;
-            rest = behind;
-            size.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))
-        }
-        _ => return None,
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((tag, content, rest))
-}
-
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
     use rcgen::{CertificateParams, DnType, KeyPair};
 
     use super::*;
@@ -133,6 +70,22 @@ mod tests {
         assert!(!common_name_matches(&bare, "example.org"));
         let named = certificate(&["other.org"], "db.example.org");
         assert!(!common_name_matches(&named, "db.example.org"));
+    }
+
+    #[test]
+    fn version_1_and_unusual_dates_and_serial_numbers_are_read() {
+        let version_1 = "\
+            MIHUMIGHAhQQ1R0Ss8eonkQL+VupZYEecFGOBjAFBgMrZXAwDTELMAkGA1UEAwwCZGIwHhcNMjYxMjI2\
+            MDMzMDM0WhcNMjcwMTI1MDMzMDM0WjANMQswCQYDVQQDDAJkYjAqMAUGAytlcAMhAOIcihN179hypdJF\
+            i9kqrOClp0B8Dl0VIGBDnrahaNkqMAUGAytlcANBAPHd8UayycNouXJpMoHEMTH6VYXlNlDhlYiBFGU5\
+            dfq/wstHa6mrOWqlN4EfGRn47vOiG0DnTXNz0zdFN0gd+Ag=";
+        assert!(common_name_matches(&STANDARD.decode(version_1).unwrap(), "db"));
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "db");
+        params.not_before = rcgen::date_time_ymd(1960, 1, 1);
+        params.serial_number = Some(vec![1; 32].into());
+        let unusual = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        assert!(common_name_matches(unusual.der(), "db"));
     }
 
     #[test]
