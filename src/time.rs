@@ -1,4 +1,5 @@
-//! Time as decisions see it: it arrives with each event, nothing here reads a clock.
+//! Time as a value, and the Gregorian calendar. Nothing here reads a clock: the driver passes the
+//! time in with each event.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -49,27 +50,38 @@ impl fmt::Display for UnixMicros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
         let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-        let (year, month, day) = civil_date(days);
+        let (year, month, day) = civil_from_days(days.cast_signed());
         let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
     }
 }
 
-/// Proleptic Gregorian date of a day counted from 1970-01-01. The year is taken to begin in
-/// March, so that the leap day is its last one.
-fn civil_date(days: u64) -> (u64, u64, u64) {
-    const DAYS_PER_ERA: u64 = 146_097;
-    const DAYS_BEFORE_1970: u64 = 719_468;
-    let shifted = days + DAYS_BEFORE_1970;
-    let (era, day_of_era) = (shifted / DAYS_PER_ERA, shifted % DAYS_PER_ERA);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
-    (year, month, day)
+/// The calendar repeats after an era of 400 years. Both conversions let the year begin in March,
+/// so that the leap day is its last day and every five months have 153 days.
+const DAYS_PER_ERA: i64 = 146_097;
+/// Days from 0000-03-01 to 1970-01-01.
+const DAYS_BEFORE_1970: i64 = 719_468;
+
+/// Year (0 is 1 BC), month and day of a day counted from 1970-01-01.
+#[inline]
+pub(crate) fn civil_from_days(days: i64) -> (i64, u64, u64) {
+    let days = days + DAYS_BEFORE_1970;
+    let (era, day) = (days.div_euclid(DAYS_PER_ERA), days.rem_euclid(DAYS_PER_ERA) as u32);
+    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    let day = day - (153 * month + 2) / 5 + 1;
+    let (month, year) = if month < 10 { (month + 3, year) } else { (month - 9, year + 1) };
+    (era * 400 + i64::from(year), month.into(), day.into())
+}
+
+/// The inverse of [`civil_from_days`].
+#[inline]
+pub(crate) fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
+    let (month, year) = if month > 2 { (month - 3, year) } else { (month + 9, year - 1) };
+    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
+    let of_year = (153 * month + 2) / 5 + day - 1;
+    era * DAYS_PER_ERA + 365 * year + year / 4 - year / 100 + of_year - DAYS_BEFORE_1970
 }
 
 #[cfg(test)]
@@ -92,6 +104,15 @@ mod tests {
         }
         // Far future dates must not overflow: a corrupt record is shown, not a crash.
         assert!(UnixMicros(u64::MAX).to_string().ends_with('Z'));
+    }
+
+    #[test]
+    fn dates_and_days_are_inverse() {
+        assert_eq!(civil_from_days(-719_468), (0, 3, 1));
+        for days in (-1_000_000..3_000_000).step_by(97) {
+            let (year, month, day) = civil_from_days(days);
+            assert_eq!(days_from_civil(year, month.cast_signed(), day.cast_signed()), days);
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::error::BenchError;
 use super::session::{Session, SessionError};
 use super::stage::{Daemon, Stage};
 use super::workload::one_more;
+use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message};
 use crate::pg_wire::replication::{Replication, parse, start_replication_sql, status_update};
@@ -26,8 +27,6 @@ const WARM_UP: usize = 100;
 const REST: Duration = Duration::from_millis(300);
 /// Readers in this process look so often whether it is over.
 pub const LOOK: Duration = Duration::from_millis(100);
-/// Seconds from 1970 to 2000.
-const EPOCH_2000: i64 = 946_684_800;
 
 /// A way in microseconds for each counted transaction.
 pub type Ways = Vec<u64>;
@@ -127,7 +126,7 @@ fn read(mut session: Session, wanted: &AtomicU64) -> Result<Ways, SessionError> 
         });
         match seen {
             Ok(Seen::Commit(time)) => {
-                let committed = u64::try_from(time + EPOCH_2000 * 1_000_000).unwrap_or(0);
+                let committed = u64::try_from(time + POSTGRES_EPOCH_US).unwrap_or(0);
                 ways.push(now().saturating_sub(committed));
             }
             Ok(Seen::Question) => session.send(&status_update(end, end, end, 0, false))?,

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::exit::Exit;
 use crate::config::{ConfigError, ConfigErrors};
+use crate::time::UnixMicros;
 
 /// Something a command found, in the words of the one who has to act on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -214,20 +215,7 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
 
 /// A moment in UTC, to the second: `2026-01-31T23:59:59Z`.
 pub fn utc(unix_micros: u64) -> String {
-    let seconds = unix_micros / 1_000_000;
-    let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-    // Gregorian calendar in years that begin in March: leap days come last, months follow
-    // a pattern of 153 days in five. Valid for every u64 of microseconds.
-    let days = days + 719_468;
-    let (era, of_era) = (days / 146_097, days % 146_097);
-    let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let shifted = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    let year = era * 400 + year + u64::from(month <= 2);
-    let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+    UnixMicros(unix_micros - unix_micros % 1_000_000).to_string().replace(".000000", "")
 }
 
 #[cfg(test)]

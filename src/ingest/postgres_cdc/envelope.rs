@@ -26,6 +26,7 @@ use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
 use crate::pg_wire::value::{
     SHORT, ValueOptions, json_from_binary, json_from_text, json_opaque, json_string,
 };
+use crate::time::civil_from_days;
 
 /// Kinds of header values.
 const KIND_STRING: u8 = 2;
@@ -440,17 +441,9 @@ fn put_timestamp(out: &mut Vec<u8>, micros: i64) {
     let micros = u64::try_from(micros).unwrap_or(0).min(LAST);
     let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
     let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-    // Days since 0000-03-01: the leap day is the last one of a year that begins in March.
-    let days = days + 719_468;
-    let (era, of_era) = (days / 146_097, days % 146_097);
-    let of_era_years = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * of_era_years + of_era_years / 4 - of_era_years / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + of_era_years + u64::from(month <= 2);
+    let (year, month, day) = civil_from_days(days.cast_signed());
     let mut text = *b"0000-00-00T00:00:00.000000Z";
-    put_digits(&mut text[0..4], year);
+    put_digits(&mut text[0..4], year.cast_unsigned());
     put_digits(&mut text[5..7], month);
     put_digits(&mut text[8..10], day);
     put_digits(&mut text[11..13], of_day / 3_600);

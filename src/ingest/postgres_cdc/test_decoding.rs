@@ -12,6 +12,7 @@ use super::row::Op;
 use crate::pg_wire::pgoutput::{Full, OldKind, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
 use crate::pg_wire::{Lsn, oid};
+use crate::time::days_from_civil;
 
 /// What set-up found out about a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -301,15 +302,6 @@ fn offset_us(zone: &str) -> Option<i64> {
         seconds += number(part)? * unit;
     }
     Some(sign * seconds * 1_000_000)
-}
-
-/// Days since 1970-01-01 of a date in the Gregorian calendar; the year begins in March.
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
 }
 
 #[cfg(test)]

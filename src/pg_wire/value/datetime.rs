@@ -6,14 +6,15 @@
 
 use super::number::{padded, signed, two};
 use super::{Malformed, json_string};
+use crate::time::{civil_from_days, days_from_civil};
 
 const SECOND: i64 = 1_000_000;
 const MINUTE: i64 = 60 * SECOND;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
-/// Days from the first of March of year 0 to 2000-01-01.
-const EPOCH_FROM_MARCH: i64 = 730_425;
+/// Days from 1970-01-01 to 2000-01-01.
+const EPOCH_DAYS: i64 = 10_957;
 
 pub(super) fn timestamp_text(out: &mut Vec<u8>, text: &[u8], zoned: bool) -> Result<(), Malformed> {
     const EXPECTED: Malformed = Malformed("a timestamp in ISO form");
@@ -49,7 +50,7 @@ pub(super) fn timestamp_text(out: &mut Vec<u8>, text: &[u8], zoned: bool) -> Res
         out.extend_from_slice(clock);
         out.extend_from_slice(if zoned { b"Z\"" } else { b"\"" });
     } else {
-        let day = days(value(years), value(&[*a, *b]), value(&[*c, *d]));
+        let day = days_from_civil(value(years), value(&[*a, *b]), value(&[*c, *d])) - EPOCH_DAYS;
         let micros =
             value(&[*e, *f]) * HOUR + value(&[*g, *h]) * MINUTE + value(&[*i, *j]) * SECOND;
         let scale = (fraction.len()..6).fold(1, |scale, _| scale * 10);
@@ -163,29 +164,13 @@ pub(super) fn interval(out: &mut Vec<u8>, micros: i64, days: i32, months: i32) {
 /// Appends the date, at least four digits of the year as people count it, and returns the
 /// astronomical year, where 0 is 1 BC.
 fn year_month_day(out: &mut Vec<u8>, since_2000: i64) -> i64 {
-    // Years begin in March, so that the leap day is the last one.
-    let day = since_2000 + EPOCH_FROM_MARCH;
-    let (era, day) = (day.div_euclid(146_097), day.rem_euclid(146_097));
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (month, year) = if month < 10 { (month + 3, year) } else { (month - 9, year + 1) };
-    let year = year + era * 400;
+    let (year, month, day) = civil_from_days(since_2000 + EPOCH_DAYS);
     padded(out, (if year > 0 { year } else { 1 - year }).unsigned_abs(), 4);
     for part in [month, day] {
         out.push(b'-');
-        two(out, part.unsigned_abs());
+        two(out, part);
     }
     year
-}
-
-/// Days since 2000-01-01 of a date after Christ.
-fn days(year: i64, month: i64, day: i64) -> i64 {
-    let (month, year) = if month > 2 { (month - 3, year) } else { (month + 9, year - 1) };
-    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
-    let of_year = (153 * month + 2) / 5 + day - 1;
-    era * 146_097 + 365 * year + year / 4 - year / 100 + of_year - EPOCH_FROM_MARCH
 }
 
 fn era(out: &mut Vec<u8>, year: i64) {

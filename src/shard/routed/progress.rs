@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use super::{Capture, Stage};
 use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions, Status, Verdict};
 use crate::ingest::postgres_cdc::position::{Position, Unfinished};
+use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::ingest::postgres_cdc::{Stream, TxHead};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::status_update;
@@ -15,9 +16,6 @@ use crate::shard::snapshot::Stages;
 use crate::statefile::{CaptureState, UnfinishedState};
 use crate::status::reason;
 use crate::time::{Millis, Now};
-
-/// 2000-01-01 in microseconds since 1970-01-01: Postgres counts from there.
-const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
 /// Saves of late rows may be so many times their patience apart.
 const PATIENCES_A_SAVE: u32 = 4;
