@@ -33,10 +33,9 @@ use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::session::{Outgoing, Session};
 use crate::iggy_wire::{PollFrom, Request, SendTo};
 use crate::ingest::iggy::COUNT_MOST;
-use crate::shard::driver::frames::{Frame, WriteBatch};
 use crate::shard::driver::intake::Intake;
 use crate::shard::driver::runtime::Runtimes;
-use crate::shard::driver::traffic::write_some;
+use crate::shard::driver::traffic::write_frame;
 use crate::shard::pin;
 use crate::shard::pipeline::conns::{DOWNSTREAM_CONNECTIONS, UPSTREAM_CONNECTIONS};
 
@@ -224,20 +223,11 @@ impl Wire {
         Ok(outgoing)
     }
 
-    async fn write(&mut self, head: Vec<u8>, tail: Option<Bytes>) -> io::Result<()> {
-        let mut head = head;
+    async fn write(&mut self, mut head: Vec<u8>, tail: Option<Bytes>) -> io::Result<()> {
         head[NUMBER..NUMBER + 8].copy_from_slice(&self.number.to_le_bytes());
         self.number += 1;
         let bytes = Outgoing { head: Bytes::from(head), tail, more: Vec::new() };
-        let mut queue = VecDeque::from([Frame { number: 0, bytes }]);
-        let mut batch = WriteBatch::default();
-        batch.fill_from(&mut queue);
-        while !batch.is_empty() {
-            let (written, back) = write_some(&mut self.stream, batch).await;
-            batch = back;
-            batch.advance(written?, |_| {});
-        }
-        Ok(())
+        write_frame(&mut self.stream, bytes).await
     }
 
     async fn read(&mut self, buffer: Vec<u8>) -> io::Result<Vec<u8>> {

@@ -1,38 +1,34 @@
-//! One connection slot: its login, its requests in flight and their deadlines.
+//! A connection to Iggy: its requests in flight and their deadlines.
 //!
-//! All of a connection runs in one task: dial and login ([`super::login`]), then reader, writer
-//! and watchdog ([`super::traffic`]). The rest of the thread holds a [`Conn`], which only
-//! changes state and wakes that task. The end is always the same, whatever the cause: the socket
-//! is reset, reader and writer end by themselves, the descriptor is closed, every outstanding
-//! request fails as [`Failure::Lost`], and [`Event::ConnDown`] comes last.
+//! One task runs the login ([`super::login`]) and then the reader, writer and watchdog
+//! ([`super::traffic`]). The rest of the thread holds a [`Conn`], which only changes state and
+//! wakes that task. Every connection ends the same way: the socket is reset and closed, every
+//! outstanding request fails as [`Failure::Lost`], and [`Event::ConnDown`] comes last.
 //!
-//! Deadlines count silence, not work. Reads and pings are served in order, so whatever arrives
-//! moves all that wait behind it: their time runs from the last byte of any reply, until a reply
-//! to a later one is complete; from then on only their own bytes count. A send has only its own.
-//! A read that times out costs a ping, a send its connection (M13, M6). So does a read whose reply
-//! stops in the middle: nothing else can arrive any more, and the buffer that was made for it has
-//! to go before the request ends, because what the request reserved goes back with its end (G6).
+//! Deadlines measure silence. The server answers reads and pings in order, so a byte of any reply
+//! restarts their timers, until a later request has been answered; from then on only their own
+//! bytes count. For a send, only its own bytes ever count. A read that times out triggers a ping;
+//! a send that times out ends the connection. So does a read whose reply stops halfway: no other
+//! reply can arrive, and its buffer must be freed before the request returns its reservation.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
-use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use super::dial::ConnTask;
 use super::frames::Frame;
 use super::log_limit::LogLimit;
 use super::queue::EventQueue;
 use super::resolve::Resolver;
-use super::socket;
 use super::{login, traffic};
 use crate::config::ClusterPlan;
 use crate::iggy_wire::session::Session;
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Ticket};
 
-/// A connection with nothing outstanding is asked for a sign of life after this long (H06).
+/// An idle connection is pinged after this long.
 pub const IDLE_PING: Duration = Duration::from_secs(5);
 /// Largest reply to the driver's own pings, frame.
 const PING_LIMIT: u32 = 4096;
@@ -64,10 +60,9 @@ pub(super) struct Shared {
     pub(super) cluster: Arc<ClusterPlan>,
     pub(super) node: Option<Arc<str>>,
     pub(super) resolver: Rc<Resolver>,
+    pub(super) task: ConnTask<ConnError>,
     events: Rc<EventQueue>,
     state: RefCell<State>,
-    task: Cell<Option<Waker>>,
-    socket: Cell<Option<RawFd>>,
 }
 
 #[derive(Default)]
@@ -79,9 +74,8 @@ struct State {
     flights: BTreeMap<u64, Flight>,
     pinging: bool,
     heard_at: Option<Instant>,
-    /// When the watchdog looks again.
+    /// The next check of the deadlines.
     watch_at: Option<Instant>,
-    cause: Option<ConnError>,
     strays: u64,
     stray_log: LogLimit,
 }
@@ -108,13 +102,13 @@ enum Kind {
 /// How far a request is, and since when nothing has moved.
 #[derive(Clone, Copy)]
 enum Stage {
-    /// Behind others; those have deadlines.
+    /// Waiting for the writer; the requests ahead of it have deadlines.
     Queued,
     Writing(Instant),
     Waiting(Instant),
 }
 
-/// What one look at the deadlines found.
+/// The result of one check of the deadlines.
 #[derive(Default)]
 struct Overdue {
     events: Vec<Event>,
@@ -132,8 +126,7 @@ impl Conn {
             resolver: dial.resolver,
             events: dial.events,
             state: RefCell::default(),
-            task: Cell::default(),
-            socket: Cell::default(),
+            task: ConnTask::new(),
         });
         monoio::spawn(run(shared.clone()));
         Conn { shared }
@@ -151,7 +144,7 @@ impl Conn {
 
     /// See [`crate::shard::event::Command::Close`].
     pub fn close(&self) {
-        self.shared.fail(ConnError::Closed);
+        self.shared.task.fail(ConnError::Closed);
     }
 
     /// Replies nobody had asked for, so far.
@@ -173,58 +166,19 @@ async fn run(shared: Rc<Shared>) {
             let conn = shared.conn;
             shared.events.push(Event::ConnUp { conn, server_version, place });
             traffic::run(&shared, stream, intake).await;
-            shared.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
+            shared.task.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
         }
         Err(cause) => cause,
     };
-    shared.bury(cause);
+    shared.report_end(cause);
 }
 
 impl Shared {
-    /// Ends the connection; the first cause counts.
-    pub(super) fn fail(&self, cause: ConnError) {
-        self.state.borrow_mut().cause.get_or_insert(cause);
-        if let Some(fd) = self.socket.get() {
-            socket::abort(fd);
-        }
-        self.wake();
-    }
-
-    /// Why the connection is ending, if it is.
-    pub(super) fn cause(&self) -> Option<ConnError> {
-        self.state.borrow().cause.clone()
-    }
-
-    pub(super) fn is_ending(&self) -> bool {
-        self.state.borrow().cause.is_some()
-    }
-
-    /// Remembers the connection's task, to be woken by [`Conn`].
-    pub(super) fn register(&self, task: &Waker) {
-        self.task.set(Some(task.clone()));
-    }
-
-    /// Names the descriptor that [`Shared::fail`] may reset; `None` before it is closed.
-    pub(super) fn own_socket(&self, fd: Option<RawFd>) {
-        self.socket.set(fd);
-    }
-
-    /// The descriptor named by [`Shared::own_socket`].
-    pub(super) fn open_socket(&self) -> Option<RawFd> {
-        self.socket.get()
-    }
-
-    fn wake(&self) {
-        if let Some(task) = self.task.take() {
-            task.wake();
-        }
-    }
-
     fn enqueue(&self, request: &Request, flight: Flight) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         let session = match &mut state.session {
-            Some(session) if state.cause.is_none() => session,
+            Some(session) if !self.task.is_ending() => session,
             _ => return self.events.extend(flight.failed(Failure::Lost)),
         };
         match session.request(request) {
@@ -232,13 +186,13 @@ impl Shared {
                 state.flights.insert(number, flight);
                 state.unsent.push_back(Frame { number, bytes });
                 drop(guard);
-                self.wake();
+                self.task.wake();
             }
             Err(error) => {
                 drop(guard);
                 let why = format!("request cannot be encoded: {error}");
                 self.events.extend(flight.failed(Failure::Malformed(why.clone())));
-                self.fail(ConnError::Protocol(why));
+                self.task.fail(ConnError::Protocol(why));
             }
         }
     }
@@ -294,7 +248,7 @@ impl Shared {
         if let Some(flight) = flight {
             self.events.extend(flight.failed(Failure::TooLarge { size }));
         }
-        self.fail(ConnError::TooLarge { size, limit });
+        self.task.fail(ConnError::TooLarge { size, limit });
         false
     }
 
@@ -325,14 +279,18 @@ impl Shared {
         }
     }
 
-    /// When the watchdog looks again.
+    /// The next check of the deadlines.
     pub(super) fn watch_at(&self) -> Instant {
         let now = Instant::now();
         self.state.borrow().watch_at.unwrap_or(now + FAR)
     }
 
-    /// Ends what is overdue and sets the next time to look.
-    pub(super) fn watch(&self, now: Instant) {
+    /// Fails the overdue requests and schedules the next check.
+    pub(super) fn handle_timeout(&self, now: Instant) {
+        if self.task.is_ending() {
+            self.state.borrow_mut().watch_at = None;
+            return;
+        }
         let overdue = self.state.borrow_mut().overdue(now, self.cluster.request_timeout);
         self.events.extend(overdue.events);
         if let Some(timeout) = overdue.ping {
@@ -340,16 +298,16 @@ impl Shared {
             self.enqueue(&Request::Ping, Flight::new(Kind::Ping, PING_LIMIT, timeout));
         }
         if let Some(cause) = overdue.cause {
-            self.fail(cause);
+            self.task.fail(cause);
         }
     }
 
-    /// Reports the end: what is outstanding first, in order, then the connection.
-    fn bury(&self, cause: ConnError) {
+    /// Fails the outstanding requests in order, then reports the end of the connection.
+    fn report_end(&self, cause: ConnError) {
         let mut state = self.state.borrow_mut();
         state.session = None;
         state.unsent = VecDeque::new();
-        state.cause.get_or_insert_with(|| cause.clone());
+        self.task.set_cause(cause.clone());
         let flights = std::mem::take(&mut state.flights);
         drop(state);
         for flight in flights.into_values() {
@@ -409,8 +367,8 @@ impl State {
         }
     }
 
-    /// What was asked before `number` and is still without a reply gets its time once more, by
-    /// itself: a connection that is busy with others must not hide a reply that never comes.
+    /// Earlier requests that are still unanswered get their timeout once more, counted from their
+    /// own bytes alone: traffic for other requests must not hide a reply that never comes.
     fn overtake(&mut self, number: u64) {
         let Some(heard) = self.heard_at else { return };
         for flight in self.flights.range_mut(..number).map(|(_, flight)| flight) {
@@ -423,10 +381,6 @@ impl State {
 
     fn overdue(&mut self, now: Instant, ping_timeout: Duration) -> Overdue {
         let mut found = Overdue::default();
-        if self.cause.is_some() {
-            self.watch_at = None;
-            return found;
-        }
         let heard = self.heard_at;
         let is_due = |flight: &Flight| flight.deadline(heard).is_some_and(|at| at <= now);
         let due: Vec<u64> =

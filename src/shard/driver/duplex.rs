@@ -1,55 +1,61 @@
-//! A connection while it is up: reader, writer and watchdog in one task.
+//! Runs an established connection: its reader, writer and watchdog share one task.
 //!
-//! A read or write in progress is never dropped, so the task ends when both have ended by
-//! themselves. Whoever changes what one of them waits for wakes the task.
+//! A read or write in flight is never dropped, so the task ends only when both have ended by
+//! themselves. Code that changes a condition they wait for must call [`ConnTask::wake`].
 
-use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 use std::time::Instant;
 
-/// Runs `reader` and `writer` to their ends; `register` learns how to wake the task.
-pub(super) async fn run(
-    register: impl Fn(&Waker),
-    reader: impl Future<Output = ()>,
-    writer: impl Future<Output = ()>,
+use monoio::io::Splitable;
+use monoio::net::TcpStream;
+use monoio::net::tcp::{TcpOwnedReadHalf, TcpOwnedWriteHalf};
+
+use super::dial::ConnTask;
+
+/// Runs `reader` and `writer` to their ends, then closes the socket.
+pub(super) async fn run<E: Clone>(
+    task: &ConnTask<E>,
+    stream: TcpStream,
+    reader: impl AsyncFnOnce(&mut TcpOwnedReadHalf),
+    writer: impl AsyncFnOnce(&mut TcpOwnedWriteHalf),
     watchdog: impl Future<Output = ()>,
 ) {
-    let (mut reader, mut writer, mut watchdog) = (pin!(reader), pin!(writer), pin!(watchdog));
-    let (read_done, write_done) = (Cell::new(false), Cell::new(false));
-    poll_fn(|cx| {
-        register(cx.waker());
-        if !read_done.get() && reader.as_mut().poll(cx).is_ready() {
-            read_done.set(true);
-        }
-        if !write_done.get() && writer.as_mut().poll(cx).is_ready() {
-            write_done.set(true);
-        }
-        if read_done.get() && write_done.get() {
-            return Poll::Ready(());
-        }
-        // It never ends; dropping it drops a timer, no I/O.
-        let _ = watchdog.as_mut().poll(cx);
-        Poll::Pending
-    })
-    .await;
+    let (mut reading, mut writing) = stream.into_split();
+    {
+        let (mut reader, mut writer) = (pin!(reader(&mut reading)), pin!(writer(&mut writing)));
+        let mut watchdog = pin!(watchdog);
+        let (mut read_done, mut write_done) = (false, false);
+        poll_fn(|cx| {
+            read_done = read_done || reader.as_mut().poll(cx).is_ready();
+            write_done = write_done || writer.as_mut().poll(cx).is_ready();
+            if read_done && write_done {
+                return Poll::Ready(());
+            }
+            // The watchdog never ends; dropping it drops a timer, no I/O.
+            watchdog.as_mut().poll(cx)
+        })
+        .await;
+    }
+    task.close(reading.reunite(writing).expect("halves of one stream"));
 }
 
-/// Calls `look` at each deadline `at` names, which may come nearer while this sleeps. Never ends.
-pub(super) async fn watch(at: impl Fn() -> Instant, look: impl Fn(Instant)) {
+/// Calls `on_timeout` at each deadline that `at` returns, which may move closer during the sleep.
+/// Never ends.
+pub(super) async fn watch(at: impl Fn() -> Instant, on_timeout: impl Fn(Instant)) {
     loop {
         let deadline = at();
         let mut sleep = pin!(monoio::time::sleep_until(deadline.into()));
         poll_fn(|cx| if at() < deadline { Poll::Ready(()) } else { sleep.as_mut().poll(cx) }).await;
         let now = Instant::now();
         if now >= at() {
-            look(now);
+            on_timeout(now);
         }
     }
 }
 
-/// Until `is_so`.
-pub(super) async fn until(is_so: impl Fn() -> bool) {
-    poll_fn(|_| if is_so() { Poll::Ready(()) } else { Poll::Pending }).await;
+/// Waits until `condition` holds.
+pub(super) async fn until(condition: impl Fn() -> bool) {
+    poll_fn(|_| if condition() { Poll::Ready(()) } else { Poll::Pending }).await;
 }

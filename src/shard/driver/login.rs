@@ -1,44 +1,36 @@
-//! From an address to a session: resolve, dial, log in, check the version (M14).
+//! Opens an Iggy session: resolves, connects, logs in and checks the server's version.
 //!
-//! One named node, or the configured addresses in order, each within `connect_timeout`. A name may
-//! stand for several socket addresses: each gets an equal part of what is left of that time, so
-//! that one that swallows everything does not hide the others. Whatever one refuses, the next one
-//! is tried; reported is the first refusal that waiting cannot cure (wrong password, untested
-//! version), else the last error.
+//! It tries one named node, or the configured addresses in order, each within `connect_timeout`.
+//! The socket addresses of one name share the remaining time equally, so that an address that drops
+//! packets does not hide the others. Every failure leads on to the next address. The reported error
+//! is the first permanent refusal (wrong password, untested version), or else the last error.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use monoio::net::TcpStream;
 
 use super::conn::Shared;
-use super::frames::{Frame, WriteBatch};
+use super::dial::Attempt;
 use super::intake::Intake;
-use super::socket;
-use super::traffic::write_some;
-use super::wake::with_alarm;
+use super::socket::{SocketOptions, Target};
+use super::traffic::write_frame;
 use crate::config::{self, ClusterPlan};
 use crate::iggy_wire::error::{eviction_is_final, eviction_words};
 use crate::iggy_wire::session::{Credentials, Delivery, Session};
 use crate::shard::event::{ConnError, Place};
 
-/// Largest login reply, body.
+/// Largest body of a login reply.
 const LOGIN_LIMIT: usize = 64 * 1024;
-/// Socket addresses tried for one configured address.
-const MAX_RESOLVED: usize = 8;
 
 /// A connection that is logged in.
 pub struct Established {
-    /// Its socket.
     pub stream: TcpStream,
-    /// What arrived behind the login reply.
+    /// Bytes that arrived after the login reply.
     pub intake: Intake,
-    /// Its session.
     pub session: Session,
-    /// The server's version.
     pub server_version: String,
-    /// Which server it is.
     pub place: Place,
 }
 
@@ -52,169 +44,90 @@ pub(super) async fn establish(shared: &Shared) -> Result<Established, ConnError>
     for address in named.into_iter().chain(configured) {
         match try_address(shared, address).await {
             Ok(established) => return Ok(established),
-            Err(_) if shared.is_ending() => break,
-            Err(error) => weigh(&mut last, error),
+            Err(_) if shared.task.is_ending() => break,
+            Err(error) => keep_error(&mut last, error),
         }
     }
-    Err(shared.cause().unwrap_or(last))
+    Err(shared.task.cause().unwrap_or(last))
 }
 
-/// Keeps the error that says most: a refusal that stays, else the newest.
-fn weigh(kept: &mut ConnError, newest: ConnError) {
+/// Keeps the more telling error: a permanent refusal, or else the newest.
+fn keep_error(kept: &mut ConnError, newest: ConnError) {
     if !matches!(kept, ConnError::Login { .. } | ConnError::UntestedServer { .. }) {
         *kept = newest;
     }
 }
 
 async fn try_address(shared: &Shared, address: &str) -> Result<Established, ConnError> {
-    let time = shared.cluster.connect_timeout;
-    let started = Instant::now();
-    let attempt = || Attempt { shared, address, expired: Default::default() };
-    let resolving = attempt();
-    let mut found = resolving.within(time, resolving.resolve()).await?;
-    found.truncate(MAX_RESOLVED);
-    let mut last = resolving.unreachable("the name has no address".into());
+    let (limit, started) = (shared.cluster.connect_timeout, Instant::now());
+    let unreachable = |why: String| ConnError::Dial { address: address.into(), why };
+    let lookup = Attempt::new(&shared.task);
+    let found = lookup.resolve(&shared.resolver, address, limit).await.map_err(|why| {
+        lookup.timeout().map_or(ConnError::Resolve { address: address.into(), why }, unreachable)
+    })?;
+    // With `SO_LINGER` 0 the kernel resets the connection when the process dies, and the server
+    // drops the requests it has not read yet. Keepalive stays off: pings detect a dead peer.
+    let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
+    let mut last = unreachable("the name has no address".into());
     for (index, to) in found.iter().enumerate() {
         let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
-        let part = time.saturating_sub(started.elapsed()) / left;
-        let dialling = attempt();
-        match dialling.within(part, dialling.reach(*to)).await {
+        let attempt = Attempt::new(&shared.task);
+        let open = async {
+            let stream = attempt.connect(&Target::Tcp(*to), &options).await;
+            let stream = stream.map_err(|error| unreachable(error.to_string()))?;
+            log_in(shared, stream, address, *to).await
+        };
+        match attempt.within(limit.saturating_sub(started.elapsed()) / left, open).await {
             Ok(established) => return Ok(established),
-            Err(error) => weigh(&mut last, error),
+            Err(error) => keep_error(&mut last, attempt.timeout().map_or(error, unreachable)),
         }
-        if shared.is_ending() {
+        if shared.task.is_ending() {
             break;
         }
     }
     Err(last)
 }
 
-struct Attempt<'a> {
-    shared: &'a Shared,
-    address: &'a str,
-    expired: std::cell::Cell<bool>,
-}
-
-impl Attempt<'_> {
-    /// Ends a step after `time`.
-    async fn within<T>(
-        &self,
-        time: Duration,
-        step: impl Future<Output = Result<T, ConnError>>,
-    ) -> Result<T, ConnError> {
-        let expire = || {
-            self.expired.set(true);
-            if let Some(fd) = self.shared.open_socket() {
-                socket::abort(fd);
-            }
-        };
-        let started = Instant::now();
-        match with_alarm(step, monoio::time::sleep(time), expire).await {
-            Err(_) if self.expired.get() => {
-                let waited = started.elapsed();
-                Err(self.unreachable(format!("no connection and login within {waited:.1?}")))
-            }
-            outcome => outcome,
-        }
-    }
-
-    fn is_given_up(&self) -> bool {
-        self.expired.get() || self.shared.is_ending()
-    }
-
-    async fn resolve(&self) -> Result<Vec<SocketAddr>, ConnError> {
-        std::future::poll_fn(|cx| {
-            self.shared.register(cx.waker());
-            std::task::Poll::Ready(())
-        })
-        .await;
-        let found = self.shared.resolver.look_up(self.address, || self.is_given_up()).await;
-        found.map_err(|why| ConnError::Resolve { address: self.address.into(), why })
-    }
-
-    async fn reach(&self, to: SocketAddr) -> Result<Established, ConnError> {
-        match self.dial(to).await {
-            Ok(stream) => self.log_in(stream, to).await,
-            Err(error) => Err(self.unreachable(error.to_string())),
-        }
-    }
-
-    async fn dial(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
-        let (stream, fd) = socket::register(socket::start_connect(to)?)?;
-        self.shared.own_socket(Some(fd));
-        match socket::finish_connect(&stream).await {
-            Ok(()) if !self.shared.is_ending() && !self.expired.get() => Ok(stream),
-            outcome => {
-                self.shared.own_socket(None);
-                socket::close(stream);
-                outcome.and(Err(std::io::ErrorKind::ConnectionAborted.into()))
-            }
-        }
-    }
-
-    async fn log_in(
-        &self,
-        mut stream: TcpStream,
-        to: SocketAddr,
-    ) -> Result<Established, ConnError> {
-        match self.exchange(&mut stream).await {
-            Ok((intake, session, server_version)) => {
-                let place =
-                    Place { address: self.address.into(), peer: to.to_string().as_str().into() };
-                Ok(Established { stream, intake, session, server_version, place })
-            }
-            Err(error) => {
-                self.shared.own_socket(None);
-                socket::close(stream);
-                Err(error)
-            }
-        }
-    }
-
-    async fn exchange(
-        &self,
-        stream: &mut TcpStream,
-    ) -> Result<(Intake, Session, String), ConnError> {
-        let lost = |error: std::io::Error| ConnError::Lost(format!("{}: {error}", self.address));
-        let protocol = |error: &dyn std::fmt::Display| {
-            ConnError::Protocol(format!("{}: {error}", self.address))
-        };
-        let mut session = session(&self.shared.cluster);
-        let bytes = session.login().map_err(|error| self.refused(error.to_string()))?;
-        let mut batch = WriteBatch::default();
-        batch.fill_from(&mut [Frame { number: 0, bytes }].into());
-        while !batch.is_empty() {
-            let (written, back) = write_some(stream, batch).await;
-            batch = back;
-            batch.advance(written.map_err(lost)?, |_| ());
-        }
-        let mut intake = Intake::default();
+async fn log_in(
+    shared: &Shared,
+    mut stream: TcpStream,
+    address: &str,
+    to: SocketAddr,
+) -> Result<Established, ConnError> {
+    let (mut intake, mut session) = (Intake::default(), session(&shared.cluster));
+    let lost = |error: std::io::Error| ConnError::Lost(format!("{address}: {error}"));
+    let protocol = |error: &dyn Display| ConnError::Protocol(format!("{address}: {error}"));
+    let refused = |why: String| ConnError::Login { address: address.into(), why };
+    let exchange = async {
+        let bytes = session.login().map_err(|error| refused(error.to_string()))?;
+        write_frame(&mut stream, bytes).await.map_err(lost)?;
         loop {
-            let header = intake.header(stream).await.map_err(lost)?;
+            let header = intake.header(&mut stream).await.map_err(lost)?;
             let incoming = session.on_header(&header).map_err(|e| protocol(&e))?;
             if incoming.body_len > LOGIN_LIMIT {
                 return Err(protocol(&format!("login reply of {} bytes", incoming.frame_len())));
             }
-            let body = intake.body(stream, incoming.body_len, |_| ()).await.map_err(lost)?;
-            let delivery = session.on_reply(&incoming, Bytes::from(body));
-            let delivery = delivery.map_err(|e| protocol(&e))?;
-            if let Some(outcome) = outcome(delivery, &self.shared.cluster, self.address) {
-                return outcome.map(|server_version| (intake, session, server_version));
+            let body = intake.body(&mut stream, incoming.body_len, |_| ()).await.map_err(lost)?;
+            let delivery = session.on_reply(&incoming, body.into()).map_err(|e| protocol(&e))?;
+            if let Some(outcome) = outcome(delivery, &shared.cluster, address) {
+                return outcome;
             }
         }
-    }
-
-    fn unreachable(&self, why: String) -> ConnError {
-        ConnError::Dial { address: self.address.into(), why }
-    }
-
-    fn refused(&self, why: String) -> ConnError {
-        ConnError::Login { address: self.address.into(), why }
+    };
+    match exchange.await {
+        Ok(server_version) => {
+            let place = Place { address: address.into(), peer: to.to_string().as_str().into() };
+            Ok(Established { stream, intake, session, server_version, place })
+        }
+        Err(error) => {
+            shared.task.close(stream);
+            Err(error)
+        }
     }
 }
 
-/// What the reply to a login means, the server's version if all is well; `None`: it is another
-/// reply.
+/// The server's version if `delivery` accepts the login, the error if it refuses it, and `None` if
+/// it answers something else.
 pub(super) fn outcome(
     delivery: Delivery,
     cluster: &ClusterPlan,
@@ -248,7 +161,7 @@ pub(super) fn outcome(
     })
 }
 
-/// A session that is yet to log in, with a client id and a first number of its own.
+/// A session that has not logged in yet, with a random client id and first request number.
 pub(super) fn session(cluster: &ClusterPlan) -> Session {
     let credentials = match &cluster.credentials {
         config::Credentials::Password { username, password } => {

@@ -1,12 +1,11 @@
 //! The monoio driver: the only code of a shard that touches the kernel.
 //!
-//! It turns every command into I/O and its end into exactly one event, and decides nothing.
-//! [`shard`] is the loop of one pinned thread, [`conn`] a connection, [`control`] the thread that
-//! owns what shards must not share: signals, discovery, creation of topics. Nothing here is
-//! shared between threads but mailboxes.
+//! It turns every command into I/O and the end of that I/O into exactly one event, and decides
+//! nothing. [`shard`] is the loop of one pinned thread. [`conn`] is a connection to Iggy and [`pg`]
+//! one to Postgres; both are built on [`dial`] and [`duplex`]. Threads share only mailboxes.
 //!
-//! A read or write in progress is never dropped: its connection is reset instead and the
-//! operation ends by itself ([`socket`]).
+//! A read or write in flight is never dropped: its connection is reset instead, and the operation
+//! ends by itself ([`socket`]).
 
 #![allow(clippy::disallowed_methods, reason = "clocks, sockets and threads live here")]
 
@@ -14,6 +13,7 @@ mod alarm;
 pub mod child;
 pub mod clock;
 pub mod conn;
+mod dial;
 mod duplex;
 pub mod files;
 pub mod frames;

@@ -1,34 +1,66 @@
-//! One TCP socket: dialled without blocking, closed with a reset, never leaked.
+//! A stream socket: connected without blocking, aborted with a reset, never leaked.
 //!
-//! A read, write or connect in progress is not dropped; it is made to fail. [`abort`] resets the
-//! connection under it, on both drivers, and the operation ends by itself. Only then is the
-//! descriptor closed, at once and on this thread.
+//! A read, write or connect in flight is not dropped; it is made to fail. [`abort`] resets the
+//! connection under it, on io_uring and on epoll, and the operation ends by itself. Only then is
+//! the descriptor closed, at once and on this thread.
+//!
+//! A unix socket is wrapped in monoio's `TcpStream` too, which only sends and receives on it.
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use monoio::net::TcpStream;
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 
-/// A socket that is connecting to `to`. `SO_LINGER` 0 is set before the connection exists: when
-/// the process dies, the kernel resets the connection, and the server forgets what it had not
-/// read yet. Keepalive stays off: pings notice a dead peer.
-pub fn start_connect(to: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
+/// The address of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    Tcp(SocketAddr),
+    /// A socket file, or a zero byte and an abstract name.
+    Unix(PathBuf),
+}
+
+/// TCP options that are set before connecting, in addition to `TCP_NODELAY`. `None` keeps the
+/// kernel's default.
+#[derive(Clone, Debug, Default)]
+pub struct SocketOptions {
+    pub linger: Option<Duration>,
+    pub keepalive: Option<TcpKeepalive>,
+    /// How long written bytes may stay unacknowledged.
+    pub user_timeout: Option<Duration>,
+    pub recv_buffer: Option<usize>,
+}
+
+/// Starts to connect; await [`finish_connect`] on the result.
+pub fn start_connect(to: &Target, options: &SocketOptions) -> io::Result<TcpStream> {
+    let (socket, address) = match to {
+        Target::Tcp(address) => (tcp_socket(*address, options)?, SockAddr::from(*address)),
+        Target::Unix(path) => {
+            (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?)
+        }
+    };
     socket.set_nonblocking(true)?;
-    socket.set_linger(Some(Duration::ZERO))?;
-    socket.set_tcp_nodelay(true)?;
-    match socket.connect(&to.into()) {
-        Ok(()) => Ok(socket),
-        Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => Ok(socket),
-        Err(error) => Err(error),
+    match socket.connect(&address) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
+        _ => TcpStream::from_std(socket.into()),
     }
 }
 
-/// Waits until the connection stands. The ring waits inside the kernel, so its sockets become
-/// blocking ones; epoll needs the opposite.
+fn tcp_socket(to: SocketAddr, options: &SocketOptions) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_tcp_nodelay(true)?;
+    options.linger.map_or(Ok(()), |time| socket.set_linger(Some(time)))?;
+    options.user_timeout.map_or(Ok(()), |time| socket.set_tcp_user_timeout(Some(time)))?;
+    options.keepalive.as_ref().map_or(Ok(()), |probes| socket.set_tcp_keepalive(probes))?;
+    options.recv_buffer.map_or(Ok(()), |bytes| socket.set_recv_buffer_size(bytes))?;
+    Ok(socket)
+}
+
+/// Waits until the connection is established. io_uring waits inside the kernel, so its sockets
+/// become blocking ones; epoll needs the opposite.
 pub async fn finish_connect(stream: &TcpStream) -> io::Result<()> {
     stream.writable(false).await?;
     // SAFETY: `stream` owns the descriptor and outlives the borrow, which ends with this call.
@@ -37,7 +69,7 @@ pub async fn finish_connect(stream: &TcpStream) -> io::Result<()> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
-    // Without this, a connect that was aborted before it stood would look like success.
+    // Without this, a connect that was aborted early would look like success.
     socket.peer_addr()?;
     socket.set_nonblocking(monoio::utils::is_legacy())
 }
@@ -59,15 +91,22 @@ pub fn abort(fd: RawFd) {
     }
 }
 
-/// Closes now, not when the ring gets to it.
+/// Closes the descriptor now; dropping the stream would leave that to the ring.
 pub fn close(stream: TcpStream) {
     let fd = stream.into_raw_fd();
     // SAFETY: `into_raw_fd` gave up ownership of an open descriptor.
     drop(unsafe { OwnedFd::from_raw_fd(fd) });
 }
 
-/// The runtime's stream around a connecting socket.
-pub fn register(socket: Socket) -> io::Result<(TcpStream, RawFd)> {
-    let fd = socket.as_raw_fd();
-    Ok((TcpStream::from_std(socket.into())?, fd))
+/// Shuts down both directions after the bytes already written. An operation in flight ends.
+pub fn hang_up(fd: RawFd) {
+    // SAFETY: no pointers; the caller owns the descriptor.
+    unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
+}
+
+/// Writes as much as fits without waiting: for a final message, when no other write is in flight.
+pub fn send_now(fd: RawFd, bytes: &[u8]) {
+    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+    // SAFETY: `bytes` is valid for its length through the call; the caller owns the descriptor.
+    unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), flags) };
 }

@@ -1,55 +1,50 @@
-//! What a connection does while it is up ([`duplex`]).
+//! The reader and the writer of an established Iggy connection ([`duplex`]).
 //!
-//! The reader takes a header, compares the announced length with what the request reserved, and
-//! reads the body into one buffer of exactly that size ([`Intake`]); a body nobody waits for is
-//! thrown away in small pieces.
+//! The reader takes a header, compares the announced length with the request's reply limit, and
+//! reads the body into one buffer of exactly that size ([`Intake`]). The body of an unexpected
+//! reply is discarded in small pieces.
 
 use std::io;
 use std::time::Instant;
 
 use bytes::Bytes;
-use monoio::io::{AsyncReadRent, AsyncWriteRent, Splitable};
+use monoio::io::{AsyncReadRent, AsyncWriteRent};
 use monoio::net::TcpStream;
 
 use super::conn::Shared;
 use super::duplex;
-use super::frames::WriteBatch;
+use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
-use super::socket;
 use crate::iggy_wire::frame::HeaderBytes;
-use crate::iggy_wire::session::{Delivery, Incoming};
+use crate::iggy_wire::session::{Delivery, Incoming, Outgoing};
 use crate::shard::event::{ConnError, Failure};
 
 /// Runs the connection to its end and closes the socket.
 pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake) {
-    let (mut reading, mut writing) = stream.into_split();
     duplex::run(
-        |task| shared.register(task),
-        read_all(shared, &mut reading, intake),
-        write_all(shared, &mut writing),
-        duplex::watch(|| shared.watch_at(), |now| shared.watch(now)),
+        &shared.task,
+        stream,
+        async |reading| read_all(shared, reading, intake).await,
+        async |writing| write_all(shared, writing).await,
+        duplex::watch(|| shared.watch_at(), |now| shared.handle_timeout(now)),
     )
     .await;
-    shared.own_socket(None);
-    if let Ok(stream) = reading.reunite(writing) {
-        socket::close(stream);
-    }
 }
 
 async fn read_all(shared: &Shared, stream: &mut impl AsyncReadRent, mut intake: Intake) {
     let lost = |error: io::Error| ConnError::Lost(error.to_string());
-    while !shared.is_ending() {
+    while !shared.task.is_ending() {
         let outcome = match intake.header(stream).await {
             Ok(header) => read_one(shared, stream, &mut intake, &header).await,
             Err(error) => Err(lost(error)),
         };
         if let Err(cause) = outcome {
-            shared.fail(cause);
+            shared.task.fail(cause);
         }
     }
 }
 
-/// One frame behind its header. An error is the end of the connection.
+/// Reads the body that follows `header`. An error ends the connection.
 async fn read_one(
     shared: &Shared,
     stream: &mut impl AsyncReadRent,
@@ -100,11 +95,11 @@ fn deliver(shared: &Shared, incoming: &Incoming, body: Bytes) -> Result<(), Conn
 
 async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
     let mut batch = WriteBatch::default();
-    while !shared.is_ending() {
+    while !shared.task.is_ending() {
         shared.take_unsent(|queue| batch.fill_from(queue));
         if batch.is_empty() {
             batch = WriteBatch::default();
-            duplex::until(|| shared.has_unsent() || shared.is_ending()).await;
+            duplex::until(|| shared.has_unsent() || shared.task.is_ending()).await;
             continue;
         }
         shared.writing(batch.numbers(), Instant::now());
@@ -113,13 +108,25 @@ async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
         let now = Instant::now();
         match written {
             Ok(bytes) => batch.advance(bytes, |number| shared.written(number, now)),
-            Err(error) => shared.fail(ConnError::Lost(error.to_string())),
+            Err(error) => shared.task.fail(ConnError::Lost(error.to_string())),
         }
     }
 }
 
-/// One write of what is left of `batch`; never zero bytes.
-pub(crate) async fn write_some(
+/// Writes one whole frame.
+pub(crate) async fn write_frame(stream: &mut TcpStream, bytes: Outgoing) -> io::Result<()> {
+    let mut batch = WriteBatch::default();
+    batch.fill_from(&mut [Frame { number: 0, bytes }].into());
+    while !batch.is_empty() {
+        let (written, back) = write_some(stream, batch).await;
+        batch = back;
+        batch.advance(written?, |_| ());
+    }
+    Ok(())
+}
+
+/// One write of the remainder of `batch`; never zero bytes.
+async fn write_some(
     stream: &mut impl AsyncWriteRent,
     mut batch: WriteBatch,
 ) -> (io::Result<usize>, WriteBatch) {

@@ -1,27 +1,25 @@
-//! One connection slot: what it is asked, what it reads and writes, and its end.
+//! A connection to Postgres: its queries, its replication stream and its end.
 //!
-//! A copy is read against grants: [`PgCommand::Read`] yields one chunk, and without it nothing is
-//! read. Otherwise a read is always pending, so that the end is noticed. Writes never wait for
-//! reads. The end is the same as everywhere in the driver: the socket is made to fail, reader and
-//! writer end by themselves, the descriptor is closed, and [`PgEvent::Down`] comes last.
+//! During COPY the socket is read only against grants: each [`PgCommand::Read`] yields one chunk.
+//! At other times a read is always pending, so that a closed connection is noticed. Writes never
+//! wait for reads. When the connection ends, [`PgEvent::Down`] is its last event.
 
 use std::cell::{Cell, RefCell};
-use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::intake::{Front, Intake};
 use super::tls::Session;
-use super::{login, traffic, transport};
+use super::{login, traffic};
 use crate::config::PostgresPlan;
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, MOST_NOTICES, QueryEnd, encode_query};
 use crate::pg_wire::{Notice, ServerError, replication};
+use crate::shard::driver::dial::ConnTask;
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::driver::socket;
@@ -59,13 +57,12 @@ pub(super) struct Shared {
     pub(super) resolver: Rc<Resolver>,
     /// Present once TLS is agreed.
     pub(super) tls: RefCell<Option<Session>>,
-    /// Of the last grant.
-    pub(super) patience: Cell<Duration>,
+    /// How long rows may wait to be read, from the last grant.
+    pub(super) linger: Cell<Duration>,
+    pub(super) task: ConnTask<PgConnError>,
     conn: PgConnId,
     events: Rc<EventQueue>,
     state: RefCell<State>,
-    task: RefCell<Option<Waker>>,
-    socket: Cell<Option<RawFd>>,
 }
 
 /// What the messages of the server mean now.
@@ -78,9 +75,8 @@ enum Phase {
     Asking,
     /// Data, against grants.
     Copying,
-    /// The server's copy is over; what ends its query follows. A server that was in the middle
-    /// of a transaction sends the rest of it all the same: nobody wants it, and whoever resumes
-    /// gets it again.
+    /// The server has ended COPY, and the end of its query follows. A server in the middle of a
+    /// transaction still sends the rest of it, which is dropped: the next stream repeats it.
     CopyOver,
 }
 
@@ -97,17 +93,16 @@ struct State {
     /// Queries without an answer; the one that copies is among them.
     unanswered: usize,
     collector: Collector,
-    /// Remarks since the last other event; further ones than [`MOST_NOTICES`] are left out.
+    /// Notices since the last other event; those beyond [`MOST_NOTICES`] are dropped.
     notices: usize,
     grant: Option<Grant>,
     unsent: Vec<u8>,
     is_writing: bool,
     /// Our side of the copy is over.
-    said_copy_done: bool,
+    sent_copy_done: bool,
     silence: Option<Duration>,
     /// Since when a granted read has brought nothing.
     waiting_since: Option<Instant>,
-    cause: Option<PgConnError>,
 }
 
 /// What has to happen before the next message can be looked at.
@@ -126,12 +121,11 @@ impl PgConn {
             replication: dial.replication,
             resolver: dial.resolver,
             tls: RefCell::default(),
-            patience: Cell::default(),
+            linger: Cell::default(),
             conn: dial.conn,
             events: dial.events,
             state: RefCell::default(),
-            task: RefCell::default(),
-            socket: Cell::default(),
+            task: ConnTask::new(),
         });
         monoio::spawn(run(shared.clone()));
         PgConn { shared }
@@ -143,7 +137,7 @@ impl PgConn {
             PgCommand::Connect { .. } => {}
             PgCommand::Query(sql) => self.query(&sql),
             PgCommand::Read { most, largest, patience } => {
-                self.shared.patience.set(patience);
+                self.shared.linger.set(patience);
                 self.read(most, largest);
             }
             PgCommand::Skip => self.grant(Grant::Skip),
@@ -173,20 +167,20 @@ impl PgConn {
 
     fn grant(&self, grant: Grant) {
         self.shared.state.borrow_mut().grant = Some(grant);
-        self.shared.wake();
+        self.shared.task.wake();
     }
 
     /// See [`PgCommand::Write`].
     pub fn write(&self, bytes: &[u8]) {
         let ends = Messages::new(bytes).any(|(tag, _)| tag == b'c');
-        self.shared.state.borrow_mut().said_copy_done |= ends;
+        self.shared.state.borrow_mut().sent_copy_done |= ends;
         self.shared.enqueue(bytes);
     }
 
     /// See [`PgCommand::Watch`].
     pub fn watch(&self, silence: Option<Duration>) {
         self.shared.state.borrow_mut().silence = silence;
-        self.shared.wake();
+        self.shared.task.wake();
     }
 
     /// See [`PgCommand::Close`].
@@ -201,52 +195,21 @@ async fn run(shared: Rc<Shared>) {
             shared.state.borrow_mut().phase = Phase::Asking;
             shared.push(PgEvent::Up(Box::new(info)));
             traffic::run(&shared, stream, intake, Coalescer::new(loopback_tcp)).await;
-            shared.cause().unwrap_or_else(|| PgConnError::Lost("ended without a cause".into()))
+            shared.task.cause().unwrap_or_else(|| PgConnError::Lost("ended without a cause".into()))
         }
         Err(cause) => cause,
     };
-    shared.state.borrow_mut().cause.get_or_insert_with(|| cause.clone());
+    shared.task.set_cause(cause.clone());
     shared.push(PgEvent::Down(cause));
 }
 
 impl Shared {
     /// Ends the connection; the first cause counts.
     pub(super) fn fail(&self, cause: PgConnError) {
-        // Once it is ending the socket fails anyway, and last words may be on their way.
-        if self.is_ending() {
-            return;
+        // A second reset could drop the Terminate message that `close` has just sent.
+        if !self.task.is_ending() {
+            self.task.fail(cause);
         }
-        self.state.borrow_mut().cause = Some(cause);
-        if let Some(fd) = self.socket.get() {
-            socket::abort(fd);
-        }
-        self.wake();
-    }
-
-    /// Why the connection is ending, if it is.
-    pub(super) fn cause(&self) -> Option<PgConnError> {
-        self.state.borrow().cause.clone()
-    }
-
-    pub(super) fn is_ending(&self) -> bool {
-        self.state.borrow().cause.is_some()
-    }
-
-    /// Remembers the connection's task, to be woken by [`PgConn`].
-    pub(super) fn register(&self, task: &Waker) {
-        let mut known = self.task.borrow_mut();
-        if !known.as_ref().is_some_and(|known| known.will_wake(task)) {
-            *known = Some(task.clone());
-        }
-    }
-
-    /// Names the descriptor that [`Shared::fail`] may reset; `None` before it is closed.
-    pub(super) fn own_socket(&self, fd: Option<RawFd>) {
-        self.socket.set(fd);
-    }
-
-    pub(super) fn open_socket(&self) -> Option<RawFd> {
-        self.socket.get()
     }
 
     /// Bytes for the socket, encrypted where they must be; empty when there are none.
@@ -286,24 +249,21 @@ impl Shared {
         self.state.borrow_mut().waiting_since = now;
     }
 
-    /// When the watchdog looks again.
+    /// The next check for silence.
     pub(super) fn watch_at(&self) -> Instant {
-        self.state.borrow().overdue_at().unwrap_or_else(|| Instant::now() + FAR)
+        self.overdue_at().unwrap_or_else(|| Instant::now() + FAR)
     }
 
     /// Ends a connection that is silent for too long.
-    pub(super) fn look(&self, now: Instant) {
-        let state = self.state.borrow();
-        let Some(silence) = state.silence else { return };
-        let is_overdue = state.overdue_at().is_some_and(|at| at <= now);
-        drop(state);
-        if is_overdue {
+    pub(super) fn handle_timeout(&self, now: Instant) {
+        let Some(silence) = self.state.borrow().silence else { return };
+        if self.overdue_at().is_some_and(|at| at <= now) {
             self.fail(PgConnError::Silent(silence));
         }
     }
 
-    /// Deals with every message in `intake` that may be dealt with.
-    pub(super) fn digest(&self, intake: &mut Intake) -> Result<Wants, PgConnError> {
+    /// Processes the buffered messages, as far as grants allow.
+    pub(super) fn handle_input(&self, intake: &mut Intake) -> Result<Wants, PgConnError> {
         loop {
             let (phase, grant) = {
                 let state = self.state.borrow();
@@ -370,13 +330,13 @@ impl Shared {
         end.map_or(Ok(()), |end| self.ended(end))
     }
 
-    /// The server's side of the copy is over: by CopyDone, which wants ours, or by an error, and
-    /// then it skips what we send.
+    /// The server has ended COPY: by CopyDone, which we must answer, or by an error, after which it
+    /// ignores what we send.
     fn copy_over(&self, wants_ours: bool) {
         let mut state = self.state.borrow_mut();
         state.phase = Phase::CopyOver;
         state.grant = None;
-        let must_answer = wants_ours && !state.said_copy_done;
+        let must_answer = wants_ours && !state.sent_copy_done;
         drop(state);
         if must_answer {
             self.enqueue(&replication::copy_done());
@@ -390,7 +350,7 @@ impl Shared {
         }
         if end == QueryEnd::CopyBoth {
             state.phase = Phase::Copying;
-            state.said_copy_done = false;
+            state.sent_copy_done = false;
             drop(state);
             self.push(PgEvent::CopyStarted);
             return Ok(());
@@ -410,28 +370,28 @@ impl Shared {
     }
 
     fn close(&self) {
-        let mut state = self.state.borrow_mut();
-        if state.cause.is_some() {
+        if self.task.is_ending() {
             return;
         }
-        state.cause = Some(PgConnError::Closed);
-        let may_speak = state.phase != Phase::Starting && !state.is_writing;
+        self.task.set_cause(PgConnError::Closed);
+        let mut state = self.state.borrow_mut();
+        let can_write = state.phase != Phase::Starting && !state.is_writing;
         state.unsent.extend_from_slice(&replication::terminate());
         drop(state);
-        if let Some(fd) = self.socket.get() {
-            if may_speak {
+        if let Some(fd) = self.task.fd() {
+            if can_write {
                 if let Some(tls) = &mut *self.tls.borrow_mut() {
-                    // After the last words, which are encrypted first.
+                    // The close notification follows the Terminate message.
                     tls.send(&std::mem::take(&mut self.state.borrow_mut().unsent));
                     tls.send_close();
                 }
-                transport::send_now(fd, &self.take_output());
-                transport::hang_up(fd);
+                socket::send_now(fd, &self.take_output());
+                socket::hang_up(fd);
             } else {
                 socket::abort(fd);
             }
         }
-        self.wake();
+        self.task.wake();
     }
 
     fn enqueue(&self, bytes: &[u8]) {
@@ -442,26 +402,19 @@ impl Shared {
         if is_stuck {
             self.fail(PgConnError::Lost("the server does not read what it is sent".into()));
         }
-        self.wake();
+        self.task.wake();
     }
 
     fn push(&self, event: PgEvent) {
         self.events.push(Event::Pg { conn: self.conn, event });
     }
 
-    pub(super) fn wake(&self) {
-        if let Some(task) = &*self.task.borrow() {
-            task.wake_by_ref();
-        }
-    }
-}
-
-impl State {
-    /// When the silence of the server counts as its death.
+    /// When the server's silence during COPY counts as a lost connection.
     fn overdue_at(&self) -> Option<Instant> {
-        if self.phase != Phase::Copying || self.cause.is_some() {
+        let state = self.state.borrow();
+        if state.phase != Phase::Copying || self.task.is_ending() {
             return None;
         }
-        Some(self.waiting_since? + self.silence?)
+        Some(state.waiting_since? + state.silence?)
     }
 }

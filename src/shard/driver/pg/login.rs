@@ -1,47 +1,39 @@
-//! From a configured server to a session: resolve, dial, TLS, log in.
+//! Opens a Postgres session: resolves, connects, negotiates TLS and logs in.
 //!
-//! Hosts are tried in order and each of their addresses within `connect_timeout`. What trying
-//! elsewhere cannot cure (a wrong password, an untrusted certificate) ends the search; otherwise
-//! the last error is reported. The exchange itself is decided by [`Startup`], which also asks for
-//! a second connection where `sslmode` allows the other way.
+//! Hosts are tried in order, each of their addresses within `connect_timeout`. An error that
+//! another host cannot cure (a wrong password, an untrusted certificate) ends the search; otherwise
+//! the last error is reported. [`Startup`] decides the exchange itself, and asks for a second
+//! connection where `sslmode` allows a retry with or without TLS.
 
-use std::cell::Cell;
-use std::future::poll_fn;
-use std::io;
-use std::task::Poll;
-use std::time::Instant;
+use std::os::fd::AsRawFd;
 
 use monoio::io::AsyncWriteRentExt;
 use monoio::net::TcpStream;
 
 use super::conn::Shared;
 use super::intake::{Front, Intake};
-use super::settings::{self, Place};
+use super::settings;
 use super::tls::{self, TlsError};
 use super::traffic::{ReadError, Source};
-use super::transport::{self, Target};
+use super::transport;
 use crate::config::PostgresHost;
 use crate::pg_wire::startup::{ServerInfo, Startup, StartupError, Step};
-use crate::shard::driver::socket;
-use crate::shard::driver::wake::with_alarm;
+use crate::shard::driver::dial::Attempt;
+use crate::shard::driver::socket::{self, Target};
 use crate::shard::event::{PgConnError, TlsFault};
 
 /// Largest message before the session is ready.
 const LARGEST: u32 = 64 * 1024;
-/// Socket addresses tried for one configured host.
-const MAX_RESOLVED: usize = 8;
-/// The request for TLS is the only first word of this size.
+/// Size of SSLRequest; no other start-up message has this size.
 const TLS_REQUEST: usize = 8;
 
 /// A connection that is logged in.
 pub(super) struct Established {
-    /// Its socket.
     pub(super) stream: TcpStream,
-    /// What arrived behind the login.
+    /// Bytes that arrived after the login.
     pub(super) intake: Intake,
-    /// Who is at the other end.
     pub(super) info: ServerInfo,
-    /// See [`Target::is_loopback_tcp`].
+    /// The server is on this host and reached over TCP.
     pub(super) loopback_tcp: bool,
 }
 
@@ -51,121 +43,76 @@ pub(super) async fn establish(shared: &Shared) -> Result<Established, PgConnErro
     for index in 0..shared.plan.hosts.len() {
         match try_host(shared, index).await {
             Ok(established) => return Ok(established),
-            Err(_) if shared.is_ending() => break,
+            Err(_) if shared.task.is_ending() => break,
             Err(error) if error.is_final() => return Err(error),
             Err(error) => last = error,
         }
     }
-    Err(shared.cause().unwrap_or(last))
+    Err(shared.task.cause().unwrap_or(last))
 }
 
 async fn try_host(shared: &Shared, index: usize) -> Result<Established, PgConnError> {
     let host = &shared.plan.hosts[index];
-    let address = host.to_string();
     let mut last = None;
     for target in targets(shared, host).await? {
-        match try_target(shared, index, &target).await {
+        let login = Login { shared, host, attempt: Attempt::new(&shared.task) };
+        let startup = Startup::new(settings::startup(&shared.plan, shared.replication, index));
+        let run = login.attempt.within(shared.plan.connect_timeout, login.run(&target, startup));
+        let error = match run.await {
             Ok(established) => return Ok(established),
-            Err(error) if error.is_final() || shared.is_ending() => return Err(error),
-            Err(error) => last = Some(error),
+            Err(error) => login.attempt.timeout().map_or(error, |why| login.unreachable(why)),
+        };
+        if error.is_final() || shared.task.is_ending() {
+            return Err(error);
         }
+        last = Some(error);
     }
     let why = "the name has no address".into();
-    Err(last.unwrap_or(PgConnError::Dial { address, why }))
+    Err(last.unwrap_or(PgConnError::Dial { address: host.to_string(), why }))
 }
 
 async fn targets(shared: &Shared, host: &PostgresHost) -> Result<Vec<Target>, PgConnError> {
-    let name = match settings::place(host) {
-        Place::Target(target) => return Ok(vec![target]),
-        Place::Name(name) => name,
-    };
-    let expired = Cell::new(false);
-    let look_up = async {
-        register(shared).await;
-        shared.resolver.look_up(&name, || expired.get() || shared.is_ending()).await
-    };
-    let timeout = monoio::time::sleep(shared.plan.connect_timeout);
-    let found = with_alarm(look_up, timeout, || expired.set(true)).await;
-    let found = found.map_err(|why| PgConnError::Resolve { address: name, why })?;
-    Ok(found.into_iter().take(MAX_RESOLVED).map(Target::Tcp).collect())
-}
-
-async fn try_target(
-    shared: &Shared,
-    index: usize,
-    target: &Target,
-) -> Result<Established, PgConnError> {
-    let host = &shared.plan.hosts[index];
-    let attempt = Attempt { shared, host, target, expired: Cell::default() };
-    let expire = || {
-        attempt.expired.set(true);
-        if let Some(fd) = shared.open_socket() {
-            socket::abort(fd);
-        }
-    };
-    let startup = Startup::new(settings::startup(&shared.plan, shared.replication, index));
-    let started = Instant::now();
-    let timeout = monoio::time::sleep(shared.plan.connect_timeout);
-    match with_alarm(attempt.run(startup), timeout, expire).await {
-        Err(_) if attempt.expired.get() => {
-            let why = format!("no connection and login within {:.1?}", started.elapsed());
-            Err(PgConnError::Dial { address: host.to_string(), why })
-        }
-        outcome => outcome,
+    if let PostgresHost::Unix { directory, port } = host {
+        return Ok(vec![transport::in_directory(directory, *port)]);
     }
+    let (address, lookup) = (host.to_string(), Attempt::new(&shared.task));
+    let found = lookup.resolve(&shared.resolver, &address, shared.plan.connect_timeout).await;
+    let found = found.map_err(|why| PgConnError::Resolve { address, why })?;
+    Ok(found.into_iter().map(Target::Tcp).collect())
 }
 
 /// How one exchange ended.
 enum Outcome {
     Ready(Intake, ServerInfo),
-    OtherWay,
+    Reconnect,
 }
 
-struct Attempt<'a> {
+/// The login at one socket address.
+struct Login<'a> {
     shared: &'a Shared,
     host: &'a PostgresHost,
-    target: &'a Target,
-    expired: Cell<bool>,
+    attempt: Attempt<'a, PgConnError>,
 }
 
-impl Attempt<'_> {
-    async fn run(&self, mut startup: Startup) -> Result<Established, PgConnError> {
+impl Login<'_> {
+    async fn run(&self, to: &Target, mut startup: Startup) -> Result<Established, PgConnError> {
+        let Login { shared, attempt, .. } = self;
+        let loopback_tcp = matches!(to, Target::Tcp(address) if address.ip().is_loopback());
+        let options = settings::socket(&shared.plan, shared.replication && loopback_tcp);
         loop {
-            register(self.shared).await;
-            let mut stream = self.dial().await.map_err(|error| PgConnError::Dial {
-                address: self.address(),
-                why: error.to_string(),
-            })?;
+            let stream = attempt.connect(to, &options).await;
+            let mut stream = stream.map_err(|error| self.unreachable(error.to_string()))?;
+            if shared.replication && !loopback_tcp {
+                // Only an optimization, so an error is ignored.
+                let _ = transport::bound_window(stream.as_raw_fd());
+            }
             let outcome = self.exchange(&mut stream, &mut startup).await;
             if let Ok(Outcome::Ready(intake, info)) = outcome {
-                let loopback_tcp = self.target.is_loopback_tcp();
                 return Ok(Established { stream, intake, info, loopback_tcp });
             }
-            self.shared.own_socket(None);
-            self.shared.tls.replace(None);
-            socket::close(stream);
+            shared.tls.replace(None);
+            shared.task.close(stream);
             outcome?;
-        }
-    }
-
-    async fn dial(&self) -> io::Result<TcpStream> {
-        let patience = settings::patience(&self.shared.plan);
-        let (stream, fd) =
-            transport::start_connect(self.target, &patience, self.shared.replication)?;
-        self.shared.own_socket(Some(fd));
-        match socket::finish_connect(&stream).await {
-            Ok(()) if !self.shared.is_ending() && !self.expired.get() => {
-                if self.shared.replication && !self.target.is_loopback_tcp() {
-                    // It only makes reading cheaper: what the kernel refuses is done without.
-                    let _ = transport::bound_window(fd);
-                }
-                Ok(stream)
-            }
-            outcome => {
-                self.shared.own_socket(None);
-                socket::close(stream);
-                outcome.and(Err(io::ErrorKind::ConnectionAborted.into()))
-            }
         }
     }
 
@@ -188,7 +135,7 @@ impl Attempt<'_> {
                 }
                 Step::Continue => self.message(&mut source, startup).await?,
                 Step::StartTls => self.handshake(&mut source, startup).await?,
-                Step::Reconnect { .. } => return Ok(Outcome::OtherWay),
+                Step::Reconnect { .. } => return Ok(Outcome::Reconnect),
                 Step::Ready(info) => {
                     let address = self.address();
                     if let Some(why) = settings::unsuitable(&self.shared.plan, &info) {
@@ -218,16 +165,16 @@ impl Attempt<'_> {
         source: &mut Source<'_, TcpStream>,
         startup: &mut Startup,
     ) -> Result<Step, PgConnError> {
-        let wish = settings::tls(&self.shared.plan, self.host);
-        let session = tls::Session::begin(&wish).map_err(|error| self.tls_failed(error))?;
+        let options = settings::tls(&self.shared.plan, self.host);
+        let session = tls::Session::begin(&options).map_err(|error| self.tls_failed(error))?;
         self.shared.tls.replace(Some(session));
-        match self.shake_hands(source, wish.direct).await {
+        match self.shake_hands(source, options.direct).await {
             Ok(binding) => Ok(startup.tls_ready(binding)),
             Err(ReadError::Lost(why)) => Err(self.lost(&why)),
             Err(ReadError::Tls(error)) => {
-                // The server's log then says why, too.
-                if let Some(fd) = self.shared.open_socket() {
-                    transport::send_now(fd, &self.shared.take_output());
+                // Sends the TLS alert, so that the server's log names the cause too.
+                if let Some(fd) = self.shared.task.fd() {
+                    socket::send_now(fd, &self.shared.take_output());
                 }
                 match startup.tls_failed(&error.why) {
                     Ok(step) => Ok(step),
@@ -305,6 +252,10 @@ impl Attempt<'_> {
         self.host.to_string()
     }
 
+    fn unreachable(&self, why: String) -> PgConnError {
+        PgConnError::Dial { address: self.address(), why }
+    }
+
     fn refused(&self, error: StartupError) -> PgConnError {
         let address = self.address();
         match error {
@@ -327,13 +278,4 @@ impl Attempt<'_> {
     fn protocol(&self, seen: &dyn std::fmt::Display) -> PgConnError {
         PgConnError::Protocol(format!("{}: {seen}", self.host))
     }
-}
-
-/// The connection's task is the one that runs now.
-async fn register(shared: &Shared) {
-    poll_fn(|cx| {
-        shared.register(cx.waker());
-        Poll::Ready(())
-    })
-    .await;
 }

@@ -1,14 +1,13 @@
 //! Connections to Postgres servers.
 //!
-//! Like every connection of the driver, one is a single task: [`login`] dials and logs in,
-//! [`traffic`] reads, writes and watches, and the rest of the thread only changes its state in
-//! [`conn`] and wakes it. While a copy runs the socket is read against grants alone: a destination
-//! that stalls makes the server wait and costs no memory. Status updates go out regardless.
+//! Each connection is one task: [`login`] connects and logs in, [`traffic`] reads and writes, and
+//! the rest of the thread only changes its state in [`conn`] and wakes it. During COPY the socket
+//! is read only against grants, so a stalled destination makes the server wait and costs no memory.
+//! Status updates are sent regardless.
 //!
-//! * [`transport`] TCP and unix sockets, [`tls`] sessions over them, [`certificate`] the one name
-//!   that the TLS library does not look at, [`settings`] what a plan means for each
-//! * [`intake`] bytes cut into messages without a copy
-//! * [`link`] question and answer for threads that only ask
+//! * [`settings`], [`transport`], [`tls`] and [`certificate`]: socket and TLS setup as in libpq
+//! * [`intake`]: splits received bytes into messages without copying
+//! * [`link`]: a query interface for the control thread and the command line
 
 mod certificate;
 pub mod conn;

@@ -1,13 +1,16 @@
-//! What a plan means for the parts of a connection, by libpq's rules.
+//! Derives the login, TLS and socket settings of a connection from its plan, by libpq's rules.
 
 use std::time::Duration;
 
+use socket2::TcpKeepalive;
+
 use super::tls::{Check, Roots, TlsOptions};
-use super::transport::{KeepAlive, Patience, Target};
 use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
+use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::pg_wire::startup::{ChannelBinding, ServerInfo, SslWish, StartupConfig};
 use crate::secret::Secret;
+use crate::shard::driver::socket::SocketOptions;
 
 /// Without `keepalives_idle`: with the kernel's two hours a dead server would go unnoticed for as
 /// long.
@@ -17,26 +20,7 @@ const KEEPALIVE_COUNT: u32 = 3;
 /// Without `tcp_user_timeout`.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where a host is.
-pub enum Place {
-    /// Known.
-    Target(Target),
-    /// To be resolved, `name:port`.
-    Name(String),
-}
-
-/// Where it is.
-pub fn place(host: &PostgresHost) -> Place {
-    match host {
-        PostgresHost::Tcp { .. } => Place::Name(host.to_string()),
-        PostgresHost::Unix { directory, port } => {
-            Place::Target(Target::in_directory(directory, *port))
-        }
-    }
-}
-
-/// For the login to this one of the plan's hosts. There is no TLS over a unix socket, and none is
-/// needed.
+/// Login settings for one of the plan's hosts. A unix socket has no TLS and needs none.
 pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupConfig {
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
@@ -63,7 +47,7 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupCo
     }
 }
 
-/// For the TLS session: a root certificate makes every mode check the chain.
+/// TLS settings. A root certificate makes every mode check the chain.
 pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> TlsOptions<'a> {
     let check = match plan.ssl_mode {
         SslMode::VerifyFull => Check::ChainAndName,
@@ -87,20 +71,23 @@ pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> TlsOptions<'a>
     }
 }
 
-/// For the kernel.
-pub fn patience(plan: &PostgresPlan) -> Patience {
+/// Socket options. `paced`: a replication stream from this host, which is read with pauses.
+pub fn socket(plan: &PostgresPlan, paced: bool) -> SocketOptions {
     let user_timeout = plan.tcp_user_timeout.unwrap_or(USER_TIMEOUT);
-    Patience {
-        keepalive: plan.keepalives.then(|| KeepAlive {
-            idle: plan.keepalives_idle.unwrap_or(KEEPALIVE_IDLE),
-            interval: plan.keepalives_interval.unwrap_or(KEEPALIVE_INTERVAL),
-            count: plan.keepalives_count.unwrap_or(KEEPALIVE_COUNT),
-        }),
+    let probes = TcpKeepalive::new()
+        .with_time(plan.keepalives_idle.unwrap_or(KEEPALIVE_IDLE))
+        .with_interval(plan.keepalives_interval.unwrap_or(KEEPALIVE_INTERVAL))
+        .with_retries(plan.keepalives_count.unwrap_or(KEEPALIVE_COUNT));
+    SocketOptions {
+        // Nothing that is written to the database does harm when it arrives late.
+        linger: None,
+        keepalive: plan.keepalives.then_some(probes),
         user_timeout: (!user_timeout.is_zero()).then_some(user_timeout),
+        recv_buffer: paced.then_some(HOST_BUFFER),
     }
 }
 
-/// Why this server will not do, if it will not.
+/// Why the server does not satisfy `target_session_attrs`, if it does not.
 pub fn unsuitable(plan: &PostgresPlan, server: &ServerInfo) -> Option<&'static str> {
     match plan.target {
         TargetSession::Primary if server.is_standby() == Some(true) => {

@@ -1,37 +1,32 @@
-//! What a connection does while it is up ([`duplex`]).
+//! The reader and the writer of an established Postgres connection ([`duplex`]).
 //!
-//! Between reads of a copy there may be a
-//! pause that lets small packets gather ([`Coalescer`]); it begins when a chunk is handed on, so
-//! it overlaps with the work on that chunk.
+//! During COPY the reader may pause between reads so that small packets accumulate ([`Coalescer`]).
+//! The pause begins when a chunk is handed on, so it overlaps with the work on that chunk.
 
 use std::cell::RefCell;
 use std::time::Instant;
 
 use monoio::buf::SliceMut;
-use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt, Splitable};
+use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
 
 use super::conn::{Shared, Wants};
 use super::intake::{BUFFER, Intake};
 use super::tls::{Session, TlsError};
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
-use crate::shard::driver::{duplex, socket};
+use crate::shard::driver::duplex;
 use crate::shard::event::PgConnError;
 
 /// Runs the connection to its end and closes the socket.
 pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake, coalescer: Coalescer) {
-    let (mut reading, mut writing) = stream.into_split();
     duplex::run(
-        |task| shared.register(task),
-        read_all(shared, &mut reading, intake, coalescer),
-        write_all(shared, &mut writing),
-        duplex::watch(|| shared.watch_at(), |now| shared.look(now)),
+        &shared.task,
+        stream,
+        async |reading| read_all(shared, reading, intake, coalescer).await,
+        async |writing| write_all(shared, writing).await,
+        duplex::watch(|| shared.watch_at(), |now| shared.handle_timeout(now)),
     )
     .await;
-    shared.own_socket(None);
-    if let Ok(stream) = reading.reunite(writing) {
-        socket::close(stream);
-    }
 }
 
 /// Why a read brought nothing.
@@ -104,10 +99,10 @@ async fn read_all(
     let mut source = Source::new(stream, intake);
     let mut pause_until: Option<Instant> = None;
     let begun = Instant::now();
-    while !shared.is_ending() {
-        let outcome = match shared.digest(&mut source.intake) {
+    while !shared.task.is_ending() {
+        let outcome = match shared.handle_input(&mut source.intake) {
             Ok(Wants::Grant) => {
-                duplex::until(|| shared.has_grant() || shared.is_ending()).await;
+                duplex::until(|| shared.has_grant() || shared.task.is_ending()).await;
                 Ok(0)
             }
             Ok(Wants::Bytes(need)) => {
@@ -124,7 +119,7 @@ async fn read_all(
                 if let (Ok(bytes), true) = (&outcome, shared.is_copying()) {
                     let now = Instant::now();
                     let filled = source.intake.is_filled();
-                    coalescer.set_patience(shared.patience.get());
+                    coalescer.set_patience(shared.linger.get());
                     let pause = coalescer.after_read(now - begun, *bytes, filled);
                     pause_until = pause.map(|pause| now + pause);
                 }
@@ -139,10 +134,10 @@ async fn read_all(
 }
 
 async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
-    while !shared.is_ending() {
+    while !shared.task.is_ending() {
         let bytes = shared.take_output();
         if bytes.is_empty() {
-            duplex::until(|| shared.has_output() || shared.is_ending()).await;
+            duplex::until(|| shared.has_output() || shared.task.is_ending()).await;
             continue;
         }
         shared.set_writing(true);
