@@ -47,6 +47,8 @@ pub use plan::*;
 pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode};
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
+#[allow(unused_imports)]
+pub(crate) use sources::random::RandomPlan;
 
 /// Top-level tables.
 const TABLES: &[&str] = &["daemon", "admin", "clusters", "sources"];

@@ -1,5 +1,8 @@
 //! `[sources.<key>]`: what is mirrored, from where to where, and what to do when it cannot be.
 
+#[allow(dead_code)]
+pub(super) mod random;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
