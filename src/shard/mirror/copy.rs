@@ -62,7 +62,7 @@ impl Feed {
             return self.out_of_order(ctx, next);
         }
         match self.writer.next(ctx.now.mono, self.send_most()) {
-            Ok(None) => self.wake_for(self.writer.next_at()),
+            Ok(None) => ctx.wake(self.writer.next_at()),
             Ok(Some(record)) => {
                 self.doubt.sends(*ctx.acked_at);
                 let (name, to) = (self.topic().downstream.clone(), self.send_to());
@@ -130,7 +130,7 @@ impl Feed {
             if self.doubt.is_open() { 0 } else { ctx.budget.available(&self.holding, moving) };
         let target = u64::from(self.spec.plan.max_batch_bytes).min(room / 2);
         let Some(mut ask) = self.reader.ask(ctx.now.mono, target) else {
-            return self.wake_for(Some(self.reader.next_at()));
+            return ctx.wake(Some(self.reader.next_at()));
         };
         if ask.reserve > ctx.budget.ceiling() {
             // With the message that proves the history it would never fit: as few as can be.
@@ -166,7 +166,7 @@ impl Feed {
 
     fn want_slot_while_streaming(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.now.mono < self.reader.next_at() {
-            return self.wake_for(Some(self.reader.next_at()));
+            return ctx.wake(Some(self.reader.next_at()));
         }
         if self.writer.is_empty() && !ctx.lane.failing() {
             self.want_slot(ctx);
@@ -520,11 +520,5 @@ impl Feed {
     /// Next upstream offset to read.
     pub(crate) fn cursor(&self) -> u64 {
         Source::position(&self.reader)
-    }
-
-    fn wake_for(&mut self, at: Option<Millis>) {
-        if let Some(at) = at {
-            self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
-        }
     }
 }

@@ -158,17 +158,10 @@ pub(crate) struct Feed {
     pub downstream_created_at: u64,
     pub downstream_messages: u64,
     pub backoff: Backoff,
-    pub draining: bool,
-    /// Its source rests by the operator's word.
-    pub paused: bool,
     pub durable_position: u64,
     pub moved_at: Millis,
     pub condition: Condition,
     pub last_error: String,
-    /// When the next turn is needed, as the last turn said.
-    pub wake_at: Option<Millis>,
-    /// The earliest timer queued for this feed.
-    pub timer: Option<Millis>,
     /// Failed tries in a row to move the position (C3).
     pub commit_failures: u32,
     /// Since when the destination topic is absent.
@@ -239,13 +232,9 @@ impl Feed {
             downstream_created_at: spec.downstream_created_at,
             downstream_messages: 0,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
-            draining: false,
-            paused: false,
             moved_at: now.mono,
             condition: condition(reason::CONNECTING, String::new(), now),
             last_error: String::new(),
-            wake_at: None,
-            timer: None,
             commit_failures: 0,
             absent_since: None,
             starved: false,
@@ -285,14 +274,14 @@ impl Feed {
     /// Has not heard for a while how far upstream is, and nothing else will tell: it stopped, or
     /// waits for the destination or the disk.
     pub fn is_blind(&self, now: Millis) -> bool {
-        !self.draining && !self.is_quiet() && now.since(self.reader.replied_at()) >= BLIND_AFTER
+        !self.is_quiet() && now.since(self.reader.replied_at()) >= BLIND_AFTER
     }
 
     /// Its topic is being watched: polls by itself only now and then.
-    pub fn sleep(&mut self) {
+    pub fn sleep(&mut self) -> Millis {
         let at = self.reader.replied_at() + ASLEEP;
         self.reader.sleep_until(at);
-        self.wake_at = Some(at);
+        at
     }
 
     /// Nothing more will happen.
@@ -302,10 +291,17 @@ impl Feed {
 
     /// Takes a turn: does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
-        if self.draining && !matches!(self.stage, Stage::Closing { .. } | Stage::Ended) {
+        (self.starved, self.crowded) = (false, false);
+        self.advance(ctx);
+        self.end_visits(ctx);
+        self.crowded_since.take_if(|_| !self.crowded);
+    }
+
+    fn advance(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.draining && !matches!(self.stage, Stage::Closing { .. } | Stage::Ended) {
             return self.drain(ctx);
         }
-        if self.paused && !self.draining && !self.is_ended() {
+        if ctx.paused && !ctx.draining && !self.is_ended() {
             return self.rest(ctx);
         }
         match self.stage {
@@ -317,7 +313,7 @@ impl Feed {
                 self.stage = Stage::Waiting;
                 self.begin(ctx);
             }
-            Stage::Held { until } => self.wake_at = Some(until),
+            Stage::Held { until } => ctx.wake(Some(until)),
             Stage::Waiting => self.begin(ctx),
             Stage::Saving { generation } if ctx.lane.reached(generation) => {
                 self.barrier = None;
@@ -525,7 +521,7 @@ impl Feed {
         if conn == self.down && !ours {
             self.leave_node(ctx);
         }
-        if !ours && !self.draining {
+        if !ours && !ctx.draining {
             let reason = match cause {
                 ConnError::Login { .. } => reason::LOGIN_REFUSED,
                 ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,

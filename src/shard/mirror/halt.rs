@@ -41,7 +41,7 @@ impl Feed {
 
     /// Begins again from the saved position, as after a start of the daemon (T2).
     pub(crate) fn begin_again(&mut self, ctx: &mut Ctx<'_>) {
-        if self.draining {
+        if ctx.draining {
             return;
         }
         self.bad = None;

@@ -10,6 +10,7 @@ pub(crate) mod lag;
 pub(crate) mod leader_discovery;
 pub(crate) mod locate;
 pub(crate) mod poison;
+pub(crate) mod replies;
 pub(crate) mod reservations;
 pub(crate) mod resume;
 pub(crate) mod rtt;

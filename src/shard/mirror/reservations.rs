@@ -117,7 +117,7 @@ impl Feed {
     pub fn granted(&mut self, ctx: &mut Ctx<'_>) {
         let waits = matches!(self.stage, Stage::WaitingSlot)
             || (matches!(self.stage, Stage::Streaming) && ctx.conns.is_up(self.up));
-        let is_wanted = self.large == LargeSlot::Wanted && waits && !self.draining;
+        let is_wanted = self.large == LargeSlot::Wanted && waits && !ctx.draining;
         let is_empty = self.holding.total() == 0 && !self.leaving;
         self.large = LargeSlot::Held;
         if !is_wanted || !is_empty {

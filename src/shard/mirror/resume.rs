@@ -44,7 +44,7 @@ impl Feed {
         }
         if let Some(until) = self.settles_at(ctx) {
             self.say(reason::SETTLING, "a send of a lost connection may still arrive", ctx.now);
-            self.wake_at = Some(until);
+            ctx.wake(Some(until));
             return;
         }
         if self.needs_slot_to_compare() && self.large != LargeSlot::Held {

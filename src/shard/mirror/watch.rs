@@ -150,12 +150,12 @@ impl Pipeline {
             }
             if watch.next_at <= now.mono {
                 let feeds = &self.feeds;
-                watch.idle.retain(|id| feeds.get(id).is_some_and(|feed| feed.reader.is_idle()));
+                watch.idle.retain(|id| feeds.mirror(*id).is_some_and(|feed| feed.reader.is_idle()));
                 if watch.idle.is_empty() {
                     continue;
                 }
                 watch.next_at = now.mono + LOOK_EVERY;
-                let mut idle = watch.idle.iter().filter_map(|id| feeds.get(id));
+                let mut idle = watch.idle.iter().filter_map(|id| feeds.mirror(*id));
                 if let Some(feed) = idle.find(|feed| self.conns.is_up(feed.up)) {
                     let stream = (source.clone(), feed.topic().upstream.stream.clone());
                     let due = found.entry(stream).or_default();
@@ -175,7 +175,7 @@ impl Pipeline {
         let steps = 1 + self.watches.topics.len() as u64 / LISTED_AT_ONCE;
         let every = steps * LOOK_EVERY.as_millis() as u64;
         let next_at = Millis((now.mono.0 / every + 1) * every);
-        for feed in feeds.iter().filter_map(|id| self.feeds.get(id)) {
+        for feed in feeds.iter().filter_map(|id| self.feeds.mirror(*id)) {
             let key = (feed.spec.plan.key.clone(), feed.spec.topic);
             if let Some(watch) = self.watches.topics.get_mut(&key) {
                 watch.next_at = next_at;
@@ -185,7 +185,7 @@ impl Pipeline {
 
     /// Looks at the topic of this feed.
     fn look_at(&mut self, id: FeedId, out: &mut Vec<Command>) {
-        let Some(feed) = self.feeds.get(&id) else { return };
+        let Some(feed) = self.feeds.mirror(id) else { return };
         let key = (feed.spec.plan.key.clone(), feed.spec.topic);
         let Some(watch) = self.watches.topics.get_mut(&key) else { return };
         if !self.budget.reserve.borrow_now(id, Use::Watch, TOPIC_REPLY) {
@@ -205,7 +205,7 @@ impl Pipeline {
         if list.reply > LIST_MOST || (!works && now.mono < list.asked_at + ASLEEP) {
             return false;
         }
-        let feed = due.quiet.first().and_then(|id| self.feeds.get(id));
+        let feed = due.quiet.first().and_then(|id| self.feeds.mirror(*id));
         let Some(feed) = feed.filter(|_| !list.asked) else { return works };
         if self.budget.reserve.borrow_now(feed.spec.id, Use::List, list.reply) {
             (list.asked, list.asked_at) = (true, now.mono);
@@ -220,7 +220,7 @@ impl Pipeline {
     pub(crate) fn listed(&mut self, now: Now, asked: FeedId, result: Result<Reply, Failure>) {
         self.budget.reserve.give_back(asked, Use::List);
         self.wake_waiting();
-        let Some(feed) = self.feeds.get(&asked) else { return };
+        let Some(feed) = self.feeds.mirror(asked) else { return };
         let key = (feed.spec.plan.key.clone(), feed.topic().upstream.stream.clone());
         let Some(list) = self.watches.lists.get_mut(&key) else { return };
         list.asked = false;
@@ -248,7 +248,7 @@ impl Pipeline {
         let shown: HashMap<&str, Seen> =
             topics.iter().map(|info| (info.name.as_str(), Seen::of(info))).collect();
         for ((source, _), watch) in &mut self.watches.topics {
-            let feed = watch.idle.first().and_then(|id| self.feeds.get(id));
+            let feed = watch.idle.first().and_then(|id| self.feeds.mirror(*id));
             let Some(feed) = feed.filter(|_| *source == key.0) else { continue };
             let name = &feed.topic().upstream;
             let seen = shown.get(&*name.topic).copied();
@@ -268,7 +268,7 @@ impl Pipeline {
     pub(crate) fn watched(&mut self, now: Now, asked: FeedId, result: Result<Reply, Failure>) {
         self.budget.reserve.give_back(asked, Use::Watch);
         self.wake_waiting();
-        let Some(feed) = self.feeds.get(&asked) else { return };
+        let Some(feed) = self.feeds.mirror(asked) else { return };
         let key = (feed.spec.plan.key.clone(), feed.spec.topic);
         let Some(watch) = self.watches.topics.get_mut(&key) else { return };
         watch.asked = None;
@@ -280,7 +280,7 @@ impl Pipeline {
             // Anything else is for the feeds themselves to find out.
             _ => {
                 for id in watch.idle.drain(..) {
-                    if let Some(feed) = self.feeds.get_mut(&id) {
+                    if let Some(feed) = self.feeds.mirror_mut(id) {
                         feed.reader.nudge();
                     }
                     self.ready.push_back(id);
@@ -289,7 +289,7 @@ impl Pipeline {
             }
         };
         for id in &watch.idle {
-            let Some(feed) = self.feeds.get_mut(id) else { continue };
+            let Some(feed) = self.feeds.mirror_mut(*id) else { continue };
             let Some(row) = info.partition(feed.spec.partition) else { continue };
             // An empty partition and one with a single message both say offset 0.
             let end =
@@ -305,13 +305,13 @@ impl Pipeline {
 
     /// Looks at topics of feeds that do not poll.
     pub(crate) fn look(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
-        if self.feeds.is_empty() || self.draining {
+        if !self.feeds.has_mirrors() || self.draining {
             return None;
         }
         if now.mono >= self.look_at {
             self.look_at = now.mono + BLIND_AFTER;
             let mut asked = BTreeSet::new();
-            for feed in self.feeds.values() {
+            for feed in self.feeds.mirrors() {
                 let ready = self.conns.is_up(feed.up) && feed.is_blind(now.mono);
                 if !ready || !asked.insert((&feed.spec.plan.key, feed.spec.topic)) {
                     continue;
@@ -334,10 +334,11 @@ impl Pipeline {
         self.wake_waiting();
         // Anything else is for the feeds themselves to find out.
         let Ok(Reply::Topic(Some(info))) = result else { return };
-        let Some(feed) = self.feeds.get(&asked) else { return };
+        let Some(feed) = self.feeds.mirror(asked) else { return };
         let (source, topic) = (feed.spec.plan.key.clone(), feed.spec.topic);
-        for feed in self.feeds.values_mut() {
-            let ours = feed.spec.plan.key == source && feed.spec.topic == topic;
+        for id in self.sources.get(&source).map_or(&[][..], |source| &source.feeds) {
+            let Some(feed) = self.feeds.mirror_mut(*id) else { continue };
+            let ours = !self.draining && feed.spec.topic == topic;
             let entry = &feed.entry;
             let known =
                 if feed.started { entry.upstream_created_at } else { feed.upstream_created_at };

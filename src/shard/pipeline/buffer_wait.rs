@@ -8,13 +8,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Pipeline;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::FEED_SHARE;
-use crate::shard::event::{Command, Wake};
+use crate::shard::event::Wake;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::pipeline::context::Ctx;
-use crate::time::{Millis, Now};
+use crate::time::Millis;
 
 /// Bytes of a reply that are worth waiting for.
 const WORTHWHILE: u64 = 4 << 20;
@@ -45,6 +44,23 @@ impl BufferWaitQueue {
     /// When it breaks up unless it moves.
     pub(crate) fn wake_at(&self) -> Wake {
         self.line.front().map(|_| self.moved_at + STANDSTILL)
+    }
+
+    pub(super) fn front(&self) -> Option<FeedId> {
+        self.line.front().map(|(feed, _)| *feed)
+    }
+
+    /// The front feed had its turn and now waits `since` then, if at all. Returns false if the
+    /// queue cannot move on.
+    pub(super) fn advance(&mut self, now: Millis, since: Option<Millis>) -> bool {
+        if self.line.front().map(|(_, since)| *since) != since {
+            self.line.pop_front();
+        } else if now.since(self.moved_at) >= STANDSTILL {
+            self.dispersed_until = now + DISPERSED;
+        } else {
+            return false;
+        }
+        true
     }
 }
 
@@ -77,37 +93,5 @@ impl Feed {
             now
         });
         now.since(since) < PATIENCE
-    }
-}
-
-impl Pipeline {
-    /// Lets the ready feeds act. Room goes to the line first, also what a turn frees.
-    pub(crate) fn take_turns(&mut self, now: Now, out: &mut Vec<Command>) {
-        self.serve_crowd(now, out);
-        while let Some(feed) = self.ready.pop_front() {
-            if self.captures.contains_key(&feed) {
-                self.turn_capture(now, feed, out);
-            } else {
-                self.turn(now, feed, out);
-            }
-            if self.ready.is_empty() {
-                self.serve_crowd(now, out);
-            }
-        }
-    }
-
-    /// Gives the line its turns, up to the first feed that goes on waiting.
-    fn serve_crowd(&mut self, now: Now, out: &mut Vec<Command>) {
-        while let Some(&(id, since)) = self.budget.crowd.line.front() {
-            self.turn(now, id, out);
-            let crowd = &mut self.budget.crowd;
-            if self.feeds.get(&id).is_none_or(|feed| feed.crowded_since != Some(since)) {
-                crowd.line.pop_front();
-            } else if now.mono.since(crowd.moved_at) >= STANDSTILL {
-                crowd.dispersed_until = now.mono + DISPERSED;
-            } else {
-                return;
-            }
-        }
     }
 }

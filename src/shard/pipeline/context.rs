@@ -16,4 +16,17 @@ pub(crate) struct Ctx<'a> {
     pub rng: &'a mut fastrand::Rng,
     /// When a send of this source was acked last.
     pub acked_at: &'a mut Option<Millis>,
+    /// The feed is to stop in order. Changes only at the start of a turn.
+    pub draining: bool,
+    /// The operator has paused the feed's source. Changes only at the start of a turn.
+    pub paused: bool,
+    /// When the feed needs its next turn. Only read after a turn, and every event leads to one.
+    pub wake_at: Option<Millis>,
+}
+
+impl Ctx<'_> {
+    /// Requests a turn at `at` or earlier.
+    pub fn wake(&mut self, at: Option<Millis>) {
+        self.wake_at = [self.wake_at, at].into_iter().flatten().min();
+    }
 }

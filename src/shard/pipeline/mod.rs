@@ -10,10 +10,11 @@
 
 pub mod budget;
 pub(crate) mod buffer_wait;
-mod captures;
 pub mod conns;
 pub(crate) mod context;
+pub(crate) mod feeds;
 pub mod reserve;
+mod source;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
@@ -22,24 +23,27 @@ use std::time::Duration;
 
 use self::budget::Budget;
 use self::conns::{ConnOptions, Conns, Purpose, Side};
+use self::feeds::{AnyFeed, Feeds};
+use self::source::Source;
 use super::event::{
-    Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket,
-    ToControl, Wake,
+    CaptureSpec, Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError,
+    Ticket, ToControl, Wake,
 };
-use super::snapshot::FeedSnapshot;
+use super::snapshot::{CaptureSnapshot, FeedSnapshot};
 use crate::batch::{FeedId, SourceKey};
-use crate::commit::lane::{Lane, Saved};
+use crate::commit::lane::Saved;
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
 use crate::shard::mirror::feed::{Feed, Stage};
+use crate::shard::mirror::replies::answer;
 use crate::shard::mirror::watch::Watches;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::routed::Capture;
 pub use crate::shard::routed::RoutingBenchmark;
-use crate::statefile::{CaptureState, FeedState, SourceState, format};
-use crate::status::{Condition, reason};
+use crate::shard::routed::{Capture, feed_of};
+use crate::statefile::{SourceState, format};
+use crate::status::reason;
 use crate::time::{Millis, Now};
 
 /// Feeds that try again when bytes are given back: one ack makes room for a poll or two.
@@ -58,40 +62,13 @@ pub struct PipelineConfig {
     pub seed: u64,
 }
 
-/// One source on this shard: its lane and the highest generation found on disk.
-pub(super) struct Source {
-    pub(super) lane: Lane,
-    problem: Option<SaveError>,
-    feeds: Vec<FeedId>,
-    /// When a send of it was acked last.
-    acked_at: Option<Millis>,
-    /// Entries of the file whose feeds do not run, saved as they are: a topic that left the plan
-    /// may come back.
-    carried: Vec<FeedState>,
-    /// The same of slots that the source used before.
-    carried_captures: Vec<CaptureState>,
-}
-
-impl Source {
-    /// What is shown of a feed: that its source's positions cannot be saved, or how it is.
-    fn condition(&self, own: Condition, now: Now) -> Condition {
-        let Some(problem) = &self.problem else { return own };
-        let reason = match problem {
-            SaveError::DiskFull { .. } => reason::DISK_FULL,
-            SaveError::Io { .. } => reason::SAVE_FAILED,
-        };
-        Condition { since: own.since, ..crate::status::condition(reason, problem.to_string(), now) }
-    }
-}
-
 /// A shard's decisions.
 pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,
     pub(super) budget: Budget,
     pub(super) conns: Conns,
-    pub(super) feeds: BTreeMap<FeedId, Feed>,
-    pub(super) captures: BTreeMap<FeedId, Capture>,
+    pub(super) feeds: Feeds,
     pub(super) sources: BTreeMap<SourceKey, Source>,
     pub(super) ready: VecDeque<FeedId>,
     /// Feeds that could not reserve, in the order of trying.
@@ -118,8 +95,7 @@ impl Pipeline {
             rng: fastrand::Rng::with_seed(config.seed),
             budget: Budget::new(config.buffer_limit),
             conns: Conns::default(),
-            feeds: BTreeMap::new(),
-            captures: BTreeMap::new(),
+            feeds: Feeds::default(),
             sources: BTreeMap::new(),
             ready: VecDeque::new(),
             starved: VecDeque::new(),
@@ -145,11 +121,8 @@ impl Pipeline {
                 break;
             }
             self.timers.pop();
-            if let Some(feed) = self.feeds.get_mut(&feed) {
-                feed.timer.take_if(|timer| *timer <= at);
-            }
-            if let Some(capture) = self.captures.get_mut(&feed) {
-                capture.timer.take_if(|timer| *timer <= at);
+            if let Some(scheduled) = self.feeds.scheduled(feed) {
+                scheduled.timer.take_if(|timer| *timer <= at);
             }
             self.ready.push_back(feed);
         }
@@ -180,7 +153,20 @@ impl Pipeline {
             }
             Some(shown)
         };
-        self.feeds.values().filter_map(shown).collect()
+        self.feeds.mirrors().filter_map(shown).collect()
+    }
+
+    /// Every capture as status shows it.
+    pub fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
+        let shown = |capture: &Capture| {
+            let mut shown = capture.snapshot(now);
+            let source = self.sources.get(&capture.spec.plan.key);
+            if let Some(source) = source.filter(|_| !capture.has_stopped()) {
+                shown.condition = source.condition(shown.condition, now);
+            }
+            shown
+        };
+        self.feeds.routed_ids().filter_map(|id| self.feeds.routed(id)).map(shown).collect()
     }
 
     /// Bytes reserved, buffered or lent, and the bound.
@@ -211,7 +197,11 @@ impl Pipeline {
             }
             Event::ConnDown { conn, cause } => self.connection_down(now, conn, cause, out),
             Event::Replied { ticket, result } => self.replied(now, ticket, result, out),
-            Event::Pg { conn, event } => self.postgres(now, conn, event, out),
+            Event::Pg { conn, event } => {
+                self.with_capture(now, feed_of(conn), out, |feed, ctx| {
+                    feed.postgres(ctx, conn, event)
+                });
+            }
             Event::Spilled { feed, result } => {
                 self.with_capture(now, feed, out, |capture, ctx| capture.spilled(ctx, result));
             }
@@ -250,11 +240,10 @@ impl Pipeline {
                 });
             }
             FromControl::LargeSlotGranted { feed } => {
-                if !self.feeds.contains_key(&feed) && !self.captures.contains_key(&feed) {
+                if self.feeds.get(feed).is_none() {
                     out.push(Command::Control(ToControl::LargeSlotReleased { feed }));
                 }
-                self.with_feed(now, feed, out, |feed, ctx| feed.granted(ctx));
-                self.with_capture(now, feed, out, |capture, ctx| capture.granted(ctx));
+                self.deliver(now, feed, out, AnyFeed::handle_large_slot);
             }
             FromControl::Pause { source, paused } => {
                 self.ready.extend(self.feeds_of(&source));
@@ -266,13 +255,12 @@ impl Pipeline {
             }
             FromControl::Restart { source } => {
                 for feed in self.feeds_of(&source) {
-                    self.with_feed(now, feed, out, |feed, ctx| feed.begin_again(ctx));
-                    self.with_capture(now, feed, out, |capture, ctx| capture.begin_again(ctx));
+                    self.deliver(now, feed, out, AnyFeed::handle_restart);
                 }
             }
             FromControl::Drain => {
                 self.draining = true;
-                self.ready.extend(self.feeds.keys().chain(self.captures.keys()).copied());
+                self.ready.extend(self.feeds.ids());
             }
         }
     }
@@ -298,7 +286,23 @@ impl Pipeline {
             names != (&topic.upstream, &topic.downstream, partition)
         });
         self.budget.add_feed();
-        self.feeds.insert(id, Feed::new(spec, up, down, now));
+        let feed = Box::new(Feed::new(spec, up, down, now));
+        self.feeds.insert(id, plan.key.clone(), AnyFeed::Mirror(feed));
+        self.ready.push_back(id);
+    }
+
+    fn add_capture(&mut self, now: Now, spec: CaptureSpec, out: &mut Vec<Command>) {
+        let (id, key) = (spec.id, spec.plan.key.clone());
+        // No interval beyond the lane's own pace: Postgres keeps its WAL until a position is saved.
+        let source = self.sources.entry(key.clone()).or_insert_with(|| Source {
+            carried_captures: spec.carried.clone(),
+            ..Source::new(Duration::ZERO, spec.generation)
+        });
+        source.feeds.push(id);
+        self.budget.add_feed();
+        let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
+        let feed = Box::new(Capture::new(spec, &mut ctx));
+        self.feeds.insert(id, key, AnyFeed::Routed(feed));
         self.ready.push_back(id);
     }
 
@@ -307,14 +311,7 @@ impl Pipeline {
             Partitions::Preserve => plan.state_interval,
             Partitions::Balanced => Duration::ZERO,
         };
-        self.sources.entry(plan.key.clone()).or_insert_with(|| Source {
-            lane: Lane::new(interval, generation),
-            problem: None,
-            feeds: Vec::new(),
-            acked_at: None,
-            carried: Vec::new(),
-            carried_captures: Vec::new(),
-        })
+        self.sources.entry(plan.key.clone()).or_insert_with(|| Source::new(interval, generation))
     }
 
     fn connection_down(
@@ -326,8 +323,7 @@ impl Pipeline {
     ) {
         self.conns.down(conn, cause.clone(), now.mono, &mut self.rng);
         for feed in self.conns.slot(conn).feeds.clone() {
-            self.with_feed(now, feed, out, |feed, ctx| feed.connection_lost(ctx, conn, &cause));
-            self.with_capture(now, feed, out, |capture, ctx| capture.connection_lost(ctx, &cause));
+            self.deliver(now, feed, out, |feed, ctx| feed.handle_conn_down(ctx, conn, &cause));
         }
         self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
     }
@@ -396,14 +392,11 @@ impl Pipeline {
         }
         let Saved::Durable(positions) = saved else { return };
         for (id, position) in positions {
-            if let Some(feed) = self.feeds.get_mut(&id) {
-                feed.durable_position = position;
-            }
-            self.with_capture(now, id, out, |capture, ctx| capture.saved(ctx));
+            self.deliver(now, id, out, |feed, ctx| feed.handle_saved(ctx, position));
         }
     }
 
-    /// Lets one feed act, then lets it take its turn.
+    /// [`Pipeline::deliver`] for an event that only a mirror feed takes.
     pub(super) fn with_feed(
         &mut self,
         now: Now,
@@ -411,30 +404,56 @@ impl Pipeline {
         out: &mut Vec<Command>,
         act: impl FnOnce(&mut Feed, &mut Ctx<'_>),
     ) {
+        self.deliver(now, id, out, |feed, ctx| {
+            if let AnyFeed::Mirror(feed) = feed {
+                act(feed, ctx);
+            }
+        });
+    }
+
+    /// [`Pipeline::deliver`] for an event that only a routed feed takes.
+    fn with_capture(
+        &mut self,
+        now: Now,
+        id: FeedId,
+        out: &mut Vec<Command>,
+        act: impl FnOnce(&mut Capture, &mut Ctx<'_>),
+    ) {
+        self.deliver(now, id, out, |feed, ctx| {
+            if let AnyFeed::Routed(feed) = feed {
+                act(feed, ctx);
+            }
+        });
+    }
+
+    /// Hands an event to a feed and queues the feed for a turn.
+    fn deliver(
+        &mut self,
+        now: Now,
+        id: FeedId,
+        out: &mut Vec<Command>,
+        act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
+    ) {
         self.act(now, id, out, act);
         self.ready.push_back(id);
     }
 
+    /// The one place that calls into a feed. Returns when the feed wants its next turn.
     fn act(
         &mut self,
         now: Now,
         id: FeedId,
         out: &mut Vec<Command>,
-        act: impl FnOnce(&mut Feed, &mut Ctx<'_>),
-    ) {
-        let Some(feed) = self.feeds.get_mut(&id) else { return };
-        let Some(source) = self.sources.get_mut(&feed.spec.plan.key) else { return };
-        let mut ctx = Ctx {
-            now,
-            out,
-            conns: &mut self.conns,
-            budget: &mut self.budget,
-            lane: &mut source.lane,
-            rng: &mut self.rng,
-            acked_at: &mut source.acked_at,
-        };
-        act(feed, &mut ctx);
+        act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
+    ) -> Wake {
+        let scheduled = self.feeds.scheduled(id)?;
+        let source = self.sources.get_mut(&scheduled.source)?;
+        let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
+        (ctx.draining, ctx.paused) = (scheduled.draining, scheduled.paused);
+        act(&mut scheduled.feed, &mut ctx);
+        let wake_at = ctx.wake_at;
         self.wake_waiting();
+        wake_at
     }
 
     /// Feeds that there is room for now.
@@ -442,7 +461,7 @@ impl Pipeline {
         self.ready.extend(self.budget.reserve.take_granted());
         if self.budget.take_freed() {
             self.retry_starved(STARVED_TRIES);
-            self.ready.extend(self.captures.keys().copied());
+            self.ready.extend(self.feeds.routed_ids());
         }
     }
 
@@ -455,32 +474,47 @@ impl Pipeline {
         }
     }
 
+    /// Runs the ready feeds. Buffer memory goes to the wait queue first, also what a turn frees.
+    fn take_turns(&mut self, now: Now, out: &mut Vec<Command>) {
+        self.serve_wait_queue(now, out);
+        while let Some(feed) = self.ready.pop_front() {
+            self.turn(now, feed, out);
+            if self.ready.is_empty() {
+                self.serve_wait_queue(now, out);
+            }
+        }
+    }
+
+    /// Runs the feeds in the buffer wait queue, up to the first one that keeps waiting.
+    fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Command>) {
+        while let Some(id) = self.budget.crowd.front() {
+            self.turn(now, id, out);
+            let since = self.feeds.mirror(id).and_then(|feed| feed.crowded_since);
+            if !self.budget.crowd.advance(now.mono, since) {
+                return;
+            }
+        }
+    }
+
     fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
-        let draining = self.draining;
-        let paused = &self.paused;
-        let is_paused =
-            self.feeds.get(&id).is_some_and(|feed| paused.contains(&feed.spec.plan.key));
-        self.act(now, id, out, |feed, ctx| {
-            feed.wake_at = None;
-            (feed.starved, feed.crowded) = (false, false);
-            feed.draining = draining;
-            feed.paused = is_paused;
-            feed.turn(ctx);
-            feed.end_visits(ctx);
-            feed.crowded_since.take_if(|_| !feed.crowded);
-        });
-        let Some(feed) = self.feeds.get_mut(&id) else { return };
-        if feed.starved && self.in_line.insert(id) {
-            self.starved.push_back(id);
+        let Some(scheduled) = self.feeds.scheduled(id) else { return };
+        scheduled.draining = self.draining;
+        scheduled.paused = self.paused.contains(&scheduled.source);
+        let mut wake_at = self.act(now, id, out, AnyFeed::turn);
+        let Some(scheduled) = self.feeds.scheduled(id) else { return };
+        if let AnyFeed::Mirror(feed) = &mut scheduled.feed {
+            if feed.starved && self.in_line.insert(id) {
+                self.starved.push_back(id);
+            }
+            if feed.is_quiet() {
+                self.watches.watch(&feed.spec.plan.key, feed.spec.topic, id);
+                wake_at = Some(feed.sleep());
+            }
         }
-        if feed.is_quiet() {
-            self.watches.watch(&feed.spec.plan.key, feed.spec.topic, id);
-            feed.sleep();
-        }
-        if let Some(at) = feed.wake_at.map(|at| at.max(Millis(now.mono.0 + 1)))
-            && feed.timer.is_none_or(|queued| at < queued)
+        if let Some(at) = wake_at.map(|at| at.max(Millis(now.mono.0 + 1)))
+            && scheduled.timer.is_none_or(|queued| at < queued)
         {
-            feed.timer = Some(at);
+            scheduled.timer = Some(at);
             self.timers.push(Reverse((at, id)));
         }
     }
@@ -488,24 +522,23 @@ impl Pipeline {
     fn save(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
-            let feeds = &self.feeds;
-            let started =
-                || source.feeds.iter().filter_map(|id| feeds.get(id)).filter(|f| f.started);
-            let captures = &mut self.captures;
-            let positions = || {
-                let feeds = started().map(|f| (f.spec.id, f.entry.position));
-                feeds.chain(captures::saving(now, captures, &source.feeds)).collect()
-            };
+            let position =
+                |id: &FeedId| Some((*id, self.feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
+            let positions = || source.feeds.iter().filter_map(position).collect();
             if let Some(generation) = source.lane.start(now.mono, positions) {
-                let carried = source.carried.iter().cloned();
-                let state = SourceState {
+                let mut state = SourceState {
                     source: key.clone(),
                     shard: self.shard,
                     generation,
                     saved_at: now.wall.0,
-                    feeds: started().map(|f| f.entry.clone()).chain(carried).collect(),
-                    captures: captures::entries(source, &self.captures),
+                    feeds: Vec::new(),
+                    captures: Vec::new(),
                 };
+                for feed in source.feeds.iter().filter_map(|id| self.feeds.get(*id)) {
+                    feed.write_entry(&mut state);
+                }
+                state.feeds.extend_from_slice(&source.carried);
+                state.captures.extend_from_slice(&source.carried_captures);
                 let image = format::encode(&state);
                 out.push(Command::Persist { source: key.clone(), generation, image });
             }
@@ -516,60 +549,17 @@ impl Pipeline {
 
     fn finish_drain(&mut self, out: &mut Vec<Command>) {
         let quiet = || self.sources.values().all(|source| source.lane.is_quiet());
-        let ended = || {
-            self.feeds.values().all(Feed::is_ended) && self.captures.values().all(Capture::is_ended)
-        };
-        if self.draining && !self.drained && ended() && quiet() {
+        if self.draining && !self.drained && self.feeds.all_ended() && quiet() {
             self.drained = true;
             out.push(Command::Control(ToControl::Drained));
         }
     }
 }
 
-/// Hands a reply to the step of the feed that waits for it.
-fn answer(
-    feed: &mut Feed,
-    ctx: &mut Ctx<'_>,
-    conn: ConnId,
-    purpose: Purpose,
-    result: Result<Reply, Failure>,
-) {
-    if result.is_ok() {
-        ctx.conns.proven(conn);
-        if feed.trip.heard(purpose, ctx.now.mono) {
-            ctx.conns.near(conn);
-        }
-    }
-    match (purpose, result) {
-        (Purpose::UpstreamTopic, Ok(Reply::Topic(info))) => feed.upstream_topic(ctx, info),
-        (Purpose::DownstreamTopic, Ok(Reply::Topic(info))) => feed.downstream_topic(ctx, info),
-        (Purpose::Identity, Ok(Reply::Topic(info))) => feed.identity(ctx, info),
-        (Purpose::Primary, Ok(Reply::Primary(node))) => feed.primary(ctx, &node),
-        (Purpose::Primary, Err(failure)) => feed.no_primary(ctx, &failure),
-        (Purpose::Vote, result) => feed.voted(ctx, conn, &result),
-        (Purpose::Tail, Ok(Reply::Polled(polled))) => feed.tail(ctx, &polled),
-        (Purpose::Locate, Ok(Reply::Polled(polled))) => feed.located(ctx, &polled),
-        (Purpose::CompareDownstream, Ok(Reply::Polled(polled))) => {
-            feed.compare_downstream(ctx, &polled);
-        }
-        (Purpose::CompareUpstream, Ok(Reply::Polled(polled))) => {
-            feed.compare_upstream(ctx, &polled);
-        }
-        (Purpose::CompareSaved, Ok(Reply::Polled(polled))) => feed.compare_saved(ctx, &polled),
-        (Purpose::Earliest, Ok(Reply::Polled(polled))) => feed.earliest(ctx, &polled),
-        (Purpose::Poll, Ok(Reply::Polled(polled))) => feed.polled(ctx, polled),
-        (Purpose::Send, Ok(Reply::Sent { base_offset })) => feed.sent(ctx, base_offset),
-        (Purpose::Send, Ok(_)) => {
-            feed.send_failed(ctx, &Failure::Malformed("another kind of reply".into()));
-        }
-        (Purpose::Send, Err(failure)) => feed.send_failed(ctx, &failure),
-        (Purpose::Poll | Purpose::Identity | Purpose::Earliest, Err(failure)) => {
-            feed.read_failed(ctx, purpose, &failure);
-        }
-        (purpose, Err(failure)) => feed.resume_failed(ctx, purpose, &failure),
-        (purpose, Ok(_)) => {
-            let failure = Failure::Malformed("another kind of reply".into());
-            feed.resume_failed(ctx, purpose, &failure);
-        }
+#[cfg(test)]
+impl Pipeline {
+    pub(super) fn capture_mut(&mut self, id: FeedId) -> Option<&mut Capture> {
+        let AnyFeed::Routed(feed) = &mut self.feeds.scheduled(id)?.feed else { return None };
+        Some(feed)
     }
 }

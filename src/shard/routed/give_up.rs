@@ -70,7 +70,7 @@ impl Capture {
     }
 
     fn try_abandon(&mut self, ctx: &mut Ctx<'_>, order: u64, range: Abandon) -> Result<(), String> {
-        if self.draining {
+        if ctx.draining {
             return Err("the daemon is stopping".into());
         }
         if self.has_stopped() {

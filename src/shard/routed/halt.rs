@@ -23,14 +23,14 @@ impl Capture {
     /// and the last save. Gives whether an answer is to come.
     fn drain(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
         let now = ctx.now.mono;
-        self.sink.outlet.drain(if self.paused { now } else { now + until.since(now) / 2 });
+        self.sink.outlet.drain(if ctx.paused { now } else { now + until.since(now) / 2 });
         self.send_on(ctx);
         self.sink.outlet.outstanding() > 0
     }
 
     pub(super) fn finishing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
         if self.drain(ctx, until) && ctx.now.mono < until {
-            return self.wake(Some(until));
+            return ctx.wake(Some(until));
         }
         self.advance(ctx);
         if !self.started {
@@ -77,13 +77,13 @@ impl Capture {
 
     pub(super) fn failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
         self.advance(ctx);
-        let waits = match (self.draining, self.paused) {
+        let waits = match (ctx.draining, ctx.paused) {
             (true, _) => self.drain(ctx, until),
             (false, true) => self.sink.outlet.outstanding() > 0,
             (false, false) => !self.sink.outlet.is_empty(),
         };
         if waits && ctx.now.mono < until {
-            return self.wake(Some(until));
+            return ctx.wake(Some(until));
         }
         self.end(ctx);
     }
@@ -124,7 +124,7 @@ impl Capture {
 
     /// Begins again from the saved position, also after an error (T2).
     pub fn begin_again(&mut self, ctx: &mut Ctx<'_>) {
-        if self.draining || matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. }) {
+        if ctx.draining || matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. }) {
             return;
         }
         self.forget(ctx);

@@ -206,7 +206,7 @@ impl Capture {
         let open = Open::new(has_messages, self.sink.outlet.in_flight(), most);
         let open = Open { patience: self.patience(), ..open };
         match self.intake.linger.until(ctx.now.mono, open) {
-            Some(until) => self.wake(Some(until)),
+            Some(until) => ctx.wake(Some(until)),
             None => self.submit(ctx),
         }
     }

@@ -77,10 +77,6 @@ pub(crate) struct Capture {
     pub entry: CaptureState,
     /// The entry says something: it was saved, or its start is resolved.
     pub started: bool,
-    pub draining: bool,
-    pub paused: bool,
-    pub wake_at: Option<Millis>,
-    pub timer: Option<Millis>,
     stage: Stage,
     backoff: Backoff,
     sessions: Sessions,
@@ -118,10 +114,6 @@ impl Capture {
         sink.outlet.start(ctx.now.mono);
         Capture {
             started,
-            draining: false,
-            paused: false,
-            wake_at: None,
-            timer: None,
             stage: Stage::Dialling,
             backoff: backoff(),
             sessions: Sessions::new(spec.id),
@@ -157,15 +149,15 @@ impl Capture {
         let is_stopping = matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. });
         if let Stage::Failing { until } = self.stage {
             self.failing(ctx, until);
-        } else if self.draining && !is_stopping {
+        } else if ctx.draining && !is_stopping {
             self.finish(ctx);
-        } else if self.paused && !self.draining && !self.is_ended() {
+        } else if ctx.paused && !ctx.draining && !self.is_ended() {
             self.rest(ctx);
         }
         match self.stage {
             Stage::Held { until } if ctx.now.mono >= until => self.begin(ctx),
-            Stage::Held { until } => self.wake(Some(until)),
-            Stage::Paused if !self.paused => self.begin(ctx),
+            Stage::Held { until } => ctx.wake(Some(until)),
+            Stage::Paused if !ctx.paused => self.begin(ctx),
             Stage::Dialling => self.dial(ctx),
             Stage::SettingUp(_) => self.set_up_tick(ctx),
             Stage::Saving { generation } if ctx.lane.reached(generation) => self.start_stream(ctx),
@@ -191,7 +183,7 @@ impl Capture {
         self.grant(ctx);
         self.tell(ctx);
         let at = self.sink.outlet.wake_at();
-        self.wake(at);
+        ctx.wake(at);
         self.watch_wal(ctx);
     }
 
@@ -248,10 +240,6 @@ impl Capture {
     fn error(&mut self, detail: impl Into<String>) {
         self.entry.counters.errors += 1;
         self.last_error = detail.into();
-    }
-
-    fn wake(&mut self, at: Option<Millis>) {
-        self.wake_at = [self.wake_at, at].into_iter().flatten().min();
     }
 
     fn say(&mut self, reason: Reason, detail: impl Into<String>, now: Now) {

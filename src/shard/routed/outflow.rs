@@ -25,7 +25,7 @@ impl Capture {
         self.unreachable.take_if(|_| is_up);
         let resting = match self.stage {
             Stage::Paused | Stage::Closing { .. } => true,
-            Stage::Failing { .. } => self.paused,
+            Stage::Failing { .. } => ctx.paused,
             _ => false,
         };
         if resting || ctx.lane.failing() || !is_up {

@@ -373,7 +373,7 @@ impl Capture {
         let verdict = confirm.tick(ctx.now.mono);
         self.obey(ctx, verdict);
         let at = self.progress.confirm.as_ref().map(Confirm::wake_at);
-        self.wake(at);
+        ctx.wake(at);
     }
 
     pub(super) fn obey(&mut self, ctx: &mut Ctx<'_>, verdict: Verdict) {

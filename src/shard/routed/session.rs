@@ -194,7 +194,7 @@ impl Capture {
             Step::Checked(_) => {}
         }
         let at = self.sessions.set_up_at.map(|(at, _)| at);
-        self.wake(at);
+        ctx.wake(at);
     }
 
     /// Time passed while set-up runs.
@@ -202,7 +202,7 @@ impl Capture {
         let Stage::SettingUp(setup) = &mut self.stage else { return };
         let Some((at, due)) = self.sessions.set_up_at else { return };
         if ctx.now.mono < at {
-            return self.wake(Some(at));
+            return ctx.wake(Some(at));
         }
         let step = match due {
             Due::Waited => setup.waited(),

@@ -128,7 +128,7 @@ impl World {
     }
 
     fn capture(&self, id: u32) -> &Capture {
-        &self.pipeline.captures[&FeedId(id)]
+        self.pipeline.feeds.routed(FeedId(id)).expect("the capture")
     }
 
     fn reason(&self, id: u32) -> &'static str {
@@ -262,7 +262,7 @@ impl World {
                 if sql.starts_with("TIMELINE_HISTORY")
                     && let Some(end) = self.acked.take()
                 {
-                    let capture = self.pipeline.captures.get_mut(&FeedId(0));
+                    let capture = self.pipeline.capture_mut(FeedId(0));
                     capture.expect("the capture").entry.end_lsn = end;
                 }
                 let on = if conn.0.is_multiple_of(2) { Which::Query } else { Which::Replication };
@@ -354,7 +354,7 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     };
     let hash = world.capture(0).progress.config_hash;
     let entry = |world: &mut World, hash| {
-        let capture = world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture");
+        let capture = world.pipeline.capture_mut(FeedId(0)).expect("the capture");
         capture.entry.unfinished = Some(unfinished(hash));
     };
     entry(&mut world, hash);
@@ -467,7 +467,7 @@ fn the_row_to_decide_about_is_named_and_none_that_an_outage_holds() {
     // The database is not silent for as long as the destination.
     let mut at = world.now;
     let mut refuse = |world: &mut World| {
-        let capture = world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture");
+        let capture = world.pipeline.capture_mut(FeedId(0)).expect("the capture");
         let (outlet, mut rng) = (&mut capture.sink.outlet, fastrand::Rng::with_seed(1));
         at = outlet.wake_at().map_or(at, |next| at.max(next));
         while let Some(ask) = outlet.next(at) {

@@ -26,15 +26,15 @@ impl Sessions {
 impl Capture {
     /// Asks, if it is time to.
     pub fn watch_wal(&mut self, ctx: &mut Ctx<'_>) {
-        let is_idle = self.is_idle();
+        let is_idle = self.is_idle(ctx);
         if !matches!(self.stage, Stage::Streaming) && !is_idle {
             return;
         }
         if ctx.now.mono < self.sessions.watch_at {
-            return self.wake(Some(self.sessions.watch_at));
+            return ctx.wake(Some(self.sessions.watch_at));
         }
         self.sessions.watch_at = Millis(ctx.now.mono.0 + INTERVAL_MS);
-        self.wake(Some(self.sessions.watch_at));
+        ctx.wake(Some(self.sessions.watch_at));
         let names = self.names().sql(&self.entry.tables).filter(|_| !is_idle);
         let session = &mut self.sessions.query;
         match session.state {
@@ -67,7 +67,7 @@ impl Capture {
             self.progress.log_ends(wal.wal_end);
         }
         self.sessions.wal = wal.map(|wal| (wal, ctx.now.mono));
-        if self.is_idle() {
+        if self.is_idle(ctx) {
             self.sessions.query.close(ctx);
         }
     }
@@ -81,7 +81,7 @@ impl Capture {
     }
 
     /// It waits for an operator.
-    fn is_idle(&self) -> bool {
-        matches!(self.stage, Stage::Paused | Stage::Ended) && !self.draining
+    fn is_idle(&self, ctx: &Ctx<'_>) -> bool {
+        matches!(self.stage, Stage::Paused | Stage::Ended) && !ctx.draining
     }
 }

@@ -39,7 +39,7 @@ fn late_rows_share_a_save_until_as_much_is_at_stake_as_may_be_in_flight_g2() {
     assert!(due_after(&mut world) <= 50, "nothing is late");
     bring_late(&mut world, 0, 10);
     assert_eq!(due_after(&mut world), 400);
-    world.pipeline.captures.get_mut(&FeedId(0)).unwrap().entry.counters.bytes += 8 << 20;
+    world.pipeline.capture_mut(FeedId(0)).unwrap().entry.counters.bytes += 8 << 20;
     world.pass(50);
     world.bring(0, &[sent_late(300, 10)]);
     assert_eq!(world.saved.as_ref().unwrap().captures[0].counters.bytes, 8 << 20, "at once");

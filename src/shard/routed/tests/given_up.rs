@@ -26,9 +26,8 @@ fn giving_up_a_transaction_of_lines_ends_with_it() {
     assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
     // So long that the batch is closed in the middle of it, with no room for the rest.
     let final_lsn = Lsn(0x4000);
-    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").sink.given_up =
-        Some(final_lsn);
-    world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture").passing =
+    world.pipeline.capture_mut(FeedId(0)).expect("the capture").sink.given_up = Some(final_lsn);
+    world.pipeline.capture_mut(FeedId(0)).expect("the capture").passing =
         Some(give_up::Passing { order: 1, final_lsn });
     world.bring(0, &lines(7, 0x4000, 3));
     let Some(Ok(words)) = world.answers.pop() else { panic!("{:?}", world.answers) };
@@ -126,7 +125,7 @@ fn what_follows_the_end_of_a_session_in_its_last_read_moves_nothing() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[transactions(&[0x3800]), vec![begin(0x4000), row(b"a")]].concat());
     assert_eq!(world.abandon(0, None), None, "its end is not read yet");
-    let capture = world.pipeline.captures.get_mut(&FeedId(0)).expect("the capture");
+    let capture = world.pipeline.capture_mut(FeedId(0)).expect("the capture");
     capture.progress.confirm.as_mut().expect("a stream").server_stops(world.now);
     world.now = Millis(world.now.0 + 20_000);
     world.bring(0, &[wire::keepalive(Lsn(0x4020), true), commit(0x4000, 0x4020)]);

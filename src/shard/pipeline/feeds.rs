@@ -1,0 +1,156 @@
+//! The feeds of a shard, of both kinds, and the calls that differ by kind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::context::Ctx;
+use crate::batch::{FeedId, SourceKey};
+use crate::shard::event::{ConnError, ConnId};
+use crate::shard::mirror::feed::Feed;
+use crate::shard::routed::Capture;
+use crate::statefile::SourceState;
+use crate::time::Millis;
+
+/// A feed of either kind.
+pub(crate) enum AnyFeed {
+    Mirror(Box<Feed>),
+    Routed(Box<Capture>),
+}
+
+impl AnyFeed {
+    pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
+        match self {
+            AnyFeed::Mirror(feed) => feed.turn(ctx),
+            AnyFeed::Routed(feed) => feed.turn(ctx),
+        }
+    }
+
+    pub fn is_ended(&self) -> bool {
+        match self {
+            AnyFeed::Mirror(feed) => feed.is_ended(),
+            AnyFeed::Routed(feed) => feed.is_ended(),
+        }
+    }
+
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
+        match self {
+            AnyFeed::Mirror(feed) => feed.connection_lost(ctx, conn, cause),
+            AnyFeed::Routed(feed) => feed.connection_lost(ctx, cause),
+        }
+    }
+
+    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
+        match self {
+            AnyFeed::Mirror(feed) => feed.granted(ctx),
+            AnyFeed::Routed(feed) => feed.granted(ctx),
+        }
+    }
+
+    pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
+        match self {
+            AnyFeed::Mirror(feed) => feed.begin_again(ctx),
+            AnyFeed::Routed(feed) => feed.begin_again(ctx),
+        }
+    }
+
+    /// A save starts. Returns the position that it makes durable, if the feed has one yet.
+    pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
+        match self {
+            AnyFeed::Mirror(feed) => feed.started.then_some(feed.entry.position),
+            AnyFeed::Routed(feed) => feed.started.then(|| feed.saving(now)),
+        }
+    }
+
+    /// Adds the feed's entry to a state file, if the feed has a position yet.
+    pub fn write_entry(&self, state: &mut SourceState) {
+        match self {
+            AnyFeed::Mirror(feed) => state.feeds.extend(feed.started.then(|| feed.entry.clone())),
+            AnyFeed::Routed(feed) => {
+                state.captures.extend(feed.started.then(|| feed.entry.clone().consistent()));
+            }
+        }
+    }
+
+    /// The save that [`AnyFeed::begin_save`] returned `position` for is on disk.
+    pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>, position: u64) {
+        match self {
+            AnyFeed::Mirror(feed) => feed.durable_position = position,
+            AnyFeed::Routed(feed) => feed.saved(ctx),
+        }
+    }
+}
+
+/// A feed with the scheduler's state for it.
+pub(super) struct Scheduled {
+    pub feed: AnyFeed,
+    pub source: SourceKey,
+    /// The earliest timer that is queued for the feed.
+    pub timer: Option<Millis>,
+    /// [`Ctx::draining`] as of the feed's latest turn.
+    pub draining: bool,
+    /// [`Ctx::paused`] as of the feed's latest turn.
+    pub paused: bool,
+}
+
+/// All feeds of a shard, by id.
+#[derive(Default)]
+pub(crate) struct Feeds {
+    all: BTreeMap<FeedId, Scheduled>,
+    /// The routed feeds. They are woken at every ack, which must not cost a scan of `all`.
+    routed: BTreeSet<FeedId>,
+}
+
+impl Feeds {
+    pub(super) fn insert(&mut self, id: FeedId, source: SourceKey, feed: AnyFeed) {
+        if matches!(feed, AnyFeed::Routed(_)) {
+            self.routed.insert(id);
+        }
+        self.all
+            .insert(id, Scheduled { feed, source, timer: None, draining: false, paused: false });
+    }
+
+    pub(super) fn scheduled(&mut self, id: FeedId) -> Option<&mut Scheduled> {
+        self.all.get_mut(&id)
+    }
+
+    pub fn get(&self, id: FeedId) -> Option<&AnyFeed> {
+        self.all.get(&id).map(|scheduled| &scheduled.feed)
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = FeedId> {
+        self.all.keys().copied()
+    }
+
+    pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
+        self.routed.iter().copied()
+    }
+
+    pub fn all_ended(&self) -> bool {
+        self.all.values().all(|scheduled| scheduled.feed.is_ended())
+    }
+
+    pub fn has_mirrors(&self) -> bool {
+        self.all.len() > self.routed.len()
+    }
+
+    pub fn mirrors(&self) -> impl Iterator<Item = &Feed> {
+        self.all.values().filter_map(|scheduled| match &scheduled.feed {
+            AnyFeed::Mirror(feed) => Some(&**feed),
+            AnyFeed::Routed(_) => None,
+        })
+    }
+
+    pub fn mirror(&self, id: FeedId) -> Option<&Feed> {
+        let AnyFeed::Mirror(feed) = self.get(id)? else { return None };
+        Some(feed)
+    }
+
+    pub fn mirror_mut(&mut self, id: FeedId) -> Option<&mut Feed> {
+        let AnyFeed::Mirror(feed) = &mut self.scheduled(id)?.feed else { return None };
+        Some(feed)
+    }
+
+    pub fn routed(&self, id: FeedId) -> Option<&Capture> {
+        let AnyFeed::Routed(feed) = self.get(id)? else { return None };
+        Some(feed)
+    }
+}
