@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{Figures, Side};
 use super::latency::{self, RATE};
-use super::stage::{Build, Stage, create_slot};
-use super::wait::Patience;
+use super::testbed::{Testbed, create_slot};
+use super::wait::Waiter;
 use super::workload::Workload;
 use super::{drain, listed, postgres, procfs};
 use crate::bench::null_sink::SLOTS;
+use crate::bench::{finish, progress};
 use crate::cli::Exit;
-use crate::cli::report;
 
 /// Turns of each side in the measurement of latency.
 const ROUNDS: u64 = 2;
@@ -82,50 +82,42 @@ pub enum Sink {
     Null,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its report.
 pub fn run(args: &CaptureArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
     let limit = Duration::from_secs(WAIT + rows / SLOWEST);
-    let patience = Patience::new(limit).map_err(BenchError::machine("signals"))?;
+    let waiter = Waiter::for_bench(limit)?;
     let bin = postgres::find(args.pg_bin.as_deref())?;
-    let say = |text: String| {
-        if !args.json {
-            report::out(&text);
-        }
-    };
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
-    let (workload, sink) = (args.workload, args.sink);
-    let more_slots = usize::try_from(2 * ROUNDS).unwrap_or(0);
-    let build = Build { bin, workload, rows, sink, slots: &slots, more_slots, patience };
-    say(workload.describe(rows));
-    let mut stage = build.stage()?;
-    let (machine, options) = (machine(&mut stage)?, options(args, rows));
-    say(format!("options: {}", listed(&options)));
-    say(format!("machine: {}", listed(&machine)));
+    progress(args.json, args.workload.describe(rows));
+    let mut testbed = Testbed::start(bin, args, rows, &slots, 2 * ROUNDS as usize, waiter)?;
+    let (machine, options) = (machine(&mut testbed)?, options(args, rows));
+    progress(args.json, format!("options: {}", listed(&options)));
+    progress(args.json, format!("machine: {}", listed(&machine)));
     let mut figures = Figures { rows, ..Figures::default() };
     for run in 0..args.runs {
-        drain_both(&stage, run, &mut figures)?;
+        drain_both(&testbed, run, &mut figures)?;
         let speed = |side: &Side| {
             let last = side.runs.last().map_or(Duration::MAX, |run| run.elapsed);
             rows as f64 / last.as_secs_f64()
         };
         let (ours, theirs) = (speed(&figures.ours), speed(&figures.theirs));
-        say(format!("run {}: {ours:.0} rows/s, pg_recvlogical {theirs:.0}", run + 1));
+        progress(
+            args.json,
+            format!("run {}: {ours:.0} rows/s, pg_recvlogical {theirs:.0}", run + 1),
+        );
     }
     if args.latency > 0 {
-        say(format!("{RATE} one-row transactions a second for {} s each", args.latency));
-        ways_of_both(&mut stage, Duration::from_secs(args.latency), &mut figures)?;
+        progress(
+            args.json,
+            format!("{RATE} one-row transactions a second for {} s each", args.latency),
+        );
+        measure_latency(&mut testbed, Duration::from_secs(args.latency), &mut figures)?;
     }
     Ok(match args.json {
         true => figures.json(&machine, &options).to_string(),
@@ -134,20 +126,20 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
 }
 
 /// One run of each, the other one first every second time, and of a reader that only reads.
-fn drain_both(stage: &Stage, run: u32, figures: &mut Figures) -> Result<(), BenchError> {
+fn drain_both(testbed: &Testbed, run: u32, figures: &mut Figures) -> Result<(), BenchError> {
     for ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
         if ours {
-            figures.ours.runs.push(drain::ours(stage, &slot("a", run))?);
+            figures.ours.runs.push(drain::ours(testbed, &slot("a", run))?);
         } else {
-            figures.theirs.runs.push(drain::pg_recvlogical(stage, &slot("b", run))?);
+            figures.theirs.runs.push(drain::pg_recvlogical(testbed, &slot("b", run))?);
         }
     }
-    figures.bare.push(drain::bare(stage, &slot("r", run))?);
+    figures.bare.push(drain::bare(testbed, &slot("r", run))?);
     Ok(())
 }
 
-fn ways_of_both(
-    stage: &mut Stage,
+fn measure_latency(
+    testbed: &mut Testbed,
     span: Duration,
     figures: &mut Figures,
 ) -> Result<(), BenchError> {
@@ -156,11 +148,11 @@ fn ways_of_both(
     let numbers = |turn: u64| turn * 10_000_000;
     for round in 0..ROUNDS {
         let (ours, theirs) = (format!("{SLOTS}c{round}"), format!("{SLOTS}d{round}"));
-        create_slot(&mut stage.session, &ours)?;
-        figures.ours.ways.extend(latency::ours(stage, &ours, span, numbers(2 * round))?);
-        create_slot(&mut stage.session, &theirs)?;
-        let ways = latency::greedy(stage, &theirs, span, numbers(2 * round + 1))?;
-        figures.theirs.ways.extend(ways);
+        create_slot(&mut testbed.session, &ours)?;
+        figures.ours.latencies.extend(latency::ours(testbed, &ours, span, numbers(2 * round))?);
+        create_slot(&mut testbed.session, &theirs)?;
+        let latencies = latency::greedy(testbed, &theirs, span, numbers(2 * round + 1))?;
+        figures.theirs.latencies.extend(latencies);
     }
     Ok(())
 }
@@ -169,9 +161,9 @@ fn slot(side: &str, run: u32) -> String {
     format!("{SLOTS}{side}{run}")
 }
 
-fn machine(stage: &mut Stage) -> Result<Value, BenchError> {
+fn machine(testbed: &mut Testbed) -> Result<Value, BenchError> {
     let (model, cpus, kernel) = procfs::machine();
-    let postgres = stage.session.value("SHOW server_version")?;
+    let postgres = testbed.session.value("SHOW server_version")?;
     Ok(json!({ "cpu": model, "cpus": cpus, "kernel": kernel, "postgres": postgres }))
 }
 

@@ -1,23 +1,24 @@
-//! A blocking client of an Iggy server, one request at a time: what fills an upstream topic, asks
-//! a real server how far a copy is, produces at a steady rate, and opens connections for the
-//! copying peer.
+//! A blocking Iggy client with one request at a time. It fills upstream topics, queries a real
+//! server's progress, produces at a steady rate, and logs in for the `copy` peer.
 #![allow(clippy::disallowed_methods)] // owns a socket
 
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
 use iggy_binary_protocol::{WireEncode, WireIdentifier, WireName};
 
+use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, RequestHeader};
 use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
-use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
 
 /// A server that is silent for this long is given up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Operation byte.
 const OP_DELETE_STREAM: u8 = 130;
 
@@ -26,9 +27,7 @@ const OP_DELETE_STREAM: u8 = 130;
 pub struct Endpoint {
     /// `host:port`.
     pub address: String,
-    /// User name.
     pub username: String,
-    /// Its password.
     pub password: String,
 }
 
@@ -50,6 +49,31 @@ impl Endpoint {
     pub fn shown(&self) -> String {
         format!("{}:{}@{}", self.username, self.password, self.address)
     }
+
+    /// The table `[clusters.<key>]` of a daemon's configuration.
+    pub(crate) fn config_table(&self, key: &str) -> String {
+        let [address, user, password] =
+            [&self.address, &self.username, &self.password].map(|text| toml::Value::from(&**text));
+        format!("[clusters.{key}]\naddress = {address}\nusername = {user}\npassword = {password}\n")
+    }
+}
+
+/// A send of one message for each of `numbers`, which also give the ids and origin timestamps.
+pub fn send_request(
+    (stream, topic, partition): (&str, &str, u32),
+    numbers: Range<u64>,
+    timestamp: impl Fn(u64) -> u64,
+    payload: &[u8],
+) -> io::Result<Request> {
+    let message = |number: u64| Message {
+        id: u128::from(number) + 1,
+        origin_timestamp: timestamp(number),
+        payload,
+        user_headers: &[],
+    };
+    let record = build_record(&numbers.map(message).collect::<Vec<_>>());
+    let (stream, topic, to) = (stream.into(), topic.into(), SendTo::Partition(partition));
+    Ok(Request::Send { stream, topic, to, record: record.map_err(io::Error::other)? })
 }
 
 impl FromStr for Endpoint {
@@ -80,7 +104,7 @@ impl Client {
     pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
         let socket = TcpStream::connect(&endpoint.address)?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(READ_TIMEOUT))?;
         let id = fastrand::u128(1 << 64..);
         let credentials = Credentials::Password {
             username: endpoint.username.clone(),

@@ -13,17 +13,16 @@ use crate::loopback::{Acked, Arrival, Server, ServerOptions};
 
 /// Time between two looks at the daemon's file, which is written twice a second. When the last
 /// message was acked is in it, so that nothing hangs on this.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a daemon sends.
 pub enum Destination {
     /// A broker in this process.
     Broker(Server),
     /// The daemon's own shard thread; the file says what was acked.
-    Inside {
-        /// Made by the daemon.
+    InProcess {
         report: PathBuf,
-        /// When it was looked at last, and what it said.
+        /// When the report was last read, and its counts.
         seen: Option<(Instant, Acked)>,
     },
 }
@@ -32,7 +31,7 @@ impl Destination {
     /// For a daemon whose files are in `dir`. `each`: the way of each message is wanted.
     pub fn open(sink: Sink, dir: &Path, each: bool) -> Result<Destination, BenchError> {
         Ok(match sink {
-            Sink::Null => Destination::Inside { report: dir.join("report"), seen: None },
+            Sink::Null => Destination::InProcess { report: dir.join("report"), seen: None },
             Sink::Loopback => {
                 let broker = Server::start(ServerOptions::default());
                 let broker = broker.map_err(BenchError::machine("a broker"))?;
@@ -46,13 +45,13 @@ impl Destination {
     pub fn address(&self) -> SocketAddr {
         match self {
             Destination::Broker(broker) => broker.address(),
-            Destination::Inside { .. } => (Ipv4Addr::LOCALHOST, 1).into(),
+            Destination::InProcess { .. } => (Ipv4Addr::LOCALHOST, 1).into(),
         }
     }
 
     /// What the daemon is started with because of it.
     pub fn arguments(&self, command: &mut Command, each: bool) {
-        if let Destination::Inside { report, .. } = self {
+        if let Destination::InProcess { report, .. } = self {
             command.arg("--bench-null-sink").arg(report);
             command.args(each.then_some("--bench-each-message"));
         }
@@ -62,9 +61,9 @@ impl Destination {
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match self {
             Destination::Broker(broker) => Ok(broker.control().acked()),
-            Destination::Inside { report, seen } => {
+            Destination::InProcess { report, seen } => {
                 if let Some((at, acked)) = seen
-                    && at.elapsed() < LOOK_EVERY
+                    && at.elapsed() < POLL_INTERVAL
                 {
                     return Ok(*acked);
                 }
@@ -83,7 +82,7 @@ impl Destination {
                 let control = broker.control();
                 Ok((control.acked(), control.take_arrivals()))
             }
-            Destination::Inside { report, .. } => {
+            Destination::InProcess { report, .. } => {
                 let report = read(report)?;
                 Ok((report.acked, report.arrivals))
             }

@@ -4,20 +4,22 @@
 //! log, and ends with the last row: acked by the sink, or received by pg_recvlogical, which
 //! ends by itself there. Processor time counts from start to end of the process, set-up and
 //! orderly stop included.
-#![allow(clippy::disallowed_methods)] // reads the clock
+#![allow(clippy::disallowed_methods)] // starts a thread
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use super::error::BenchError;
-use super::latency::LOOK;
+use super::joined;
+use super::latency::READ_TIMEOUT;
 use super::postgres::{DATABASE, USER};
 use super::procfs;
-use super::session::Session;
-use super::stage::{Daemon, Stage};
-use crate::demo::process::Process;
+use super::session::{Session, SessionError};
+use super::testbed::{Daemon, Testbed};
+use crate::bench::process::Process;
 use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::{sent_at, start_replication_sql, status_update};
+use crate::shard::driver::clock;
 
 /// Rows between two status updates of the bare reader.
 const ROWS_OF_A_TURN: u64 = 10_000;
@@ -40,70 +42,61 @@ pub struct Drained {
 }
 
 /// Drains `slot` with a daemon.
-pub fn ours(stage: &Stage, slot: &str) -> Result<Drained, BenchError> {
+pub fn ours(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
     let run = || {
-        let mut daemon = Daemon::start(&stage.cluster, slot, stage.sink, false)?;
-        daemon.until_acked(&stage.patience, stage.rows, "messages")?;
+        let mut daemon = Daemon::start(&testbed.cluster, slot, testbed.sink, false)?;
+        daemon.until_acked(&testbed.waiter, testbed.rows, "messages")?;
         let peak_memory = daemon.peak_memory();
         let cpu = daemon.stop()?.cpu;
         Ok((daemon.outcome()?.0, cpu, peak_memory))
     };
-    let ((acked, cpu, peak_memory), server_cpu) = stage.server_cpu(run)?;
-    if acked.messages != stage.rows {
-        let (what, seen) = ("messages of the backlog".to_owned(), acked.messages);
-        return Err(BenchError::Different { what, seen, expected: stage.rows });
-    }
-    let elapsed = since(stage.decoding_began(slot)?, acked.last);
+    let ((acked, cpu, peak_memory), server_cpu) = testbed.server_cpu(run)?;
+    BenchError::check_count("messages of the backlog", acked.messages, testbed.rows)?;
+    let elapsed = since(testbed.decoding_began(slot)?, acked.last);
     Ok(Drained { elapsed, cpu, server_cpu, peak_memory, sends: acked.sends })
 }
 
 /// Drains `slot` with pg_recvlogical, over TCP to /dev/null.
-pub fn pg_recvlogical(stage: &Stage, slot: &str) -> Result<Drained, BenchError> {
-    let address = stage.cluster.address();
-    let mut command = stage.cluster.program("pg_recvlogical");
+pub fn pg_recvlogical(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
+    let address = testbed.cluster.address();
+    let mut command = testbed.cluster.program("pg_recvlogical");
     command
         .args(["-h", &address.ip().to_string(), "-p", &address.port().to_string()])
         .args(["-U", USER, "-d", DATABASE, "-S", slot, "--start", "-f", "/dev/null"])
         .args(["-o", "proto_version=1", "-o", "publication_names=tidegate_bench"])
-        .args(["--no-loop", "--endpos", &stage.end]);
+        .args(["--no-loop", "--endpos", &testbed.end]);
     let run = || {
         let mut process = Process::spawn(command).map_err(BenchError::machine("pg_recvlogical"))?;
-        let (mut ended, mut peak_memory, mut looks) = (None, 0, 0_u64);
-        stage.patience.for_that("pg_recvlogical to reach the end", || {
-            if looks.is_multiple_of(32) {
+        let (mut ended, mut peak_memory, mut polls) = (None, 0, 0_u64);
+        testbed.waiter.until("pg_recvlogical to reach the end", || {
+            if polls.is_multiple_of(32) {
                 peak_memory = procfs::peak_memory(process.id()).max(peak_memory);
             }
-            looks += 1;
+            polls += 1;
             ended = process.try_wait().map(|ended| (ended, now()));
             Ok(ended.is_some())
         })?;
         match ended {
             Some((ended, at)) if ended.status.success() => Ok((at, ended.cpu, peak_memory)),
-            _ => {
-                let end = process.kill().status;
-                let (what, log) = ("its run".to_owned(), process.last_lines(15));
-                Err(BenchError::Ended { who: "pg_recvlogical", end, what, log })
-            }
+            _ => Err(process.failure("pg_recvlogical", "its run")),
         }
     };
-    let ((at, cpu, peak_memory), server_cpu) = stage.server_cpu(run)?;
-    let elapsed = since(stage.decoding_began(slot)?, at);
+    let ((at, cpu, peak_memory), server_cpu) = testbed.server_cpu(run)?;
+    let elapsed = since(testbed.decoding_began(slot)?, at);
     Ok(Drained { elapsed, cpu, server_cpu, peak_memory, sends: 0 })
 }
 
 /// Processor time of a thread that reads `slot` as the daemon does and throws everything away: the
 /// part of a capture's that no work on rows can save.
-pub fn bare(stage: &Stage, slot: &str) -> Result<Duration, BenchError> {
-    let (address, login) = (stage.cluster.address(), stage.cluster.login(true));
-    let (mut left, slot, patience) = (stage.rows, slot.to_owned(), stage.patience.clone());
+pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
+    let (address, login) = (testbed.cluster.address(), testbed.cluster.login(true));
+    let (mut left, slot, waiter) = (testbed.rows, slot.to_owned(), testbed.waiter.clone());
     let read = move || -> Result<Duration, BenchError> {
         let before = procfs::thread_cpu();
         let mut session = Session::connect_paced(address, login)?;
-        let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
-        session.stream(&start_replication_sql(&slot, Lsn::INVALID, &options))?;
-        session.wait_at_most(LOOK)?;
+        subscribe(&mut session, &slot)?;
         let mut backlog = Backlog::default();
-        patience.for_that("the reader that only reads", || {
+        waiter.until("the reader that only reads", || {
             // All of the log was written before the first run.
             session.set_patience(backlog.patience(0));
             let turn = session.next(|tag, body| {
@@ -128,11 +121,15 @@ pub fn bare(stage: &Stage, slot: &str) -> Result<Duration, BenchError> {
         Ok(procfs::thread_cpu() - before)
     };
     // Until the server's session has ended as well: what it still does is not the next run's.
-    let (cpu, _) = stage.server_cpu(|| match std::thread::spawn(read).join() {
-        Ok(cpu) => cpu,
-        Err(panic) => std::panic::resume_unwind(panic),
-    })?;
+    let (cpu, _) = testbed.server_cpu(|| joined(std::thread::spawn(read).join()))?;
     Ok(cpu)
+}
+
+/// Starts to stream `slot`. Reads then time out every [`READ_TIMEOUT`].
+pub fn subscribe(session: &mut Session, slot: &str) -> Result<(), SessionError> {
+    let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
+    session.stream(&start_replication_sql(slot, Lsn::INVALID, &options))?;
+    session.wait_at_most(READ_TIMEOUT)
 }
 
 fn since(begun: u64, ended: u64) -> Duration {
@@ -141,6 +138,5 @@ fn since(begun: u64, ended: u64) -> Duration {
 
 /// Microseconds since the Unix epoch.
 pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    clock::wall().0
 }

@@ -1,99 +1,55 @@
-//! Why a benchmark has no result.
+//! Errors of the benchmarks and the demo.
 
 use std::io;
 use std::process::ExitStatus;
 
 use super::postgres::PostgresError;
 use super::session::SessionError;
+use crate::loopback::ControlError;
 
-/// Why there are no figures.
+/// Why a run has no result. `log` is the end of a child process's output.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// Somebody asked for an end.
-    #[error("interrupted while waiting for {what}; everything that was started is gone")]
-    Interrupted {
-        /// What it waited for.
-        what: String,
-    },
-    /// Too slow, or stuck.
-    #[error(
-        "waited {seconds} s in vain for {what}; a slow machine needs fewer rows (--rows N). Last \
-         lines:\n{log}"
-    )]
-    TimeLimit {
-        /// What it waited for.
-        what: String,
-        /// How long.
-        seconds: u64,
-        /// End of the process's log.
-        log: String,
-    },
-    /// It should have gone on, or have ended with 0.
+    #[error("interrupted while waiting for {what}; {cleanup}")]
+    Interrupted { what: String, cleanup: &'static str },
+    #[error("waited {waited} in vain for {what}; a slow machine needs fewer {advice}:\n{log}")]
+    TimeLimit { what: String, waited: String, advice: &'static str, log: String },
     #[error("{who} ended with {end} during {what}. Its last lines:\n{log}")]
-    Ended {
-        /// Which process.
-        who: &'static str,
-        /// How it ended.
-        end: ExitStatus,
-        /// What was going on.
-        what: String,
-        /// End of its log.
-        log: String,
-    },
-    /// Figures of something else than what was asked for.
+    Ended { who: &'static str, end: ExitStatus, what: String, log: String },
     #[error("{what}: saw {seen}, expected {expected}; these figures would mean nothing")]
-    Different {
-        /// What was compared.
-        what: String,
-        /// On one side.
-        seen: u64,
-        /// On the other.
-        expected: u64,
-    },
-    /// The server's log does not say when decoding began.
+    Different { what: String, seen: u64, expected: u64 },
     #[error("the server's log has no line about slot {0:?}; see whether its messages are English")]
     NoStart(String),
-    /// The machine does not provide something.
     #[error("{what}: {why}")]
-    Machine {
-        /// What was tried.
-        what: &'static str,
-        /// The kernel's words.
-        why: io::Error,
-    },
-    /// A server that was named does not do its part.
+    Machine { what: &'static str, why: io::Error },
     #[error("the server at {address}: {why}")]
-    Server {
-        /// Its address.
-        address: String,
-        /// What went wrong.
-        why: io::Error,
-    },
-    /// The peer is a program of its own, and it is not there.
+    Server { address: String, why: io::Error },
     #[error(
         "no program sdk_relay in {looked}; it is an example of this crate, because the SDK is no \
          part of the daemon: build it with `cargo build {flags}--example sdk_relay`"
     )]
-    NoPeer {
-        /// Where it was looked for.
-        looked: String,
-        /// What the build needs to be like this one.
-        flags: &'static str,
-    },
-    /// What was made for the measurement was refused.
+    NoPeer { looked: String, flags: &'static str },
     #[error("the benchmark's own input was refused: {0}")]
     Refused(String),
-    /// The server would not start.
+    #[error("a built-in broker refused: {0}")]
+    Broker(#[from] ControlError),
     #[error(transparent)]
     Postgres(#[from] PostgresError),
-    /// A session with it failed.
     #[error(transparent)]
     Session(#[from] SessionError),
 }
 
 impl BenchError {
-    /// For `map_err`.
+    /// For `map_err`: the host refused `what`.
     pub fn machine(what: &'static str) -> impl Fn(io::Error) -> BenchError {
         move |why| BenchError::Machine { what, why }
+    }
+
+    /// Fails if a count is not the expected one.
+    pub fn check_count(what: &str, seen: u64, expected: u64) -> Result<(), BenchError> {
+        if seen == expected {
+            return Ok(());
+        }
+        Err(BenchError::Different { what: what.to_owned(), seen, expected })
     }
 }

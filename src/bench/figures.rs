@@ -5,8 +5,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::drain::Drained;
-use super::latency::Ways;
+use super::latency::Latencies;
+use super::relay::few;
 use crate::cli::report;
+
+/// Bytes of a MiB.
+pub const MIB: f64 = 1_048_576.0;
+/// Heading of the first column of every table.
+pub const HEADING: &str = "median (least to most)";
 
 /// Everything measured of one of the two.
 #[derive(Clone, Debug, Default)]
@@ -14,7 +20,7 @@ pub struct Side {
     /// One for each run.
     pub runs: Vec<Drained>,
     /// Of all rounds; empty where they were left out.
-    pub ways: Ways,
+    pub latencies: Latencies,
 }
 
 /// Both, and what they were measured on.
@@ -43,8 +49,8 @@ pub struct Spread {
 
 impl Spread {
     /// Of these values; all zero if there are none.
-    pub fn of(values: impl Iterator<Item = f64>) -> Spread {
-        let mut sorted: Vec<f64> = values.collect();
+    pub fn of(values: impl IntoIterator<Item = f64>) -> Spread {
+        let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
         let (Some(least), Some(most)) = (sorted.first(), sorted.last()) else {
             return Spread::default();
@@ -64,6 +70,17 @@ impl Spread {
         let Spread { median, least, most } = self;
         format!("{median:.digits$} ({least:.digits$} to {most:.digits$})")
     }
+
+    /// The ratio of the medians; 0 if the other one is 0.
+    pub fn ratio(self, other: Spread) -> f64 {
+        if other.median > 0.0 { self.median / other.median } else { 0.0 }
+    }
+
+    /// Sets `object[name]` to the median and `object.spread[name]` to the range.
+    pub fn add_to(self, object: &mut Value, name: &str) {
+        object[name] = rounded(self.median).into();
+        object["spread"][name] = json!([rounded(self.least), rounded(self.most)]);
+    }
 }
 
 impl Side {
@@ -80,7 +97,7 @@ impl Side {
     }
 
     fn memory(&self) -> Spread {
-        Spread::of(self.runs.iter().map(|run| run.peak_memory as f64 / 1_048_576.0))
+        Spread::of(self.runs.iter().map(|run| run.peak_memory as f64 / MIB))
     }
 
     fn json(&self, rows: u64) -> Value {
@@ -88,8 +105,8 @@ impl Side {
             "rows_per_second": self.rows_per_second(rows).median.round(),
             "cpu_seconds_per_million": rounded(self.cpu(rows).median),
             "walsender_cpu_seconds_per_million": rounded(self.server_cpu(rows).median),
-            "p50_us": percentile(&self.ways, 50),
-            "p99_us": percentile(&self.ways, 99),
+            "p50_us": percentile(&self.latencies, 50),
+            "p99_us": percentile(&self.latencies, 99),
         })
     }
 }
@@ -97,13 +114,9 @@ impl Side {
 impl Figures {
     /// Ours over theirs.
     fn ratios(&self) -> (f64, f64) {
-        let over = |ours: Spread, theirs: Spread| match theirs.median > 0.0 {
-            true => rounded(ours.median / theirs.median),
-            false => 0.0,
-        };
-        let rows = self.rows;
-        let speed = over(self.ours.rows_per_second(rows), self.theirs.rows_per_second(rows));
-        (speed, over(self.ours.cpu(rows), self.theirs.cpu(rows)))
+        let Figures { rows, ours, theirs, .. } = self;
+        let speed = ours.rows_per_second(*rows).ratio(theirs.rows_per_second(*rows));
+        (rounded(speed), rounded(ours.cpu(*rows).ratio(theirs.cpu(*rows))))
     }
 
     fn bare(&self) -> Spread {
@@ -131,9 +144,10 @@ impl Figures {
             let side = |side: &Side| of(side).shown(digits);
             vec![what.to_owned(), side(&self.ours), side(&self.theirs)]
         };
-        let way = |percent: u32| {
+        let latency = |percent: u32| {
             let side = |side: &Side| {
-                percentile(&side.ways, percent).map_or_else(|| "-".to_owned(), |us| us.to_string())
+                percentile(&side.latencies, percent)
+                    .map_or_else(|| "-".to_owned(), |us| us.to_string())
             };
             let what = format!("commit to ack, p{percent} us");
             vec![what, side(&self.ours), side(&self.theirs)]
@@ -147,12 +161,11 @@ impl Figures {
             line("walsender CPU s per million rows", 2, &|side| side.server_cpu(rows)),
             line("largest memory, MiB", 1, &Side::memory),
             vec!["messages a send".to_owned(), sends.shown(0), "-".to_owned()],
-            way(50),
-            way(99),
+            latency(50),
+            latency(99),
         ];
         let (speed, cpu) = self.ratios();
-        let table =
-            report::table(&["median (least to most)", "tidegate", "pg_recvlogical"], &lines);
+        let table = report::table(&[HEADING, "tidegate", "pg_recvlogical"], &lines);
         format!("{table}ratio: rows a second {speed}, CPU {cpu}")
     }
 }
@@ -165,7 +178,22 @@ fn percentile(values: &[u64], percent: u32) -> Option<u64> {
     sorted.get(rank - 1).copied()
 }
 
-/// To three digits.
+/// Completes a JSON report with the number of runs, the machine, and a note if the runs are few.
+pub fn json_report(mut report: Value, runs: usize, machine: Value) -> Value {
+    report["runs"] = runs.into();
+    report["machine"] = machine;
+    if let Some(note) = few(runs) {
+        report["note"] = note.into();
+    }
+    report
+}
+
+/// Completes a text report with a note if the runs are few.
+pub fn text_report(text: &str, runs: usize) -> String {
+    format!("{}\n{}", text.trim_end(), few(runs).unwrap_or_default()).trim_end().to_owned()
+}
+
+/// Rounds to three decimals.
 pub fn rounded(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0
 }
@@ -183,10 +211,10 @@ mod tests {
     fn medians_and_ratios_are_those_of_the_runs() {
         let figures = Figures {
             rows: 100_000,
-            ours: Side { runs: vec![run(250, 20), run(500, 30), run(200, 10)], ways: vec![] },
+            ours: Side { runs: vec![run(250, 20), run(500, 30), run(200, 10)], latencies: vec![] },
             theirs: Side {
                 runs: vec![run(500, 300), run(400, 100)],
-                ways: (1..=1000).rev().collect(),
+                latencies: (1..=1000).rev().collect(),
             },
             bare: [30, 10, 20].map(Duration::from_millis).to_vec(),
         };

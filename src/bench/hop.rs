@@ -11,11 +11,11 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::error::BenchError;
-use super::figures::{Spread, rounded};
-use super::pace::{Pace, Ways};
-use super::procfs;
-use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who, few};
-use super::wait::Patience;
+use super::figures::{HEADING, Spread, json_report, rounded, text_report};
+use super::pace::{Latencies, Pace};
+use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
+use super::wait::Waiter;
+use crate::bench::finish;
 use crate::cli::Exit;
 use crate::cli::report;
 
@@ -60,15 +60,9 @@ pub struct LatencyArgs {
     pub json: bool,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its report.
 pub fn run(args: &LatencyArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
@@ -81,15 +75,15 @@ fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
     }
     let setting = Setting { shape, shards: args.shards, ..Setting::usual() };
     let limit = Duration::from_secs(WAIT + args.seconds);
-    let patience = Patience::new(limit).map_err(BenchError::machine("signals"))?;
+    let waiter = Waiter::for_bench(limit)?;
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
-        patience.go_on("the next run")?;
+        waiter.check_interrupt("the next run")?;
         let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
-        direct.push(pace.direct(upstream.stream(), upstream.destination()?, &patience)?);
+        direct.push(pace.direct(upstream.stream(), upstream.destination()?, &waiter)?);
         let destination = upstream.destination()?;
         let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
-        mirrored.push(pace.through(&mut side, &upstream, destination, &patience)?);
+        mirrored.push(pace.through(&mut side, &upstream, destination, &waiter)?);
         side.stop()?;
     }
     Ok(match args.json {
@@ -98,19 +92,17 @@ fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
     })
 }
 
-fn spread(ways: &[Ways], percent: f64) -> Spread {
-    Spread::of(ways.iter().map(|ways| ways.value_at_percentile(percent) as f64))
+fn spread(latencies: &[Latencies], percent: f64) -> Spread {
+    Spread::of(latencies.iter().map(|latencies| latencies.value_at_percentile(percent) as f64))
 }
 
-fn json(args: &LatencyArgs, direct: &[Ways], mirrored: &[Ways]) -> Value {
-    let side = |ways: &[Ways]| {
-        let mut side = json!({ "messages": ways.iter().map(Ways::len).sum::<u64>() });
+fn json(args: &LatencyArgs, direct: &[Latencies], mirrored: &[Latencies]) -> Value {
+    let side = |latencies: &[Latencies]| {
+        let mut side = json!({ "messages": latencies.iter().map(Latencies::len).sum::<u64>() });
         for (name, percent) in PERCENTILES {
-            let Spread { median, least, most } = spread(ways, percent);
-            side[name] = median.into();
-            side["spread"][name] = json!([least, most]);
+            spread(latencies, percent).add_to(&mut side, name);
         }
-        side["max_us"] = ways.iter().map(Ways::max).max().into();
+        side["max_us"] = latencies.iter().map(Latencies::max).max().into();
         side
     };
     let (direct, mirrored) = (side(direct), side(mirrored));
@@ -118,26 +110,17 @@ fn json(args: &LatencyArgs, direct: &[Ways], mirrored: &[Ways]) -> Value {
         let of = |side: &Value| side[name].as_f64().unwrap_or(0.0);
         (name.to_owned(), Value::from(rounded(of(&mirrored) - of(&direct))))
     });
-    let (model, cpus, kernel) = procfs::machine();
-    let mut report = json!({
-        "direct": direct,
-        "mirrored": mirrored,
-        "added": Value::Object(added.into_iter().collect()),
-        "rate": args.rate,
-        "runs": args.runs,
-        "machine": {
-            "cpu": model, "cpus": cpus, "kernel": kernel, "build": super::build(),
-            "version": env!("CARGO_PKG_VERSION"), "partitions": args.partitions,
-            "size": args.size, "shards": args.shards, "seconds": args.seconds,
-        },
+    let added = Value::Object(added.into_iter().collect());
+    let report =
+        json!({ "direct": direct, "mirrored": mirrored, "added": added, "rate": args.rate });
+    let settings = json!({
+        "partitions": args.partitions, "size": args.size, "shards": args.shards,
+        "seconds": args.seconds,
     });
-    if let Some(note) = few(args.runs as usize) {
-        report["note"] = note.into();
-    }
-    report
+    json_report(report, args.runs as usize, super::machine(settings))
 }
 
-fn text(direct: &[Ways], mirrored: &[Ways]) -> String {
+fn text(direct: &[Latencies], mirrored: &[Latencies]) -> String {
     let lines: Vec<Vec<String>> = PERCENTILES
         .iter()
         .map(|(name, percent)| {
@@ -146,8 +129,5 @@ fn text(direct: &[Ways], mirrored: &[Ways]) -> String {
             vec![(*name).to_owned(), direct.shown(0), mirrored.shown(0), format!("{added:.0}")]
         })
         .collect();
-    let heads = ["median (least to most)", "direct", "mirrored", "added"];
-    let table = report::table(&heads, &lines);
-    let note = few(direct.len()).unwrap_or_default();
-    format!("{table}{note}").trim_end().to_owned()
+    text_report(&report::table(&[HEADING, "direct", "mirrored", "added"], &lines), direct.len())
 }

@@ -9,88 +9,87 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::drain::now;
+use super::drain::{now, subscribe};
 use super::error::BenchError;
+use super::joined;
 use super::session::{Session, SessionError};
-use super::stage::{Daemon, Stage};
+use super::testbed::{Daemon, Testbed};
 use super::workload::one_more;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message};
-use crate::pg_wire::replication::{Replication, parse, start_replication_sql, status_update};
+use crate::pg_wire::replication::{Replication, parse, status_update};
 
 /// Transactions a second.
 pub const RATE: u32 = 450;
 /// Transactions at the start that are not counted: caches fill, pages are touched first.
 const WARM_UP: usize = 100;
 /// Before the first commit, so that everything has come to rest.
-const REST: Duration = Duration::from_millis(300);
+const SETTLE: Duration = Duration::from_millis(300);
 /// Readers in this process look so often whether it is over.
-pub const LOOK: Duration = Duration::from_millis(100);
+pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A way in microseconds for each counted transaction.
-pub type Ways = Vec<u64>;
+pub type Latencies = Vec<u64>;
 
 /// Commits for so long while a daemon reads `slot`.
-pub fn ours(stage: &Stage, slot: &str, span: Duration, from: u64) -> Result<Ways, BenchError> {
-    let mut daemon = Daemon::start(&stage.cluster, slot, stage.sink, true)?;
-    daemon.until(&stage.patience, "the stream", || {
-        Ok(stage.cluster.decoding_began(slot).is_some())
+pub fn ours(
+    testbed: &Testbed,
+    slot: &str,
+    span: Duration,
+    from: u64,
+) -> Result<Latencies, BenchError> {
+    let mut daemon = Daemon::start(&testbed.cluster, slot, testbed.sink, true)?;
+    daemon.until(&testbed.waiter, "the stream", || {
+        Ok(testbed.cluster.decoding_began(slot).is_some())
     })?;
-    std::thread::sleep(REST);
-    let written = write(stage, span, from)?;
-    daemon.until_acked(&stage.patience, written, "transactions")?;
+    std::thread::sleep(SETTLE);
+    let written = write(testbed, span, from)?;
+    daemon.until_acked(&testbed.waiter, written, "transactions")?;
     daemon.stop()?;
     let (_, mut arrivals) = daemon.outcome()?;
-    same("transactions acked", arrivals.len() as u64, written)?;
+    BenchError::check_count("transactions acked", arrivals.len() as u64, written)?;
     arrivals.sort_by_key(|arrival| arrival.origin);
     let counted = arrivals.iter().skip(WARM_UP);
     Ok(counted.map(|arrival| arrival.acked.saturating_sub(arrival.origin)).collect())
 }
 
 /// The same while the greedy reader reads it.
-pub fn greedy(stage: &Stage, slot: &str, span: Duration, from: u64) -> Result<Ways, BenchError> {
-    let mut session = Session::connect(stage.cluster.address(), stage.cluster.login(true))?;
-    let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
-    session.stream(&start_replication_sql(slot, Lsn::INVALID, &options))?;
-    session.wait_at_most(LOOK)?;
+pub fn greedy(
+    testbed: &Testbed,
+    slot: &str,
+    span: Duration,
+    from: u64,
+) -> Result<Latencies, BenchError> {
+    let mut session = Session::connect(testbed.cluster.address(), testbed.cluster.login(true))?;
+    subscribe(&mut session, slot)?;
     let wanted = Arc::new(AtomicU64::new(u64::MAX));
     let reader = std::thread::spawn({
         let wanted = Arc::clone(&wanted);
         move || read(session, &wanted)
     });
-    std::thread::sleep(REST);
-    let written = write(stage, span, from).and_then(|written| {
+    std::thread::sleep(SETTLE);
+    let written = write(testbed, span, from).and_then(|written| {
         wanted.store(written, Ordering::Release);
         while !reader.is_finished() {
-            stage.patience.go_on("the last transactions")?;
-            std::thread::sleep(LOOK);
+            testbed.waiter.check_interrupt("the last transactions")?;
+            std::thread::sleep(READ_TIMEOUT);
         }
         Ok(written)
     });
     wanted.store(0, Ordering::Release);
-    let ways = match reader.join() {
-        Ok(ways) => ways?,
-        Err(panic) => std::panic::resume_unwind(panic),
-    };
-    same("transactions read", ways.len() as u64, written?)?;
-    Ok(ways.into_iter().skip(WARM_UP).collect())
-}
-
-fn same(what: &str, seen: u64, expected: u64) -> Result<(), BenchError> {
-    match seen == expected {
-        true => Ok(()),
-        false => Err(BenchError::Different { what: what.to_owned(), seen, expected }),
-    }
+    let latencies = joined(reader.join())?;
+    BenchError::check_count("transactions read", latencies.len() as u64, written?)?;
+    Ok(latencies.into_iter().skip(WARM_UP).collect())
 }
 
 /// Commits one row after the other, each at its time; how many.
-fn write(stage: &Stage, span: Duration, from: u64) -> Result<u64, BenchError> {
-    let mut session = Session::connect(stage.cluster.address(), stage.cluster.login(false))?;
+fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError> {
+    let mut session = Session::connect(testbed.cluster.address(), testbed.cluster.login(false))?;
     let count = u64::from(RATE) * span.as_millis() as u64 / 1_000 + WARM_UP as u64;
     let begun = Instant::now();
     for number in 0..count {
-        stage.patience.go_on("the transactions")?;
+        testbed.waiter.check_interrupt("the transactions")?;
         let due = Duration::from_micros(number * 1_000_000 / u64::from(RATE));
         // Behind its time it does not wait: the next one is due all the same.
         std::thread::sleep(due.saturating_sub(begun.elapsed()));
@@ -99,14 +98,14 @@ fn write(stage: &Stage, span: Duration, from: u64) -> Result<u64, BenchError> {
     Ok(count)
 }
 
-fn read(mut session: Session, wanted: &AtomicU64) -> Result<Ways, SessionError> {
+fn read(mut session: Session, wanted: &AtomicU64) -> Result<Latencies, SessionError> {
     enum Seen {
         Commit(i64),
         Question,
     }
-    let mut ways = Ways::new();
+    let mut latencies = Latencies::new();
     let mut end = Lsn::INVALID;
-    while (ways.len() as u64) < wanted.load(Ordering::Acquire) {
+    while (latencies.len() as u64) < wanted.load(Ordering::Acquire) {
         let seen = session.next(|tag, body| {
             if tag != b'd' {
                 return Ok(None);
@@ -127,12 +126,12 @@ fn read(mut session: Session, wanted: &AtomicU64) -> Result<Ways, SessionError> 
         match seen {
             Ok(Seen::Commit(time)) => {
                 let committed = u64::try_from(time + POSTGRES_EPOCH_US).unwrap_or(0);
-                ways.push(now().saturating_sub(committed));
+                latencies.push(now().saturating_sub(committed));
             }
             Ok(Seen::Question) => session.send(&status_update(end, end, end, 0, false))?,
             Err(error) if error.is_timeout() => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(ways)
+    Ok(latencies)
 }

@@ -1,31 +1,35 @@
-//! `tidegate bench`: figures that anybody can make again, with everything they need started by
-//! the command itself.
+//! `tidegate bench`: reproducible benchmarks. Each starts the servers and processes that it needs.
+//!
+//! `tidegate demo` shares the harness: [`process`], [`scratch`], [`wait`] and [`error`].
 
 pub mod capture;
-mod client;
+pub(crate) mod client;
 mod destination;
 mod drain;
-mod error;
+pub(crate) mod error;
 mod figures;
 pub mod hop;
 mod latency;
 pub(crate) mod null_sink;
 mod pace;
 pub mod postgres;
+pub mod process;
 mod procfs;
 pub mod relay;
 pub mod route;
 mod rows;
 pub mod saves;
+pub(crate) mod scratch;
 mod session;
-mod stage;
-mod wait;
+mod testbed;
+pub(crate) mod wait;
 mod workload;
 
 use clap::Subcommand;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::cli::Exit;
+use self::error::BenchError;
+use crate::cli::{Exit, report};
 
 /// Subcommands of `tidegate bench`.
 #[derive(Debug, Subcommand)]
@@ -65,7 +69,7 @@ impl BenchCommand {
     }
 }
 
-/// Runs it.
+/// Runs the chosen benchmark.
 pub fn run(command: &BenchCommand) -> Exit {
     match command {
         BenchCommand::Capture(args) => capture::run(args),
@@ -79,9 +83,45 @@ pub fn run(command: &BenchCommand) -> Exit {
     }
 }
 
-/// How this program was built, for the fingerprint.
+/// Prints the report or the error.
+fn finish(json: bool, outcome: Result<String, BenchError>) -> Exit {
+    match outcome {
+        Ok(text) => {
+            report::out(&text);
+            Exit::Ok
+        }
+        Err(error) => report::fail(json, Exit::Findings, &error.to_string()),
+    }
+}
+
+/// Prints a progress line, unless the output is JSON.
+pub(crate) fn progress(json: bool, line: String) {
+    if !json {
+        report::out(&line);
+    }
+}
+
+/// The result of a joined thread; its panic is passed on.
+pub(crate) fn joined<T>(result: std::thread::Result<T>) -> T {
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The build profile of this program.
 fn build() -> &'static str {
     if cfg!(debug_assertions) { "debug" } else { "release" }
+}
+
+/// The `machine` object of a report: the host, the build, and the members of `settings`.
+fn machine(settings: Value) -> Value {
+    let (model, cpus, kernel) = procfs::machine();
+    let version = env!("CARGO_PKG_VERSION");
+    let mut machine = json!({
+        "cpu": model, "cpus": cpus, "kernel": kernel, "build": build(), "version": version,
+    });
+    for (name, value) in settings.as_object().into_iter().flatten() {
+        machine[name] = value.clone();
+    }
+    machine
 }
 
 /// An object's members on one line.

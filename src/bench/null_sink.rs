@@ -124,8 +124,9 @@ impl Report {
 
     fn json(&self) -> Value {
         let Acked { messages, sends, last } = self.acked;
-        let ways: Vec<[u64; 2]> = self.arrivals.iter().map(|way| [way.origin, way.acked]).collect();
-        json!({ "messages": messages, "sends": sends, "last_ack_us": last, "ways_us": ways })
+        let latencies: Vec<[u64; 2]> =
+            self.arrivals.iter().map(|latency| [latency.origin, latency.acked]).collect();
+        json!({ "messages": messages, "sends": sends, "last_ack_us": last, "ways_us": latencies })
     }
 
     fn parse(text: &str) -> Option<Report> {
@@ -136,8 +137,10 @@ impl Report {
             sends: number("sends")?,
             last: number("last_ack_us")?,
         };
-        let way = |way: &Value| Some(Arrival { origin: way[0].as_u64()?, acked: way[1].as_u64()? });
-        let arrivals = value["ways_us"].as_array()?.iter().map(way).collect::<Option<_>>()?;
+        let latency = |latency: &Value| {
+            Some(Arrival { origin: latency[0].as_u64()?, acked: latency[1].as_u64()? })
+        };
+        let arrivals = value["ways_us"].as_array()?.iter().map(latency).collect::<Option<_>>()?;
         Some(Report { acked, arrivals })
     }
 }

@@ -10,23 +10,22 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use super::client::{Client, Endpoint};
+use super::client::{Client, Endpoint, send_request};
 use super::drain::now;
 use super::error::BenchError;
+use super::joined;
 use super::relay::{Destination, Side, Upstream};
-use super::wait::Patience;
-use crate::iggy_wire::build::{Message, build_record};
-use crate::iggy_wire::{Request, SendTo};
+use super::wait::Waiter;
 
 /// Microseconds of every counted message.
-pub type Ways = Histogram<u64>;
+pub type Latencies = Histogram<u64>;
 
 /// Longest way that is told apart from longer ones.
 const LONGEST: u64 = 60_000_000;
 /// Seconds at the beginning that are not counted.
 const WARM_UP: u64 = 1;
 /// Before the first message, so that whoever copies has found its topics.
-const REST: Duration = Duration::from_millis(300);
+const SETTLE: Duration = Duration::from_millis(300);
 
 /// How fast, how long.
 #[derive(Clone, Copy, Debug)]
@@ -48,18 +47,18 @@ impl Pace {
         side: &mut Side,
         upstream: &Upstream,
         mut destination: Destination,
-        patience: &Patience,
-    ) -> Result<Ways, BenchError> {
+        waiter: &Waiter,
+    ) -> Result<Latencies, BenchError> {
         // Once a message of every partition is through, the copy runs.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);
         let endpoint = upstream.endpoint();
         let sent = first.produce(&endpoint, stream, topic)?;
-        side.until(patience, "the first messages", || Ok(destination.acked()?.messages >= sent))?;
-        std::thread::sleep(REST);
+        side.until(waiter, "the first messages", || Ok(destination.acked()?.messages >= sent))?;
+        std::thread::sleep(SETTLE);
         destination.watch();
         let sent = sent + self.produce(&endpoint, stream, topic)?;
-        side.until(patience, "the last message", || Ok(destination.acked()?.messages >= sent))?;
+        side.until(waiter, "the last message", || Ok(destination.acked()?.messages >= sent))?;
         self.counted(&destination)
     }
 
@@ -68,12 +67,12 @@ impl Pace {
         &self,
         stream: &str,
         mut destination: Destination,
-        patience: &Patience,
-    ) -> Result<Ways, BenchError> {
+        waiter: &Waiter,
+    ) -> Result<Latencies, BenchError> {
         destination.watch();
         let sent = self.produce(&destination.endpoint(), stream, destination.topic())?;
         // An ack is on its way before it is counted.
-        patience.for_that("the last message", || Ok(destination.acked()?.messages >= sent))?;
+        waiter.until("the last message", || Ok(destination.acked()?.messages >= sent))?;
         self.counted(&destination)
     }
 
@@ -97,10 +96,7 @@ impl Pace {
                     scope.spawn(move || self.produce_one(to, stream, topic, partition, begin))
                 })
                 .collect();
-            producers.into_iter().try_fold(0, |sum, producer| match producer.join() {
-                Ok(sent) => Ok(sum + sent?),
-                Err(panic) => std::panic::resume_unwind(panic),
-            })
+            producers.into_iter().map(|producer| joined(producer.join())).sum::<io::Result<u64>>()
         });
         sent.map_err(BenchError::machine("a producer"))
     }
@@ -128,40 +124,29 @@ impl Pace {
                 std::thread::sleep(at.saturating_duration_since(Instant::now()));
                 continue;
             }
-            let message = |number: u64| Message {
-                id: u128::from(number) + 1,
-                origin_timestamp: begin_wall + due(number),
-                payload: &payload,
-                user_headers: &[],
-            };
-            let messages: Vec<Message<'_>> = (sent..sent + behind).map(message).collect();
-            let record = build_record(&messages).map_err(io::Error::other)?;
-            let (stream, topic, to) = (stream.into(), topic.into(), SendTo::Partition(partition));
-            client.expect(&Request::Send { stream, topic, to, record })?;
+            let (to, timestamp) = ((stream, topic, partition), |number| begin_wall + due(number));
+            client.expect(&send_request(to, sent..sent + behind, timestamp, &payload)?)?;
             sent += behind;
         }
         Ok(sent)
     }
 
     /// What the destination saw, behind the beginning.
-    fn counted(&self, destination: &Destination) -> Result<Ways, BenchError> {
+    fn counted(&self, destination: &Destination) -> Result<Latencies, BenchError> {
         let arrivals = destination.arrivals();
-        let (seen, expected) = (arrivals.len() as u64, self.messages());
-        if seen != expected {
-            let what = "messages acked at a steady rate".to_owned();
-            return Err(BenchError::Different { what, seen, expected });
-        }
+        let what = "messages acked at a steady rate";
+        BenchError::check_count(what, arrivals.len() as u64, self.messages())?;
         let first = arrivals.iter().map(|arrival| arrival.origin).min().unwrap_or(0);
         let from = first + WARM_UP * 1_000_000;
-        let mut ways = histogram();
+        let mut latencies = histogram();
         for arrival in arrivals.iter().filter(|arrival| arrival.origin >= from) {
-            ways.saturating_record(arrival.acked.saturating_sub(arrival.origin));
+            latencies.saturating_record(arrival.acked.saturating_sub(arrival.origin));
         }
-        Ok(ways)
+        Ok(latencies)
     }
 }
 
 /// An empty one, of three digits.
-pub fn histogram() -> Ways {
+pub fn histogram() -> Latencies {
     Histogram::new_with_bounds(1, LONGEST, 3).expect("constant bounds that are in order")
 }

@@ -9,13 +9,13 @@
 use std::fs;
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::demo::scratch::{Scratch, free_port};
+use crate::bench::scratch::{Scratch, free_port};
 use crate::pg_wire::startup::StartupConfig;
 use crate::shard::driver::child::send_signal;
 
@@ -23,8 +23,8 @@ use crate::shard::driver::child::send_signal;
 pub const INSTALLED: &str = "/usr/lib/postgresql";
 
 /// A busy machine takes its time.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const START_LIMIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Port attempts: another process may take a free port first.
 const PORTS: u32 = 5;
 /// Lines of a server's log in an error.
@@ -210,7 +210,7 @@ impl Cluster {
         fs::set_permissions(dir.path(), open).map_err(machine("permissions"))?;
         let bin = reachable(bin, dir.path(), owner).map_err(machine("copying the server"))?;
         let password = format!("{:016x}{:016x}", fastrand::u64(..), fastrand::u64(..));
-        let files = Files { dir: dir.path(), bin: &bin, owner };
+        let files = Files { dir: &dir, bin: &bin, owner };
         files.init(&password, settings)?;
         for _ in 0..PORTS {
             let address = free_port().map_err(machine("a free port"))?;
@@ -287,31 +287,29 @@ fn began(log: &str, slot: &str) -> Option<u64> {
 }
 
 struct Files<'a> {
-    dir: &'a Path,
+    dir: &'a Scratch,
     bin: &'a Path,
     owner: Option<Owner>,
 }
 
 impl Files<'_> {
     fn data(&self) -> PathBuf {
-        self.dir.join("data")
+        self.dir.path().join("data")
     }
 
     fn command(&self, program: &str) -> Command {
-        command_as(&self.bin.join(program), self.owner, self.dir)
+        command_as(&self.bin.join(program), self.owner, self.dir.path())
     }
 
     fn init(&self, password: &str, settings: &[(&str, String)]) -> Result<(), PostgresError> {
         let data = self.data();
         fs::create_dir(&data).map_err(machine("a data directory"))?;
         give(&data, self.owner).map_err(machine("a data directory"))?;
-        let secret = self.dir.join("password");
-        let mut options = fs::File::options();
-        let file = options.write(true).create_new(true).mode(0o600).open(&secret);
-        file.and_then(|mut file| writeln!(file, "{password}"))
-            .and_then(|()| give(&secret, self.owner))
+        let secret = self.dir.write_private("password", &format!("{password}\n"));
+        let secret = secret
+            .and_then(|secret| give(&secret, self.owner).map(|()| secret))
             .map_err(machine("a file for the password"))?;
-        let made = self
+        let result = self
             .command("initdb")
             .args(["-A", "scram-sha-256", "-U", USER, "-E", "UTF8", "--locale=C", "--no-sync"])
             .arg(format!("--pwfile={}", secret.display()))
@@ -320,8 +318,8 @@ impl Files<'_> {
             .output()
             .map_err(machine("initdb"))?;
         fs::remove_file(&secret).map_err(machine("the file for the password"))?;
-        if !made.status.success() {
-            return Err(PostgresError::Failed { program: "initdb", said: words(&made) });
+        if !result.status.success() {
+            return Err(PostgresError::Failed { program: "initdb", said: words(&result) });
         }
         let file = fs::File::options().append(true).open(data.join("postgresql.conf"));
         let mut text = String::from("\n");
@@ -334,7 +332,7 @@ impl Files<'_> {
 
     /// `None` when somebody else took the port.
     fn launch(&self, port: u16) -> Result<Option<(Child, Child)>, PostgresError> {
-        let log = fs::File::options().create(true).append(true).open(log_file(self.dir));
+        let log = fs::File::options().create(true).append(true).open(log_file(self.dir.path()));
         let log = log.map_err(machine("a log file"))?;
         let mut server = self
             .command("postgres")
@@ -348,16 +346,16 @@ impl Files<'_> {
             .process_group(0)
             .spawn()
             .map_err(machine("postgres"))?;
-        let mut guard = guard(server.id(), self.dir).map_err(machine("sh"))?;
+        let mut guard = guard(server.id(), self.dir.path()).map_err(machine("sh"))?;
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < START_LIMIT {
             if is_ready(&self.data(), server.id()) {
                 return Ok(Some((server, guard)));
             }
             if server.try_wait().map_err(machine("postgres"))?.is_some() {
                 break;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let _ = server.kill();
         let _ = server.wait();
@@ -371,7 +369,7 @@ impl Files<'_> {
     }
 
     fn end_of_log(&self) -> String {
-        let text = fs::read_to_string(log_file(self.dir)).unwrap_or_default();
+        let text = fs::read_to_string(log_file(self.dir.path())).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(LINES_SHOWN).collect();
         lines.into_iter().rev().collect::<Vec<_>>().join("\n")
     }

@@ -1,5 +1,4 @@
-//! What Linux tells about processes that are not ours to reap: processor time of a server's ended
-//! children, who its children are, the largest memory of a running process, the machine's name.
+//! Reads CPU time, memory use and a description of the host from `/proc`.
 #![allow(clippy::disallowed_methods)] // reads procfs
 
 use std::fs;
@@ -8,9 +7,19 @@ use std::time::Duration;
 /// Linux shows processor time in hundredths of a second, whatever its own clock does.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// User and system time of all children that this process has reaped.
+/// User and system time of a running process.
+pub fn own_cpu(pid: u32) -> Duration {
+    cpu(pid, 11)
+}
+
+/// User and system time of all children that a process has reaped.
 pub fn reaped_cpu(pid: u32) -> Duration {
-    let ticks = stat(pid).map_or(0, |stat| number(&stat, 13) + number(&stat, 14));
+    cpu(pid, 13)
+}
+
+/// The sum of the `stat` field at `index` and the next one.
+fn cpu(pid: u32, index: usize) -> Duration {
+    let ticks = stat(pid).map_or(0, |stat| number(&stat, index) + number(&stat, index + 1));
     Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND)
 }
 

@@ -12,15 +12,15 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::error::BenchError;
-use super::figures::{Spread, rounded};
-use super::pace::{Ways, histogram};
-use super::procfs;
-use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who, few};
-use super::wait::Patience;
+use super::figures::{HEADING, Spread, json_report, text_report};
+use super::pace::{Latencies, histogram};
+use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
+use super::wait::Waiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
+use crate::bench::scratch::Scratch;
+use crate::bench::{finish, joined};
 use crate::cli::Exit;
 use crate::cli::report;
-use crate::demo::scratch::Scratch;
 use crate::shard::driver::files::{FileFaults, StateDir, save};
 use crate::shard::driver::runtime::Runtimes;
 use crate::statefile::format::encode;
@@ -60,31 +60,25 @@ pub struct CommitArgs {
 }
 
 /// One run.
-struct Ran {
+struct Run {
     elapsed: Duration,
-    ways: Ways,
+    latencies: Latencies,
     direct: bool,
     bytes: usize,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its report.
 pub fn run(args: &CommitArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &CommitArgs) -> Result<String, BenchError> {
-    let patience = Patience::new(WAIT).map_err(BenchError::machine("signals"))?;
+    let waiter = Waiter::for_bench(WAIT)?;
     let (mut alone, mut loaded) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
-        patience.go_on("the next run")?;
+        waiter.check_interrupt("the next run")?;
         alone.push(saves(args)?);
-        loaded.push(under_load(&patience, || saves(args))?);
+        loaded.push(under_load(&waiter, || saves(args))?);
     }
     Ok(match args.json {
         true => json(args, &alone, &loaded).to_string(),
@@ -93,7 +87,7 @@ fn perform(args: &CommitArgs) -> Result<String, BenchError> {
 }
 
 /// Saves one after the other, on a thread with a runtime like a shard's.
-fn saves(args: &CommitArgs) -> Result<Ran, BenchError> {
+fn saves(args: &CommitArgs) -> Result<Run, BenchError> {
     let dir = match &args.dir {
         Some(dir) => Scratch::create_in(dir, "bench-commit"),
         None => Scratch::create("bench-commit"),
@@ -103,19 +97,16 @@ fn saves(args: &CommitArgs) -> Result<Ran, BenchError> {
     let path = dir.state_dir();
     let feeds = args.feeds;
     let work = std::thread::spawn(move || save_for(&path, feeds, time));
-    match work.join() {
-        Ok(ran) => ran.map_err(BenchError::machine("a save")),
-        Err(panic) => std::panic::resume_unwind(panic),
-    }
+    joined(work.join()).map_err(BenchError::machine("a save"))
 }
 
-fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Ran> {
+fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Run> {
     let runtimes = Runtimes::from_environment().map_err(io::Error::other)?;
     let (mut runtime, _) = runtimes.build()?;
     let faults = FileFaults::from_env().map_err(io::Error::other)?;
     let dir = StateDir::new(path);
     let mut state = state(feeds);
-    let (mut ways, begun, mut bytes) = (histogram(), Instant::now(), 0);
+    let (mut latencies, begun, mut bytes) = (histogram(), Instant::now(), 0);
     runtime.block_on(async {
         while begun.elapsed() < time {
             let started = Instant::now();
@@ -125,15 +116,15 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Ran> {
             let saved = save(&dir, dir.begin("bench", 0, image), &faults).await;
             saved.map_err(io::Error::other)?;
             let took = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-            ways.saturating_record(took);
+            latencies.saturating_record(took);
         }
-        Ok(Ran { elapsed: begun.elapsed(), ways, direct: dir.is_direct(), bytes })
+        Ok(Run { elapsed: begun.elapsed(), latencies, direct: dir.is_direct(), bytes })
     })
 }
 
 /// Runs `work` while a mirror copies; it must have copied all the time.
 fn under_load<T: Send>(
-    patience: &Patience,
+    waiter: &Waiter,
     work: impl FnOnce() -> Result<T, BenchError> + Send,
 ) -> Result<T, BenchError> {
     let setting = Setting { shape: LOAD, ..Setting::usual() };
@@ -142,31 +133,28 @@ fn under_load<T: Send>(
     let mut destination = upstream.destination()?;
     let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
     let mut copied = || Ok::<u64, BenchError>(destination.acked()?.messages);
-    side.until(patience, "the mirror to copy", || Ok(copied()? > 0))?;
+    side.until(waiter, "the mirror to copy", || Ok(copied()? > 0))?;
     let over = AtomicBool::new(false);
-    let (made, before, after) = std::thread::scope(|scope| {
+    let (result, before, after) = std::thread::scope(|scope| {
         let before = copied()?;
         let work = scope.spawn(|| {
-            let made = work();
+            let result = work();
             over.store(true, Ordering::Release);
-            made
+            result
         });
-        let waited = side.until(patience, "the saves", || {
+        let waited = side.until(waiter, "the saves", || {
             if copied()? + AHEAD / 2 > upstream.messages() {
                 upstream.fill(upstream.messages() + AHEAD)?;
             }
             Ok(over.load(Ordering::Acquire))
         });
-        let made = match work.join() {
-            Ok(made) => made?,
-            Err(panic) => std::panic::resume_unwind(panic),
-        };
+        let result = joined(work.join())?;
         waited?;
-        Ok::<_, BenchError>((made, before, copied()?))
+        Ok::<_, BenchError>((result, before, copied()?))
     })?;
     side.stop()?;
     match after > before {
-        true => Ok(made),
+        true => Ok(result),
         false => Err(BenchError::Refused("the mirror copied nothing meanwhile".to_owned())),
     }
 }
@@ -207,61 +195,53 @@ fn state(feeds: u32) -> SourceState {
     }
 }
 
-fn rate(runs: &[Ran]) -> Spread {
-    Spread::of(runs.iter().map(|run| run.ways.len() as f64 / run.elapsed.as_secs_f64()))
+fn rate(runs: &[Run]) -> Spread {
+    Spread::of(runs.iter().map(|run| run.latencies.len() as f64 / run.elapsed.as_secs_f64()))
 }
 
-fn way(runs: &[Ran], percent: f64) -> Spread {
-    Spread::of(runs.iter().map(|run| run.ways.value_at_percentile(percent) as f64))
+fn latency(runs: &[Run], percent: f64) -> Spread {
+    Spread::of(runs.iter().map(|run| run.latencies.value_at_percentile(percent) as f64))
 }
 
-fn json(args: &CommitArgs, alone: &[Ran], loaded: &[Ran]) -> Value {
-    let side = |runs: &[Ran]| {
-        let (rate, p50, p99) = (rate(runs), way(runs, 50.0), way(runs, 99.0));
-        json!({
-            "saves": runs.iter().map(|run| run.ways.len()).sum::<u64>(),
-            "saves_per_second": rounded(rate.median),
-            "p50_us": p50.median,
-            "p99_us": p99.median,
-            "max_us": runs.iter().map(|run| run.ways.max()).max(),
-            "spread": {
-                "saves_per_second": [rounded(rate.least), rounded(rate.most)],
-                "p50_us": [p50.least, p50.most],
-                "p99_us": [p99.least, p99.most],
-            },
-        })
+fn json(args: &CommitArgs, alone: &[Run], loaded: &[Run]) -> Value {
+    let side = |runs: &[Run]| {
+        let mut side = json!({
+            "saves": runs.iter().map(|run| run.latencies.len()).sum::<u64>(),
+            "max_us": runs.iter().map(|run| run.latencies.max()).max(),
+        });
+        rate(runs).add_to(&mut side, "saves_per_second");
+        latency(runs, 50.0).add_to(&mut side, "p50_us");
+        latency(runs, 99.0).add_to(&mut side, "p99_us");
+        side
     };
-    let (model, cpus, kernel) = procfs::machine();
-    let mut report = json!({
-        "alone": side(alone),
-        "under_load": side(loaded),
-        "runs": args.runs,
-        "machine": {
-            "cpu": model, "cpus": cpus, "kernel": kernel, "build": super::build(),
-            "version": env!("CARGO_PKG_VERSION"), "feeds": args.feeds,
-            "seconds": args.seconds, "bytes": alone.first().map(|run| run.bytes),
-            "o_direct": alone.first().map(|run| run.direct),
-        },
+    let settings = json!({
+        "feeds": args.feeds, "seconds": args.seconds, "bytes": alone.first().map(|run| run.bytes),
+        "o_direct": alone.first().map(|run| run.direct),
     });
-    if let Some(note) = few(args.runs as usize) {
-        report["note"] = note.into();
-    }
-    report
+    let report = json!({ "alone": side(alone), "under_load": side(loaded) });
+    json_report(report, args.runs as usize, super::machine(settings))
 }
 
-fn text(alone: &[Ran], loaded: &[Ran]) -> String {
+fn text(alone: &[Run], loaded: &[Run]) -> String {
     let lines = [
         vec!["saves a second".to_owned(), rate(alone).shown(0), rate(loaded).shown(0)],
-        vec!["one save, p50 us".to_owned(), way(alone, 50.0).shown(0), way(loaded, 50.0).shown(0)],
-        vec!["one save, p99 us".to_owned(), way(alone, 99.0).shown(0), way(loaded, 99.0).shown(0)],
+        vec![
+            "one save, p50 us".to_owned(),
+            latency(alone, 50.0).shown(0),
+            latency(loaded, 50.0).shown(0),
+        ],
+        vec![
+            "one save, p99 us".to_owned(),
+            latency(alone, 99.0).shown(0),
+            latency(loaded, 99.0).shown(0),
+        ],
     ];
-    let table = report::table(&["median (least to most)", "alone", "beside a mirror"], &lines);
+    let table = report::table(&[HEADING, "alone", "beside a mirror"], &lines);
     let first = alone.first();
     let how = match first.is_some_and(|run| run.direct) {
         true => "past the page cache",
         false => "through the page cache: the file system refuses O_DIRECT",
     };
     let bytes = first.map_or(0, |run| run.bytes);
-    let note = few(alone.len()).unwrap_or_default();
-    format!("{table}{bytes} bytes a save, {how}\n{note}").trim_end().to_owned()
+    text_report(&format!("{table}{bytes} bytes a save, {how}"), alone.len())
 }

@@ -23,31 +23,16 @@ const LARGEST: u32 = 64 << 20;
 /// Why a session failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// Its socket.
     #[error("the connection to the benchmark's server failed: {0}")]
     Io(#[from] io::Error),
-    /// No session came about.
     #[error("no session with the benchmark's server: {0}")]
     Startup(#[from] StartupError),
-    /// The server's bytes.
     #[error("the benchmark's server: {0}")]
     Wire(#[from] PgWireError),
-    /// It refused a statement.
     #[error("the benchmark's server refused {sql:?}: {error}")]
-    Refused {
-        /// Which; its beginning.
-        sql: String,
-        /// In its words.
-        error: ServerError,
-    },
-    /// It did not answer as expected.
+    Refused { sql: String, error: ServerError },
     #[error("the benchmark's server answered {sql:?} with {seen}")]
-    Odd {
-        /// What was asked.
-        sql: String,
-        /// What came.
-        seen: &'static str,
-    },
+    Odd { sql: String, seen: &'static str },
 }
 
 impl SessionError {
@@ -161,12 +146,12 @@ impl Session {
             let whole = prefix(run, LARGEST)?.complete;
             let mut messages = Messages::new(run.get(..whole).unwrap_or_default());
             while let Some((tag, body)) = messages.next() {
-                let made = take(tag, body)?;
-                if made.is_some() || messages.rest().is_empty() {
+                let result = take(tag, body)?;
+                if result.is_some() || messages.rest().is_empty() {
                     self.unread.start += whole - messages.rest().len();
                 }
-                if let Some(made) = made {
-                    return Ok(made);
+                if let Some(result) = result {
+                    return Ok(result);
                 }
             }
             self.read()?;

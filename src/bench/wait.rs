@@ -1,5 +1,5 @@
-//! Waits of the benchmark: each has a limit, ends with the process it is about, and with an
-//! interrupt.
+//! Waits of the benchmarks and the demo. Each ends at a time limit, at SIGINT or SIGTERM, and when
+//! the process it depends on exits; the error names what was awaited.
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 use std::io;
@@ -8,88 +8,163 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::error::BenchError;
-use crate::demo::process::Process;
+use super::process::{LINES_SHOWN, Process};
 
-/// Pause between two looks: ends of processes are seen this exactly.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-const LINES_SHOWN: usize = 15;
+/// Also the precision with which the end of a process is timed.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Ends every wait when somebody asks for an end.
+/// Polls conditions under a time limit and an interrupt flag.
 #[derive(Clone, Debug)]
-pub struct Patience {
-    interrupted: Arc<AtomicBool>,
+pub struct Waiter {
+    tool: Tool,
     limit: Duration,
+    interrupted: Arc<AtomicBool>,
 }
 
-impl Patience {
-    /// SIGINT and SIGTERM end every wait, and `limit` ends each.
-    pub fn new(limit: Duration) -> io::Result<Patience> {
+/// Decides what the limit applies to and how errors are worded.
+#[derive(Clone, Copy, Debug)]
+enum Tool {
+    Bench,
+    Demo { started: Instant },
+}
+
+impl Waiter {
+    /// For a benchmark: `limit` applies to each wait.
+    pub fn for_bench(limit: Duration) -> Result<Waiter, BenchError> {
+        Waiter::new(Tool::Bench, limit).map_err(BenchError::machine("signals"))
+    }
+
+    /// For the demo: `limit` applies to all waits together.
+    pub fn for_demo(limit: Duration) -> Result<Waiter, BenchError> {
+        let tool = Tool::Demo { started: Instant::now() };
+        Waiter::new(tool, limit).map_err(BenchError::machine("cannot watch for signals"))
+    }
+
+    fn new(tool: Tool, limit: Duration) -> io::Result<Waiter> {
         let interrupted = Arc::new(AtomicBool::new(false));
         for signal in [libc::SIGINT, libc::SIGTERM] {
             signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
         }
-        Ok(Patience { interrupted, limit })
+        Ok(Waiter { tool, limit, interrupted })
     }
 
-    /// Fails if somebody asked for an end.
-    pub fn go_on(&self, what: &str) -> Result<(), BenchError> {
-        match self.interrupted.load(Ordering::Relaxed) {
-            true => Err(BenchError::Interrupted { what: what.to_owned() }),
-            false => Ok(()),
+    /// For a wait that the user ends.
+    pub fn without_limit(&self) -> Waiter {
+        Waiter { limit: Duration::MAX, ..self.clone() }
+    }
+
+    /// Fails if a signal has arrived.
+    pub fn check_interrupt(&self, what: &str) -> Result<(), BenchError> {
+        if !self.interrupted.load(Ordering::Relaxed) {
+            return Ok(());
         }
+        let cleanup = match self.tool {
+            Tool::Bench => "everything that was started is gone",
+            Tool::Demo { .. } => "the mirror and the brokers are gone",
+        };
+        Err(BenchError::Interrupted { what: what.to_owned(), cleanup })
     }
 
-    /// Waits until `done`, while `process`, which is `who`, runs.
+    /// Waits until `done`.
     pub fn until(
-        &self,
-        what: &str,
-        who: &'static str,
-        process: &mut Process,
-        mut done: impl FnMut(&mut Process) -> Result<bool, BenchError>,
-    ) -> Result<(), BenchError> {
-        let begun = Instant::now();
-        loop {
-            if done(process)? {
-                return Ok(());
-            }
-            self.go_on(what)?;
-            if let Some(ended) = process.try_wait() {
-                // Ended already: this only waits for the rest of its output.
-                process.kill();
-                let log = process.last_lines(LINES_SHOWN);
-                return Err(BenchError::Ended {
-                    who,
-                    end: ended.status,
-                    what: what.to_owned(),
-                    log,
-                });
-            }
-            if begun.elapsed() > self.limit {
-                return Err(self.in_vain(what, process.last_lines(LINES_SHOWN)));
-            }
-            std::thread::sleep(LOOK_EVERY);
-        }
-    }
-
-    /// Waits until `done`, whatever processes there are.
-    pub fn for_that(
         &self,
         what: &str,
         mut done: impl FnMut() -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
-        let begun = Instant::now();
+        let started = match self.tool {
+            Tool::Bench => Instant::now(),
+            Tool::Demo { started } => started,
+        };
         while !done()? {
-            self.go_on(what)?;
-            if begun.elapsed() > self.limit {
-                return Err(self.in_vain(what, String::new()));
+            self.check_interrupt(what)?;
+            if started.elapsed() > self.limit {
+                return Err(self.timed_out(what, started.elapsed()));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn in_vain(&self, what: &str, log: String) -> BenchError {
-        let seconds = self.limit.as_secs();
-        BenchError::TimeLimit { what: what.to_owned(), seconds, log }
+    /// Waits until `done`, and fails if `process`, called `who` in errors, exits first.
+    pub fn while_running(
+        &self,
+        what: &str,
+        who: &'static str,
+        process: &mut Process,
+        mut done: impl FnMut() -> Result<bool, BenchError>,
+    ) -> Result<(), BenchError> {
+        let mut outcome = self.until(what, || {
+            if done()? {
+                return Ok(true);
+            }
+            self.check_interrupt(what)?;
+            process.try_wait().map_or(Ok(false), |_| Err(process.failure(who, what)))
+        });
+        if let Err(BenchError::TimeLimit { log, .. }) = &mut outcome {
+            *log = process.last_lines(LINES_SHOWN);
+        }
+        outcome
+    }
+
+    fn timed_out(&self, what: &str, elapsed: Duration) -> BenchError {
+        let (waited, advice) = match self.tool {
+            Tool::Bench => (format!("{} s", self.limit.as_secs()), "rows (--rows N). Last lines"),
+            Tool::Demo { .. } => {
+                (format!("{elapsed:.0?}"), "messages (--messages N). The mirror's last lines")
+            }
+        };
+        BenchError::TimeLimit { what: what.to_owned(), waited, advice, log: String::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    fn shell(script: &str) -> Process {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", script]);
+        Process::spawn(command).expect("a shell")
+    }
+
+    fn waiter(limit: Duration) -> Waiter {
+        Waiter { tool: Tool::Demo { started: Instant::now() }, limit, interrupted: Arc::default() }
+    }
+
+    #[test]
+    fn a_wait_in_vain_names_what_it_waited_for_and_shows_the_log() {
+        let mut mirror = shell("echo last words; exec sleep 600");
+        while mirror.lines().is_empty() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let waiter = waiter(Duration::from_millis(30));
+        let error = waiter
+            .while_running("the moon", "the mirror", &mut mirror, || Ok(false))
+            .expect_err("in vain");
+        let words = error.to_string();
+        assert!(words.contains("in vain for the moon") && words.contains("last words"), "{words}");
+    }
+
+    #[test]
+    fn a_mirror_that_ends_early_ends_the_wait() {
+        let mut mirror = shell("echo broken >&2; exit 4");
+        let waiter = waiter(Duration::from_secs(60));
+        let error = waiter
+            .while_running("the moon", "the mirror", &mut mirror, || Ok(false))
+            .expect_err("it ended");
+        let words = error.to_string();
+        assert!(words.contains("exit status: 4") && words.contains("broken"), "{words}");
+    }
+
+    #[test]
+    fn an_interrupt_ends_every_wait() {
+        let mut mirror = shell("exec sleep 600");
+        let waiter = waiter(Duration::from_secs(60));
+        waiter.interrupted.store(true, Ordering::Relaxed);
+        for waiter in [waiter.without_limit(), waiter] {
+            let result = waiter.while_running("the moon", "the mirror", &mut mirror, || Ok(false));
+            assert!(matches!(result, Err(BenchError::Interrupted { .. })), "{result:?}");
+        }
     }
 }

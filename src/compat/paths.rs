@@ -6,9 +6,9 @@
 pub mod cli {
     pub mod bench { pub use crate::bench::{BenchCommand, capture, hop, postgres, relay, route, run,
         saves}; }
-    pub mod demo { pub use crate::demo::{DemoArgs, compare, process, run, workload}; }
+    pub mod demo { pub use crate::{bench::process, demo::{DemoArgs, compare, run, workload}}; }
     pub mod null_sink { pub use crate::bench::null_sink::{NullSink, NullSinkArgs, Report, SLOTS}; }
-    pub mod scratch { pub use crate::demo::scratch::{Scratch, free_port}; }
+    pub mod scratch { pub use crate::bench::scratch::{Scratch, free_port}; }
 }
 pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
 pub mod fanout {

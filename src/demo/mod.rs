@@ -10,11 +10,8 @@
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 pub mod compare;
-pub mod process;
-pub(crate) mod scratch;
-mod stage;
 mod summary;
-mod watch;
+mod testbed;
 pub mod workload;
 
 use std::os::unix::process::ExitStatusExt;
@@ -22,10 +19,12 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use self::process::{Process, Signal};
-use self::stage::{LiveWriter, STREAM, Stage, TOPIC};
 use self::summary::{Summary, grouped};
-use self::watch::{DemoError, Watch, ended_early};
+use self::testbed::{LiveWriter, STREAM, TOPIC, Testbed};
+use crate::bench::error::BenchError;
+use crate::bench::process::Process;
+use crate::bench::progress;
+use crate::bench::wait::Waiter;
 use crate::cli::Exit;
 use crate::cli::report;
 use crate::loopback::{Control, Fault, Scope, Times};
@@ -36,8 +35,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(300);
 const UNACKED_LIMIT: Duration = Duration::from_secs(10);
 /// After the first unacked send, so that other partitions have one too.
 const GATHER: Duration = Duration::from_millis(20);
-/// An orderly stop of the mirror is bounded by itself; this is above its bound.
-const STOP_LIMIT: Duration = Duration::from_secs(45);
+/// The daemon in error messages.
+const WHO: &str = "the mirror";
 /// Percent of all messages that are copied before a kill.
 const KILL_AT: [u64; 2] = [20, 55];
 
@@ -79,102 +78,104 @@ pub fn run(args: &DemoArgs) -> Exit {
     }
 }
 
-fn perform(args: &DemoArgs) -> Result<bool, DemoError> {
+fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
-    let watch = Watch::start(limit)
-        .map_err(|why| DemoError::Machine { what: "cannot watch for signals", why })?;
-    let stage = Stage::build(args.messages, args.partitions)?;
-    let say = |text: String| {
-        if !args.json {
-            report::out(&text);
-        }
-    };
-    say(format!(
-        "two brokers in this process, topic {STREAM}/{TOPIC} with {} partitions",
-        args.partitions
-    ));
+    let waiter = Waiter::for_demo(limit)?;
+    let testbed = Testbed::build(args.messages, args.partitions)?;
+    progress(
+        args.json,
+        format!(
+            "two brokers in this process, topic {STREAM}/{TOPIC} with {} partitions",
+            args.partitions
+        ),
+    );
     let begun = Instant::now();
-    let backlog = stage.write_backlog(&watch)?;
-    say(format!(
-        "backlog    {} messages in {:.1} s; {} more while the mirror runs",
-        grouped(backlog),
-        begun.elapsed().as_secs_f64(),
-        grouped(args.messages - backlog),
-    ));
-    let mut show = Show { args, watch, say: &say, cpu: Duration::ZERO, unacked: 0 };
-    let mut live = stage.write_live();
+    let backlog = testbed.write_backlog(&waiter)?;
+    progress(
+        args.json,
+        format!(
+            "backlog    {} messages in {:.1} s; {} more while the mirror runs",
+            grouped(backlog),
+            begun.elapsed().as_secs_f64(),
+            grouped(args.messages - backlog),
+        ),
+    );
+    let mut scenario = Scenario { args, waiter, cpu: Duration::ZERO, unacked: 0 };
+    let mut live = testbed.write_live();
     let begun = Instant::now();
-    let mut mirror = stage.start_mirror()?;
+    let mut mirror = testbed.start_mirror()?;
     for (nth, percent) in (1..).zip(KILL_AT) {
-        mirror = show.kill_and_restart(&stage, mirror, nth, percent)?;
+        mirror = scenario.kill_and_restart(&testbed, mirror, nth, percent)?;
         live.killed();
     }
-    show.wait_for_all(&stage, &mut live, &mut mirror)?;
+    scenario.wait_for_all(&testbed, &mut live, &mut mirror)?;
     let elapsed = begun.elapsed();
-    show.wait_until_ready(&stage, &mut mirror)?;
+    scenario.wait_until_ready(&testbed, &mut mirror)?;
     if !args.keep {
-        show.stop(&mut mirror)?;
+        scenario.stop(&mut mirror)?;
     }
-    let (report, bytes) = stage.compare()?;
+    let (report, bytes) = testbed.compare()?;
     let summary = Summary {
         report,
         bytes,
         kills: KILL_AT.len() as u64,
-        kills_with_unacked_sends: show.unacked,
+        kills_with_unacked_sends: scenario.unacked,
         elapsed,
         // A mirror that is kept is still running: its time is not known yet.
-        cpu: show.cpu + if args.keep { mirror.cpu_so_far() } else { Duration::ZERO },
+        cpu: scenario.cpu + if args.keep { mirror.cpu_so_far() } else { Duration::ZERO },
     };
     report::out(&if args.json { summary.json().to_string() } else { summary.text() });
     if args.keep {
-        show.keep(&stage, &mut mirror)?;
+        scenario.keep(&testbed, &mut mirror)?;
     }
     Ok(summary.is_good())
 }
 
 /// The acts, and what they add up.
-struct Show<'a> {
+struct Scenario<'a> {
     args: &'a DemoArgs,
-    watch: Watch,
-    say: &'a dyn Fn(String),
+    waiter: Waiter,
     cpu: Duration,
     unacked: u64,
 }
 
-impl Show<'_> {
+impl Scenario<'_> {
     /// Waits until enough is copied, withholds acks until sends are unacked, kills.
     fn kill_and_restart(
         &mut self,
-        stage: &Stage,
+        testbed: &Testbed,
         mut mirror: Process,
         nth: usize,
         percent: u64,
-    ) -> Result<Process, DemoError> {
+    ) -> Result<Process, BenchError> {
         let enough = self.args.messages * percent / 100;
         let what = format!("{} copied messages, before kill {nth}", grouped(enough));
-        self.watch.until(&what, &mut mirror, || Ok(stage.copied() >= enough))?;
-        let broker = stage.downstream();
+        self.waiter.while_running(&what, WHO, &mut mirror, || Ok(testbed.copied() >= enough))?;
+        let broker = testbed.downstream();
         self.withhold_acks(&broker, nth);
         let begun = Instant::now();
         let what = format!("an unacked send, for kill {nth}");
-        self.watch.until(&what, &mut mirror, || {
+        self.waiter.while_running(&what, WHO, &mut mirror, || {
             Ok(broker.unacked_sends() > 0 || begun.elapsed() > UNACKED_LIMIT)
         })?;
         std::thread::sleep(GATHER);
-        let (unacked, copied) = (broker.unacked_sends(), stage.copied());
+        let (unacked, copied) = (broker.unacked_sends(), testbed.copied());
         let ended = mirror.kill();
         broker.clear_all();
         broker.release_held();
         if ended.status.signal() != Some(libc::SIGKILL) {
-            return Err(ended_early("the wait for an unacked send", &mut mirror, ended.status));
+            return Err(mirror.failure(WHO, "the wait for an unacked send"));
         }
         self.cpu += ended.cpu;
         self.unacked += u64::from(unacked > 0);
-        (self.say)(format!(
-            "kill {nth}     SIGKILL at {} copied messages, {unacked} sends unacked; restarted",
-            grouped(copied),
-        ));
-        stage.start_mirror()
+        progress(
+            self.args.json,
+            format!(
+                "kill {nth}     SIGKILL at {} copied messages, {unacked} sends unacked; restarted",
+                grouped(copied),
+            ),
+        );
+        testbed.start_mirror()
     }
 
     /// At the first kill every unacked send is in the log, at the second one only those of even
@@ -191,39 +192,35 @@ impl Show<'_> {
 
     fn wait_for_all(
         &mut self,
-        stage: &Stage,
+        testbed: &Testbed,
         live: &mut LiveWriter,
         mirror: &mut Process,
-    ) -> Result<(), DemoError> {
+    ) -> Result<(), BenchError> {
         let all = self.args.messages;
         let what = format!("all {} messages at the destination", grouped(all));
-        self.watch.until(&what, mirror, || Ok(live.is_done()? && stage.copied() >= all))
+        self.waiter
+            .while_running(&what, WHO, mirror, || Ok(live.is_done()? && testbed.copied() >= all))
     }
 
     /// With few messages the destination may hold them all before the last mirror has begun; a
     /// signal would end it at once then.
-    fn wait_until_ready(&self, stage: &Stage, mirror: &mut Process) -> Result<(), DemoError> {
-        let what = format!("the mirror to be ready, as http://{}/readyz says", stage.admin());
-        self.watch.until(&what, mirror, || Ok(stage.is_mirror_ready()))
+    fn wait_until_ready(&self, testbed: &Testbed, mirror: &mut Process) -> Result<(), BenchError> {
+        let what = format!("the mirror to be ready, as http://{}/readyz says", testbed.admin());
+        self.waiter.while_running(&what, WHO, mirror, || Ok(testbed.is_mirror_ready()))
     }
 
-    fn stop(&mut self, mirror: &mut Process) -> Result<(), DemoError> {
-        mirror.signal(Signal::Term);
-        let ended = mirror.wait(STOP_LIMIT).unwrap_or_else(|| mirror.kill());
-        if !ended.status.success() {
-            return Err(ended_early("an orderly stop, expected exit code 0", mirror, ended.status));
-        }
-        self.cpu += ended.cpu;
+    fn stop(&mut self, mirror: &mut Process) -> Result<(), BenchError> {
+        self.cpu += mirror.stop(WHO, "an orderly stop, expected exit code 0")?.cpu;
         Ok(())
     }
 
-    fn keep(&mut self, stage: &Stage, mirror: &mut Process) -> Result<(), DemoError> {
+    fn keep(&mut self, testbed: &Testbed, mirror: &mut Process) -> Result<(), BenchError> {
         report::complain(&format!(
             "running    http://{admin}/status and http://{admin}/metrics until Ctrl-C",
-            admin = stage.admin(),
+            admin = testbed.admin(),
         ));
-        match self.watch.without_limit().until("the end", mirror, || Ok(false)) {
-            Err(DemoError::Interrupted { .. }) => self.stop(mirror),
+        match self.waiter.without_limit().while_running("the end", WHO, mirror, || Ok(false)) {
+            Err(BenchError::Interrupted { .. }) => self.stop(mirror),
             other => other,
         }
     }

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::super::client::{Client, Endpoint};
-use super::super::drain::now;
-use super::super::error::BenchError;
-use crate::iggy_wire::build::{Message as Built, build_record};
-use crate::iggy_wire::{Reply, Request, SendTo};
+use crate::bench::client::{Client, Endpoint, send_request};
+use crate::bench::drain::now;
+use crate::bench::error::BenchError;
+use crate::iggy_wire::{Reply, Request};
 use crate::loopback::{
     Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, Times,
 };
@@ -56,13 +55,7 @@ pub struct Destination {
 
 enum DestinationEnd {
     Loopback(Server),
-    Real(Box<Watched>),
-}
-
-struct Watched {
-    endpoint: Endpoint,
-    client: Client,
-    stream: String,
+    Real { endpoint: Endpoint, client: Box<Client>, stream: String },
 }
 
 impl Shape {
@@ -190,7 +183,7 @@ impl Upstream {
                 let mut client = Client::connect(down).map_err(server(down))?;
                 create(&mut client, &self.stream, &topic, partitions).map_err(server(down))?;
                 let (endpoint, stream) = (down.clone(), self.stream.clone());
-                DestinationEnd::Real(Box::new(Watched { endpoint, client, stream }))
+                DestinationEnd::Real { endpoint, client: Box::new(client), stream }
             }
             None => {
                 let broker = start(self.round_trip, true)?;
@@ -220,8 +213,8 @@ impl Upstream {
         let messages: Vec<Message> = (0..self.shape.record).map(message).collect();
         (0..self.topics).try_for_each(|number| {
             let topic = numbered(Upstream::TOPIC, number);
-            let made = control.append_copies(&self.stream, &topic, partition, &messages, records);
-            made.map_err(|error| BenchError::Refused(error.to_string()))
+            let result = control.append_copies(&self.stream, &topic, partition, &messages, records);
+            result.map_err(|error| BenchError::Refused(error.to_string()))
         })
     }
 
@@ -229,20 +222,11 @@ impl Upstream {
         &self,
         client: &mut Client,
         partition: u32,
-        payload: &Bytes,
+        payload: &[u8],
         records: u64,
     ) -> io::Result<()> {
-        let message = |number: u32| Built {
-            id: u128::from(number) + 1,
-            origin_timestamp: now(),
-            payload,
-            user_headers: &[],
-        };
-        let messages: Vec<Built<'_>> = (0..self.shape.record).map(message).collect();
-        let record = build_record(&messages).map_err(io::Error::other)?;
-        let (stream, topic) = (self.stream.as_str().into(), Upstream::TOPIC.into());
-        let to = SendTo::Partition(partition);
-        let send = Request::Send { stream, topic, to, record };
+        let to = (self.stream.as_str(), Upstream::TOPIC, partition);
+        let send = send_request(to, 0..self.shape.record.into(), |_| now(), payload)?;
         (0..records).try_for_each(|_| client.expect(&send).map(drop))
     }
 }
@@ -267,7 +251,7 @@ impl Destination {
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
             DestinationEnd::Loopback(broker) => Endpoint::local(broker.address()),
-            DestinationEnd::Real(watched) => watched.endpoint.clone(),
+            DestinationEnd::Real { endpoint, .. } => endpoint.clone(),
         }
     }
 
@@ -275,12 +259,12 @@ impl Destination {
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match &mut self.end {
             DestinationEnd::Loopback(broker) => Ok(broker.control().acked()),
-            DestinationEnd::Real(watched) => {
+            DestinationEnd::Real { endpoint, client, stream } => {
                 let topic = Request::Topic {
-                    stream: watched.stream.as_str().into(),
+                    stream: stream.as_str().into(),
                     topic: self.topic.as_str().into(),
                 };
-                let reply = watched.client.expect(&topic).map_err(server(&watched.endpoint))?;
+                let reply = client.expect(&topic).map_err(server(endpoint))?;
                 let messages = match reply {
                     Reply::Topic(Some(info)) => info.messages_count,
                     _ => 0,
@@ -311,7 +295,7 @@ impl Destination {
     pub fn arrivals(&self) -> Vec<Arrival> {
         match &self.end {
             DestinationEnd::Loopback(broker) => broker.control().take_arrivals(),
-            DestinationEnd::Real(_) => Vec::new(),
+            DestinationEnd::Real { .. } => Vec::new(),
         }
     }
 }

@@ -18,20 +18,20 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use clap::Args;
 use monoio::net::TcpStream;
 
-use super::super::client::{Client, Endpoint};
 use super::Shape;
 use super::brokers::Upstream;
+use crate::bench::client::{Client, Endpoint, send_request};
+use crate::bench::joined;
 use crate::cli::Exit;
 use crate::cli::report;
 use crate::config::Shards;
-use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::session::{Outgoing, Session};
-use crate::iggy_wire::{PollFrom, Request, SendTo};
+use crate::iggy_wire::{PollFrom, Request};
 use crate::ingest::iggy::COUNT_MOST;
 use crate::shard::driver::intake::Intake;
 use crate::shard::driver::runtime::Runtimes;
@@ -100,10 +100,7 @@ fn perform(args: &CopyArgs) -> io::Result<()> {
             scope.spawn(work)
         });
         let shards: Vec<_> = shards.collect();
-        shards.into_iter().try_for_each(|shard| match shard.join() {
-            Ok(ended) => ended,
-            Err(panic) => std::panic::resume_unwind(panic),
-        })
+        shards.into_iter().try_for_each(|shard| joined(shard.join()))
     })
 }
 
@@ -375,18 +372,8 @@ impl Writer {
     }
 
     fn prepare(&mut self, partition: u32, messages: u32) -> io::Result<(Bytes, Bytes)> {
-        let payload = BytesMut::zeroed(self.size as usize);
-        let message = |number: u32| Message {
-            id: u128::from(number) + 1,
-            origin_timestamp: 1,
-            payload: &payload,
-            user_headers: &[],
-        };
-        let all: Vec<Message<'_>> = (0..messages).map(message).collect();
-        let record = build_record(&all).map_err(io::Error::other)?;
-        let (stream, topic) = (self.stream.as_str().into(), self.topic.as_str().into());
-        let to = SendTo::Partition(partition);
-        let send = self.wire.prepare(&Request::Send { stream, topic, to, record })?;
+        let (to, payload) = ((&*self.stream, &*self.topic, partition), vec![0; self.size as usize]);
+        let send = self.wire.prepare(&send_request(to, 0..messages.into(), |_| 1, &payload)?)?;
         let prepared = (send.head, send.tail.unwrap_or_default());
         self.prepared.insert((partition, messages), prepared.clone());
         Ok(prepared)

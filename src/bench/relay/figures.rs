@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::super::figures::{Spread, rounded};
-use super::super::pace::Ways;
 use super::{RUNS_WORTH, Who};
+use crate::bench::figures::{HEADING, MIB, Spread, json_report, rounded, text_report};
+use crate::bench::pace::Latencies;
 use crate::cli::report;
 
 /// One run.
 #[derive(Clone, Copy, Debug)]
-pub struct Ran {
+pub struct Run {
     /// Messages acked after the first that were seen.
     pub counted: u64,
     /// In this time.
@@ -26,7 +26,7 @@ pub struct Ran {
     pub peak_memory: u64,
 }
 
-impl Ran {
+impl Run {
     /// Messages a second.
     pub fn rate(&self) -> f64 {
         self.counted as f64 / self.elapsed.as_secs_f64()
@@ -52,8 +52,8 @@ impl Ran {
 /// One side's.
 #[derive(Default)]
 struct Runs {
-    runs: Vec<Ran>,
-    ways: Option<Ways>,
+    runs: Vec<Run>,
+    latencies: Option<Latencies>,
 }
 
 /// Both sides'.
@@ -71,13 +71,13 @@ impl Figures {
     }
 
     /// One more run.
-    pub fn add(&mut self, who: Who, ran: Ran) {
-        self.side(who).runs.push(ran);
+    pub fn add(&mut self, who: Who, run: Run) {
+        self.side(who).runs.push(run);
     }
 
     /// The ways of messages at a steady rate.
-    pub fn ways(&mut self, who: Who, ways: Ways) {
-        self.side(who).ways = Some(ways);
+    pub fn latencies(&mut self, who: Who, latencies: Latencies) {
+        self.side(who).latencies = Some(latencies);
     }
 
     fn side(&mut self, who: Who) -> &mut Runs {
@@ -87,13 +87,10 @@ impl Figures {
     /// Ours over theirs: messages a second, CPU per byte.
     fn ratios(&self) -> Option<(f64, f64)> {
         self.peer?;
-        let over = |ours: Spread, theirs: Spread| match theirs.median > 0.0 {
-            true => rounded(ours.median / theirs.median),
-            false => 0.0,
-        };
-        let rate = over(self.ours.rate(), self.theirs.rate());
-        // Both copied the same messages, so that per byte and per message is one ratio.
-        Some((rate, over(self.ours.cpu_per_million(), self.theirs.cpu_per_million())))
+        let rate = self.ours.rate().ratio(self.theirs.rate());
+        // Both sides copied the same messages, so the ratio per message is the ratio per byte.
+        let cpu = self.ours.cpu_per_million().ratio(self.theirs.cpu_per_million());
+        Some((rounded(rate), rounded(cpu)))
     }
 
     /// For programs.
@@ -102,22 +99,13 @@ impl Figures {
         let ratio = self
             .ratios()
             .map(|(rate, cpu)| json!({ "messages_per_second": rate, "cpu_per_gb": cpu }));
-        let mut report = json!({
-            "ours": self.ours.json(self.size),
-            "peer": peer,
-            "ratio": ratio,
-            "runs": self.ours.runs.len(),
-            "machine": machine,
-        });
-        if let Some(note) = few(self.ours.runs.len()) {
-            report["note"] = note.into();
-        }
-        report
+        let report = json!({ "ours": self.ours.json(self.size), "peer": peer, "ratio": ratio });
+        json_report(report, self.ours.runs.len(), machine.clone())
     }
 
     /// For people.
     pub fn text(&self) -> String {
-        let heads = ["median (least to most)", "tidegate", self.peer.unwrap_or("-")];
+        let heads = [HEADING, "tidegate", self.peer.unwrap_or("-")];
         let line = |what: &str, digits: usize, of: &dyn Fn(&Runs) -> Spread| {
             let theirs = match self.peer {
                 Some(_) => of(&self.theirs).shown(digits),
@@ -125,8 +113,9 @@ impl Figures {
             };
             vec![what.to_owned(), of(&self.ours).shown(digits), theirs]
         };
-        let way = |percent: f64| {
-            let side = |runs: &Runs| runs.way(percent).map_or("-".to_owned(), |us| us.to_string());
+        let latency = |percent: f64| {
+            let side =
+                |runs: &Runs| runs.latency(percent).map_or("-".to_owned(), |us| us.to_string());
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
         let size = f64::from(self.size);
@@ -137,17 +126,14 @@ impl Figures {
             line("CPU s per million messages", 3, &Runs::cpu_per_million),
             line("messages a send", 0, &Runs::messages_per_send),
             line("largest memory, MiB", 1, &Runs::memory),
-            way(50.0),
-            way(99.0),
+            latency(50.0),
+            latency(99.0),
         ];
         let mut text = report::table(&heads, &lines);
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
         }
-        match few(self.ours.runs.len()) {
-            Some(note) => format!("{}\n{note}", text.trim_end()),
-            None => text.trim_end().to_owned(),
-        }
+        text_report(&text, self.ours.runs.len())
     }
 }
 
@@ -158,16 +144,16 @@ pub fn few(runs: usize) -> Option<String> {
 }
 
 impl Runs {
-    fn spread(&self, of: impl Fn(&Ran) -> f64) -> Spread {
+    fn spread(&self, of: impl Fn(&Run) -> f64) -> Spread {
         Spread::of(self.runs.iter().map(of))
     }
 
     fn rate(&self) -> Spread {
-        self.spread(Ran::rate)
+        self.spread(Run::rate)
     }
 
     fn cpu_per_million(&self) -> Spread {
-        self.spread(Ran::cpu_per_million)
+        self.spread(Run::cpu_per_million)
     }
 
     fn messages_per_send(&self) -> Spread {
@@ -175,35 +161,27 @@ impl Runs {
     }
 
     fn memory(&self) -> Spread {
-        self.spread(|run| run.peak_memory as f64 / 1_048_576.0)
+        self.spread(|run| run.peak_memory as f64 / MIB)
     }
 
-    fn way(&self, percent: f64) -> Option<u64> {
-        self.ways.as_ref().map(|ways| ways.value_at_percentile(percent))
+    fn latency(&self, percent: f64) -> Option<u64> {
+        self.latencies.as_ref().map(|latencies| latencies.value_at_percentile(percent))
     }
 
     fn json(&self, size: u32) -> Value {
         let size = f64::from(size);
         let (rate, cpu) = (self.rate(), self.cpu_per_million());
-        let named = [
-            ("messages_per_second", rate),
-            ("megabytes_per_second", rate.times(size / 1e6)),
-            ("cpu_seconds_per_gb", cpu.times(1e3 / size.max(1.0))),
-            ("cpu_seconds_per_million", cpu),
-        ];
-        let mut side = Map::new();
-        let mut spread = Map::new();
-        for (name, values) in named {
-            side.insert(name.to_owned(), rounded(values.median).into());
-            let ends = [rounded(values.least), rounded(values.most)];
-            spread.insert(name.to_owned(), json!(ends));
-        }
-        side.insert("p50_us".to_owned(), json!(self.way(50.0)));
-        side.insert("p99_us".to_owned(), json!(self.way(99.0)));
-        side.insert("peak_memory_mib".to_owned(), rounded(self.memory().median).into());
-        side.insert("messages_per_send".to_owned(), self.messages_per_send().median.round().into());
-        side.insert("spread".to_owned(), Value::Object(spread));
-        Value::Object(side)
+        let mut side = json!({
+            "p50_us": self.latency(50.0),
+            "p99_us": self.latency(99.0),
+            "peak_memory_mib": rounded(self.memory().median),
+            "messages_per_send": self.messages_per_send().median.round(),
+        });
+        rate.add_to(&mut side, "messages_per_second");
+        rate.times(size / 1e6).add_to(&mut side, "megabytes_per_second");
+        cpu.times(1e3 / size.max(1.0)).add_to(&mut side, "cpu_seconds_per_gb");
+        cpu.add_to(&mut side, "cpu_seconds_per_million");
+        side
     }
 }
 
@@ -211,8 +189,8 @@ impl Runs {
 mod tests {
     use super::*;
 
-    fn ran(millis: u64, cpu: u64) -> Ran {
-        Ran {
+    fn run(millis: u64, cpu: u64) -> Run {
+        Run {
             counted: 900_000,
             elapsed: Duration::from_millis(millis),
             messages: 1_000_000,
@@ -226,8 +204,8 @@ mod tests {
     fn medians_and_ratios_are_those_of_the_runs() {
         let mut figures = Figures::new(1_000, Some("copy"));
         for (elapsed, cpu) in [(900, 600), (450, 500), (1_800, 700)] {
-            figures.add(Who::Ours, ran(elapsed, cpu));
-            figures.add(Who::Copy, ran(elapsed / 2, cpu / 2));
+            figures.add(Who::Ours, run(elapsed, cpu));
+            figures.add(Who::Copy, run(elapsed / 2, cpu / 2));
         }
         let json = figures.json(&json!("m"));
         assert_eq!(json["ours"]["messages_per_second"], 1_000_000.0);
@@ -244,7 +222,7 @@ mod tests {
     #[test]
     fn without_a_peer_there_is_no_ratio() {
         let mut figures = Figures::new(100, None);
-        (0..7).for_each(|_| figures.add(Who::Ours, ran(900, 600)));
+        (0..7).for_each(|_| figures.add(Who::Ours, run(900, 600)));
         let json = figures.json(&json!("m"));
         assert_eq!((&json["peer"], &json["ratio"]), (&Value::Null, &Value::Null));
         assert_eq!(json.get("note"), None, "seven are enough");

@@ -23,15 +23,14 @@ use serde_json::{Value, json};
 pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
-use self::figures::{Figures, Ran};
+use self::figures::{Figures, Run};
 pub use self::side::{Side, Who};
 use super::client::Endpoint;
 use super::error::BenchError;
 use super::pace::{self, Pace};
-use super::procfs;
-use super::wait::Patience;
+use super::wait::Waiter;
+use crate::bench::{finish, progress};
 use crate::cli::Exit;
-use crate::cli::report;
 
 /// Fewer runs than this make no figure that is worth quoting.
 pub const RUNS_WORTH: u32 = 7;
@@ -175,46 +174,34 @@ impl Setting {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its report.
 pub fn run(args: &RelayArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &RelayArgs) -> Result<String, BenchError> {
     let bench = Bench::prepare(args)?;
-    let say = |text: String| {
-        if !args.json {
-            report::out(&text);
-        }
-    };
     let machine = machine(args, &bench);
-    say(format!("machine: {}", super::listed(&machine)));
-    let sides: Vec<Who> = [Some(Who::Ours), bench.peer].into_iter().flatten().collect();
+    progress(args.json, format!("machine: {}", super::listed(&machine)));
+    let mut sides: Vec<Who> = [Some(Who::Ours), bench.peer].into_iter().flatten().collect();
     let mut figures = Figures::new(args.size, bench.peer.map(Who::name));
     let mut upstream = bench.upstream()?;
     for turn in 0..args.runs {
-        // Who goes first takes turns as well.
-        let turns: Vec<Who> = match turn.is_multiple_of(2) {
-            true => sides.clone(),
-            false => sides.iter().rev().copied().collect(),
-        };
-        for who in turns {
-            let ran = bench.measure(who, &mut upstream)?;
-            say(format!("run {} {}", turn + 1, ran.line(who.name(), args.size)));
-            figures.add(who, ran);
+        for &who in &sides {
+            let run = bench.measure(who, &mut upstream)?;
+            progress(args.json, format!("run {} {}", turn + 1, run.line(who.name(), args.size)));
+            figures.add(who, run);
         }
+        // The sides take turns at going first.
+        sides.reverse();
     }
     if args.latency > 0 && upstream.is_loopback() {
         drop(upstream);
-        say(format!("{RATE} messages a second for {} s each", args.latency));
-        for who in sides.into_iter().filter(|who| *who != Who::Copy) {
-            figures.ways(who, bench.ways(who, args.latency)?);
+        progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
+        for who in
+            [Some(Who::Ours), bench.peer].into_iter().flatten().filter(|who| *who != Who::Copy)
+        {
+            figures.latencies(who, bench.latencies(who, args.latency)?);
         }
     }
     Ok(match args.json {
@@ -231,7 +218,7 @@ struct Bench {
     round_trip: Duration,
     messages: u64,
     duration: Option<Duration>,
-    patience: Patience,
+    waiter: Waiter,
 }
 
 impl Bench {
@@ -260,7 +247,7 @@ impl Bench {
             round_trip: Duration::from_millis(args.round_trip),
             messages,
             duration: args.duration.map(Duration::from_secs),
-            patience: Patience::new(limit).map_err(BenchError::machine("signals"))?,
+            waiter: Waiter::for_bench(limit)?,
         })
     }
 
@@ -272,17 +259,17 @@ impl Bench {
     }
 
     /// One run, from the start of a process to its end.
-    fn measure(&self, who: Who, upstream: &mut Upstream) -> Result<Ran, BenchError> {
+    fn measure(&self, who: Who, upstream: &mut Upstream) -> Result<Run, BenchError> {
         let mut destination = upstream.destination()?;
         let mut side = Side::start(who, upstream, &destination, &self.setting)?;
         let begun = Instant::now();
         let expected = upstream.messages();
         // The first look that finds something, and the last.
         let (mut first, mut last) = (None, (0, begun));
-        let mut looks = 0_u64;
-        side.until(&self.patience, "the last message at the destination", || {
-            looks += 1;
-            if !upstream.is_loopback() && !looks.is_multiple_of(10) {
+        let mut polls = 0_u64;
+        side.until(&self.waiter, "the last message at the destination", || {
+            polls += 1;
+            if !upstream.is_loopback() && !polls.is_multiple_of(10) {
                 return Ok(false);
             }
             let seen = destination.acked()?.messages;
@@ -300,16 +287,16 @@ impl Bench {
         let peak_memory = side.peak_memory();
         let ended = side.stop()?;
         let acked = destination.acked()?;
-        if self.duration.is_none() && acked.messages != expected {
-            let (what, seen) = (format!("messages copied by {}", who.name()), acked.messages);
-            return Err(BenchError::Different { what, seen, expected });
+        if self.duration.is_none() {
+            let what = format!("messages copied by {}", who.name());
+            BenchError::check_count(&what, acked.messages, expected)?;
         }
         let (before, from) = match first {
             Some(first) if first.0 < last.0 => first,
             // Everything came between two looks: the start of the process has to do.
             _ => (0, begun),
         };
-        Ok(Ran {
+        Ok(Run {
             counted: last.0 - before,
             elapsed: (last.1 - from).max(Duration::from_micros(1)),
             messages: acked.messages,
@@ -320,27 +307,21 @@ impl Bench {
     }
 
     /// Ways of messages that come at a steady rate, microseconds.
-    fn ways(&self, who: Who, seconds: u64) -> Result<pace::Ways, BenchError> {
+    fn latencies(&self, who: Who, seconds: u64) -> Result<pace::Latencies, BenchError> {
         let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?;
         let destination = upstream.destination()?;
         let size = self.setting.shape.size;
         let partitions = self.setting.shape.partitions;
         let pace = Pace { rate: RATE, seconds, size, partitions };
         let mut side = Side::start(who, &upstream, &destination, &self.setting)?;
-        let ways = pace.through(&mut side, &upstream, destination, &self.patience)?;
+        let latencies = pace.through(&mut side, &upstream, destination, &self.waiter)?;
         side.stop()?;
-        Ok(ways)
+        Ok(latencies)
     }
 }
 
 fn machine(args: &RelayArgs, bench: &Bench) -> Value {
-    let (model, cpus, kernel) = procfs::machine();
-    json!({
-        "cpu": model,
-        "cpus": cpus,
-        "kernel": kernel,
-        "build": super::build(),
-        "version": env!("CARGO_PKG_VERSION"),
+    super::machine(json!({
         "size": args.size,
         "record": args.record,
         "partitions": args.partitions,
@@ -354,5 +335,5 @@ fn machine(args: &RelayArgs, bench: &Bench) -> Value {
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
         "peer": bench.peer.map_or("none", Who::name),
         "latency_seconds": args.latency,
-    })
+    }))
 }

@@ -6,20 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::super::error::BenchError;
-use super::super::procfs;
-use super::super::stage::write_private;
-use super::super::wait::Patience;
 use super::brokers::{Destination, Upstream};
 use super::copy::{DOWN, UP};
 use super::{Setting, Shape};
-use crate::demo::process::{Ended, Process, Signal};
-use crate::demo::scratch::Scratch;
+use crate::bench::error::BenchError;
+use crate::bench::process::{Ended, Process, daemon_command};
+use crate::bench::procfs;
+use crate::bench::scratch::Scratch;
+use crate::bench::wait::Waiter;
 use crate::shard::driver::files::FAULTS_ENV;
 
-/// An orderly stop is bounded by itself; this is above its bound.
-const STOP_LIMIT: Duration = Duration::from_secs(45);
-const LINES_SHOWN: usize = 15;
 /// The example that is the SDK's side.
 const SDK_PROGRAM: &str = "sdk_relay";
 
@@ -64,18 +60,18 @@ impl Side {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let command = match who {
             Who::Ours => {
-                let file = dir.path().join("tidegate.toml");
                 let text = config(upstream, destination, setting, &dir.state_dir());
-                write_private(&file, &text).map_err(BenchError::machine("a configuration file"))?;
-                let mut command = itself()?;
-                command.arg("run").arg("--config").arg(file);
+                let file = dir.write_private("tidegate.toml", &text);
+                let file = file.map_err(BenchError::machine("a configuration file"))?;
+                let mut command =
+                    daemon_command(&file).map_err(BenchError::machine("this program"))?;
                 if let Some(sync) = setting.sync {
                     command.env(FAULTS_ENV, format!("sync:pause={}", sync.as_millis()));
                 }
                 command
             }
             Who::Copy => {
-                let mut command = itself()?;
+                let mut command = Command::new(this_program()?);
                 command.args(["bench", "copy"]);
                 peer(command, upstream, destination, setting)
             }
@@ -88,17 +84,17 @@ impl Side {
     /// Waits while it runs.
     pub fn until(
         &mut self,
-        patience: &Patience,
+        waiter: &Waiter,
         what: &str,
-        mut done: impl FnMut() -> Result<bool, BenchError>,
+        done: impl FnMut() -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
-        patience.until(what, self.who.name(), &mut self.process, |_| done())
+        waiter.while_running(what, self.who.name(), &mut self.process, done)
     }
 
     /// Waits for so long while it runs; how long that was.
-    pub fn rest(&mut self, patience: &Patience, time: Duration) -> Result<Duration, BenchError> {
+    pub fn rest(&mut self, waiter: &Waiter, time: Duration) -> Result<Duration, BenchError> {
         let begun = Instant::now();
-        self.until(patience, "the time to be over", || Ok(begun.elapsed() >= time))?;
+        self.until(waiter, "the time to be over", || Ok(begun.elapsed() >= time))?;
         Ok(begun.elapsed())
     }
 
@@ -117,28 +113,17 @@ impl Side {
         if self.who != Who::Ours {
             return Ok(self.process.kill());
         }
-        self.process.signal(Signal::Term);
-        let ended = self.process.wait(STOP_LIMIT).unwrap_or_else(|| self.process.kill());
-        if ended.status.success() {
-            return Ok(ended);
-        }
-        self.process.kill();
-        Err(BenchError::Ended {
-            who: self.who.name(),
-            end: ended.status,
-            what: "an orderly stop".to_owned(),
-            log: self.process.last_lines(LINES_SHOWN),
-        })
+        self.process.stop(self.who.name(), "an orderly stop")
     }
 }
 
-fn itself() -> Result<Command, BenchError> {
-    Ok(Command::new(std::env::current_exe().map_err(BenchError::machine("this program"))?))
+fn this_program() -> Result<PathBuf, BenchError> {
+    std::env::current_exe().map_err(BenchError::machine("this program"))
 }
 
 /// Beside this program, or where cargo puts examples.
 fn sdk_program() -> Result<PathBuf, BenchError> {
-    let own = std::env::current_exe().map_err(BenchError::machine("this program"))?;
+    let own = this_program()?;
     let dir = own.parent().unwrap_or(Path::new("."));
     let places = [dir.to_owned(), dir.join("examples")];
     let found = places.iter().map(|place| place.join(SDK_PROGRAM)).find(|path| path.is_file());
@@ -178,13 +163,6 @@ fn config(
     state_dir: &Path,
 ) -> String {
     let text = |value: &str| toml::Value::from(value).to_string();
-    let cluster = |key: &str, endpoint: super::super::client::Endpoint| {
-        let (user, password) = (text(&endpoint.username), text(&endpoint.password));
-        let address = text(&endpoint.address);
-        format!(
-            "[clusters.{key}]\naddress = {address}\nusername = {user}\npassword = {password}\n\n"
-        )
-    };
     let mut config = format!(
         "[daemon]\nstate_dir = {}\nshards = {}\nlog_format = \"text\"\n\
          max_buffered_bytes = \"{}\"\n\n",
@@ -192,8 +170,8 @@ fn config(
         setting.shards,
         setting.buffers(),
     );
-    config += &cluster("upstream", upstream.endpoint());
-    config += &cluster("downstream", destination.endpoint());
+    config += &upstream.endpoint().config_table("upstream");
+    config += &destination.endpoint().config_table("downstream");
     config += &format!(
         "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n\
          verify_checksums = {}\nmax_batch_bytes = \"{}\"\n",

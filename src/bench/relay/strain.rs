@@ -13,14 +13,14 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use super::super::error::BenchError;
-use super::super::figures::{Spread, rounded};
-use super::super::wait::Patience;
-use super::super::{build, procfs};
-use super::brokers::{Destination, Upstream};
-use super::figures::Ran;
+use super::brokers::Upstream;
+use super::figures::Run;
 use super::side::{Side, Who};
-use super::{Bench, RUNS_WORTH, Setting, Shape, few};
+use super::{Bench, RUNS_WORTH, Setting, Shape};
+use crate::bench::error::BenchError;
+use crate::bench::figures::{HEADING, MIB, Spread, json_report, rounded, text_report};
+use crate::bench::wait::Waiter;
+use crate::bench::{finish, machine};
 use crate::cli::Exit;
 use crate::cli::report;
 
@@ -42,7 +42,6 @@ const STALLED_PARTITIONS: u32 = 32;
 const STALL: Duration = Duration::from_secs(8);
 /// Sources that save this rarely save at start and at the end alone.
 const NEVER: Duration = Duration::from_secs(3_600);
-const MIB: f64 = 1_048_576.0;
 
 /// Arguments of `tidegate bench strain`.
 #[derive(Debug, Args)]
@@ -81,22 +80,16 @@ pub enum Strain {
     Stall,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints its report.
 pub fn run(args: &StrainArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &StrainArgs) -> Result<String, BenchError> {
-    let patience = Patience::new(WAIT).map_err(BenchError::machine("signals"))?;
+    let waiter = Waiter::for_bench(WAIT)?;
     let figures = match Contest::of(args.strain) {
-        Some(contest) => turns(args, contest, &patience)?,
-        None => stalled(args, &patience)?,
+        Some(contest) => turns(args, contest, &waiter)?,
+        None => stalled(args, &waiter)?,
     };
     Ok(match args.json {
         true => json(args, &figures).to_string(),
@@ -161,7 +154,7 @@ impl Contest {
     }
 }
 
-fn turns(args: &StrainArgs, contest: Contest, patience: &Patience) -> Result<Figures, BenchError> {
+fn turns(args: &StrainArgs, contest: Contest, waiter: &Waiter) -> Result<Figures, BenchError> {
     let Contest { easy, strained, round_trip, counts } = contest;
     let bench = |setting: Setting| Bench {
         setting,
@@ -170,7 +163,7 @@ fn turns(args: &StrainArgs, contest: Contest, patience: &Patience) -> Result<Fig
         round_trip,
         messages: args.messages,
         duration: None,
-        patience: patience.clone(),
+        waiter: waiter.clone(),
     };
     let filled = |setting: Setting| {
         let bench = bench(setting);
@@ -188,23 +181,20 @@ fn turns(args: &StrainArgs, contest: Contest, patience: &Patience) -> Result<Fig
             runs.push(bench.measure(Who::Ours, upstream)?);
         }
     }
-    let runs: (Vec<Ran>, Vec<Ran>) = (easy.map(|easy| easy.2).unwrap_or_default(), strained.2);
+    let runs: (Vec<Run>, Vec<Run>) = (easy.map(|easy| easy.2).unwrap_or_default(), strained.2);
     Ok(compared(counts, &runs.0, &runs.1))
 }
 
-fn compared(counts: Counts, easy: &[Ran], strained: &[Ran]) -> Figures {
-    let figure = |name, what, of: fn(&Ran) -> f64| Figure {
+fn compared(counts: Counts, easy: &[Run], strained: &[Run]) -> Figures {
+    let figure = |name, what, of: fn(&Run) -> f64| Figure {
         name,
         what,
         easy: (!easy.is_empty()).then(|| Spread::of(easy.iter().map(of))),
         strained: Spread::of(strained.iter().map(of)),
     };
-    let rate = figure("messages_per_second", "messages a second", Ran::rate);
-    let cpu = figure("cpu_seconds_per_million", "CPU s per million messages", Ran::cpu_per_million);
-    let over = |figure: &Figure| match figure.easy {
-        Some(easy) if easy.median > 0.0 => figure.strained.median / easy.median,
-        _ => 0.0,
-    };
+    let rate = figure("messages_per_second", "messages a second", Run::rate);
+    let cpu = figure("cpu_seconds_per_million", "CPU s per million messages", Run::cpu_per_million);
+    let over = |figure: &Figure| figure.strained.ratio(figure.easy.unwrap_or_default());
     let (kept, of) = match counts {
         Counts::Cpu => (over(&cpu), "of the CPU per message with one partition"),
         Counts::RoundTrips => {
@@ -218,23 +208,23 @@ fn compared(counts: Counts, easy: &[Ran], strained: &[Ran]) -> Figures {
 }
 
 /// The largest memory of a mirror whose destination stopped while it copied.
-fn stalled(args: &StrainArgs, patience: &Patience) -> Result<Figures, BenchError> {
+fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
     let setting = setting(STALLED_PARTITIONS, RECORD);
     let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
     let expected = upstream.fill(args.messages)?;
     let mut peaks = Vec::new();
     for _ in 0..args.runs {
-        let mut destination: Destination = upstream.destination()?;
+        let mut destination = upstream.destination()?;
         let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
         let first = expected / 8;
-        side.until(patience, "the copy", || Ok(destination.acked()?.messages >= first))?;
+        side.until(waiter, "the copy", || Ok(destination.acked()?.messages >= first))?;
         destination.stand_still(true);
-        side.rest(patience, STALL)?;
+        side.rest(waiter, STALL)?;
         peaks.push(side.peak_memory() as f64 / MIB);
         destination.stand_still(false);
         side.stop()?;
     }
-    let strained = Spread::of(peaks.into_iter());
+    let strained = Spread::of(peaks);
     let (name, what) = ("peak_memory_mib", "largest memory, MiB");
     let kept = strained.median - setting.buffers() as f64 / MIB;
     let all = vec![Figure { name, what, easy: None, strained }];
@@ -243,31 +233,21 @@ fn stalled(args: &StrainArgs, patience: &Patience) -> Result<Figures, BenchError
 
 fn json(args: &StrainArgs, figures: &Figures) -> Value {
     let side = |of: fn(&Figure) -> Option<Spread>| {
-        let mut side = json!({});
+        let mut side = Value::Null;
         for (figure, spread) in figures.all.iter().filter_map(|each| Some((each, of(each)?))) {
-            side[figure.name] = rounded(spread.median).into();
-            side["spread"][figure.name] = json!([rounded(spread.least), rounded(spread.most)]);
+            spread.add_to(&mut side, figure.name);
         }
-        if side == json!({}) { Value::Null } else { side }
+        side
     };
-    let (model, cpus, kernel) = procfs::machine();
-    let strain = args.strain.to_possible_value().map(|value| value.get_name().to_owned());
-    let mut report = json!({
-        "strain": strain,
+    let report = json!({
+        "strain": args.strain.to_possible_value().map(|value| value.get_name().to_owned()),
         "easy": side(|figure| figure.easy),
         "strained": side(|figure| Some(figure.strained)),
         "kept": rounded(figures.kept),
         "of": figures.of,
-        "runs": args.runs,
-        "machine": {
-            "cpu": model, "cpus": cpus, "kernel": kernel, "build": build(),
-            "version": env!("CARGO_PKG_VERSION"), "messages": args.messages, "size": SIZE,
-        },
     });
-    if let Some(note) = few(args.runs as usize) {
-        report["note"] = note.into();
-    }
-    report
+    let settings = json!({ "messages": args.messages, "size": SIZE });
+    json_report(report, args.runs as usize, machine(settings))
 }
 
 fn text(args: &StrainArgs, figures: &Figures) -> String {
@@ -277,8 +257,6 @@ fn text(args: &StrainArgs, figures: &Figures) -> String {
         vec![figure.what.to_owned(), easy, figure.strained.shown(digits)]
     };
     let lines: Vec<Vec<String>> = figures.all.iter().map(line).collect();
-    let table = report::table(&["median (least to most)", "easy", "strained"], &lines);
-    let note = few(args.runs as usize).unwrap_or_default();
-    let (kept, of) = (figures.kept, figures.of);
-    format!("{table}kept: {kept:.3} {of}\n{note}").trim_end().to_owned()
+    let table = report::table(&[HEADING, "easy", "strained"], &lines);
+    text_report(&format!("{table}kept: {:.3} {}", figures.kept, figures.of), args.runs as usize)
 }

@@ -1,28 +1,32 @@
-//! A mirror as a child process: its log lines, its signals, its end, the processor time it used.
+//! A child process: its log lines, its signals, its exit status and its CPU time.
 //!
-//! No process outlives its handle: dropping the handle kills and reaps it, and the kernel kills
-//! it when this process dies. For that the thread that started it has to live as long as it.
-//! Reaped only here, never through [`std::process::Child`], so that a process id is never used
-//! after it may name another process.
+//! No process outlives its handle: dropping the handle kills and reaps it, and the kernel kills it
+//! when the thread that started it ends. It is reaped only here, never through
+//! [`std::process::Child`], so its pid is never used after the kernel may have reassigned it.
 #![allow(clippy::disallowed_methods)] // processes, their pipes and the clock are its job
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::error::BenchError;
+use super::procfs;
 use crate::shard::driver::child;
 pub use crate::shard::driver::child::Ended;
 
 /// Log lines kept; the oldest go first.
 const LINES_KEPT: usize = 20_000;
 /// Pause between two looks at a process that should end.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// Linux shows processor time in hundredths of a second, whatever its own clock does.
-const TICKS_PER_SECOND: u64 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Log lines shown in an error.
+pub(super) const LINES_SHOWN: usize = 15;
+/// Longer than the daemon's own limit for a graceful stop.
+const STOP_LIMIT: Duration = Duration::from_secs(45);
 
 /// What to send to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,15 +59,9 @@ impl Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let lines = Lines::default();
-        let outputs: [Option<Box<dyn Read + Send>>; 2] = [
-            child.stdout.take().map(|output| Box::new(output) as Box<dyn Read + Send>),
-            child.stderr.take().map(|output| Box::new(output) as Box<dyn Read + Send>),
-        ];
-        let collect = |output| {
-            let lines = lines.clone();
-            std::thread::spawn(move || lines.collect(output))
-        };
-        let readers = outputs.into_iter().flatten().map(collect).collect();
+        let stdout = child.stdout.take().map(|output| lines.collect(output));
+        let stderr = child.stderr.take().map(|output| lines.collect(output));
+        let readers = stdout.into_iter().chain(stderr).collect();
         Ok(Process { pid: child.id(), lines, readers, ended: None })
     }
 
@@ -100,7 +98,7 @@ impl Process {
         let begun = Instant::now();
         loop {
             match self.try_wait() {
-                None if begun.elapsed() < limit => std::thread::sleep(LOOK_EVERY),
+                None if begun.elapsed() < limit => std::thread::sleep(POLL_INTERVAL),
                 ended => return ended,
             }
         }
@@ -125,7 +123,7 @@ impl Process {
     pub fn cpu_so_far(&self) -> Duration {
         match self.ended {
             Some(ended) => ended.cpu,
-            None => running_cpu(self.pid).unwrap_or_default(),
+            None => procfs::own_cpu(self.pid),
         }
     }
 
@@ -141,6 +139,27 @@ impl Process {
         let text: Vec<&str> = lines.range(from..).map(String::as_str).collect();
         if text.is_empty() { "(it wrote nothing)".to_owned() } else { text.join("\n") }
     }
+
+    /// Stops a daemon with SIGTERM; an error unless it exits with 0.
+    pub(crate) fn stop(&mut self, who: &'static str, what: &str) -> Result<Ended, BenchError> {
+        self.signal(Signal::Term);
+        let ended = self.wait(STOP_LIMIT).unwrap_or_else(|| self.kill());
+        if ended.status.success() { Ok(ended) } else { Err(self.failure(who, what)) }
+    }
+
+    /// The error for a process that ended unexpectedly during `what`.
+    pub(crate) fn failure(&mut self, who: &'static str, what: &str) -> BenchError {
+        // The process has ended; this only waits for the rest of its output.
+        let end = self.kill().status;
+        BenchError::Ended { who, end, what: what.to_owned(), log: self.last_lines(LINES_SHOWN) }
+    }
+}
+
+/// `tidegate run` with this configuration file.
+pub(crate) fn daemon_command(config: &Path) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("run").arg("--config").arg(config);
+    Ok(command)
 }
 
 impl Drop for Process {
@@ -158,30 +177,19 @@ impl Lines {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads to the end, whatever comes: a full pipe would stop the process.
-    fn collect(&self, output: impl Read) {
-        let mut output = BufReader::new(output);
-        let mut line = Vec::new();
-        while output.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-            let mut lines = self.locked();
-            if lines.len() == LINES_KEPT {
-                lines.pop_front();
+    /// Starts a thread that reads `output` to its end; a full pipe would block the process.
+    fn collect(&self, output: impl Read + Send + 'static) -> JoinHandle<()> {
+        let shared = self.clone();
+        std::thread::spawn(move || {
+            for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+                let mut lines = shared.locked();
+                if lines.len() == LINES_KEPT {
+                    lines.pop_front();
+                }
+                lines.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
             }
-            lines.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
-            drop(lines);
-            line.clear();
-        }
+        })
     }
-}
-
-/// User and system time out of `/proc/<pid>/stat`, in whole ticks.
-fn running_cpu(pid: u32) -> Option<Duration> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold anything, so fields are counted behind it.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut ticks = || fields.next()?.parse::<u64>().ok();
-    let ticks = ticks()? + ticks()?;
-    Some(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
 }
 
 #[cfg(test)]
@@ -222,16 +230,16 @@ mod tests {
     fn a_dropped_handle_leaves_no_process() {
         let process = shell("exec sleep 600");
         let path = format!("/proc/{}", process.id());
-        assert!(std::path::Path::new(&path).exists());
+        assert!(Path::new(&path).exists());
         drop(process);
-        assert!(!std::path::Path::new(&path).exists());
+        assert!(!Path::new(&path).exists());
     }
 
     #[test]
     fn a_stopped_process_takes_a_signal_when_it_goes_on() {
         let mut process = shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done");
         while process.lines().is_empty() {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         process.signal(Signal::Stop);
         process.signal(Signal::Term);

@@ -2,29 +2,30 @@
 //! configuration, and the writers.
 #![allow(clippy::disallowed_methods)] // files, ports, threads and the clock
 
-use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use super::compare::{Report, Seen, compare};
-use super::process::Process;
-use super::watch::{DemoError, Watch};
 use super::workload::Workload;
-use crate::demo::scratch::{Scratch, free_port};
-use crate::loopback::ControlError;
-use crate::loopback::{Control, Server, ServerOptions};
+use crate::bench::client::Endpoint;
+use crate::bench::error::BenchError;
+use crate::bench::joined;
+use crate::bench::process::{Process, daemon_command};
+use crate::bench::scratch::{Scratch, free_port};
+use crate::bench::wait::Waiter;
+use crate::loopback::{Control, ControlError, Server, ServerOptions};
+use crate::shard::driver::clock;
 
 /// Stream of the mirrored topic.
 pub const STREAM: &str = "demo";
 /// The mirrored topic.
 pub const TOPIC: &str = "events";
 
+const CONFIG: &str = "tidegate.toml";
 /// Built-in brokers append nothing once a connection is gone, so a short wait is enough; the
 /// default for real ones is 2 s.
 const SETTLE: &str = "200ms";
@@ -40,7 +41,7 @@ const LIVE_TIME: Duration = Duration::from_secs(5);
 const LIVE_CAP: [u64; 3] = [5, 9, 10];
 
 /// Brokers, files and messages.
-pub struct Stage {
+pub struct Testbed {
     upstream: Server,
     downstream: Server,
     dir: Scratch,
@@ -56,25 +57,27 @@ pub struct LiveWriter {
     stop: Arc<AtomicBool>,
 }
 
-impl Stage {
+impl Testbed {
     /// Starts the brokers and creates the upstream topic; the mirror creates the other one.
-    pub fn build(messages: u64, partitions: u32) -> Result<Stage, DemoError> {
+    pub fn build(messages: u64, partitions: u32) -> Result<Testbed, BenchError> {
         let broker = || {
             Server::start(ServerOptions::default())
-                .map_err(|why| DemoError::Machine { what: "cannot start a broker", why })
+                .map_err(BenchError::machine("cannot start a broker"))
         };
         let (upstream, downstream) = (broker()?, broker()?);
         upstream.control().create_topic(STREAM, TOPIC, partitions);
         let dir = Scratch::create("demo")
-            .map_err(|why| DemoError::Machine { what: "cannot make a temporary directory", why })?;
-        let admin = free_port().map_err(|why| DemoError::Machine { what: "no free port", why })?;
+            .map_err(BenchError::machine("cannot make a temporary directory"))?;
+        let admin = free_port().map_err(BenchError::machine("no free port"))?;
         let (width, count) = (u64::from(partitions), messages);
         let totals = (0..width).map(|p| count / width + u64::from(p < count % width)).collect();
         let workload = Workload::new(fastrand::u64(..));
-        let stage = Stage { upstream, downstream, dir, admin, workload, totals };
-        fs::write(stage.config_file(), stage.config())
-            .map_err(|why| DemoError::Machine { what: "cannot write the configuration", why })?;
-        Ok(stage)
+        let testbed = Testbed { upstream, downstream, dir, admin, workload, totals };
+        testbed
+            .dir
+            .write_private(CONFIG, &testbed.config())
+            .map_err(BenchError::machine("cannot write the configuration"))?;
+        Ok(testbed)
     }
 
     /// Where the mirror's admin interface listens.
@@ -88,12 +91,12 @@ impl Stage {
     }
 
     /// Writes what waits upstream before the mirror starts; how many messages.
-    pub fn write_backlog(&self, watch: &Watch) -> Result<u64, DemoError> {
+    pub fn write_backlog(&self, waiter: &Waiter) -> Result<u64, BenchError> {
         let control = self.upstream.control();
         for (partition, total) in (0..).zip(&self.totals) {
             let mut at = 0;
             while at < backlog_of(*total) {
-                watch.go_on("the backlog")?;
+                waiter.check_interrupt("the backlog")?;
                 let count = fastrand::u64(1..=BACKLOG_BATCH).min(backlog_of(*total) - at);
                 append(&control, &self.workload, partition, at, count)?;
                 at += count;
@@ -117,13 +120,9 @@ impl Stage {
     }
 
     /// Starts a mirror.
-    pub fn start_mirror(&self) -> Result<Process, DemoError> {
-        let start = || {
-            let mut command = Command::new(std::env::current_exe()?);
-            command.arg("run").arg("--config").arg(self.config_file());
-            Process::spawn(command)
-        };
-        start().map_err(|why| DemoError::Machine { what: "cannot start the mirror", why })
+    pub fn start_mirror(&self) -> Result<Process, BenchError> {
+        let process = daemon_command(&self.dir.path().join(CONFIG)).and_then(Process::spawn);
+        process.map_err(BenchError::machine("cannot start the mirror"))
     }
 
     /// Whether the mirror's admin interface says so.
@@ -137,7 +136,7 @@ impl Stage {
     }
 
     /// Compares both sides, partition by partition; bytes of payload and headers come along.
-    pub fn compare(&self) -> Result<(Report, u64), DemoError> {
+    pub fn compare(&self) -> Result<(Report, u64), BenchError> {
         let (mut sum, mut bytes) = (Report::default(), 0);
         for partition in (0..).zip(&self.totals).map(|(partition, _)| partition) {
             let (upstream, size) = read(&self.upstream.control(), partition)?;
@@ -148,21 +147,15 @@ impl Stage {
         Ok((sum, bytes))
     }
 
-    fn config_file(&self) -> PathBuf {
-        self.dir.path().join("tidegate.toml")
-    }
-
     fn config(&self) -> String {
         let state_dir = toml::Value::from(self.dir.state_dir().display().to_string());
-        let (from, to) = (self.upstream.address(), self.downstream.address());
+        let from = Endpoint::local(self.upstream.address()).config_table("upstream");
+        let to = Endpoint::local(self.downstream.address()).config_table("downstream");
         let admin = self.admin;
         format!(
             "[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n\n\
              [admin]\nlisten = \"{admin}\"\n\n\
-             [clusters.upstream]\naddress = \"{from}\"\nusername = \"iggy\"\n\
-             password = \"iggy\"\n\n\
-             [clusters.downstream]\naddress = \"{to}\"\nusername = \"iggy\"\n\
-             password = \"iggy\"\nsettle = \"{SETTLE}\"\n\n\
+             {from}\n{to}settle = \"{SETTLE}\"\n\n\
              [sources.demo]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n\
              include = [ {{ stream = \"{STREAM}\", topic = \"{TOPIC}\" }} ]\n\
              retry_interval = \"100ms\"\n"
@@ -177,15 +170,12 @@ impl LiveWriter {
     }
 
     /// Whether everything is written.
-    pub fn is_done(&mut self) -> Result<bool, DemoError> {
+    pub fn is_done(&mut self) -> Result<bool, BenchError> {
         if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(false);
         }
-        match self.thread.take().map(JoinHandle::join) {
-            None | Some(Ok(Ok(()))) => Ok(true),
-            Some(Ok(Err(error))) => Err(error.into()),
-            Some(Err(panic)) => std::panic::resume_unwind(panic),
-        }
+        self.thread.take().map_or(Ok(()), |thread| joined(thread.join()))?;
+        Ok(true)
     }
 }
 
@@ -259,8 +249,7 @@ fn append(
     from: u64,
     count: u64,
 ) -> Result<(), ControlError> {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let now = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+    let now = clock::wall().0;
     let messages: Vec<_> =
         (from..from + count).map(|number| workload.message(partition, number, now)).collect();
     control.append(STREAM, TOPIC, partition, &messages).map(drop)
@@ -272,7 +261,7 @@ fn copied(downstream: &Control, partitions: usize) -> u64 {
     ids.map(|id| downstream.end(STREAM, TOPIC, id).unwrap_or(0)).sum()
 }
 
-fn read(control: &Control, partition: u32) -> Result<(Vec<Seen>, u64), DemoError> {
+fn read(control: &Control, partition: u32) -> Result<(Vec<Seen>, u64), BenchError> {
     let messages = control.dump(STREAM, TOPIC, partition, 0, u32::MAX)?;
     let bytes = messages.iter().map(|m| (m.payload.len() + m.user_headers.len()) as u64).sum();
     let seen = messages
@@ -297,30 +286,30 @@ mod tests {
 
     #[test]
     fn the_configuration_is_one_the_mirror_accepts() {
-        let stage = Stage::build(10, 3).expect("a stage");
-        let text = stage.config();
+        let testbed = Testbed::build(10, 3).expect("a testbed");
+        let text = testbed.config();
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         assert_eq!(plan.sources.len(), 1);
-        assert_eq!(plan.daemon.state_dir, stage.dir.state_dir());
-        let dir = stage.dir.path().to_owned();
+        assert_eq!(plan.daemon.state_dir, testbed.dir.state_dir());
+        let dir = testbed.dir.path().to_owned();
         assert!(dir.join("tidegate.toml").exists());
-        drop(stage);
+        drop(testbed);
         assert!(!dir.exists(), "removed with its handle");
     }
 
     #[test]
     fn backlog_and_live_writer_write_every_message_once() {
-        let stage = Stage::build(1_003, 4).expect("a stage");
-        let watch = Watch::start(Duration::from_secs(60)).expect("a watch");
-        let backlog = stage.write_backlog(&watch).expect("a backlog");
+        let testbed = Testbed::build(1_003, 4).expect("a testbed");
+        let waiter = Waiter::for_demo(Duration::from_secs(60)).expect("a waiter");
+        let backlog = testbed.write_backlog(&waiter).expect("a backlog");
         assert_eq!(backlog, [251, 251, 251, 250].map(backlog_of).iter().sum::<u64>());
-        let mut live = stage.write_live();
+        let mut live = testbed.write_live();
         live.killed();
         live.killed();
         while !live.is_done().expect("a writer") {
             std::thread::sleep(Duration::from_millis(5));
         }
-        let control = stage.upstream.control();
+        let control = testbed.upstream.control();
         for (partition, total) in (0..).zip([251, 251, 251, 250]) {
             assert_eq!(control.end(STREAM, TOPIC, partition), Ok(total));
             let stored = control.dump(STREAM, TOPIC, partition, 0, u32::MAX).expect("a log");

@@ -1,78 +1,35 @@
-//! What a run happens on: the server with its backlog, a session that stays open for the whole
-//! benchmark, and for each run of ours a fresh destination, directory and process.
-#![allow(clippy::disallowed_methods)] // files
+//! The setup of `bench capture`: a Postgres server with a backlog of changes ([`Testbed`]), and for
+//! each run a new daemon with its own destination and directory ([`Daemon`]).
 
-use std::fs;
-use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use super::capture::Sink;
+use super::capture::{CaptureArgs, Sink};
+use super::client::Endpoint;
 use super::destination::Destination;
 use super::error::BenchError;
 use super::postgres::{Cluster, DATABASE, USER};
 use super::procfs;
 use super::session::Session;
-use super::wait::Patience;
-use super::workload::{DESTINATIONS, Workload};
-use crate::demo::process::{Ended, Process, Signal};
-use crate::demo::scratch::Scratch;
+use super::wait::Waiter;
+use super::workload::DESTINATIONS;
+use crate::bench::process::{Ended, Process, daemon_command};
+use crate::bench::scratch::Scratch;
 use crate::loopback::{Acked, Arrival};
 
-/// An orderly stop is bounded by itself; this is above its bound.
-const STOP_LIMIT: Duration = Duration::from_secs(45);
-const LINES_SHOWN: usize = 15;
+/// The daemon in error messages.
+const WHO: &str = "tidegate run";
 
 /// The server and what is in its log.
-pub struct Stage {
+pub struct Testbed {
     pub cluster: Cluster,
     pub session: Session,
-    pub patience: Patience,
+    pub waiter: Waiter,
     pub rows: u64,
     pub sink: Sink,
     /// Where the log ends behind the backlog.
     pub end: String,
-}
-
-/// `slots`: names to create before the backlog is written, all at one point.
-pub struct Build<'a> {
-    pub bin: PathBuf,
-    pub workload: Workload,
-    pub rows: u64,
-    pub sink: Sink,
-    pub slots: &'a [String],
-    /// Slots to come.
-    pub more_slots: usize,
-    pub patience: Patience,
-}
-
-impl Build<'_> {
-    /// Starts the server and writes the backlog.
-    pub fn stage(self) -> Result<Stage, BenchError> {
-        let slots = self.slots.len() + self.more_slots;
-        let cluster = Cluster::start(self.bin, &settings(slots))?;
-        let mut session = Session::connect(cluster.address(), cluster.login(false))?;
-        for statement in self.workload.prepare(self.rows) {
-            session.query(&statement)?;
-        }
-        for slot in self.slots {
-            self.patience.go_on("the slots")?;
-            create_slot(&mut session, slot)?;
-        }
-        for statement in self.workload.write(self.rows) {
-            self.patience.go_on("the backlog")?;
-            session.query(&statement)?;
-        }
-        let end = session.value("SELECT pg_current_wal_insert_lsn()")?;
-        // Commits did not wait for the disk; the server sends only what is there. And nothing is
-        // left to write while it sends.
-        session.query("CHECKPOINT")?;
-        let Build { rows, sink, patience, .. } = self;
-        Ok(Stage { cluster, session, patience, rows, sink, end })
-    }
 }
 
 /// A slot that begins here.
@@ -105,7 +62,37 @@ fn settings(slots: usize) -> Vec<(&'static str, String)> {
     ]
 }
 
-impl Stage {
+impl Testbed {
+    /// Starts the server, creates `slots` at one LSN and writes the backlog. The server has room
+    /// for `spare_slots` more.
+    pub fn start(
+        bin: PathBuf,
+        args: &CaptureArgs,
+        rows: u64,
+        slots: &[String],
+        spare_slots: usize,
+        waiter: Waiter,
+    ) -> Result<Testbed, BenchError> {
+        let cluster = Cluster::start(bin, &settings(slots.len() + spare_slots))?;
+        let mut session = Session::connect(cluster.address(), cluster.login(false))?;
+        for statement in args.workload.prepare(rows) {
+            session.query(&statement)?;
+        }
+        for slot in slots {
+            waiter.check_interrupt("the slots")?;
+            create_slot(&mut session, slot)?;
+        }
+        for statement in args.workload.write(rows) {
+            waiter.check_interrupt("the backlog")?;
+            session.query(&statement)?;
+        }
+        let end = session.value("SELECT pg_current_wal_insert_lsn()")?;
+        // The commits were asynchronous, and the server streams only flushed WAL. The checkpoint
+        // also leaves it nothing to write during the runs.
+        session.query("CHECKPOINT")?;
+        Ok(Testbed { cluster, session, waiter, rows, sink: args.sink, end })
+    }
+
     /// Runs `work` and tells how much processor time the server's sessions took for it: those
     /// that began and ended with it.
     pub fn server_cpu<T>(
@@ -114,10 +101,10 @@ impl Stage {
     ) -> Result<(T, Duration), BenchError> {
         let server = self.cluster.id();
         let (others, before) = (procfs::children(server), procfs::reaped_cpu(server));
-        let made = work()?;
+        let result = work()?;
         let what = "the server's sessions to end";
-        self.patience.for_that(what, || Ok(procfs::children(server) <= others))?;
-        Ok((made, procfs::reaped_cpu(server).saturating_sub(before)))
+        self.waiter.until(what, || Ok(procfs::children(server) <= others))?;
+        Ok((result, procfs::reaped_cpu(server).saturating_sub(before)))
     }
 
     /// When the server began to decode for this slot, microseconds since the Unix epoch.
@@ -144,16 +131,18 @@ impl Daemon {
     ) -> Result<Daemon, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let destination = Destination::open(sink, dir.path(), each)?;
-        let file = dir.path().join("tidegate.toml");
-        let text = config(cluster, destination.address(), slot, &dir.state_dir());
-        write_private(&file, &text).map_err(BenchError::machine("a configuration file"))?;
+        let server = cluster.address();
+        let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
+        let text =
+            config(&connection, cluster.password(), destination.address(), slot, &dir.state_dir());
+        let file = dir.write_private("tidegate.toml", &text);
+        let file = file.map_err(BenchError::machine("a configuration file"))?;
         let start = || {
-            let mut command = Command::new(std::env::current_exe()?);
-            command.arg("run").arg("--config").arg(file);
+            let mut command = daemon_command(&file)?;
             destination.arguments(&mut command, each);
             Process::spawn(command)
         };
-        let process = start().map_err(BenchError::machine("tidegate run"))?;
+        let process = start().map_err(BenchError::machine(WHO))?;
         Ok(Daemon { destination, process, _dir: dir })
     }
 
@@ -165,34 +154,31 @@ impl Daemon {
     /// Waits while it runs.
     pub fn until(
         &mut self,
-        patience: &Patience,
+        waiter: &Waiter,
         what: &str,
-        mut done: impl FnMut() -> Result<bool, BenchError>,
+        done: impl FnMut() -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
-        patience.until(what, "tidegate run", &mut self.process, |_| done())
+        waiter.while_running(what, WHO, &mut self.process, done)
     }
 
     /// Waits while it runs, until so many messages are acked.
     pub fn until_acked(
         &mut self,
-        patience: &Patience,
+        waiter: &Waiter,
         count: u64,
         what: &str,
     ) -> Result<(), BenchError> {
         let what = format!("{count} acked {what}");
         let Daemon { destination, process, .. } = self;
         let mut seen = 0;
-        let waited = patience.until(&what, "tidegate run", process, |_| {
+        let mut waited = waiter.while_running(&what, WHO, process, || {
             seen = destination.acked()?.messages;
             Ok(seen >= count)
         });
-        waited.map_err(|error| match error {
-            BenchError::TimeLimit { what, seconds, log } => {
-                let what = format!("{what} ({seen} came)");
-                BenchError::TimeLimit { what, seconds, log }
-            }
-            error => error,
-        })
+        if let Err(BenchError::TimeLimit { what, .. }) = &mut waited {
+            what.push_str(&format!(" ({seen} came)"));
+        }
+        waited
     }
 
     /// Its largest memory so far, bytes.
@@ -202,29 +188,12 @@ impl Daemon {
 
     /// Ends it in order.
     pub fn stop(&mut self) -> Result<Ended, BenchError> {
-        self.process.signal(Signal::Term);
-        let ended = self.process.wait(STOP_LIMIT).unwrap_or_else(|| self.process.kill());
-        if ended.status.success() {
-            return Ok(ended);
-        }
-        self.process.kill();
-        Err(BenchError::Ended {
-            who: "tidegate run",
-            end: ended.status,
-            what: "an orderly stop".to_owned(),
-            log: self.process.last_lines(LINES_SHOWN),
-        })
+        self.process.stop(WHO, "an orderly stop")
     }
 }
 
 /// The configuration of a run: JSON records, routed by two columns, an allowlist.
-fn config(cluster: &Cluster, sink: SocketAddr, slot: &str, state_dir: &Path) -> String {
-    let server = cluster.address();
-    let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
-    text(&connection, cluster.password(), sink, slot, state_dir)
-}
-
-fn text(
+fn config(
     connection: &str,
     password: &str,
     sink: SocketAddr,
@@ -235,9 +204,10 @@ fn text(
     let entries = DESTINATIONS
         .map(|(stream, topic)| format!("{{ stream = \"{stream}\", topic = \"{topic}\" }}"));
     let (stream, topic) = DESTINATIONS[0];
+    let cluster = Endpoint::local(sink).config_table("sink");
     format!(
         "[daemon]\nstate_dir = {state_dir}\nshards = 1\nlog_format = \"text\"\n\n\
-         [clusters.sink]\naddress = \"{sink}\"\nusername = \"iggy\"\npassword = \"iggy\"\n\n\
+         {cluster}\n\
          [sources.bench]\nkind = \"postgres_cdc\"\nto = \"sink\"\nconnection = \"{connection}\"\n\
          password = \"{password}\"\nslot = \"{slot}\"\npublication = \"tidegate_bench\"\n\
          tables = [\"public.events\"]\nenvelope = \"record\"\n\n\
@@ -246,13 +216,6 @@ fn text(
          [sources.bench.routing.admission]\nmode = \"allowlist\"\nallowlist = [ {} ]\n",
         entries.join(", "),
     )
-}
-
-/// It holds a password.
-pub fn write_private(file: &Path, text: &str) -> io::Result<()> {
-    let mut options = fs::File::options();
-    let mut file = options.write(true).create_new(true).mode(0o600).open(file)?;
-    file.write_all(text.as_bytes())
 }
 
 #[cfg(test)]
@@ -264,7 +227,7 @@ mod tests {
     fn the_configuration_is_one_the_daemon_accepts_without_a_warning() {
         let sink = "127.0.0.1:8090".parse().expect("an address");
         let connection = "postgresql://postgres@127.0.0.1:5432/postgres?sslmode=disable";
-        let text = text(connection, "secret", sink, "bench_1", Path::new("/tmp"));
+        let text = config(connection, "secret", sink, "bench_1", Path::new("/tmp"));
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         let [capture] = plan.captures.as_slice() else { panic!("one capture") };
         assert_eq!(capture.slot, "bench_1");

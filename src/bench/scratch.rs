@@ -1,10 +1,10 @@
-//! A directory and a port for a command that sets something up, shows it and leaves no trace.
+//! A temporary directory and a free port.
 #![allow(clippy::disallowed_methods)] // files and ports
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// A directory of its own with one for state files in it, removed with its handle.
@@ -21,13 +21,9 @@ impl Scratch {
     pub fn create_in(place: &Path, what: &str) -> io::Result<Scratch> {
         let name = format!("tidegate-{what}-{}-{:08x}", std::process::id(), fastrand::u32(..));
         let dir = Scratch(place.join(name));
-        let builder = || {
-            let mut builder = fs::DirBuilder::new();
-            builder.mode(0o700);
-            builder
-        };
-        builder().create(dir.path())?;
-        builder().create(dir.state_dir())?;
+        for path in [dir.path(), &dir.state_dir()] {
+            fs::DirBuilder::new().mode(0o700).create(path)?;
+        }
         Ok(dir)
     }
 
@@ -39,6 +35,14 @@ impl Scratch {
     /// For state files.
     pub fn state_dir(&self) -> PathBuf {
         self.0.join("state")
+    }
+
+    /// Creates a file that only its owner can read, for text that holds a password.
+    pub(crate) fn write_private(&self, name: &str, text: &str) -> io::Result<PathBuf> {
+        let path = self.0.join(name);
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        file.write_all(text.as_bytes())?;
+        Ok(path)
     }
 }
 
