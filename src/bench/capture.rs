@@ -1,10 +1,10 @@
-//! `tidegate bench capture`: how fast a capture drains a slot and what that costs, next to
-//! pg_recvlogical doing the same with an identical slot in the same minutes.
+//! `tidegate bench capture`: the rate and CPU cost of draining a replication slot, compared with
+//! pg_recvlogical on an identical slot.
 //!
 //! ```text
 //! Postgres ─ backlog ─┬─▶ slot a1 ─▶ tidegate run ─▶ broker in this process (or a null sink in it)
 //!                     ├─▶ slot b1 ─▶ pg_recvlogical ─▶ /dev/null
-//!                     ├─▶ slot a2 …     runs take turns, and who goes first does too
+//!                     ├─▶ slot a2 …     the two sides alternate, and so does their order
 //! ```
 
 use std::path::PathBuf;
@@ -24,9 +24,9 @@ use crate::bench::null_sink::SLOTS;
 use crate::bench::{finish, progress};
 use crate::cli::Exit;
 
-/// Turns of each side in the measurement of latency.
+/// Rounds of the latency measurement for each side.
 const ROUNDS: u64 = 2;
-/// Every wait ends after this, and a second more for each so many rows.
+/// The limit of a wait is `WAIT` seconds plus one for every `SLOWEST` rows.
 const WAIT: u64 = 60;
 const SLOWEST: u64 = 2_000;
 
@@ -125,7 +125,7 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     })
 }
 
-/// One run of each, the other one first every second time, and of a reader that only reads.
+/// One run of each side, in alternating order, and one of the bare reader.
 fn drain_both(testbed: &Testbed, run: u32, figures: &mut Figures) -> Result<(), BenchError> {
     for ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
         if ours {
@@ -144,7 +144,7 @@ fn measure_latency(
     figures: &mut Figures,
 ) -> Result<(), BenchError> {
     let span = span / u32::try_from(ROUNDS).unwrap_or(1);
-    // Rows of a round have numbers of their own.
+    // Each turn inserts its own range of row ids.
     let numbers = |turn: u64| turn * 10_000_000;
     for round in 0..ROUNDS {
         let (ours, theirs) = (format!("{SLOTS}c{round}"), format!("{SLOTS}d{round}"));
@@ -167,7 +167,7 @@ fn machine(testbed: &mut Testbed) -> Result<Value, BenchError> {
     Ok(json!({ "cpu": model, "cpus": cpus, "kernel": kernel, "postgres": postgres }))
 }
 
-/// Everything that decides about the figures.
+/// The settings that influence the results.
 fn options(args: &CaptureArgs, rows: u64) -> Value {
     let name = |value: &dyn Fn() -> Option<clap::builder::PossibleValue>| {
         value().map_or_else(String::new, |value| value.get_name().to_owned())

@@ -17,12 +17,12 @@ use crate::iggy_wire::frame::{HEADER_LEN, RequestHeader};
 use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
 
-/// A server that is silent for this long is given up.
+/// A server that is silent for this long counts as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Operation byte.
 const OP_DELETE_STREAM: u8 = 130;
 
-/// Where a server is and who logs in there. `Debug` does not show the password.
+/// A server's address and credentials. `Debug` does not show the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// `host:port`.
@@ -45,7 +45,7 @@ impl Endpoint {
         Endpoint { address: address.to_string(), username: iggy(), password: iggy() }
     }
 
-    /// As it is written.
+    /// `user:password@host:port`, the form that [`FromStr`] parses.
     pub fn shown(&self) -> String {
         format!("{}:{}@{}", self.username, self.password, self.address)
     }
@@ -135,14 +135,14 @@ impl Client {
         }
     }
 
-    /// The same where a refusal is an error.
+    /// Like [`Client::ask`], but a refusal is an error.
     pub fn expect(&mut self, request: &Request) -> io::Result<Reply> {
         let answer = self.ask(request)?;
         answer.map_err(|error| io::Error::other(format!("the server refused: {error}")))
     }
 
-    /// Deletes a stream with everything in it. Ends the connection: the session does not know of
-    /// this request.
+    /// Deletes a stream and its topics. Consumes the client, because the request bypasses
+    /// [`Session`].
     pub fn delete_stream(mut self, stream: &str) -> io::Result<()> {
         let name = WireName::new(stream).map_err(io::Error::other)?;
         let body = DeleteStreamRequest { stream_id: WireIdentifier::String(name) }.to_bytes();
@@ -152,13 +152,13 @@ impl Client {
             request_checksum: 0,
             request: 1 << 61,
             operation: OP_DELETE_STREAM,
-            // The server goes by the session of the connection; it only must not be 0.
+            // The server uses the connection's session; this field only must not be 0.
             session: 1,
             code: 0,
         };
         self.socket.write_all(&header.encode())?;
         self.socket.write_all(&body)?;
-        // Whatever it answers, it has done what it does.
+        // Any reply means that the server is done.
         self.socket.read_exact(&mut [0; HEADER_LEN])
     }
 

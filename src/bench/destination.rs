@@ -1,4 +1,4 @@
-//! Where a daemon under measurement sends, and what was acked there.
+//! The destination of a daemon in `bench capture`, and the acks counted there.
 #![allow(clippy::disallowed_methods)] // the clock
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,15 +11,15 @@ use super::error::BenchError;
 use crate::bench::null_sink::Report;
 use crate::loopback::{Acked, Arrival, Server, ServerOptions};
 
-/// Time between two looks at the daemon's file, which is written twice a second. When the last
-/// message was acked is in it, so that nothing hangs on this.
+/// Time between two reads of the daemon's report, which is written twice a second. The report holds
+/// the time of the last ack, so the results do not depend on this.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a daemon sends.
 pub enum Destination {
     /// A broker in this process.
     Broker(Server),
-    /// The daemon's own shard thread; the file says what was acked.
+    /// A broker in the daemon's shard thread, which writes its counts to `report`.
     InProcess {
         report: PathBuf,
         /// When the report was last read, and its counts.
@@ -28,7 +28,7 @@ pub enum Destination {
 }
 
 impl Destination {
-    /// For a daemon whose files are in `dir`. `each`: the way of each message is wanted.
+    /// `dir` is the daemon's directory. With `each`, the latency of every message is recorded.
     pub fn open(sink: Sink, dir: &Path, each: bool) -> Result<Destination, BenchError> {
         Ok(match sink {
             Sink::Null => Destination::InProcess { report: dir.join("report"), seen: None },
@@ -41,7 +41,7 @@ impl Destination {
         })
     }
 
-    /// For the configuration; of a sink inside the daemon, one that nobody dials.
+    /// The address for the configuration; a dummy for the in-process broker.
     pub fn address(&self) -> SocketAddr {
         match self {
             Destination::Broker(broker) => broker.address(),
@@ -49,7 +49,7 @@ impl Destination {
         }
     }
 
-    /// What the daemon is started with because of it.
+    /// Adds the arguments that this destination needs to the daemon's command line.
     pub fn arguments(&self, command: &mut Command, each: bool) {
         if let Destination::InProcess { report, .. } = self {
             command.arg("--bench-null-sink").arg(report);
@@ -57,7 +57,7 @@ impl Destination {
         }
     }
 
-    /// What was acked so far, or a moment ago.
+    /// The ack counts, possibly slightly out of date.
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match self {
             Destination::Broker(broker) => Ok(broker.control().acked()),
@@ -74,8 +74,7 @@ impl Destination {
         }
     }
 
-    /// All that was acked, and the way of each message if that was wanted: after the daemon's
-    /// stop.
+    /// The final counts and any recorded latencies; to be called after the daemon has stopped.
     pub fn outcome(&self) -> Result<(Acked, Vec<Arrival>), BenchError> {
         match self {
             Destination::Broker(broker) => {

@@ -1,9 +1,8 @@
-//! One run: a backlog is drained, by ours or by pg_recvlogical, and what that took.
+//! One run of `bench capture`: tidegate, pg_recvlogical or a bare reader drains the backlog.
 //!
-//! The clock of both begins when the server begins to decode for the slot, by the server's own
-//! log, and ends with the last row: acked by the sink, or received by pg_recvlogical, which
-//! ends by itself there. Processor time counts from start to end of the process, set-up and
-//! orderly stop included.
+//! The clock starts when the server's log says that decoding began. It stops when the sink acks the
+//! last row, or when pg_recvlogical exits after receiving it. CPU time covers the whole process,
+//! including its start and graceful stop.
 #![allow(clippy::disallowed_methods)] // starts a thread
 
 use std::time::Duration;
@@ -23,21 +22,21 @@ use crate::shard::driver::clock;
 
 /// Rows between two status updates of the bare reader.
 const ROWS_OF_A_TURN: u64 = 10_000;
-/// Where the kind of a change stands in a message of the stream.
+/// Offset of the pgoutput message type in a CopyData body.
 const CHANGE: usize = 25;
 
-/// What a run took.
+/// The measurements of one run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Drained {
     /// From the first byte decoded to the last row.
     pub elapsed: Duration,
-    /// Of the process that drained.
+    /// CPU time of the process that drained.
     pub cpu: Duration,
-    /// Of the server's sessions with it.
+    /// CPU time of the server's backends for that process.
     pub server_cpu: Duration,
     /// Largest memory of the process, bytes.
     pub peak_memory: u64,
-    /// Sends to the sink; none of pg_recvlogical.
+    /// Sends to the sink; 0 for pg_recvlogical.
     pub sends: u64,
 }
 
@@ -86,8 +85,8 @@ pub fn pg_recvlogical(testbed: &Testbed, slot: &str) -> Result<Drained, BenchErr
     Ok(Drained { elapsed, cpu, server_cpu, peak_memory, sends: 0 })
 }
 
-/// Processor time of a thread that reads `slot` as the daemon does and throws everything away: the
-/// part of a capture's that no work on rows can save.
+/// CPU time of a thread that reads `slot` as the daemon does and discards the rows: the floor for a
+/// capture.
 pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
     let (address, login) = (testbed.cluster.address(), testbed.cluster.login(true));
     let (mut left, slot, waiter) = (testbed.rows, slot.to_owned(), testbed.waiter.clone());
@@ -108,7 +107,7 @@ pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
                 Ok((is_row && left.is_multiple_of(ROWS_OF_A_TURN)).then_some(()))
             });
             match turn {
-                // From time to time the server must hear of its reader.
+                // The server disconnects a reader that never reports.
                 Ok(()) => {
                     let update = status_update(Lsn::INVALID, Lsn::INVALID, Lsn::INVALID, 0, false);
                     session.send(&update)?;
@@ -120,7 +119,7 @@ pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
         })?;
         Ok(procfs::thread_cpu() - before)
     };
-    // Until the server's session has ended as well: what it still does is not the next run's.
+    // Also waits for the walsender to exit, so that its work does not count for the next run.
     let (cpu, _) = testbed.server_cpu(|| joined(std::thread::spawn(read).join()))?;
     Ok(cpu)
 }

@@ -1,4 +1,4 @@
-//! What the runs come to: medians with the range they lie in, percentiles, and the two ratios.
+//! Statistics and report formatting for all benchmarks, and the report of `bench capture`.
 
 use std::time::Duration;
 
@@ -14,36 +14,32 @@ pub const MIB: f64 = 1_048_576.0;
 /// Heading of the first column of every table.
 pub const HEADING: &str = "median (least to most)";
 
-/// Everything measured of one of the two.
+/// The measurements of tidegate or of its peer.
 #[derive(Clone, Debug, Default)]
 pub struct Side {
-    /// One for each run.
     pub runs: Vec<Drained>,
-    /// Of all rounds; empty where they were left out.
+    /// From all rounds; empty if latency was not measured.
     pub latencies: Latencies,
 }
 
-/// Both, and what they were measured on.
+/// The results of `bench capture`.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     /// Rows of the backlog.
     pub rows: u64,
     /// The daemon.
     pub ours: Side,
-    /// pg_recvlogical; its ways are the greedy reader's.
+    /// pg_recvlogical; the latencies are those of the greedy reader.
     pub theirs: Side,
-    /// Processor time of a reader that does nothing with what it reads.
+    /// CPU time of the bare reader in each run.
     pub bare: Vec<Duration>,
 }
 
-/// Median, least and most.
+/// Median, minimum and maximum of a series.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Spread {
-    /// Half of them are below it.
     pub median: f64,
-    /// The smallest.
     pub least: f64,
-    /// The largest.
     pub most: f64,
 }
 
@@ -59,13 +55,13 @@ impl Spread {
         Spread { median: f64::midpoint(low, high), least: *least, most: *most }
     }
 
-    /// In another unit.
+    /// Scaled to another unit.
     pub fn times(self, factor: f64) -> Spread {
         let Spread { median, least, most } = self;
         Spread { median: median * factor, least: least * factor, most: most * factor }
     }
 
-    /// In words, with so many digits.
+    /// As text, with `digits` decimals.
     pub fn shown(&self, digits: usize) -> String {
         let Spread { median, least, most } = self;
         format!("{median:.digits$} ({least:.digits$} to {most:.digits$})")
@@ -112,7 +108,7 @@ impl Side {
 }
 
 impl Figures {
-    /// Ours over theirs.
+    /// Rate and CPU time of tidegate relative to pg_recvlogical.
     fn ratios(&self) -> (f64, f64) {
         let Figures { rows, ours, theirs, .. } = self;
         let speed = ours.rows_per_second(*rows).ratio(theirs.rows_per_second(*rows));
@@ -123,7 +119,7 @@ impl Figures {
         Spread::of(self.bare.iter().map(|cpu| cpu.as_secs_f64() * 1e6 / self.rows as f64))
     }
 
-    /// For programs.
+    /// The JSON report.
     pub fn json(&self, machine: &Value, options: &Value) -> Value {
         let (rows_per_second, cpu) = self.ratios();
         json!({
@@ -137,7 +133,7 @@ impl Figures {
         })
     }
 
-    /// For people.
+    /// The text report.
     pub fn text(&self) -> String {
         let rows = self.rows;
         let line = |what: &str, digits: usize, of: &dyn Fn(&Side) -> Spread| {
@@ -170,7 +166,7 @@ impl Figures {
     }
 }
 
-/// The smallest value that so many percent do not exceed.
+/// The nearest-rank percentile.
 fn percentile(values: &[u64], percent: u32) -> Option<u64> {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();

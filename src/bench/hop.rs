@@ -1,8 +1,8 @@
-//! `tidegate bench latency`: what a mirror adds to the way of a message.
+//! `tidegate bench latency`: the latency that a mirror adds.
 //!
 //! ```text
-//! direct    producer ─▶ destination                       due ─▶ acked by the destination
-//! mirrored  producer ─▶ upstream ─▶ tidegate ─▶ destination       the same, added = the rest
+//! direct    producer ─▶ destination                            from due time to destination's ack
+//! mirrored  producer ─▶ upstream ─▶ tidegate ─▶ destination    the same; added = the difference
 //! ```
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::bench::finish;
 use crate::cli::Exit;
 use crate::cli::report;
 
-/// Beyond the time that messages take.
+/// Seconds that a wait may take beyond the length of a run.
 const WAIT: u64 = 60;
 const PERCENTILES: [(&str, f64); 3] = [("p50_us", 50.0), ("p99_us", 99.0), ("p999_us", 99.9)];
 

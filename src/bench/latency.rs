@@ -1,8 +1,8 @@
-//! From commit to ack at a steady rate of small transactions, and the same for a reader that does
-//! nothing but read greedily and look for the end of each transaction.
+//! Commit-to-ack latency of a capture at a steady rate of one-row transactions, and the same for a
+//! greedy reader, which reads as soon as bytes arrive and only looks for commits.
 //!
-//! A commit's time is the server's own, which both read from the stream; the end is the moment
-//! the sink has given its ack, or the reader has the commit in its hands. All on one clock.
+//! A sample runs from the commit time in the stream to the sink's ack, or to the moment the reader
+//! sees the commit. Server and readers share this host's clock.
 #![allow(clippy::disallowed_methods)] // threads and the clock
 
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use crate::pg_wire::replication::{Replication, parse, status_update};
 pub const RATE: u32 = 450;
 /// Transactions at the start that are not counted: caches fill, pages are touched first.
 const WARM_UP: usize = 100;
-/// Before the first commit, so that everything has come to rest.
+/// Pause before the first commit, so that start-up work has ended.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Readers in this process look so often whether it is over.
+/// How often a reader in this process checks whether the run is over.
 pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A way in microseconds for each counted transaction.
+/// Microseconds for each counted transaction.
 pub type Latencies = Vec<u64>;
 
-/// Commits for so long while a daemon reads `slot`.
+/// Commits rows for `span`, with ids starting at `from`, while a daemon reads `slot`.
 pub fn ours(
     testbed: &Testbed,
     slot: &str,
@@ -54,7 +54,7 @@ pub fn ours(
     Ok(counted.map(|arrival| arrival.acked.saturating_sub(arrival.origin)).collect())
 }
 
-/// The same while the greedy reader reads it.
+/// Like [`ours`], while the greedy reader reads `slot`.
 pub fn greedy(
     testbed: &Testbed,
     slot: &str,
@@ -83,7 +83,7 @@ pub fn greedy(
     Ok(latencies.into_iter().skip(WARM_UP).collect())
 }
 
-/// Commits one row after the other, each at its time; how many.
+/// Commits single rows at [`RATE`] and returns their number.
 fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError> {
     let mut session = Session::connect(testbed.cluster.address(), testbed.cluster.login(false))?;
     let count = u64::from(RATE) * span.as_millis() as u64 / 1_000 + WARM_UP as u64;
@@ -91,7 +91,7 @@ fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError
     for number in 0..count {
         testbed.waiter.check_interrupt("the transactions")?;
         let due = Duration::from_micros(number * 1_000_000 / u64::from(RATE));
-        // Behind its time it does not wait: the next one is due all the same.
+        // A late commit does not shift the schedule of the next ones.
         std::thread::sleep(due.saturating_sub(begun.elapsed()));
         session.query(&one_more(from + number))?;
     }

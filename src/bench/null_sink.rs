@@ -1,10 +1,10 @@
-//! The destination of `tidegate bench capture --sink null`: a broker in the daemon's own shard
-//! thread that acks every send and keeps nothing ([`crate::loopback::InProcessBroker`]).
+//! The destination of `tidegate bench capture --sink null`: a broker in the daemon's shard thread
+//! that acks every send and stores nothing ([`crate::loopback::InProcessBroker`]).
 //!
-//! Everything sent there is lost, and Postgres is told that it arrived. So it is reached by an
-//! argument that no help shows and no configuration has, only for captures whose slots are named
-//! as the benchmark names its own, and only with a state directory that nothing was ever saved in.
-//! What was acked is in a file: twice a second the counts, and after the orderly stop everything.
+//! Every message is lost although Postgres is told that it was delivered. The sink is therefore
+//! enabled only by a hidden argument, only for slots whose names start with [`SLOTS`], and only
+//! with an empty state directory. It writes its counts to a report file twice a second, and the
+//! full report after a graceful stop.
 #![allow(clippy::disallowed_methods)] // files
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ use crate::loopback::{Acked, Arrival, InProcessBroker, Tally};
 use crate::shard::driver::files::lock_path;
 use crate::shard::driver::in_process::{Broker, MakeBroker};
 
-/// How the names of slots begin whose changes may be thrown away.
+/// Name prefix of the slots whose changes may be discarded.
 pub const SLOTS: &str = "bench_";
 
 /// Hidden arguments of `tidegate run`.
@@ -38,7 +38,7 @@ pub struct NullSinkArgs {
     pub bench_each_message: bool,
 }
 
-/// What was acked so far, and the file that says so.
+/// The ack counts and their report file.
 #[derive(Clone, Debug)]
 pub struct NullSink {
     file: Rc<Path>,
@@ -46,12 +46,12 @@ pub struct NullSink {
     shown: Rc<Cell<u64>>,
 }
 
-/// What the file says.
+/// The content of the report file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Messages, sends and the time of the last ack.
     pub acked: Acked,
-    /// Way of each message, if asked for; only after the orderly stop.
+    /// The latency of each message, if requested; present only after the graceful stop.
     pub arrivals: Vec<Arrival>,
 }
 
@@ -78,7 +78,7 @@ impl NullSink {
         Ok(Some(sink))
     }
 
-    /// What makes the broker, in each thread that needs one.
+    /// The factory that each shard calls to create its broker.
     pub fn maker(&self) -> MakeBroker {
         let tally = self.tally.clone();
         Arc::new(move |cluster| Box::new(InProcessBroker::new(user(cluster), tally.clone())))
@@ -101,7 +101,7 @@ impl NullSink {
         self.write(&report).map_err(|error| format!("{}: {error}", self.file.display()))
     }
 
-    /// A reader finds the old content or the new one.
+    /// Replaces the file atomically.
     fn write(&self, report: &Report) -> io::Result<()> {
         let new = self.file.with_extension("new");
         fs::write(&new, report.json().to_string())?;
@@ -159,7 +159,7 @@ impl Broker for InProcessBroker {
     }
 }
 
-/// Whether everything this plan captures may be lost; else why not.
+/// Checks that the plan's data may be discarded; the error says why not.
 fn may_lose(plan: &Plan) -> Result<(), String> {
     if let Some(source) = plan.sources.first() {
         return Err(format!("source {:?} is a mirror, and only captures are measured", source.key));
@@ -186,7 +186,7 @@ fn may_lose(plan: &Plan) -> Result<(), String> {
     Ok(())
 }
 
-/// Who logs in there is whoever the configuration says.
+/// The broker accepts the credentials of the configuration.
 fn user(cluster: &ClusterPlan) -> (String, String) {
     match &cluster.credentials {
         Credentials::Password { username, password } => {

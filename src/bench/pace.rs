@@ -1,8 +1,8 @@
-//! Messages at a steady rate, and how long each takes until the destination has acked it.
+//! Produces messages at a steady rate and measures the time until the destination acks each.
 //!
-//! Every message has a time at which it is due, and that is its origin timestamp, whatever happens:
-//! a producer that falls behind sends all that is due in one batch, and the wait is in the figure
-//! (no coordinated omission). One producer for each partition, each on a connection of its own.
+//! A message's origin timestamp is the time at which it is due, even if it is sent later: a lagging
+//! producer sends all overdue messages in one batch, and the delay counts (no coordinated
+//! omission). Each partition has its own producer and connection.
 #![allow(clippy::disallowed_methods)] // threads and the clock
 
 use std::io;
@@ -20,19 +20,19 @@ use super::wait::Waiter;
 /// Microseconds of every counted message.
 pub type Latencies = Histogram<u64>;
 
-/// Longest way that is told apart from longer ones.
+/// Largest latency that the histogram distinguishes, in microseconds.
 const LONGEST: u64 = 60_000_000;
 /// Seconds at the beginning that are not counted.
 const WARM_UP: u64 = 1;
-/// Before the first message, so that whoever copies has found its topics.
+/// Pause before the measurement, so that the copier has found its topics.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// How fast, how long.
+/// The load to produce.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// Messages a second, over all partitions.
     pub rate: u32,
-    /// Seconds that count; one more goes before.
+    /// Measured seconds, after [`WARM_UP`].
     pub seconds: u64,
     /// Payload bytes of a message.
     pub size: u32,
@@ -49,7 +49,7 @@ impl Pace {
         mut destination: Destination,
         waiter: &Waiter,
     ) -> Result<Latencies, BenchError> {
-        // Once a message of every partition is through, the copy runs.
+        // One message through every partition shows that the copier is running.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);
         let endpoint = upstream.endpoint();
@@ -71,12 +71,12 @@ impl Pace {
     ) -> Result<Latencies, BenchError> {
         destination.watch();
         let sent = self.produce(&destination.endpoint(), stream, destination.topic())?;
-        // An ack is on its way before it is counted.
+        // The broker counts an ack only after writing it.
         waiter.until("the last message", || Ok(destination.acked()?.messages >= sent))?;
         self.counted(&destination)
     }
 
-    /// Messages of a run, the ones at the beginning too.
+    /// Messages of a run, including the warm-up.
     pub fn messages(&self) -> u64 {
         u64::from(self.share()) * u64::from(self.partitions)
     }
@@ -88,7 +88,7 @@ impl Pace {
     }
 
     fn produce(&self, to: &Endpoint, stream: &str, topic: &str) -> Result<u64, BenchError> {
-        // Producers do not begin in step.
+        // A common start time, from which each producer has its own offset.
         let begin = (Instant::now() + Duration::from_millis(50), now() + 50_000);
         let sent = std::thread::scope(|scope| {
             let producers: Vec<_> = (0..self.partitions)
@@ -131,7 +131,7 @@ impl Pace {
         Ok(sent)
     }
 
-    /// What the destination saw, behind the beginning.
+    /// The latencies at the destination, without the warm-up.
     fn counted(&self, destination: &Destination) -> Result<Latencies, BenchError> {
         let arrivals = destination.arrivals();
         let what = "messages acked at a steady rate";
@@ -146,7 +146,7 @@ impl Pace {
     }
 }
 
-/// An empty one, of three digits.
+/// An empty histogram with three significant digits.
 pub fn histogram() -> Latencies {
     Histogram::new_with_bounds(1, LONGEST, 3).expect("constant bounds that are in order")
 }

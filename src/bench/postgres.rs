@@ -1,9 +1,9 @@
-//! A Postgres server of one's own: its programs, the user that may run them, a fresh cluster on a
-//! free port of the loopback interface, and its end.
+//! Runs a private Postgres server: finds its programs, creates a cluster on a free loopback port,
+//! and removes it again.
 //!
-//! The server refuses to run as root, so root runs it as `postgres` or, if there is no such user,
-//! as `nobody`. A server ends with its handle, or with this process however that ends: a shell
-//! waits for the end of a pipe. Only processes started here are signalled, by id.
+//! Postgres refuses to run as root, so root runs it as `postgres` or else as `nobody`. The server
+//! ends when its handle is dropped or when this process dies, which a shell notices by a closed
+//! pipe ([`guard`]). Only processes started here are signalled, by pid.
 #![allow(clippy::disallowed_methods)] // files, ports, processes and the clock
 
 use std::fs;
@@ -22,7 +22,7 @@ use crate::shard::driver::child::send_signal;
 /// Where distributions put servers, each version in its own directory.
 pub const INSTALLED: &str = "/usr/lib/postgresql";
 
-/// A busy machine takes its time.
+/// Generous, for a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Port attempts: another process may take a free port first.
@@ -42,12 +42,12 @@ pub enum PostgresError {
         /// Where they were looked for.
         looked: String,
     },
-    /// One of them said no.
+    /// A program exited with an error.
     #[error("{program} failed: {said}")]
     Failed {
-        /// Which.
+        /// Its name.
         program: &'static str,
-        /// Its words.
+        /// Its output.
         said: String,
     },
     /// The server ended, or was never ready.
@@ -61,7 +61,7 @@ pub enum PostgresError {
     Machine {
         /// What was tried.
         what: &'static str,
-        /// The kernel's words.
+        /// The system's error.
         why: io::Error,
     },
 }
@@ -93,7 +93,7 @@ impl Owner {
     }
 }
 
-/// Gives a file or directory to the server's user.
+/// Makes the server's user the owner of `path`.
 pub fn give(path: &Path, owner: Option<Owner>) -> io::Result<()> {
     match owner {
         Some(Owner { uid, gid }) => chown(path, Some(uid), Some(gid)),
@@ -138,8 +138,8 @@ pub fn command_as(program: &Path, owner: Option<Owner>, dir: &Path) -> Command {
     command
 }
 
-/// Programs below a home directory cannot be run by the server's user: then they are copied to
-/// `dir`.
+/// Returns a directory from which the server's user can run the programs. If it cannot read `bin`,
+/// as under a home directory, they are copied to `dir`.
 pub fn reachable(bin: PathBuf, dir: &Path, owner: Option<Owner>) -> io::Result<PathBuf> {
     let version = command_as(&bin.join("postgres"), owner, dir).arg("--version").output();
     if version.is_ok_and(|output| output.status.success()) {
@@ -153,8 +153,8 @@ pub fn reachable(bin: PathBuf, dir: &Path, owner: Option<Owner>) -> io::Result<P
     Ok(dir.join("server").join(name))
 }
 
-/// Ends the server and removes its files when standard input ends, which it does with this
-/// process.
+/// Starts a shell that stops the server and removes `dir` when its standard input closes, which
+/// happens when this process dies.
 pub fn guard(server: u32, dir: &Path) -> io::Result<Child> {
     let script = "read line; kill -QUIT \"$1\"; \
                   for _ in 1 2 3 4 5 6 7 8 9; do kill -0 \"$1\" || break; sleep 0.2; done; \
@@ -165,7 +165,7 @@ pub fn guard(server: u32, dir: &Path) -> io::Result<Child> {
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        // A terminal's interrupt must not end it before its time.
+        // Ctrl-C must not end the guard early.
         .process_group(0)
         .spawn()
 }
@@ -177,7 +177,7 @@ pub fn is_ready(data: &Path, server: u32) -> bool {
     lines.next() == Some(&server.to_string()) && lines.any(|line| line.trim() == "ready")
 }
 
-/// What a program wrote.
+/// A program's standard error and standard output.
 pub fn words(output: &Output) -> String {
     let mut text = String::from_utf8_lossy(&output.stderr).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stdout));
@@ -201,8 +201,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a fresh one with these lines of `postgresql.conf`. Only who knows the password of
-    /// this process gets in.
+    /// Creates and starts a cluster with these `postgresql.conf` settings and a random password.
     pub fn start(bin: PathBuf, settings: &[(&str, String)]) -> Result<Cluster, PostgresError> {
         let owner = Owner::needed().map_err(machine("whom to run the server as"))?;
         let dir = Scratch::create("bench").map_err(machine("a temporary directory"))?;
@@ -225,7 +224,7 @@ impl Cluster {
         self.address
     }
 
-    /// Its process.
+    /// The pid of the postmaster.
     pub fn id(&self) -> u32 {
         self.server.id()
     }
@@ -240,7 +239,7 @@ impl Cluster {
         &self.dir
     }
 
-    /// One of its programs, to be run by ourselves.
+    /// A client program of this installation, with the password in its environment.
     pub fn program(&self, name: &str) -> Command {
         let mut command = Command::new(self.bin.join(name));
         command.env("LC_ALL", "C").env("PGPASSWORD", &self.password);
@@ -269,7 +268,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // The files go too, so there is nothing to save. It may have ended by itself.
+        // An immediate shutdown, because the files are removed anyway. The server may be gone
+        // already.
         let _ = send_signal(self.server.id(), libc::SIGQUIT);
         let _ = self.server.wait();
         let _ = self.guard.kill();
@@ -277,7 +277,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The line `1764544443.123 LOG:  starting logical decoding for slot "x"`.
+/// Parses the line `1764544443.123 LOG: starting logical decoding for slot "x"`.
 fn began(log: &str, slot: &str) -> Option<u64> {
     let wanted = format!("starting logical decoding for slot \"{slot}\"");
     let line = log.lines().rev().find(|line| line.ends_with(&wanted))?;
@@ -342,7 +342,7 @@ impl Files<'_> {
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(machine("a log file"))?)
             .stderr(log)
-            // A terminal's interrupt is for us.
+            // Ctrl-C must reach only this process.
             .process_group(0)
             .spawn()
             .map_err(machine("postgres"))?;

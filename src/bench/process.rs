@@ -21,7 +21,7 @@ pub use crate::shard::driver::child::Ended;
 
 /// Log lines kept; the oldest go first.
 const LINES_KEPT: usize = 20_000;
-/// Pause between two looks at a process that should end.
+/// Pause between two checks whether a process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Log lines shown in an error.
 pub(super) const LINES_SHOWN: usize = 15;
@@ -31,13 +31,13 @@ const STOP_LIMIT: Duration = Duration::from_secs(45);
 /// What to send to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// Stop in order.
+    /// SIGTERM.
     Term,
-    /// Stop at once.
+    /// SIGKILL.
     Kill,
-    /// Freeze.
+    /// SIGSTOP.
     Stop,
-    /// Go on.
+    /// SIGCONT.
     Continue,
 }
 
@@ -51,8 +51,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it, in a process group of its own (a Ctrl-C is for its parent), with both outputs
-    /// collected.
+    /// Starts the command in its own process group, so that Ctrl-C reaches only the parent, and
+    /// collects its output.
     pub fn spawn(mut command: Command) -> io::Result<Process> {
         child::die_with_parent(&mut command);
         command.process_group(0);
@@ -81,7 +81,7 @@ impl Process {
             Signal::Stop => libc::SIGSTOP,
             Signal::Continue => libc::SIGCONT,
         };
-        // It was not reaped, so the id is still its; nothing else can go wrong.
+        // The process is not reaped yet, so the pid is valid and the call cannot fail.
         let _ = child::send_signal(self.pid, number);
     }
 
@@ -93,7 +93,7 @@ impl Process {
         self.ended
     }
 
-    /// Waits for its end, at most so long.
+    /// Waits at most `limit` for the process to end.
     pub fn wait(&mut self, limit: Duration) -> Option<Ended> {
         let begun = Instant::now();
         loop {
@@ -127,7 +127,7 @@ impl Process {
         }
     }
 
-    /// Everything it wrote, as far as it is kept, oldest first.
+    /// The kept lines of output, oldest first.
     pub fn lines(&self) -> Vec<String> {
         self.lines.locked().iter().cloned().collect()
     }

@@ -56,7 +56,7 @@ pub fn machine() -> (String, usize, String) {
     (model, count, kernel.trim().to_owned())
 }
 
-/// The fields behind the name, which may hold anything.
+/// The fields of `/proc/<pid>/stat` after the command name, which may contain any character.
 fn stat(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())

@@ -1,15 +1,15 @@
-//! Rows as pgoutput sends them, made once and sent again with other positions.
+//! Generates pgoutput transactions for `bench route`: encoded once, then reused with new LSNs.
 
 use crate::pg_wire::pgoutput::TupleBuilder;
 
 /// Rows of a transaction.
 const ROWS: u32 = 1_000;
-/// Number of the table.
+/// OID of the table.
 const TABLE: u32 = 16_384;
-/// Type numbers: bigint, text, jsonb.
+/// Names and type OIDs: bigint, text, jsonb.
 const COLUMNS: [(&str, u32); 4] =
     [("id", 20), ("event_type", 25), ("tenant", 25), ("payload", 3_802)];
-/// Bytes of log that a transaction takes, as far as anybody can see.
+/// Distance between the LSNs of two transactions.
 const STEP: u64 = 1 << 20;
 
 /// Transactions of one table.
@@ -17,9 +17,9 @@ pub struct Rows {
     destinations: u32,
     /// CopyData messages of one transaction.
     bytes: Vec<u8>,
-    /// Where its LSNs stand: begin, commit, end.
+    /// Offsets of the begin, commit and end LSNs in `bytes`.
     places: [usize; 3],
-    /// Behind each row.
+    /// End offset of each row in `bytes`.
     ends: Vec<usize>,
     lsn: u64,
 }
@@ -33,7 +33,7 @@ impl Rows {
         format!("events-{number}")
     }
 
-    /// Rows for so many destinations, by turns.
+    /// Rows that go to `destinations` topics in round robin.
     pub fn new(destinations: u32) -> Rows {
         let mut rows =
             Rows { destinations, bytes: Vec::new(), places: [0; 3], ends: Vec::new(), lsn: STEP };
@@ -45,7 +45,7 @@ impl Rows {
     pub fn transaction(&mut self, most: u64) -> (&[u8], u64) {
         let rows = u32::try_from(most).unwrap_or(u32::MAX).min(ROWS);
         if self.lsn > STEP {
-            // The table is known by now.
+            // Only the first transaction carries the Relation message.
             let is_another = self.ends.len() != rows as usize || self.lsn == 2 * STEP;
             if is_another {
                 self.make(rows, false);
@@ -61,7 +61,7 @@ impl Rows {
         (&self.bytes, u64::from(rows))
     }
 
-    /// `first`: the table is described as well.
+    /// Encodes a transaction; the `first` one includes the Relation message.
     fn make(&mut self, rows: u32, first: bool) {
         let mut out = Vec::new();
         let begin = copy_data(&mut out, |body| {
@@ -106,7 +106,7 @@ impl Rows {
     }
 }
 
-/// Appends one CopyData message of replication data; gives where what `write` appends begins.
+/// Appends an XLogData message and returns the offset of the payload that `write` adds.
 fn copy_data(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     let start = out.len();
     out.extend_from_slice(b"d\0\0\0\0w");

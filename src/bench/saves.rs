@@ -1,6 +1,5 @@
-//! `tidegate bench commit`: saves of positions as a shard makes them (a new file past the page
-//! cache, synced, renamed, the directory synced), one after the other, alone and while a mirror
-//! copies as fast as it can.
+//! `tidegate bench commit`: rate and latency of state file saves, done as a shard does them, on an
+//! idle host and while a mirror copies at full speed.
 #![allow(clippy::disallowed_methods)] // threads, files and the clock
 
 use std::io;
@@ -29,7 +28,7 @@ use crate::statefile::{FeedState, LastMessage, SourceState};
 const WAIT: Duration = Duration::from_secs(120);
 /// What the mirror under load copies: large records, so that the disk is what is shared.
 const LOAD: Shape = Shape { size: 1_000, record: 1_000, partitions: 1 };
-/// Messages upstream at a time, and when there are that many left, as many more.
+/// Messages added upstream at a time, whenever fewer than half as many are left to copy.
 const AHEAD: u64 = 2_000_000;
 
 /// Arguments of `tidegate bench commit`.
@@ -122,7 +121,7 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Run> {
     })
 }
 
-/// Runs `work` while a mirror copies; it must have copied all the time.
+/// Runs `work` while a mirror copies; fails if the mirror made no progress.
 fn under_load<T: Send>(
     waiter: &Waiter,
     work: impl FnOnce() -> Result<T, BenchError> + Send,
@@ -159,7 +158,7 @@ fn under_load<T: Send>(
     }
 }
 
-/// The positions of a mirror under way.
+/// A typical state of a running mirror.
 fn state(feeds: u32) -> SourceState {
     let feed = |partition: u32| FeedState {
         epoch: 1,

@@ -7,17 +7,17 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// A directory of its own with one for state files in it, removed with its handle.
+/// A private directory with a subdirectory for state files, removed on drop.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
 impl Scratch {
-    /// `tidegate-<what>-…` where temporary files go.
+    /// Creates `tidegate-<what>-…` in the system's temporary directory.
     pub fn create(what: &str) -> io::Result<Scratch> {
         Scratch::create_in(&std::env::temp_dir(), what)
     }
 
-    /// The same in another directory.
+    /// Like [`Scratch::create`], in `place`.
     pub fn create_in(place: &Path, what: &str) -> io::Result<Scratch> {
         let name = format!("tidegate-{what}-{}-{:08x}", std::process::id(), fastrand::u32(..));
         let dir = Scratch(place.join(name));
@@ -48,13 +48,13 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What cannot be removed stays where temporary files are expected.
+        // A leftover in a temporary directory does no harm.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// A port nobody listens on. Somebody may take it before the one it is meant for does, who then
-/// says so.
+/// A loopback address that is free now. Another process may bind it first, and the intended user
+/// then reports that.
 pub fn free_port() -> io::Result<SocketAddr> {
     TcpListener::bind("127.0.0.1:0")?.local_addr()
 }

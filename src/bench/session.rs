@@ -1,6 +1,5 @@
-//! A blocking session with a Postgres server: what prepares a benchmark, what commits at a steady
-//! rate, and the greedy reader that everything is compared with. Greedy means: it reads whenever
-//! there is anything, as libpq does.
+//! A blocking Postgres session. It prepares a benchmark, commits at a steady rate, and reads a
+//! replication stream either greedily, as libpq does, or with pauses, as the daemon does.
 #![allow(clippy::disallowed_methods)] // owns a socket, reads the clock
 
 use std::io::{self, Read, Write};
@@ -15,9 +14,9 @@ use crate::pg_wire::query::{Collector, QueryEnd, Rows, encode_query};
 use crate::pg_wire::startup::{Startup, StartupConfig, StartupError, Step};
 use crate::pg_wire::{PgWireError, ServerError};
 
-/// Room for one read.
+/// Buffer space for one read.
 const READ: usize = 64 << 10;
-/// Largest message; benchmarks know theirs.
+/// Largest accepted message; the benchmarks generate smaller ones.
 const LARGEST: u32 = 64 << 20;
 
 /// Why a session failed.
@@ -36,7 +35,7 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// Nothing came for as long as [`Session::wait_at_most`] says.
+    /// The read timeout of [`Session::wait_at_most`] expired.
     pub fn is_timeout(&self) -> bool {
         let quiet = [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut];
         matches!(self, SessionError::Io(error) if quiet.contains(&error.kind()))
@@ -50,7 +49,7 @@ pub struct Session {
     buffer: Vec<u8>,
     /// What was read and not yet used.
     unread: std::ops::Range<usize>,
-    /// Reads in pauses, since this moment.
+    /// Present if reads are paced; holds the start of the session.
     paced: Option<(Coalescer, Instant)>,
 }
 
@@ -60,7 +59,7 @@ impl Session {
         Session::log_in(TcpStream::connect(address)?, config, None)
     }
 
-    /// The same for a reader that pauses between reads, as the daemon does (P12).
+    /// Like [`Session::connect`], for a reader that pauses between reads as the daemon does.
     pub fn connect_paced(
         address: SocketAddr,
         config: StartupConfig,
@@ -136,7 +135,7 @@ impl Session {
         Ok(self.socket.write_all(bytes)?)
     }
 
-    /// Hands message by message to `take` until it makes something of one.
+    /// Passes messages to `take` until it returns a value.
     pub fn next<T>(
         &mut self,
         mut take: impl FnMut(u8, &[u8]) -> Result<Option<T>, SessionError>,
@@ -164,7 +163,7 @@ impl Session {
         self.next(|tag, body| Ok(collector.push(tag, body)?))
     }
 
-    /// One read, of whatever there is.
+    /// One read from the socket.
     fn read(&mut self) -> io::Result<()> {
         self.buffer.copy_within(self.unread.clone(), 0);
         self.unread = 0..self.unread.len();
@@ -187,7 +186,7 @@ impl Session {
     }
 }
 
-/// Enough of a statement to know it by.
+/// The beginning of a statement, for errors.
 fn brief(sql: &str) -> String {
     sql.chars().take(120).collect()
 }

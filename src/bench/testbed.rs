@@ -21,25 +21,25 @@ use crate::loopback::{Acked, Arrival};
 /// The daemon in error messages.
 const WHO: &str = "tidegate run";
 
-/// The server and what is in its log.
+/// The server, with the backlog in its WAL.
 pub struct Testbed {
     pub cluster: Cluster,
     pub session: Session,
     pub waiter: Waiter,
     pub rows: u64,
     pub sink: Sink,
-    /// Where the log ends behind the backlog.
+    /// The LSN after the backlog.
     pub end: String,
 }
 
-/// A slot that begins here.
+/// Creates a slot at the current LSN.
 pub fn create_slot(session: &mut Session, slot: &str) -> Result<(), BenchError> {
     let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     session.query(&sql)?;
     Ok(())
 }
 
-/// Nothing runs besides what is measured, and nothing waits for a disk.
+/// Turns off background work and waits for the disk.
 fn settings(slots: usize) -> Vec<(&'static str, String)> {
     let own = |value: &str| value.to_owned();
     vec![
@@ -93,8 +93,7 @@ impl Testbed {
         Ok(Testbed { cluster, session, waiter, rows, sink: args.sink, end })
     }
 
-    /// Runs `work` and tells how much processor time the server's sessions took for it: those
-    /// that began and ended with it.
+    /// Runs `work` and also returns the CPU time of the backends that started and exited meanwhile.
     pub fn server_cpu<T>(
         &self,
         work: impl FnOnce() -> Result<T, BenchError>,
@@ -113,16 +112,16 @@ impl Testbed {
     }
 }
 
-/// A daemon that reads one slot, and where it sends.
+/// A daemon that reads one slot, and its destination.
 pub struct Daemon {
     destination: Destination,
     process: Process,
-    // Its files go after it.
+    // Dropped after the process.
     _dir: Scratch,
 }
 
 impl Daemon {
-    /// Starts both. `each`: the way of each message is wanted.
+    /// Starts destination and daemon. With `each`, the latency of every message is recorded.
     pub fn start(
         cluster: &Cluster,
         slot: &str,
@@ -146,12 +145,12 @@ impl Daemon {
         Ok(Daemon { destination, process, _dir: dir })
     }
 
-    /// All that was acked, and the way of each message if that was wanted: after the stop.
+    /// See [`Destination::outcome`].
     pub fn outcome(&self) -> Result<(Acked, Vec<Arrival>), BenchError> {
         self.destination.outcome()
     }
 
-    /// Waits while it runs.
+    /// Waits until `done`; fails if the daemon exits.
     pub fn until(
         &mut self,
         waiter: &Waiter,
@@ -161,7 +160,7 @@ impl Daemon {
         waiter.while_running(what, WHO, &mut self.process, done)
     }
 
-    /// Waits while it runs, until so many messages are acked.
+    /// Waits until `count` messages are acked; fails if the daemon exits.
     pub fn until_acked(
         &mut self,
         waiter: &Waiter,
@@ -181,12 +180,12 @@ impl Daemon {
         waited
     }
 
-    /// Its largest memory so far, bytes.
+    /// Peak resident memory so far, in bytes.
     pub fn peak_memory(&self) -> u64 {
         procfs::peak_memory(self.process.id())
     }
 
-    /// Ends it in order.
+    /// Stops the daemon gracefully.
     pub fn stop(&mut self) -> Result<Ended, BenchError> {
         self.process.stop(WHO, "an orderly stop")
     }

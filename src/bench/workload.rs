@@ -1,11 +1,10 @@
-//! What is in the log: one table of events, and changes of five kinds.
+//! The SQL of `bench capture`: one table of events, and five kinds of changes to it.
 //!
-//! The same rows come out at every run. Two columns name stream and topic of an event, so that a
-//! capture has something to route by.
+//! Every run produces the same rows. Two columns name an event's stream and topic, for routing.
 
 use clap::ValueEnum;
 
-/// Stream and topic of an event, turn by turn.
+/// Streams and topics that events go to in round robin.
 pub const DESTINATIONS: [(&str, &str); 3] =
     [("acme", "orders"), ("bolt", "payments"), ("cove", "logins")];
 
@@ -28,7 +27,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Rows where the command line does not say.
+    /// The default number of rows.
     pub fn usual_rows(self) -> u64 {
         match self {
             Workload::Bulk | Workload::Giant => 1_000_000,
@@ -37,7 +36,7 @@ impl Workload {
         }
     }
 
-    /// In words.
+    /// A description for the report.
     pub fn describe(self, rows: u64) -> String {
         let a_transaction = self.transaction(rows);
         match self {
@@ -64,7 +63,7 @@ impl Workload {
         }
     }
 
-    /// Before there are slots: the tables, and rows that are only there to be changed.
+    /// Statements to run before the slots exist: the table, and the rows that will be updated.
     pub fn prepare(self, rows: u64) -> Vec<String> {
         let mut statements = vec![
             "SET synchronous_commit = off".to_owned(),
@@ -81,7 +80,7 @@ impl Workload {
             Workload::Toast => {
                 let kept = self.transaction(rows);
                 statements.push("ALTER TABLE public.events ADD body text".to_owned());
-                // Out of line whatever its content, as values are that compress badly.
+                // Always TOASTed, like values that compress badly.
                 let storage = "ALTER TABLE public.events ALTER body SET STORAGE EXTERNAL";
                 statements.push(storage.to_owned());
                 statements.push(insert("1", &kept.to_string()));
@@ -118,7 +117,7 @@ impl Workload {
     }
 }
 
-/// One row, committed by itself, behind whatever the workload wrote.
+/// An insert of one row whose id is above those of the workload.
 pub fn one_more(number: u64) -> String {
     let id = 1_000_000_000 + number;
     insert(&id.to_string(), &id.to_string())
@@ -141,7 +140,7 @@ fn insert(first: &str, last: &str) -> String {
     )
 }
 
-/// `statement` for rows `first` to `last`, with a commit behind each piece.
+/// Runs `statement` for successive ranges `first` to `last` of `size` rows, and commits each.
 fn in_transactions(rows: u64, size: u64, statement: &str) -> String {
     format!(
         "DO $$ DECLARE first bigint := 1; last bigint; BEGIN WHILE first <= {rows} LOOP \

@@ -1,10 +1,10 @@
-//! The oracle: is one partition's copy the same messages, once each, in the same order, at
-//! offsets that keep their distance?
+//! Checks that the copy of a partition has the same messages, once each, in the same order, at a
+//! constant offset distance.
 //!
-//! It looks at both logs and at nothing else, so no belief of the mirror enters the verdict. Equal
-//! messages (the same id, origin time, payload and user headers) are told apart by how many came
-//! before. The least explanation counts: a message is displaced only if it is outside the longest
-//! run that kept its order, so one message moved far is one displaced message.
+//! It uses the two logs alone, never the mirror's own state. Identical messages (same id, origin
+//! time, payload and user headers) are paired in order of occurrence. A message counts as reordered
+//! only if it is outside the longest subsequence that kept its order, so one message that moved far
+//! counts once.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,7 +20,7 @@ pub struct Seen {
     pub identity: u128,
 }
 
-/// What two logs of one partition, or of several added up, differ in.
+/// The differences between two logs of one partition, or their sum over partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Messages upstream.
@@ -40,7 +40,7 @@ pub struct Report {
 }
 
 impl Seen {
-    /// A message as the oracle sees it.
+    /// Hashes a message.
     pub fn new(
         offset: u64,
         id: u128,

@@ -1,12 +1,13 @@
-//! `tidegate demo`: the whole promise in one command, without any service.
+//! `tidegate demo`: shows, without any external service, that a killed mirror loses, duplicates
+//! and reorders nothing.
 //!
 //! ```text
 //!   writers ──▶ broker ──▶ tidegate run (child process) ──▶ broker ──▶ compare
 //!               upstream   killed twice with sends unacked  downstream
 //! ```
 //!
-//! It judges by what both brokers hold, never by what the mirror says. Every wait has a limit,
-//! and on every way out the child is dead, the brokers are down and the directory is gone.
+//! The verdict comes from the logs of both brokers, never from the mirror. Every wait has a limit,
+//! and every exit path ends the child and the brokers and removes the directory.
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 pub mod compare;
@@ -31,9 +32,9 @@ use crate::loopback::{Control, Fault, Scope, Times};
 
 /// All waits together, for up to three million messages.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
-/// A kill waits so long for an unacked send.
+/// The longest wait for an unacked send before a kill.
 const UNACKED_LIMIT: Duration = Duration::from_secs(10);
-/// After the first unacked send, so that other partitions have one too.
+/// Pause after the first unacked send, so that other partitions have one too.
 const GATHER: Duration = Duration::from_millis(20);
 /// The daemon in error messages.
 const WHO: &str = "the mirror";
@@ -131,7 +132,7 @@ fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
     Ok(summary.is_good())
 }
 
-/// The acts, and what they add up.
+/// The steps of the demo, and their totals.
 struct Scenario<'a> {
     args: &'a DemoArgs,
     waiter: Waiter,
@@ -178,8 +179,8 @@ impl Scenario<'_> {
         testbed.start_mirror()
     }
 
-    /// At the first kill every unacked send is in the log, at the second one only those of even
-    /// partitions are: the mirror cannot know which, and has to look.
+    /// At the first kill every unacked send is in the log, at the second only those of even
+    /// partitions. The mirror cannot know which, and has to read the destination's log.
     fn withhold_acks(&self, broker: &Control, nth: usize) {
         if nth > 1 {
             for partition in (1..self.args.partitions).step_by(2) {
@@ -202,8 +203,8 @@ impl Scenario<'_> {
             .while_running(&what, WHO, mirror, || Ok(live.is_done()? && testbed.copied() >= all))
     }
 
-    /// With few messages the destination may hold them all before the last mirror has begun; a
-    /// signal would end it at once then.
+    /// With few messages the copy may be complete before the last mirror has installed its signal
+    /// handlers, and SIGTERM would then kill it.
     fn wait_until_ready(&self, testbed: &Testbed, mirror: &mut Process) -> Result<(), BenchError> {
         let what = format!("the mirror to be ready, as http://{}/readyz says", testbed.admin());
         self.waiter.while_running(&what, WHO, mirror, || Ok(testbed.is_mirror_ready()))

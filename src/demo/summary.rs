@@ -1,4 +1,4 @@
-//! What the demonstration found, for people and for programs.
+//! The report of the demo, as text and as JSON.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ impl Summary {
         self.report.is_exact()
     }
 
-    /// The one JSON object. What has no number of its own there is part of the nearest one: a
-    /// foreign message is one too many, a changed distance an order not kept.
+    /// The JSON report. It counts a foreign message as a duplicate, and a change of the offset
+    /// distance as a reordering.
     pub fn json(&self) -> Value {
         let Report { messages, lost, duplicates, reordered, foreign, steps, .. } = self.report;
         // After a loss or a repetition the distance changes by itself.
@@ -48,7 +48,7 @@ impl Summary {
         })
     }
 
-    /// For people.
+    /// The text report.
     pub fn text(&self) -> String {
         let Report { messages, lost, duplicates, reordered, foreign, .. } = self.report;
         let mut text = format!(

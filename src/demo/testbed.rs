@@ -1,5 +1,5 @@
-//! What the demonstration plays on: two brokers in this process, a temporary directory with a
-//! configuration, and the writers.
+//! The setup of the demo: two loopback brokers, a temporary directory with the configuration, and
+//! the writers of the backlog and of the live messages.
 #![allow(clippy::disallowed_methods)] // files, ports, threads and the clock
 
 use std::io::{self, Read, Write};
@@ -34,7 +34,7 @@ const BACKLOG_BATCH: u64 = 1_000;
 const LIVE_BATCH: u64 = 200;
 /// The admin interface answers from memory.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// The live writer is through after this time, even if nothing moves.
+/// The live writer's pace if the mirror makes no progress.
 const LIVE_TIME: Duration = Duration::from_secs(5);
 /// Parts of the live messages, in tenths, that may be written before the first kill, before the
 /// second, and after both: each kill finds messages to be sent.
@@ -50,7 +50,7 @@ pub struct Testbed {
     totals: Vec<u64>,
 }
 
-/// The second writer; ends with its handle.
+/// The writer of the messages that arrive while the mirror runs; stopped on drop.
 pub struct LiveWriter {
     thread: Option<JoinHandle<Result<(), ControlError>>>,
     kills: Arc<AtomicUsize>,
@@ -90,7 +90,7 @@ impl Testbed {
         self.downstream.control()
     }
 
-    /// Writes what waits upstream before the mirror starts; how many messages.
+    /// Writes the backlog before the mirror starts; returns its number of messages.
     pub fn write_backlog(&self, waiter: &Waiter) -> Result<u64, BenchError> {
         let control = self.upstream.control();
         for (partition, total) in (0..).zip(&self.totals) {
@@ -105,7 +105,7 @@ impl Testbed {
         Ok(self.totals.iter().map(|total| backlog_of(*total)).sum())
     }
 
-    /// Starts the writer of the rest: it keeps ahead of the mirror, and `killed` lets it go on.
+    /// Starts the live writer. It stays ahead of the mirror, within [`LIVE_CAP`].
     pub fn write_live(&self) -> LiveWriter {
         let (kills, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let live = Live {
@@ -125,7 +125,7 @@ impl Testbed {
         process.map_err(BenchError::machine("cannot start the mirror"))
     }
 
-    /// Whether the mirror's admin interface says so.
+    /// Whether the mirror's `/readyz` answers 200.
     pub fn is_mirror_ready(&self) -> bool {
         ask_readiness(self.admin).unwrap_or(false)
     }
@@ -135,7 +135,7 @@ impl Testbed {
         copied(&self.downstream.control(), self.totals.len())
     }
 
-    /// Compares both sides, partition by partition; bytes of payload and headers come along.
+    /// Compares all partitions; also returns the bytes of payloads and headers.
     pub fn compare(&self) -> Result<(Report, u64), BenchError> {
         let (mut sum, mut bytes) = (Report::default(), 0);
         for partition in (0..).zip(&self.totals).map(|(partition, _)| partition) {
@@ -237,7 +237,7 @@ fn target(live: u64, copied: f64, elapsed: Duration, kills: usize) -> u64 {
     wanted.min((live * tenths).div_ceil(10))
 }
 
-/// Seven tenths wait before the mirror starts.
+/// Seven tenths of the messages are written before the mirror starts.
 fn backlog_of(total: u64) -> u64 {
     total * 7 / 10
 }

@@ -59,7 +59,7 @@ impl Workload {
         let id = if rng.u8(..16) == 0 { 0 } else { rng.u128(..) };
         Message {
             id,
-            // Not in step with anything the mirror counts: some repeat, some go back.
+            // Unrelated to offsets: some timestamps repeat, and some go backwards.
             origin_timestamp: now.saturating_sub(rng.u64(..3) * 500),
             payload: self.payload(partition, number, &mut rng),
             user_headers: self.user_headers(&mut rng),

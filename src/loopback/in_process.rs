@@ -1,9 +1,8 @@
-//! The broker inside the thread that sends to it: no socket, no other thread, nothing kept. For
-//! benchmarks.
+//! A broker that runs in its client's thread, without a socket, and stores nothing. For benchmarks.
 //!
-//! Requests come as the client encoded them and are answered before the call returns. A send is
-//! counted by its head; its messages are looked at only where the way of each is asked for. What
-//! was acked goes into a [`Tally`], which other threads may read.
+//! Requests arrive as the client encoded them and are answered before the call returns. A send is
+//! counted from its header; its messages are decoded only if latencies are recorded. The counts go
+//! into a [`Tally`], which other threads may read.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use super::log::VerifiedBatch;
 use super::server::unix_micros;
 use crate::iggy_wire::session::Outgoing;
 
-/// What brokers inside this process acked so far.
+/// The acks of in-process brokers so far.
 #[derive(Clone, Debug, Default)]
 pub struct Tally(Arc<Arrivals>);
 
@@ -29,7 +28,7 @@ pub struct InProcessBroker {
 }
 
 impl Tally {
-    /// Remembers every message from now on, or none.
+    /// Turns the recording of each message's latency on or off.
     pub fn watch(&self, on: bool) {
         self.0.watch(on);
     }
@@ -39,20 +38,20 @@ impl Tally {
         self.0.so_far()
     }
 
-    /// The messages that were remembered, and forgets them.
+    /// Takes the recorded messages.
     pub fn take(&self) -> Vec<Arrival> {
         self.0.take()
     }
 }
 
 impl InProcessBroker {
-    /// An empty broker that logs in who has this name and password.
+    /// An empty broker that accepts this user name and password.
     pub fn new(user: (String, String), tally: Tally) -> InProcessBroker {
         let settings = Settings { users: vec![user], discard: true, ..Settings::default() };
         InProcessBroker { core: Core::new(settings), tally }
     }
 
-    /// The other end of a new connection.
+    /// Opens a connection and returns its id.
     pub fn connect(&mut self) -> u64 {
         self.core.connect("inside".to_owned())
     }
@@ -62,8 +61,8 @@ impl InProcessBroker {
         self.core.disconnect(connection);
     }
 
-    /// The reply to a request, header first, body pieces behind it. `None` is silence: this
-    /// protocol's answer to what nobody may ask.
+    /// The reply to a request: the header, then the pieces of the body. `None` means no reply,
+    /// which is how Iggy treats an invalid request.
     pub fn exchange(&mut self, connection: u64, request: &Outgoing) -> Option<Vec<Bytes>> {
         let header = request.head.first_chunk::<HEADER_SIZE>()?;
         let Framing::Request(length) = framing(header) else { return None };
@@ -83,7 +82,7 @@ impl InProcessBroker {
         let origins = watched.map(VerifiedBatch::origins).unwrap_or_default();
         let now = unix_micros();
         let effect = self.core.handle(connection, inbound, now).pop();
-        // Without a fault, and nobody can set one here, that is all it ever does.
+        // Other effects need a fault, and none can be set on this broker.
         let Some(Effect::Reply(frame, Delivery::Now)) = effect else { return None };
         if frame.answers_send && frame.is_ok() && count > 0 {
             self.tally.0.acked(count, &origins, unix_micros());
@@ -200,7 +199,7 @@ mod tests {
         seen.iter().map(|delivery| format!("{delivery:?}")).collect()
     }
 
-    fn inside() -> (InProcessBroker, Tally) {
+    fn in_process() -> (InProcessBroker, Tally) {
         let tally = Tally::default();
         (InProcessBroker::new(("iggy".into(), "iggy".into()), tally.clone()), tally)
     }
@@ -209,7 +208,7 @@ mod tests {
     fn it_answers_as_the_broker_behind_a_socket_does() {
         let server = Server::start(ServerOptions::default()).expect("a port");
         for password in ["iggy", "wrong"] {
-            let (mut broker, _) = inside();
+            let (mut broker, _) = in_process();
             let seen = replies(password, within(&mut broker));
             assert_eq!(seen, replies(password, over_tcp(&server)));
             assert_eq!(seen.len(), if password == "iggy" { 1 + requests().len() } else { 1 });
@@ -218,12 +217,12 @@ mod tests {
 
     #[test]
     fn acked_messages_are_counted_and_their_ways_kept_only_on_request() {
-        let (mut broker, tally) = inside();
+        let (mut broker, tally) = in_process();
         replies("iggy", within(&mut broker));
         let acked = tally.acked();
         assert_eq!((acked.messages, acked.sends), (6, 3), "refused sends are none");
         assert!(acked.last > 0 && tally.take().is_empty());
-        let (mut broker, tally) = inside();
+        let (mut broker, tally) = in_process();
         tally.watch(true);
         replies("iggy", within(&mut broker));
         assert_eq!(tally.acked().messages, 6);
@@ -233,7 +232,7 @@ mod tests {
 
     #[test]
     fn bytes_that_are_no_request_are_met_with_silence() {
-        let (mut broker, _) = inside();
+        let (mut broker, _) = in_process();
         let connection = broker.connect();
         let login = encoded_login();
         let of = |head| Outgoing { head, tail: None, more: Vec::new() };

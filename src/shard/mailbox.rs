@@ -1,9 +1,9 @@
-//! Messages between the control thread and a shard.
+//! Channels between the control thread and the shards.
 //!
-//! A mailbox is a bounded queue and a bell. The sender never waits: a full queue gives the
-//! letter back, and the sender keeps it for its next turn (I5, I6). The bell is one byte in a
-//! socket pair, written only when none is on its way, so a burst costs one wake-up. The reader
-//! clears the bell *before* it empties the queue; a letter that comes in between rings again.
+//! A mailbox is a bounded queue and a waker. The sender never blocks: a full queue returns the
+//! message, and the sender keeps it for its next turn (I5, I6). A wake-up is one byte in a socket
+//! pair, written only if none is pending, so a burst costs one wake-up. The reader resets the waker
+//! *before* it drains the queue, so a message that arrives in between wakes it again.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -16,7 +16,7 @@ use super::event::{FromControl, ToControl};
 use super::snapshot::ShardSnapshot;
 pub use crate::compat::paths::shard_mailbox::*;
 
-/// Letters the control thread writes to a shard.
+/// Messages the control thread writes to a shard.
 #[derive(Debug)]
 pub enum ToShard {
     /// For the pipeline.
@@ -25,7 +25,7 @@ pub enum ToShard {
     Stop,
 }
 
-/// Letters a shard writes to the control thread.
+/// Messages a shard writes to the control thread.
 #[derive(Debug)]
 pub enum FromShard {
     /// From the pipeline.
@@ -36,83 +36,83 @@ pub enum FromShard {
     Ended(Result<(), String>),
 }
 
-/// A letter and the shard it came from.
+/// A message and the shard it came from.
 pub type Signed = (u16, FromShard);
 
-/// The writing end. Cloning makes another writer to the same mailbox.
+/// The sending end; clones send to the same mailbox.
 #[derive(Debug)]
 pub struct ChannelSender<T> {
-    letters: Sender<T>,
-    bell: Arc<Waker>,
+    messages: Sender<T>,
+    waker: Arc<Waker>,
 }
 
-/// The reading end without the socket on which the bell is heard: a runtime waits on that.
+/// The receiving end. The wake-up socket is separate, because a runtime waits on it.
 #[derive(Debug)]
 pub struct Inbox<T> {
-    letters: Receiver<T>,
-    bell: Arc<Waker>,
+    messages: Receiver<T>,
+    waker: Arc<Waker>,
 }
 
-/// Tells a sleeping reader that something waits for it.
+/// Wakes the receiver of a mailbox.
 #[derive(Debug)]
 pub struct Waker {
-    ringing: AtomicBool,
-    rope: UnixStream,
+    pending: AtomicBool,
+    writer: UnixStream,
 }
 
-/// A mailbox that holds up to `capacity` letters: writing end, reading end, and the socket that
-/// becomes readable when the bell rings.
+/// Creates a mailbox for `capacity` messages: sender, receiver, and the socket that becomes
+/// readable on a wake-up.
 pub fn mailbox<T>(capacity: usize) -> io::Result<(ChannelSender<T>, Inbox<T>, UnixStream)> {
-    let (rope, heard) = UnixStream::pair()?;
-    rope.set_nonblocking(true)?;
-    let bell = Arc::new(Waker { ringing: AtomicBool::new(false), rope });
+    let (writer, reader) = UnixStream::pair()?;
+    writer.set_nonblocking(true)?;
+    let waker = Arc::new(Waker { pending: AtomicBool::new(false), writer });
     let (sender, receiver) = bounded(capacity);
-    let inbox = Inbox { letters: receiver, bell: bell.clone() };
-    Ok((ChannelSender { letters: sender, bell }, inbox, heard))
+    let inbox = Inbox { messages: receiver, waker: waker.clone() };
+    Ok((ChannelSender { messages: sender, waker }, inbox, reader))
 }
 
 impl<T> ChannelSender<T> {
-    /// Puts a letter in and rings; gives it back when the mailbox is full or nobody reads it.
-    pub fn send(&self, letter: T) -> Result<(), T> {
-        match self.letters.try_send(letter) {
+    /// Queues a message and wakes the receiver; returns the message if the queue is full or closed.
+    pub fn send(&self, message: T) -> Result<(), T> {
+        match self.messages.try_send(message) {
             Ok(()) => {
-                self.bell.ring();
+                self.waker.wake();
                 Ok(())
             }
-            Err(TrySendError::Full(letter) | TrySendError::Disconnected(letter)) => Err(letter),
+            Err(TrySendError::Full(message) | TrySendError::Disconnected(message)) => Err(message),
         }
     }
 }
 
 impl<T> Clone for ChannelSender<T> {
     fn clone(&self) -> ChannelSender<T> {
-        ChannelSender { letters: self.letters.clone(), bell: self.bell.clone() }
+        ChannelSender { messages: self.messages.clone(), waker: self.waker.clone() }
     }
 }
 
 impl<T> Inbox<T> {
-    /// To be called after the bell was heard and before [`Inbox::take`].
+    /// Resets the waker; to be called after a wake-up and before [`Inbox::take`].
     pub fn clear_bell(&self) {
-        self.bell.clear();
+        self.waker.clear();
     }
 
-    /// The next letter, if there is one.
+    /// The next message, if there is one.
     pub fn take(&self) -> Option<T> {
-        self.letters.try_recv().ok()
+        self.messages.try_recv().ok()
     }
 }
 
 impl Waker {
-    /// At most one byte is on its way; the socket buffer cannot fill.
-    fn ring(&self) {
-        if !self.ringing.swap(true, Ordering::SeqCst) {
-            // A closed socket means that the reader is gone; its letters no longer matter.
-            let _ = (&self.rope).write(&[1]);
+    /// At most one byte is pending, so the socket buffer cannot fill.
+    fn wake(&self) {
+        if !self.pending.swap(true, Ordering::SeqCst) {
+            // A closed socket means that the reader is gone; its messages no longer matter.
+            let _ = (&self.writer).write(&[1]);
         }
     }
 
     fn clear(&self) {
-        self.ringing.store(false, Ordering::SeqCst);
+        self.pending.store(false, Ordering::SeqCst);
     }
 }
 
@@ -125,44 +125,44 @@ mod tests {
 
     #[test]
     fn a_full_mailbox_gives_the_letter_back() {
-        let (post, inbox, _heard) = mailbox(1).expect("sockets");
-        assert_eq!(post.send(1), Ok(()));
-        assert_eq!(post.send(2), Err(2));
+        let (sender, inbox, _heard) = mailbox(1).expect("sockets");
+        assert_eq!(sender.send(1), Ok(()));
+        assert_eq!(sender.send(2), Err(2));
         assert_eq!(inbox.take(), Some(1));
-        assert_eq!(post.send(2), Ok(()));
+        assert_eq!(sender.send(2), Ok(()));
     }
 
     #[test]
     fn a_burst_rings_once_and_a_later_letter_rings_again() {
-        let (post, inbox, mut heard) = mailbox(100).expect("sockets");
-        for letter in 0..100 {
-            post.send(letter).expect("room");
+        let (sender, inbox, mut reader) = mailbox(100).expect("sockets");
+        for message in 0..100 {
+            sender.send(message).expect("room");
         }
-        heard.set_nonblocking(true).expect("a socket");
+        reader.set_nonblocking(true).expect("a socket");
         let mut bytes = [0; 16];
-        assert_eq!(heard.read(&mut bytes).expect("one ring"), 1);
+        assert_eq!(reader.read(&mut bytes).expect("one wake"), 1);
         inbox.clear_bell();
         assert_eq!(std::iter::from_fn(|| inbox.take()).count(), 100);
-        post.send(100).expect("room");
-        assert_eq!(heard.read(&mut bytes).expect("another ring"), 1);
+        sender.send(100).expect("room");
+        assert_eq!(reader.read(&mut bytes).expect("another wake"), 1);
     }
 
     #[test]
     fn no_letter_is_missed_by_a_reader_that_only_wakes_on_the_bell() {
-        let (post, inbox, mut heard) = mailbox::<u32>(16).expect("sockets");
+        let (sender, inbox, mut reader) = mailbox::<u32>(16).expect("sockets");
         let writer = std::thread::spawn(move || {
-            for letter in 0..20_000 {
-                while post.send(letter).is_err() {
+            for message in 0..20_000 {
+                while sender.send(message).is_err() {
                     std::thread::yield_now();
                 }
             }
         });
         let mut next = 0;
         while next < 20_000 {
-            assert_ne!(heard.read(&mut [0; 16]).expect("the writer lives"), 0);
+            assert_ne!(reader.read(&mut [0; 16]).expect("the writer lives"), 0);
             inbox.clear_bell();
-            while let Some(letter) = inbox.take() {
-                assert_eq!(letter, next);
+            while let Some(message) = inbox.take() {
+                assert_eq!(message, next);
                 next += 1;
             }
         }

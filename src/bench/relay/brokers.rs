@@ -1,5 +1,5 @@
-//! Both ends of the measured copy: an upstream topic that is filled once, and for every run a
-//! destination that is empty. Brokers in this process, or real servers.
+//! Both ends of a measured copy: an upstream topic that is filled once, and an empty destination
+//! topic for every run. They are on loopback brokers in this process or on real servers.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::loopback::{
 /// Bytes that small records may take in this process's memory.
 const MOST_BYTES: u64 = 6 << 30;
 
-/// What is copied.
+/// The layout of the upstream topic.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// Payload bytes of a message.
@@ -38,7 +38,7 @@ pub struct Upstream {
     records: Vec<u64>,
     end: End,
     real_down: Option<Endpoint>,
-    /// Replies of built-in brokers come so much later.
+    /// Delay added to the replies of loopback brokers.
     round_trip: Duration,
 }
 
@@ -66,7 +66,7 @@ impl Shape {
 }
 
 impl Upstream {
-    /// Its name.
+    /// Name of the upstream topic.
     pub const TOPIC: &str = "messages";
 
     /// Starts a broker, or connects to the servers, and creates the topic.
@@ -107,7 +107,7 @@ impl Upstream {
         Ok(upstream)
     }
 
-    /// Upstream's topics with the ones they are copied to.
+    /// Each upstream topic with its destination topic.
     pub fn pairs(&self, destination: &Destination) -> Vec<(String, String)> {
         let pair = |number| {
             let to = numbered(destination.topic(), number);
@@ -116,8 +116,7 @@ impl Upstream {
         (0..self.topics).map(pair).collect()
     }
 
-    /// Appends records, spread evenly, until each topic has so many messages or a few more; how
-    /// many it has then.
+    /// Appends records evenly until each topic has at least `messages`; returns the number it has.
     pub fn fill(&mut self, messages: u64) -> Result<u64, BenchError> {
         let record = u64::from(self.shape.record);
         let wanted = messages.div_ceil(record);
@@ -161,7 +160,7 @@ impl Upstream {
         matches!(self.end, End::Loopback(_))
     }
 
-    /// Where it is.
+    /// Address and credentials of the server.
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
             End::Loopback(broker) => Endpoint::local(broker.address()),
@@ -235,7 +234,7 @@ impl Drop for Upstream {
     fn drop(&mut self) {
         let (End::Real(up), Some(down)) = (&self.end, &self.real_down) else { return };
         for endpoint in [up, down] {
-            // What cannot be deleted stays under a name that says whose it is.
+            // A stream that cannot be deleted is recognizable by its name.
             let _ = Client::connect(endpoint).and_then(|client| client.delete_stream(&self.stream));
         }
     }
@@ -247,7 +246,7 @@ impl Destination {
         &self.topic
     }
 
-    /// Where it is.
+    /// Address and credentials of the server.
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
             DestinationEnd::Loopback(broker) => Endpoint::local(broker.address()),
@@ -255,7 +254,7 @@ impl Destination {
         }
     }
 
-    /// What arrived so far. A real server counts messages alone, and trails a little.
+    /// The acks so far. A real server reports only the message count, with a slight lag.
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match &mut self.end {
             DestinationEnd::Loopback(broker) => Ok(broker.control().acked()),
@@ -274,7 +273,7 @@ impl Destination {
         }
     }
 
-    /// Neither reads nor answers, or goes on, where it is a broker in this process.
+    /// Pauses or resumes a loopback broker.
     pub fn stand_still(&self, still: bool) {
         if let DestinationEnd::Loopback(broker) = &self.end {
             match still {
@@ -284,14 +283,14 @@ impl Destination {
         }
     }
 
-    /// Remembers each message from now on, where it is a broker in this process.
+    /// Makes a loopback broker record every message from now on.
     pub fn watch(&self) {
         if let DestinationEnd::Loopback(broker) = &self.end {
             broker.control().watch_arrivals(true);
         }
     }
 
-    /// The messages that were remembered.
+    /// The recorded messages.
     pub fn arrivals(&self) -> Vec<Arrival> {
         match &self.end {
             DestinationEnd::Loopback(broker) => broker.control().take_arrivals(),
@@ -311,7 +310,7 @@ fn start(round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
 }
 
 fn create(client: &mut Client, stream: &str, topic: &str, partitions: u32) -> io::Result<()> {
-    // A run before this one may have made it.
+    // The stream may exist from an earlier run.
     let _ = client.ask(&Request::CreateStream { stream: stream.into() })?;
     let (stream, topic) = (stream.into(), topic.into());
     client.expect(&Request::CreateTopic { stream, topic, partitions, options: Vec::new() })?;
@@ -323,7 +322,7 @@ fn numbered(name: &str, number: u32) -> String {
     if number == 0 { name.to_owned() } else { format!("{name}-{number}") }
 }
 
-/// Bytes that nothing can make smaller.
+/// Incompressible bytes.
 fn payload(size: u32) -> Bytes {
     let mut bytes = vec![0; size as usize];
     fastrand::Rng::with_seed(4).fill(&mut bytes);

@@ -1,13 +1,12 @@
-//! The peer that is the limit: the polls, buffers and sends of a mirror, and nothing else.
+//! The `copy` peer of `bench relay`: a mirror's I/O without its work, as an upper bound.
 //!
 //! ```text
 //! poll ─▶ reply into a buffer, unread but for its count ─▶ a prepared send, once per record ─▶ ack
 //! ```
 //!
-//! Same runtime, same reads and vectored writes, as many connections, two replies held or awaited
-//! and one send outstanding for a partition. What a send carries was made before the first poll:
-//! no byte of a record is looked at, nothing is checked, saved or decided. It runs in a process of
-//! its own until it is killed.
+//! It has the mirror's runtime, reads, vectored writes and number of connections, and per partition
+//! two replies held or awaited and one send outstanding. Sends are prepared once and repeated: no
+//! record is decoded, checked or saved. It runs in its own process until it is killed.
 #![allow(clippy::disallowed_methods)] // sockets and threads
 
 use std::cell::{Cell, RefCell};
@@ -39,9 +38,9 @@ use crate::shard::driver::traffic::write_frame;
 use crate::shard::pin;
 use crate::shard::pipeline::conns::{DOWNSTREAM_CONNECTIONS, UPSTREAM_CONNECTIONS};
 
-/// Where both ends are, with passwords: not for a command line that others can see.
+/// Environment variable with the upstream endpoint; a command line would expose its password.
 pub const UP: &str = "TIDEGATE_BENCH_UP";
-/// The other one.
+/// The same for the destination.
 pub const DOWN: &str = "TIDEGATE_BENCH_DOWN";
 /// Replies of one partition that are held or awaited.
 const AHEAD: usize = 2;
@@ -49,7 +48,7 @@ const AHEAD: usize = 2;
 const IDLE: Duration = Duration::from_millis(1);
 /// Records up to this many bytes go out together, as a mirror merges them.
 const MERGED: u64 = 64 << 10;
-/// Places in a request: its number, and from the end of a poll its offset.
+/// Offset of the request number in a frame, and of the poll offset from a frame's end.
 const NUMBER: usize = 168;
 const OFFSET_FROM_END: usize = 13;
 
@@ -114,7 +113,7 @@ struct Feed {
     /// Messages of the replies that wait.
     ready: RefCell<VecDeque<(u32, Vec<u8>)>>,
     spare: RefCell<Vec<Vec<u8>>>,
-    /// Whoever fills and whoever empties.
+    /// Wake the partition's reader and writer.
     polls: Rc<Signal>,
     sends: Rc<Signal>,
 }
@@ -146,7 +145,7 @@ impl Signal {
     }
 }
 
-/// A connection that is logged in, and what its requests are made of.
+/// A logged-in connection and its next request number.
 struct Wire {
     stream: TcpStream,
     intake: Intake,
@@ -213,7 +212,7 @@ impl Wire {
         Ok(Wire { stream, intake: Intake::default(), session, number: 0 })
     }
 
-    /// The frame of a request, to be sent again and again; its number is the first to use.
+    /// Encodes a request for repeated use. Numbering continues from the highest prepared one.
     fn prepare(&mut self, request: &Request) -> io::Result<Outgoing> {
         let (number, outgoing) = self.session.request(request).map_err(io::Error::other)?;
         self.number = self.number.max(number);
@@ -246,7 +245,7 @@ fn body_length(header: &HeaderBytes) -> io::Result<usize> {
 struct Reader {
     wire: Wire,
     feeds: Vec<Rc<Feed>>,
-    /// One for each of them.
+    /// The prepared poll of each feed.
     polls: Vec<Bytes>,
     /// Polls without a reply.
     asked: VecDeque<Rc<Feed>>,

@@ -1,4 +1,4 @@
-//! What the runs of both sides come to.
+//! The report of `bench relay`.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::cli::report;
 pub struct Run {
     /// Messages acked after the first that were seen.
     pub counted: u64,
-    /// In this time.
+    /// The time in which `counted` messages were acked.
     pub elapsed: Duration,
-    /// All that were acked.
+    /// All acked messages.
     pub messages: u64,
-    /// In so many sends; 0 where nobody counts them.
+    /// Sends for `messages`; 0 with a real server.
     pub sends: u64,
-    /// Of the process, for all of them.
+    /// CPU time of the process for `messages`.
     pub cpu: Duration,
     /// Largest memory of the process, bytes.
     pub peak_memory: u64,
@@ -37,7 +37,7 @@ impl Run {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }
 
-    /// For people who wait.
+    /// A progress line.
     pub fn line(&self, who: &str, size: u32) -> String {
         format!(
             "{who}: {:.0} messages/s, {:.0} MB/s, CPU s per million {:.3}, {} messages a send",
@@ -49,14 +49,14 @@ impl Run {
     }
 }
 
-/// One side's.
+/// The runs of one side.
 #[derive(Default)]
 struct Runs {
     runs: Vec<Run>,
     latencies: Option<Latencies>,
 }
 
-/// Both sides'.
+/// The runs of both sides.
 pub struct Figures {
     size: u32,
     peer: Option<&'static str>,
@@ -65,17 +65,15 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// None yet.
     pub fn new(size: u32, peer: Option<&'static str>) -> Figures {
         Figures { size, peer, ours: Runs::default(), theirs: Runs::default() }
     }
 
-    /// One more run.
     pub fn add(&mut self, who: Who, run: Run) {
         self.side(who).runs.push(run);
     }
 
-    /// The ways of messages at a steady rate.
+    /// Sets a side's latencies at a steady rate.
     pub fn latencies(&mut self, who: Who, latencies: Latencies) {
         self.side(who).latencies = Some(latencies);
     }
@@ -84,7 +82,7 @@ impl Figures {
         if who == Who::Ours { &mut self.ours } else { &mut self.theirs }
     }
 
-    /// Ours over theirs: messages a second, CPU per byte.
+    /// Rate and CPU time of tidegate relative to the peer.
     fn ratios(&self) -> Option<(f64, f64)> {
         self.peer?;
         let rate = self.ours.rate().ratio(self.theirs.rate());
@@ -93,7 +91,7 @@ impl Figures {
         Some((rounded(rate), rounded(cpu)))
     }
 
-    /// For programs.
+    /// The JSON report.
     pub fn json(&self, machine: &Value) -> Value {
         let peer = self.peer.map(|_| self.theirs.json(self.size));
         let ratio = self
@@ -103,7 +101,7 @@ impl Figures {
         json_report(report, self.ours.runs.len(), machine.clone())
     }
 
-    /// For people.
+    /// The text report.
     pub fn text(&self) -> String {
         let heads = [HEADING, "tidegate", self.peer.unwrap_or("-")];
         let line = |what: &str, digits: usize, of: &dyn Fn(&Runs) -> Spread| {
@@ -137,7 +135,7 @@ impl Figures {
     }
 }
 
-/// What to say of too few runs.
+/// A warning if there are too few runs to quote a figure.
 pub fn few(runs: usize) -> Option<String> {
     let enough = RUNS_WORTH as usize;
     (runs < enough).then(|| format!("{runs} runs: a figure to quote needs {enough} or more"))

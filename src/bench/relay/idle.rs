@@ -1,4 +1,4 @@
-//! `tidegate bench idle`: a mirror of many partitions that has nothing to copy.
+//! `tidegate bench idle`: CPU and memory of a mirror of many partitions without traffic.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::cli::Exit;
 use crate::cli::report;
 
 const WAIT: Duration = Duration::from_secs(300);
-/// After the last partition is copied, so that pauses between polls have grown to their longest.
+/// Pause after the initial copy, so that the poll back-off reaches its maximum.
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// Arguments of `tidegate bench idle`.
@@ -79,7 +79,7 @@ fn perform(args: &IdleArgs) -> Result<String, BenchError> {
     Ok(json_report(report, runs, machine(json!({ "shards": args.shards }))).to_string())
 }
 
-/// Share of a core and largest memory.
+/// One run: the share of a core, and peak memory in bytes.
 fn measure(args: &IdleArgs, waiter: &Waiter) -> Result<(f64, u64), BenchError> {
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
     let feeds = args.topics.saturating_mul(args.partitions);

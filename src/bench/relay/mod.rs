@@ -1,10 +1,9 @@
-//! `tidegate bench relay`: what copying costs, beside a peer that does the same in the same
-//! minutes.
+//! `tidegate bench relay`: the rate and CPU cost of mirroring, compared with a peer.
 //!
 //! ```text
 //! this process      broker, filled once ◀─polls─┐          ┌─sends─▶ broker, new for every run
-//! a process a run                               ├ tidegate ┤
-//!                   runs take turns             └ or peer ─┘
+//! one process per run                           ├ tidegate ┤
+//!                   the sides alternate         └ or peer ─┘
 //! ```
 #![allow(clippy::disallowed_methods)] // reads the clock
 
@@ -34,13 +33,13 @@ use crate::cli::Exit;
 
 /// Fewer runs than this make no figure that is worth quoting.
 pub const RUNS_WORTH: u32 = 7;
-/// Every wait ends after this, and a second more for each so many messages.
+/// The limit of a wait is `WAIT` seconds plus one for every `SLOWEST` messages.
 const WAIT: u64 = 120;
 const SLOWEST: u64 = 5_000;
-/// Bytes that a run copies unless it is told how much.
+/// Default size of a run: this many bytes or messages, whichever is less.
 const USUAL_BYTES: u64 = 2_000_000_000;
 const USUAL_MESSAGES: u64 = 4_000_000;
-/// With `--duration` the upstream topic is kept so many bytes ahead.
+/// With `--duration` the upstream topic is kept this many bytes ahead.
 const AHEAD_BYTES: u64 = 512 << 20;
 /// Messages a second while latency is measured.
 const RATE: u32 = 10_000;
@@ -135,7 +134,7 @@ pub enum Peer {
     None,
 }
 
-/// What a side is told.
+/// The settings of a copier.
 #[derive(Clone, Debug)]
 pub struct Setting {
     /// The topic.
@@ -148,7 +147,7 @@ pub struct Setting {
     pub max_batch_bytes: u64,
     /// `state_interval`, where it is not the daemon's own.
     pub state_interval: Option<Duration>,
-    /// What a sync of the state directory takes longer.
+    /// Delay added to each sync of the state directory.
     pub sync: Option<Duration>,
 }
 
@@ -264,7 +263,7 @@ impl Bench {
         let mut side = Side::start(who, upstream, &destination, &self.setting)?;
         let begun = Instant::now();
         let expected = upstream.messages();
-        // The first look that finds something, and the last.
+        // Count and time of the first and of the latest observed progress.
         let (mut first, mut last) = (None, (0, begun));
         let mut polls = 0_u64;
         side.until(&self.waiter, "the last message at the destination", || {
@@ -293,7 +292,7 @@ impl Bench {
         }
         let (before, from) = match first {
             Some(first) if first.0 < last.0 => first,
-            // Everything came between two looks: the start of the process has to do.
+            // All messages arrived between two checks, so time from the start of the process.
             _ => (0, begun),
         };
         Ok(Run {
@@ -306,7 +305,7 @@ impl Bench {
         })
     }
 
-    /// Ways of messages that come at a steady rate, microseconds.
+    /// Measures latency at a steady rate.
     fn latencies(&self, who: Who, seconds: u64) -> Result<pace::Latencies, BenchError> {
         let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?;
         let destination = upstream.destination()?;

@@ -1,5 +1,5 @@
-//! What copies: `tidegate run`, or a peer, each in a process of its own, so that its processor
-//! time with all its threads is nobody else's.
+//! The copier under measurement: `tidegate run` or a peer. Each runs in its own process, so that
+//! its CPU time can be told apart.
 #![allow(clippy::disallowed_methods)] // files and processes
 
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::shard::driver::files::FAULTS_ENV;
 /// The example that is the SDK's side.
 const SDK_PROGRAM: &str = "sdk_relay";
 
-/// Who copies.
+/// The kinds of copier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     /// The daemon.
@@ -31,7 +31,7 @@ pub enum Who {
 }
 
 impl Who {
-    /// In texts.
+    /// The name in reports.
     pub fn name(self) -> &'static str {
         match self {
             Who::Ours => "tidegate",
@@ -41,16 +41,16 @@ impl Who {
     }
 }
 
-/// A running one.
+/// A running copier.
 pub struct Side {
     who: Who,
     process: Process,
-    // Its files go after it.
+    // Dropped after the process.
     _dir: Scratch,
 }
 
 impl Side {
-    /// Starts it. What it needs is in `setting`.
+    /// Starts a copier from `upstream` to `destination`.
     pub fn start(
         who: Who,
         upstream: &Upstream,
@@ -81,7 +81,7 @@ impl Side {
         Ok(Side { who, process, _dir: dir })
     }
 
-    /// Waits while it runs.
+    /// Waits until `done`; fails if the copier exits.
     pub fn until(
         &mut self,
         waiter: &Waiter,
@@ -91,14 +91,14 @@ impl Side {
         waiter.while_running(what, self.who.name(), &mut self.process, done)
     }
 
-    /// Waits for so long while it runs; how long that was.
+    /// Lets the copier run for `time`; returns the time that really passed.
     pub fn rest(&mut self, waiter: &Waiter, time: Duration) -> Result<Duration, BenchError> {
         let begun = Instant::now();
         self.until(waiter, "the time to be over", || Ok(begun.elapsed() >= time))?;
         Ok(begun.elapsed())
     }
 
-    /// Its largest memory so far, bytes.
+    /// Peak resident memory so far, in bytes.
     pub fn peak_memory(&self) -> u64 {
         procfs::peak_memory(self.process.id())
     }
@@ -108,7 +108,7 @@ impl Side {
         self.process.cpu_so_far()
     }
 
-    /// Ends it: the daemon in order, a peer at once.
+    /// Stops the daemon gracefully, or kills a peer.
     pub fn stop(mut self) -> Result<Ended, BenchError> {
         if self.who != Who::Ours {
             return Ok(self.process.kill());
@@ -121,7 +121,7 @@ fn this_program() -> Result<PathBuf, BenchError> {
     std::env::current_exe().map_err(BenchError::machine("this program"))
 }
 
-/// Beside this program, or where cargo puts examples.
+/// Finds the SDK peer next to this program or in cargo's directory for examples.
 fn sdk_program() -> Result<PathBuf, BenchError> {
     let own = this_program()?;
     let dir = own.parent().unwrap_or(Path::new("."));

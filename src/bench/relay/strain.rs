@@ -1,12 +1,8 @@
-//! `tidegate bench strain`: what a mirror keeps of its rate when something is against it.
+//! `tidegate bench strain`: how much of its rate a mirror keeps under one adverse condition.
 //!
-//! ```text
-//! easy    the mirror as it likes it best ─┐
-//! strain  the same, one thing changed     ├ in turns, figures side by side
-//! ```
-//!
-//! Two of the strains have no easy side: a long way is held against what its round trip allows, and
-//! a destination that stops against the memory that is allowed.
+//! Runs with the condition ("strained") alternate with runs without it ("easy"). Two strains have
+//! no easy side: `far` is compared with the rate that the round trip allows, and `stall` with the
+//! memory budget.
 
 use std::time::Duration;
 
@@ -27,20 +23,20 @@ use crate::cli::report;
 const WAIT: Duration = Duration::from_secs(300);
 /// Payload bytes of every message here.
 const SIZE: u32 = 1_000;
-/// Messages of a record that a poll reply holds several of.
+/// Messages of a record that is small enough for a poll reply to hold several.
 const RECORD: u32 = 1_000;
-/// Of one that no reply holds: each but the first part of it has lost its head.
+/// Messages of a record that is larger than a poll reply, so that it arrives in cut parts.
 const LONG_RECORD: u32 = 50_000;
 const MANY_PARTITIONS: u32 = 1_024;
-/// Of a sync, where the disk is slow.
+/// Duration of a sync on the slow disk.
 const SYNC: Duration = Duration::from_millis(5);
-/// There and back, where the way is long.
+/// Round trip to a distant cluster.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// Partitions of a destination that stops: more than fill the buffers.
 const STALLED_PARTITIONS: u32 = 32;
-/// How long it stands still.
+/// How long the destination is paused.
 const STALL: Duration = Duration::from_secs(8);
-/// Sources that save this rarely save at start and at the end alone.
+/// A `state_interval` so long that a run saves only at its start and end.
 const NEVER: Duration = Duration::from_secs(3_600);
 
 /// Arguments of `tidegate bench strain`.
@@ -65,7 +61,7 @@ pub struct StrainArgs {
     pub json: bool,
 }
 
-/// What is against it.
+/// The adverse conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Strain {
     /// Every record arrives without its first messages and is renumbered
@@ -97,7 +93,7 @@ fn perform(args: &StrainArgs) -> Result<String, BenchError> {
     })
 }
 
-/// One measure in the words of the report, and what it came to.
+/// One measure, with its JSON name and its label in the text report.
 struct Figure {
     name: &'static str,
     what: &'static str,
@@ -105,7 +101,7 @@ struct Figure {
     strained: Spread,
 }
 
-/// All of a strain; the last one is what counts.
+/// The results of a strain.
 struct Figures {
     all: Vec<Figure>,
     kept: f64,
@@ -117,9 +113,9 @@ fn setting(partitions: u32, record: u32) -> Setting {
     Setting { shape: Shape { size: SIZE, record, partitions }, ..Setting::usual() }
 }
 
-/// Runs that take turns, and what counts of them.
+/// The two settings that are compared, and the measure that decides.
 struct Contest {
-    /// Nothing is against it. None where the figures are held against a bound.
+    /// `None` if the results are compared with a bound.
     easy: Option<Setting>,
     strained: Setting,
     round_trip: Duration,
@@ -135,7 +131,7 @@ enum Counts {
 }
 
 impl Contest {
-    /// None of a strain that is no contest.
+    /// `None` for `stall`, which measures memory instead.
     fn of(strain: Strain) -> Option<Contest> {
         let usual = || setting(1, RECORD);
         let (easy, strained, counts) = match strain {

@@ -1,9 +1,9 @@
-//! A broker inside the shard's own thread, in the place of a cluster behind a socket.
+//! The in-process transport: a broker in the shard's thread replaces the cluster and its socket.
 //!
-//! For `tidegate bench`: the figures are then the capture's alone. Whoever starts the daemon
-//! brings the broker along ([`MakeBroker`]); no configuration leads here. To the pipeline it is
-//! a connection like any other: the same session, the same frames, the same events in the same
-//! order. A request is answered before the call returns, and the event waits for the next turn.
+//! `tidegate bench` uses it to measure a capture alone. The caller that starts the daemon supplies
+//! the broker ([`MakeBroker`]); no configuration selects it. The pipeline sees the same session,
+//! frames and order of events as over TCP. A request is answered before the call returns, and its
+//! event is handled in the next turn.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,9 +20,9 @@ use crate::iggy_wire::session::{Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
 
-/// A broker that one thread owns and asks.
+/// A broker that belongs to one thread.
 pub trait Broker {
-    /// A new connection; the answer names it.
+    /// Opens a connection and returns its id.
     fn connect(&mut self) -> u64;
     /// The reply to one frame, header first, or `None` for silence.
     fn exchange(&mut self, connection: u64, request: &Outgoing) -> Option<Vec<Bytes>>;
@@ -30,18 +30,18 @@ pub trait Broker {
     fn disconnect(&mut self, connection: u64);
 }
 
-/// Makes the broker that stands for a cluster, on the thread that uses it.
+/// Creates the broker that replaces a cluster, on the thread that uses it.
 pub type MakeBroker = Arc<dyn Fn(&ClusterPlan) -> Box<dyn Broker> + Send + Sync>;
 
 /// A broker of this thread.
 pub(super) type Shared = Rc<RefCell<Box<dyn Broker>>>;
 
-/// A connection slot of a shard, whatever is behind it.
+/// A shard's connection to Iggy, over either transport.
 pub(super) enum Peer {
     /// A server behind a socket.
     Socket(Conn),
     /// A broker in this thread.
-    Inside(InProcessConn),
+    InProcess(InProcessConn),
 }
 
 /// A connection to a broker in this thread.
@@ -59,7 +59,7 @@ impl Peer {
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
         match self {
             Peer::Socket(conn) => conn.request(ticket, request, reply_limit, timeout),
-            Peer::Inside(conn) => conn.request(ticket, request, reply_limit),
+            Peer::InProcess(conn) => conn.request(ticket, request, reply_limit),
         }
     }
 
@@ -67,7 +67,7 @@ impl Peer {
     pub fn close(&self) {
         match self {
             Peer::Socket(conn) => conn.close(),
-            Peer::Inside(conn) => conn.end(ConnError::Closed),
+            Peer::InProcess(conn) => conn.end(ConnError::Closed),
         }
     }
 }
@@ -134,7 +134,7 @@ impl InProcessConn {
         self.end(cause);
     }
 
-    /// One frame there and one back.
+    /// Sends one frame and decodes the reply.
     fn exchange(
         &self,
         session: &mut Session,

@@ -1,6 +1,6 @@
-//! Where the tasks of one thread put events for the task that decides: a queue and a waker, no
-//! locks, never shared with another thread. Its length is bounded by what is outstanding: one
-//! event per request, connection, save and letter.
+//! The queue in which a thread's I/O tasks leave events for its main loop. It has no locks and is
+//! never shared between threads. Its length is bounded by the outstanding work: one event per
+//! request, connection, save and mailbox message.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

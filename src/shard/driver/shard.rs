@@ -314,7 +314,7 @@ impl<D: Decide> Shard<D> {
             Some(make) => {
                 let broker = self.brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
-                Peer::Inside(InProcessConn::open(&dial, broker.clone()))
+                Peer::InProcess(InProcessConn::open(&dial, broker.clone()))
             }
         };
         let previous = self.conns.insert(conn, peer);

@@ -1,4 +1,4 @@
-//! What tells the daemon to stop, and what does not.
+//! Stop requests for the daemon: from signals, or from within the process.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -10,45 +10,45 @@ use signal_hook::{flag, low_level};
 
 pub use crate::compat::paths::shard_driver_signals::*;
 
-/// Exit status at a second signal (O1).
+/// Exit status at a second signal.
 pub const SECOND_SIGNAL: i32 = 143;
 
 /// Becomes readable when the daemon is asked to stop.
 pub type StopWaker = UnixStream;
 
-/// The bell of SIGTERM and SIGINT. The first of either asks for an orderly stop; a second one
-/// ends the process inside the signal handler, whatever its threads are doing (O2). SIGHUP, which
-/// would end the process by default, has no effect from here on: nothing is read again.
+/// Installs the signal handlers. The first SIGTERM or SIGINT requests a graceful stop; a second one
+/// exits the process from the handler, whatever its threads are doing. SIGHUP, which would end the
+/// process by default, is ignored.
 pub fn stop_signals() -> io::Result<StopWaker> {
-    let (rope, heard) = UnixStream::pair()?;
-    let asked = Arc::new(AtomicBool::new(false));
+    let (writer, reader) = UnixStream::pair()?;
+    let requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
         // In this order: the first signal finds the flag unset.
-        flag::register_conditional_shutdown(signal, SECOND_SIGNAL, asked.clone())?;
-        flag::register(signal, asked.clone())?;
-        low_level::pipe::register(signal, rope.try_clone()?)?;
+        flag::register_conditional_shutdown(signal, SECOND_SIGNAL, requested.clone())?;
+        flag::register(signal, requested.clone())?;
+        low_level::pipe::register(signal, writer.try_clone()?)?;
     }
     // A flag that nobody reads: a handler of any kind replaces the default.
     flag::register(SIGHUP, Arc::default())?;
-    Ok(heard)
+    Ok(reader)
 }
 
 /// Stops a daemon from within its process.
 #[derive(Debug)]
 pub struct Stopper {
-    rope: UnixStream,
+    writer: UnixStream,
 }
 
 impl Stopper {
-    /// A stopper and its bell.
+    /// A stopper and the socket that it wakes.
     pub fn new() -> io::Result<(Stopper, StopWaker)> {
-        let (rope, heard) = UnixStream::pair()?;
-        Ok((Stopper { rope }, heard))
+        let (writer, reader) = UnixStream::pair()?;
+        Ok((Stopper { writer }, reader))
     }
 
     /// Asks for an orderly stop.
     pub fn stop(&self) {
-        // A closed bell: the daemon has stopped.
-        let _ = (&self.rope).write(&[1]);
+        // A closed socket means that the daemon has stopped.
+        let _ = (&self.writer).write(&[1]);
     }
 }

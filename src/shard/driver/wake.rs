@@ -1,7 +1,7 @@
-//! How a letter from another thread wakes a runtime: a task reads the mailbox's bell.
+//! Wakes a runtime when another thread sends to a mailbox, and puts time limits on I/O.
 //!
-//! The bell is a socket, so that the wait is an ordinary read on both drivers; monoio's own
-//! cross-thread wakers are not used.
+//! The wake-up comes through a socket, so waiting for it is an ordinary read on io_uring and on
+//! epoll. monoio's own cross-thread wakers are not used.
 
 use std::future::Future;
 use std::io;
@@ -14,40 +14,40 @@ use monoio::net::UnixStream;
 
 use crate::shard::mailbox::Inbox;
 
-/// A mailbox's bell inside a runtime.
+/// A mailbox's wake-up socket inside a runtime.
 pub struct Listener {
-    heard: UnixStream,
+    socket: UnixStream,
     buffer: Vec<u8>,
 }
 
 impl Listener {
     /// Takes the socket over into the current runtime.
-    pub fn new(heard: StdStream) -> io::Result<Listener> {
-        heard.set_nonblocking(monoio::utils::is_legacy())?;
-        Ok(Listener { heard: UnixStream::from_std(heard)?, buffer: Vec::with_capacity(16) })
+    pub fn new(socket: StdStream) -> io::Result<Listener> {
+        socket.set_nonblocking(monoio::utils::is_legacy())?;
+        Ok(Listener { socket: UnixStream::from_std(socket)?, buffer: Vec::with_capacity(16) })
     }
 
-    /// Waits for the bell; false when every writer is gone.
+    /// Waits for a wake-up; false when every sender is gone.
     pub async fn heard(&mut self) -> bool {
         let buffer = std::mem::take(&mut self.buffer);
-        let (read, mut buffer) = self.heard.read(buffer).await;
+        let (read, mut buffer) = self.socket.read(buffer).await;
         buffer.clear();
         self.buffer = buffer;
         matches!(read, Ok(bytes) if bytes > 0)
     }
 }
 
-/// Hands every letter to `receive` until the writers are gone or `receive` returns false.
+/// Hands every message to `receive` until the writers are gone or `receive` returns false.
 pub async fn listen<T>(
-    heard: StdStream,
+    socket: StdStream,
     inbox: Inbox<T>,
     mut receive: impl FnMut(T) -> bool,
 ) -> io::Result<()> {
-    let mut listener = Listener::new(heard)?;
+    let mut listener = Listener::new(socket)?;
     while listener.heard().await {
         inbox.clear_bell();
-        while let Some(letter) = inbox.take() {
-            if !receive(letter) {
+        while let Some(message) = inbox.take() {
+            if !receive(message) {
                 return Ok(());
             }
         }
