@@ -272,13 +272,7 @@ impl Control {
 
     /// Deletes a topic; its slot is free at once.
     pub fn delete_topic(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
-        let mut core = self.core();
-        let id = core.streams.id_of(stream);
-        let topics = id.and_then(|id| core.streams.at_mut(id)).map(|stream| &mut stream.topics);
-        topics
-            .and_then(|topics| topics.id_of(topic).and_then(|id| topics.remove(id)))
-            .map(drop)
-            .ok_or_else(|| unknown(stream, topic, None))
+        self.core().take_topic(stream, topic).map(drop).ok_or_else(|| unknown(stream, topic, None))
     }
 
     /// Deletes a topic and creates it anew, empty, with a later creation time.
@@ -360,9 +354,7 @@ impl Control {
     ) -> Result<Vec<StoredMessage>, ControlError> {
         let read = |partition: &mut Partition| partition.log.read(from, limit);
         let found = self.with_partition(stream, topic, partition, read)?;
-        let mut records = BytesMut::new();
-        found.pieces.iter().for_each(|piece| records.extend_from_slice(piece));
-        Ok(messages_of(&records.freeze()))
+        Ok(messages_of(&found.pieces.concat().into()))
     }
 
     /// Offset of the next append.

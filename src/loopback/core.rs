@@ -260,7 +260,9 @@ impl Core {
         if let Some(Ok(target)) = target {
             self.count_arrival(op, target);
         }
-        let place = target.and_then(Result::ok).and_then(|target| self.place(target));
+        // Only faults need the names.
+        let named = target.and_then(Result::ok).filter(|_| !self.faults.is_empty());
+        let place = named.and_then(|target| self.place(target));
         let place = place.as_ref().map(|(s, t, p)| (s.as_str(), t.as_str(), *p));
         let subject = Subject { op, place, connection, request: call.head.request, now };
         self.act(&call, action, target, &subject)
@@ -299,11 +301,6 @@ impl Core {
     /// Until then polls find every partition empty, as those of a starting server do.
     pub fn starting_until(&mut self, until: u64) {
         self.starting_until = until;
-    }
-
-    /// Appends a send whose connection is gone; false when its topic is gone, too.
-    pub fn late_append(&mut self, late: LateSend, now: u64) -> bool {
-        self.append_late(late, now)
     }
 
     /// Ends every session with an eviction, as a server does on its own account.
@@ -449,8 +446,8 @@ impl Core {
                 }
             }
             NON_REPLICATED => self.query(call, body),
-            STORE_OFFSET => self.store_offset(call, body),
-            DELETE_OFFSET => self.delete_offset(call, body),
+            STORE_OFFSET => self.store_offset(call, body).unwrap_or_else(Answer::Denied),
+            DELETE_OFFSET => self.delete_offset(call, body).unwrap_or_else(Answer::Denied),
             _ => self.metadata_in_session(call, body),
         }
     }

@@ -91,12 +91,8 @@ pub struct Log {
 impl VerifiedBatch {
     /// Checks the batch that fills `buffer` from `start` on: layout, both checksums.
     pub fn check(buffer: Vec<u8>, start: usize) -> Result<VerifiedBatch, BatchError> {
-        let batch = buffer.get(start..).ok_or(BatchError::Layout)?;
-        let header = BatchHeader::decode(batch).map_err(|_| BatchError::Layout)?;
-        if header.batch_length != batch.len() as u64 || header.message_count == 0 {
-            return Err(BatchError::Layout);
-        }
-        let blob = &batch[BATCH_HEADER_SIZE..];
+        let VerifiedBatch { buffer, header, .. } = VerifiedBatch::trusted(buffer, start, 0)?;
+        let blob = &buffer[start + BATCH_HEADER_SIZE..];
         let mut checksums = Vec::new();
         let mut at = 0;
         let mut index = 0;
@@ -162,7 +158,7 @@ impl Log {
         let header = self.stamped(&batch, partition, now);
         let VerifiedBatch { mut buffer, start, .. } = batch;
         header.encode_into(&mut buffer[start..]);
-        self.push(Bytes::from(buffer).slice(start..), &header, segment_bytes);
+        self.push(Bytes::from(buffer).slice(start..), Bytes::new(), &header, segment_bytes);
         header.base_offset
     }
 
@@ -187,7 +183,7 @@ impl Log {
             let header = self.stamped(batch, partition, now);
             let mut bytes = vec![0; BATCH_HEADER_SIZE];
             header.encode_into(&mut bytes);
-            self.push_shared(Bytes::from(bytes), shared.clone(), &header, segment_bytes);
+            self.push(Bytes::from(bytes), shared.clone(), &header, segment_bytes);
         }
     }
 
@@ -328,7 +324,7 @@ impl Log {
             if let Some(cut) = record.cut(record.base, keep).filter(|_| keep > 0) {
                 let bytes = Bytes::from([cut.header, cut.blob].concat());
                 let header = BatchHeader::decode(&bytes).expect("a cut keeps the layout");
-                self.push(bytes, &header, u64::MAX);
+                self.push(bytes, Bytes::new(), &header, u64::MAX);
             }
         }
         self.next = self.next.min(end.max(self.earliest_kept()));
@@ -343,17 +339,7 @@ impl Log {
         self.records.front().map_or(0, |record| record.base)
     }
 
-    fn push(&mut self, bytes: Bytes, header: &BatchHeader, segment_bytes: u64) {
-        self.push_shared(bytes, Bytes::new(), header, segment_bytes);
-    }
-
-    fn push_shared(
-        &mut self,
-        bytes: Bytes,
-        shared: Bytes,
-        header: &BatchHeader,
-        segment_bytes: u64,
-    ) {
+    fn push(&mut self, bytes: Bytes, shared: Bytes, header: &BatchHeader, segment_bytes: u64) {
         if self.segments.back().is_none_or(|segment| segment.bytes >= segment_bytes) {
             self.segments.push_back(Segment::default());
         }

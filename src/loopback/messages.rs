@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use iggy_binary_protocol::batch::{BATCH_CHECKSUM_OFFSET, BATCH_HEADER_SIZE, BatchHeader};
 use iggy_binary_protocol::batch::{BATCH_MESSAGE_HEADER_SIZE, BatchRef};
 use iggy_binary_protocol::requests::consumer_offsets::{
@@ -142,11 +142,8 @@ impl Core {
         }
     }
 
-    /// The names of a target, for the faults.
+    /// Stream name, topic name and partition of a target.
     pub(super) fn place(&self, target: Target) -> Option<(String, String, u32)> {
-        if self.faults.is_empty() {
-            return None;
-        }
         let stream = self.streams.name(target.stream)?.as_str().to_owned();
         let topics = &self.streams.get(target.stream)?.topics;
         Some((stream, topics.name(target.topic)?.as_str().to_owned(), target.partition))
@@ -220,13 +217,12 @@ impl Core {
         target: Option<Result<Target, u32>>,
     ) -> Option<LateSend> {
         let (Action::Send(send), Some(Ok(target))) = (action, target) else { return None };
-        let stream = self.streams.name(target.stream)?.as_str().to_owned();
-        let topics = &self.streams.get(target.stream)?.topics;
-        let topic = topics.name(target.topic)?.as_str().to_owned();
-        Some(LateSend { stream, topic, partition: target.partition, batch: send.batch.ok()? })
+        let (stream, topic, partition) = self.place(target)?;
+        Some(LateSend { stream, topic, partition, batch: send.batch.ok()? })
     }
 
-    pub(super) fn append_late(&mut self, late: LateSend, now: u64) -> bool {
+    /// Appends a send whose connection is gone; false when its topic is gone, too.
+    pub fn late_append(&mut self, late: LateSend, now: u64) -> bool {
         let target = self.target(&late.stream, &late.topic, late.partition);
         target.and_then(|target| self.append(target, late.batch, now)).is_some()
     }
@@ -298,62 +294,29 @@ impl Core {
         assigned.contains(&partition).then_some((ConsumerKey::group(id), partition))
     }
 
-    pub(super) fn store_offset(&mut self, call: &Call, body: &[u8]) -> Answer {
-        let Ok(request) = StoreConsumerOffsetRequest::decode_from(body) else {
-            return Answer::Denied(RESOURCE_NOT_FOUND);
-        };
-        let asked = request.partition_id;
-        let found = self.offset_target(
-            call,
-            &request.consumer,
-            &request.stream_id,
-            &request.topic_id,
-            asked,
-        );
-        let (target, key) = match found {
-            Ok(found) => found,
-            Err(status) => return Answer::Denied(status),
-        };
-        if !self.nodes.is_primary(self.node_of(call.connection)) {
-            return Answer::Denied(NOT_ACCEPTED);
+    /// An error is the status of a denial, here and in [`Core::delete_offset`].
+    pub(super) fn store_offset(&mut self, call: &Call, body: &[u8]) -> Result<Answer, u32> {
+        let StoreConsumerOffsetRequest {
+            consumer, stream_id, topic_id, partition_id, offset, ..
+        } = WireDecode::decode_from(body).map_err(|_| RESOURCE_NOT_FOUND)?;
+        let (partition, key) =
+            self.offset_target(call, &consumer, &stream_id, &topic_id, partition_id)?;
+        if offset > partition.log.current() || partition.log.messages() == 0 {
+            return Ok(refused(partition, INVALID_OFFSET));
         }
-        let Some(partition) = self.partition_mut(target) else {
-            return Answer::Denied(RESOURCE_NOT_FOUND);
-        };
-        let beyond = request.offset > partition.log.current() || partition.log.messages() == 0;
-        if beyond {
-            return refused(partition, INVALID_OFFSET);
-        }
-        partition.offsets.insert(key, request.offset);
-        done(partition)
+        partition.offsets.insert(key, offset);
+        Ok(done(partition))
     }
 
-    pub(super) fn delete_offset(&mut self, call: &Call, body: &[u8]) -> Answer {
-        let Ok(request) = DeleteConsumerOffsetRequest::decode_from(body) else {
-            return Answer::Denied(RESOURCE_NOT_FOUND);
-        };
-        let asked = request.partition_id;
-        let found = self.offset_target(
-            call,
-            &request.consumer,
-            &request.stream_id,
-            &request.topic_id,
-            asked,
-        );
-        let (target, key) = match found {
-            Ok(found) => found,
-            Err(status) => return Answer::Denied(status),
-        };
-        if !self.nodes.is_primary(self.node_of(call.connection)) {
-            return Answer::Denied(NOT_ACCEPTED);
-        }
-        let Some(partition) = self.partition_mut(target) else {
-            return Answer::Denied(RESOURCE_NOT_FOUND);
-        };
-        match partition.offsets.remove(&key) {
+    pub(super) fn delete_offset(&mut self, call: &Call, body: &[u8]) -> Result<Answer, u32> {
+        let DeleteConsumerOffsetRequest { consumer, stream_id, topic_id, partition_id, .. } =
+            WireDecode::decode_from(body).map_err(|_| RESOURCE_NOT_FOUND)?;
+        let (partition, key) =
+            self.offset_target(call, &consumer, &stream_id, &topic_id, partition_id)?;
+        Ok(match partition.offsets.remove(&key) {
             Some(_) => done(partition),
             None => refused(partition, OFFSET_NOT_FOUND),
-        }
+        })
     }
 
     pub(super) fn stored_offset(&self, body: &[u8]) -> Answer {
@@ -388,13 +351,13 @@ impl Core {
     /// Where an offset is written and under which key; group offsets need the member that owns
     /// the partition.
     fn offset_target(
-        &self,
+        &mut self,
         call: &Call,
         consumer: &WireConsumer,
         stream: &WireIdentifier,
         topic: &WireIdentifier,
         partition: Option<u32>,
-    ) -> Result<(Target, ConsumerKey), u32> {
+    ) -> Result<(&mut Partition, ConsumerKey), u32> {
         let partition = partition.ok_or(RESOURCE_NOT_FOUND)?;
         let (stream, topic) = self.find_topic(stream, topic).map_err(|_| RESOURCE_NOT_FOUND)?;
         let target = Target { stream, topic, partition };
@@ -403,7 +366,10 @@ impl Core {
             Flavour::Release => NOT_A_MEMBER,
         };
         let (key, _) = self.consumer(call, consumer, target, Some(partition)).ok_or(stranger)?;
-        Ok((target, key))
+        if !self.nodes.is_primary(self.node_of(call.connection)) {
+            return Err(NOT_ACCEPTED);
+        }
+        Ok((self.partition_mut(target).ok_or(RESOURCE_NOT_FOUND)?, key))
     }
 
     /// Ids behind two identifiers, or the code of what is missing.
@@ -514,10 +480,9 @@ fn edit_records(frame: &Frame, find: impl Fn(&[u8]) -> Option<usize>) -> Option<
     if head.len() != POLL_HEAD {
         return None;
     }
-    let mut records = BytesMut::new();
-    frame.pieces[2..].iter().for_each(|piece| records.extend_from_slice(piece));
+    let mut records = frame.pieces[2..].concat();
     let at = find(&records)?;
     records[at] ^= 0x40;
-    let pieces = vec![header.clone(), head.clone(), records.freeze()];
+    let pieces = vec![header.clone(), head.clone(), records.into()];
     Some(Frame { pieces, answers_send: frame.answers_send, acks: None })
 }

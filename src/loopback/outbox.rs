@@ -262,16 +262,7 @@ impl Link {
     fn write_slowly(&self, frame: &Frame, piece: usize, every: Duration) -> io::Result<()> {
         for bytes in frame.to_vec().chunks(piece) {
             (&self.socket).write_all(bytes)?;
-            let until = Instant::now() + every;
-            let mut outbox = lock(&self.outbox);
-            loop {
-                let left = until.saturating_duration_since(Instant::now());
-                if left.is_zero() || self.is_closed() {
-                    break;
-                }
-                let waited = self.work.wait_timeout(outbox, left);
-                outbox = waited.unwrap_or_else(PoisonError::into_inner).0;
-            }
+            drop(self.work.wait_timeout_while(lock(&self.outbox), every, |_| !self.is_closed()));
         }
         Ok(())
     }
