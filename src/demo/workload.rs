@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use fastrand::Rng;
 
+use crate::iggy_wire::build::encode_typed;
 use crate::loopback::Message;
 
 const SMALLEST: usize = 16;
@@ -91,8 +92,7 @@ impl Workload {
                 BOOL => value.push(u8::from(rng.bool())),
                 _ => self.extend(&mut value, length, rng),
             }
-            field(&mut headers, TEXT, [b"trace".as_slice(), b"tenant", b"attempt"][nth]);
-            field(&mut headers, kind, &value);
+            encode_typed(&mut headers, ["trace", "tenant", "attempt"][nth], kind, &value);
         }
         headers.into()
     }
@@ -103,13 +103,6 @@ impl Workload {
         let from = rng.usize(..=POOL - missing);
         bytes.extend_from_slice(&self.pool[from..from + missing]);
     }
-}
-
-/// Key or value of a user header: `kind:1 | length:4 | bytes`.
-fn field(headers: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
-    headers.push(kind);
-    headers.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-    headers.extend_from_slice(bytes);
 }
 
 #[cfg(test)]

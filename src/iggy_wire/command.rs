@@ -1,4 +1,4 @@
-//! Requests and replies as values. Streams and topics go by name on every request (M1): the
+//! Requests and replies as values. Streams and topics go by name on every request: the
 //! server reuses numeric ids at once after a delete.
 
 use std::sync::Arc;

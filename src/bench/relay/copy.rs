@@ -11,10 +11,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
-use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +31,7 @@ use crate::iggy_wire::session::{Outgoing, Session};
 use crate::iggy_wire::{PollFrom, Request};
 use crate::ingest::iggy::COUNT_MOST;
 use crate::shard::driver::intake::Intake;
+use crate::shard::driver::notify::Notify;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::traffic::write_frame;
 use crate::shard::pin;
@@ -114,35 +113,8 @@ struct Feed {
     ready: RefCell<VecDeque<(u32, Vec<u8>)>>,
     spare: RefCell<Vec<Vec<u8>>>,
     /// Wake the partition's reader and writer.
-    polls: Rc<Signal>,
-    sends: Rc<Signal>,
-}
-
-/// Wakes one task that waits for work.
-#[derive(Default)]
-struct Signal {
-    raised: Cell<bool>,
-    waker: Cell<Option<Waker>>,
-}
-
-impl Signal {
-    fn raise(&self) {
-        self.raised.set(true);
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-
-    async fn raised(&self) {
-        poll_fn(|context| {
-            if self.raised.replace(false) {
-                return Poll::Ready(());
-            }
-            self.waker.set(Some(context.waker().clone()));
-            Poll::Pending
-        })
-        .await;
-    }
+    polls: Rc<Notify>,
+    sends: Rc<Notify>,
 }
 
 /// A logged-in connection and its next request number.
@@ -156,7 +128,7 @@ struct Wire {
 fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::Result<()> {
     let runtimes = Runtimes::from_environment().map_err(io::Error::other)?;
     let (mut runtime, _) = runtimes.build()?;
-    let signals = |most: usize| -> Vec<Rc<Signal>> {
+    let signals = |most: usize| -> Vec<Rc<Notify>> {
         (0..most.min(mine.len())).map(|_| Rc::default()).collect()
     };
     let (polls, sends) = (signals(UPSTREAM_CONNECTIONS), signals(DOWNSTREAM_CONNECTIONS));
@@ -173,11 +145,11 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
         })
     };
     let feeds: Vec<Rc<Feed>> = mine.iter().enumerate().map(feed).collect();
-    let of = |signal: &Rc<Signal>, side: fn(&Feed) -> &Rc<Signal>| -> Vec<Rc<Feed>> {
+    let of = |signal: &Rc<Notify>, side: fn(&Feed) -> &Rc<Notify>| -> Vec<Rc<Feed>> {
         feeds.iter().filter(|feed| Rc::ptr_eq(side(feed), signal)).cloned().collect()
     };
     runtime.block_on(async {
-        let failure = Rc::new((Signal::default(), Cell::new(None)));
+        let failure = Rc::new((Notify::default(), Cell::new(None)));
         for signal in &polls {
             let reader = Reader::new(args, Wire::open(up)?, of(signal, |feed| &feed.polls))?;
             start(reader.run(signal.clone()), &failure);
@@ -186,7 +158,7 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
             let writer = Writer::new(args, Wire::open(down)?, of(signal, |feed| &feed.sends));
             start(writer.run(signal.clone()), &failure);
         }
-        failure.0.raised().await;
+        failure.0.notified().await;
         failure.1.take().map_or(Ok(()), Err)
     })
 }
@@ -194,12 +166,12 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
 /// Runs one half of a connection's work; it ends only by failing.
 fn start(
     work: impl Future<Output = io::Result<()>> + 'static,
-    failure: &Rc<(Signal, Cell<Option<io::Error>>)>,
+    failure: &Rc<(Notify, Cell<Option<io::Error>>)>,
 ) {
     let failure = failure.clone();
     monoio::spawn(async move {
         failure.1.set(work.await.err());
-        failure.0.raise();
+        failure.0.notify();
     });
 }
 
@@ -267,7 +239,7 @@ impl Reader {
         Ok(Reader { wire, feeds, polls: polls?, asked: VecDeque::new() })
     }
 
-    async fn run(mut self, signal: Rc<Signal>) -> io::Result<()> {
+    async fn run(mut self, signal: Rc<Notify>) -> io::Result<()> {
         loop {
             for (feed, poll) in self.feeds.iter().zip(&self.polls) {
                 if !feed.is_asked.get() && feed.held.get() < AHEAD {
@@ -281,7 +253,7 @@ impl Reader {
             }
             match self.asked.pop_front() {
                 Some(feed) => self.take_reply(&feed).await?,
-                None => signal.raised().await,
+                None => signal.notified().await,
             }
         }
     }
@@ -301,7 +273,7 @@ impl Reader {
         feed.next.set(feed.next.get() + u64::from(count));
         feed.held.set(feed.held.get() + 1);
         feed.ready.borrow_mut().push_back((count, body));
-        feed.sends.raise();
+        feed.sends.notify();
         Ok(())
     }
 }
@@ -336,7 +308,7 @@ impl Writer {
         }
     }
 
-    async fn run(mut self, signal: Rc<Signal>) -> io::Result<()> {
+    async fn run(mut self, signal: Rc<Notify>) -> io::Result<()> {
         loop {
             let mut is_idle = true;
             for feed in self.feeds.clone() {
@@ -351,10 +323,10 @@ impl Writer {
                 }
                 feed.held.set(feed.held.get() - 1);
                 feed.spare.borrow_mut().push(buffer);
-                feed.polls.raise();
+                feed.polls.notify();
             }
             if is_idle {
-                signal.raised().await;
+                signal.notified().await;
             }
         }
     }

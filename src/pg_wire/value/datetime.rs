@@ -4,7 +4,7 @@
 //! if it has a zone; the fraction keeps the digits the server has. Infinity, years beyond 9999
 //! and BC have no such form and keep the server's text.
 
-use super::number::{padded, signed, two};
+use super::number::{digits, padded, signed, two};
 use super::{Malformed, json_string};
 use crate::time::{civil_from_days, days_from_civil};
 
@@ -222,10 +222,4 @@ fn offset(zone: &[u8]) -> Option<i64> {
 /// Number of a few digits.
 fn value(digits: &[u8]) -> i64 {
     digits.iter().fold(0, |value, digit| value * 10 + i64::from(digit.wrapping_sub(b'0')))
-}
-
-/// Digits at the start, and the rest.
-fn digits(text: &[u8]) -> (&[u8], &[u8]) {
-    let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
-    text.split_at_checked(end).unwrap_or((text, b""))
 }

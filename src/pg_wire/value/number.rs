@@ -90,7 +90,7 @@ fn is_number(text: &[u8]) -> bool {
 }
 
 /// Digits at the start, and the rest.
-fn digits(text: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn digits(text: &[u8]) -> (&[u8], &[u8]) {
     let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
     text.split_at_checked(end).unwrap_or((text, b""))
 }

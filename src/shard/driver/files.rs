@@ -1,5 +1,5 @@
 //! State files on a real disk: performs the operations of a save, reads all files at start, and
-//! holds the directory's lock ([`lock`](mod@lock); S1, S3, S4).
+//! holds the directory's lock ([`lock`](mod@lock)).
 //!
 //! Decides nothing: [`Save`] has the order, `on_result` gets every error as it came. On io_uring
 //! each operation is awaited. On monoio's epoll driver the same calls are plain blocking

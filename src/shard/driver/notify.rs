@@ -1,8 +1,7 @@
 //! Wakes one waiting task of the same thread; a notification before the wait is kept.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -22,16 +21,20 @@ impl Notify {
         }
     }
 
-    /// Waits for the flag, at most `timeout`, and clears it.
-    pub async fn wait(&self, timeout: Duration) {
-        let mut sleep = pin!(monoio::time::sleep(timeout));
+    /// Waits for the flag and clears it.
+    pub async fn notified(&self) {
         poll_fn(|cx| {
             if self.set.take() {
                 return Poll::Ready(());
             }
             self.waiter.set(Some(cx.waker().clone()));
-            sleep.as_mut().poll(cx)
+            Poll::Pending
         })
         .await;
+    }
+
+    /// Like [`Notify::notified`], for at most `timeout`.
+    pub async fn wait(&self, timeout: Duration) {
+        let _ = monoio::time::timeout(timeout, self.notified()).await;
     }
 }

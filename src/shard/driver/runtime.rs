@@ -1,7 +1,7 @@
 //! Which kernel interface a thread's runtime uses: io_uring, or epoll where it is not to be had.
 //!
 //! A container's seccomp profile, `kernel.io_uring_disabled`, a locked-memory limit or an old
-//! kernel must not keep the daemon from running (O4): the cause is told in one line, for the
+//! kernel must not keep the daemon from running: the cause is told in one line, for the
 //! whole process, and everything goes on over epoll. Nothing here panics.
 //!
 //! `TIDEGATE_IO_DRIVER=epoll` forces the fallback; a value that names no driver is refused.

@@ -1,4 +1,4 @@
-//! Spill files: what a capture keeps of transactions that are not committed yet (P8).
+//! Spill files: what a capture keeps of transactions that are not committed yet.
 //!
 //! ```text
 //! <state_dir>/<feed>.<xid>.spill   0600, never read after a restart
@@ -14,7 +14,6 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::Duration;
 
 use monoio::fs::{File, OpenOptions};
 
@@ -24,9 +23,6 @@ use crate::batch::FeedId;
 use crate::ingest::postgres_cdc::Spill;
 use crate::shard::event::Event;
 use crate::statefile::store::MODE;
-
-/// The task sleeps at most so long between two looks.
-const FAR: Duration = Duration::from_secs(3600);
 
 /// The queue in front of the task.
 #[derive(Clone)]
@@ -72,7 +68,7 @@ async fn run(inner: Rc<Inner>) {
     loop {
         let next = inner.queue.borrow_mut().pop_front();
         let Some((feed, op)) = next else {
-            inner.changed.wait(FAR).await;
+            inner.changed.notified().await;
             continue;
         };
         let path = |xid: u32| inner.dir.join(format!("{}.{xid}.spill", feed.0));
@@ -115,6 +111,8 @@ async fn close(file: File, result: io::Result<()>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::shard::driver::runtime::{IoDriver, Runtimes};
 

@@ -1,4 +1,4 @@
-//! The lock of a state directory: one daemon at a time (S4).
+//! The lock of a state directory: one daemon at a time.
 //!
 //! The kernel lets go of it with the last descriptor of the dead process, and descriptors used by
 //! io_uring outlive their process for some milliseconds. So a lock whose holder is gone, or is
@@ -36,7 +36,7 @@ pub struct DirLock {
 /// Why the directory is not ours.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another daemon runs on it (S4).
+    /// Another daemon runs on it.
     #[error(
         "state_dir {dir} is in use by process {holder}: one daemon per state_dir; stop that one or \
          configure another directory"
