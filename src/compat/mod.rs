@@ -5,3 +5,4 @@
 
 #[rustfmt::skip]
 pub mod paths;
+mod routed;

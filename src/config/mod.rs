@@ -28,6 +28,7 @@ pub mod plan;
 pub mod postgres;
 mod reader;
 mod route_assertions;
+mod routed;
 pub mod routing_plan;
 mod secret;
 mod sources;
@@ -45,6 +46,7 @@ pub use error::{ConfigError, ConfigErrors, Position};
 pub use load::{SystemSecrets, load, load_without_credentials};
 pub use plan::*;
 pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode};
+pub(crate) use routed::DeliveryPlan;
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
 #[allow(unused_imports)]

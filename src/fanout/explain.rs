@@ -9,7 +9,9 @@ use super::destinations::Destinations;
 use super::partition::PartitionRequest;
 use super::route::{Columns, KeyChoice, Routed, Router, choose};
 use crate::batch::TopicName;
-use crate::config::{CapturePlan, Expectation, OnMissingDestination, PartitionBy, TableName};
+use crate::config::{
+    CapturePlan, DeliveryPlan, Expectation, OnMissingDestination, PartitionBy, TableName,
+};
 
 /// What becomes of a row, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +68,7 @@ pub fn explain(
     let row = Row { texts };
     let routing = &plan.routing;
     let mut known = Destinations::new(routing.admission.max_destinations, routing.breaker);
-    let mut router = Router::new(plan.clone(), &mut known);
+    let mut router = Router::with_plan(DeliveryPlan::of(plan), &mut known);
     let bound = router
         .bind(&mut known, &table.schema, &table.name, &columns)
         .map_err(|error| error.to_string())?;

@@ -13,7 +13,7 @@ use super::destinations::{DestId, Destinations, Standing};
 use super::partition::{self, PartitionRequest};
 use crate::batch::TopicName;
 use crate::config::{
-    AdmissionPlan, CapturePlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan,
+    AdmissionPlan, DeliveryPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan,
 };
 
 /// A row's columns as text, by position.
@@ -145,7 +145,7 @@ pub struct RouteCounters {
 /// Routes the rows of one source.
 #[derive(Debug)]
 pub struct Router {
-    plan: Arc<CapturePlan>,
+    plan: Arc<DeliveryPlan>,
     /// Routing columns that a table had, by schema and name.
     seen: BTreeMap<(String, String), BTreeSet<String>>,
     dead_letter: Option<DestId>,
@@ -157,7 +157,7 @@ pub struct Router {
 impl Router {
     /// Reserves the places of the destinations that the plan names, so that rows cannot take
     /// them: the default must be there when it is needed.
-    pub fn new(plan: Arc<CapturePlan>, table: &mut Destinations) -> Router {
+    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>, table: &mut Destinations) -> Router {
         for name in plan.routing.literals() {
             table.admit(&name.stream, &name.topic);
         }

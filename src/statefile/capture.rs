@@ -135,13 +135,7 @@ impl CaptureState {
     /// Remembers when a destination was created; the oldest other one makes room. Gives the time
     /// that was known before.
     pub fn meet(&mut self, topic: &TopicName, created_at: u64) -> Option<u64> {
-        if self.destinations.len() >= MAX_DESTINATIONS && !self.destinations.contains_key(topic) {
-            let oldest = self.destinations.iter().min_by_key(|(_, created_at)| **created_at);
-            if let Some(oldest) = oldest.map(|(topic, _)| topic.clone()) {
-                self.destinations.remove(&oldest);
-            }
-        }
-        self.destinations.insert(topic.clone(), created_at)
+        super::routed::record_destination(&mut self.destinations, topic, created_at)
     }
 
     /// Remembers a gap and counts it; the oldest record makes room. An empty one holds its first

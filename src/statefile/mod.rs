@@ -10,6 +10,7 @@ pub mod format;
 pub mod inspect;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod model_disk;
+pub(crate) mod routed;
 #[cfg(test)]
 mod samples;
 pub mod store;

@@ -31,7 +31,7 @@ use super::partition::PartitionRequest;
 use super::queues::{Outside, PartitionQueues, QueueId, QueueOptions};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use crate::batch::TopicName;
-use crate::config::{CapturePlan, KeyEncoding};
+use crate::config::{DeliveryPlan, KeyEncoding};
 use crate::iggy_wire::assemble::{Body, LeftOut, copy_of};
 use crate::iggy_wire::{BatchBuilder, Reply, Request, SendTo};
 use crate::time::Millis;
@@ -80,7 +80,7 @@ struct Wanted {
 /// The way out of one feed.
 #[derive(Debug)]
 pub struct Producer {
-    plan: Arc<CapturePlan>,
+    plan: Arc<DeliveryPlan>,
     table: Destinations,
     router: Router,
     groups: Groups,
@@ -100,7 +100,7 @@ pub struct Producer {
 
 impl Producer {
     /// Nothing is known yet.
-    pub fn new(plan: Arc<CapturePlan>) -> Producer {
+    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>) -> Producer {
         let routing = &plan.routing;
         let admission = &routing.admission;
         let whole = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -116,7 +116,7 @@ impl Producer {
             by_id: routing.partition_key_encoding == KeyEncoding::PartitionId,
         };
         Producer {
-            router: Router::new(plan.clone(), &mut table),
+            router: Router::with_plan(plan.clone(), &mut table),
             table,
             groups: Groups::new(most_bytes, concurrent == 1),
             lanes: PartitionQueues::new(settings),
@@ -552,7 +552,7 @@ impl Producer {
 const MOST_TOLD: usize = 4096;
 
 fn recipe<'a>(
-    plan: &'a CapturePlan,
+    plan: &'a DeliveryPlan,
     topic: &'a TopicName,
     catalogue: Option<&'a BTreeSet<String>>,
 ) -> Recipe<'a> {

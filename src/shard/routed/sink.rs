@@ -77,7 +77,7 @@ impl Sink {
             include_metadata: plan.include_metadata,
             numeric_as_string: plan.numeric_as_string,
         };
-        let mut outlet = Producer::new(plan.clone());
+        let mut outlet = Producer::with_plan(crate::config::DeliveryPlan::of(plan));
         outlet.remember(
             routed
                 .iter()

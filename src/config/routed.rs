@@ -1,0 +1,56 @@
+//! The plan of a routed source: the part that every kind shares, and the part that its kind reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::capture_plan::{CapturePlan, RequireDurable};
+use super::plan::{ClusterPlan, OnCorruptState};
+use super::routing_plan::RoutingPlan;
+use crate::batch::SourceKey;
+
+/// How the messages of a routed source reach Iggy, whatever kind of source produces them.
+#[derive(Clone, Debug)]
+pub(crate) struct DeliveryPlan {
+    /// The key in `[sources.<key>]`.
+    pub key: SourceKey,
+    /// The destination cluster.
+    pub to: Arc<ClusterPlan>,
+    pub routing: RoutingPlan,
+    /// Create streams and topics that are missing.
+    pub auto_create: bool,
+    pub require_durable: RequireDurable,
+    pub max_batch_bytes: u32,
+    /// Batches that may have a send outstanding.
+    pub max_in_flight_batches: u32,
+    /// The first wait after a failure; it doubles up to `max_retry_interval`.
+    pub retry_interval: Duration,
+    pub max_retry_interval: Duration,
+    /// Consecutive failures after which the source is `Degraded`.
+    pub commit_failure_threshold: u32,
+    /// Pending work that has not moved for this long is `Degraded`.
+    pub degraded_after: Duration,
+    /// How long a stop waits for sends in flight.
+    pub commit_stop_grace: Duration,
+    pub on_corrupt_state: OnCorruptState,
+}
+
+impl DeliveryPlan {
+    /// The delivery settings of a Postgres capture.
+    pub fn of(capture: &CapturePlan) -> Arc<DeliveryPlan> {
+        Arc::new(DeliveryPlan {
+            key: capture.key.clone(),
+            to: capture.to.clone(),
+            routing: capture.routing.clone(),
+            auto_create: capture.auto_create,
+            require_durable: capture.require_durable,
+            max_batch_bytes: capture.max_batch_bytes,
+            max_in_flight_batches: capture.max_in_flight_batches,
+            retry_interval: capture.retry_interval,
+            max_retry_interval: capture.max_retry_interval,
+            commit_failure_threshold: capture.commit_failure_threshold,
+            degraded_after: capture.degraded_after,
+            commit_stop_grace: capture.commit_stop_grace,
+            on_corrupt_state: capture.on_corrupt_state,
+        })
+    }
+}

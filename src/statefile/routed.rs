@@ -1,0 +1,112 @@
+//! The saved entry of a routed source: the feed's own counters, and the source's checkpoint.
+
+use std::collections::BTreeMap;
+
+use super::{CaptureCounters, CaptureState, MAX_DESTINATIONS};
+use crate::batch::TopicName;
+
+/// The entry of one routed source.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RoutedState {
+    pub delivery: DeliveryState,
+    pub checkpoint: Checkpoint,
+}
+
+/// What the routed feed saves for every kind of source.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct DeliveryState {
+    /// Grows when the position may move back.
+    pub epoch: u64,
+    /// Grows with every change of the entry within an epoch.
+    pub sequence: u64,
+    /// True only in the last save of an orderly stop with nothing in flight.
+    pub clean_stop: bool,
+    pub counters: DeliveryCounters,
+    /// When a batch was last abandoned, in microseconds since the Unix epoch; 0 for never.
+    pub last_abandon_at: u64,
+    /// The creation time of each destination topic, to notice one that was created again.
+    pub destinations: BTreeMap<TopicName, u64>,
+}
+
+/// Counters of a routed source since its first start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DeliveryCounters {
+    /// Messages that their destinations acked.
+    pub messages: u64,
+    /// Payload and header bytes of those messages.
+    pub bytes: u64,
+    /// Failed operations of any kind.
+    pub errors: u64,
+    /// Epochs that ended.
+    pub resets: u64,
+}
+
+/// The state that a source restarts from. Only the source interprets it.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Checkpoint {
+    /// A replication slot, which format 5 stores field by field. Its [`DeliveryState`] fields are
+    /// overwritten when it is saved.
+    Slot(Box<CaptureState>),
+    /// Any other kind of source.
+    Opaque(OpaqueCheckpoint),
+}
+
+/// A checkpoint in the source's own encoding.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct OpaqueCheckpoint {
+    /// The `kind` of the source that wrote it.
+    pub kind: String,
+    /// The layout of `bytes`, numbered by that kind.
+    pub version: u16,
+    /// The value, encoded with postcard.
+    pub bytes: Vec<u8>,
+    /// The position for people, as `tidegate state show` prints it.
+    pub display: String,
+}
+
+impl From<CaptureState> for RoutedState {
+    fn from(mut slot: CaptureState) -> RoutedState {
+        let CaptureCounters { messages, bytes, errors, resets, .. } = slot.counters;
+        let delivery = DeliveryState {
+            epoch: slot.epoch,
+            sequence: slot.sequence,
+            clean_stop: slot.clean_stop,
+            counters: DeliveryCounters { messages, bytes, errors, resets },
+            last_abandon_at: slot.last_abandon_at,
+            destinations: std::mem::take(&mut slot.destinations),
+        };
+        RoutedState { delivery, checkpoint: Checkpoint::Slot(Box::new(slot)) }
+    }
+}
+
+impl DeliveryState {
+    /// The format 5 entry of a slot with these delivery fields.
+    pub fn with_slot(self, slot: CaptureState) -> CaptureState {
+        let DeliveryCounters { messages, bytes, errors, resets } = self.counters;
+        CaptureState {
+            epoch: self.epoch,
+            sequence: self.sequence,
+            clean_stop: self.clean_stop,
+            counters: CaptureCounters { messages, bytes, errors, resets, ..slot.counters },
+            last_abandon_at: self.last_abandon_at,
+            destinations: self.destinations,
+            ..slot
+        }
+    }
+}
+
+/// Records when a destination was created and returns the time known before. At
+/// [`MAX_DESTINATIONS`] the oldest topic is forgotten.
+pub(crate) fn record_destination(
+    known: &mut BTreeMap<TopicName, u64>,
+    topic: &TopicName,
+    created_at: u64,
+) -> Option<u64> {
+    if known.len() >= MAX_DESTINATIONS && !known.contains_key(topic) {
+        let oldest = known.iter().min_by_key(|(_, created_at)| **created_at);
+        if let Some(oldest) = oldest.map(|(topic, _)| topic.clone()) {
+            known.remove(&oldest);
+        }
+    }
+    known.insert(topic.clone(), created_at)
+}
