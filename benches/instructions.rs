@@ -3,6 +3,7 @@
 //!
 //! Only what happens inside a function whose name begins with `measured` is counted.
 
+mod capture;
 mod samples;
 
 use std::hint::black_box;
@@ -22,13 +23,23 @@ use tidegate::time::Millis;
 const TIMES: u32 = 4;
 
 fn main() {
-    let names = ["relay_unverified", "relay_verified", "relay_small", "relay_merged", "commit"];
+    let names = [
+        "relay_unverified",
+        "relay_verified",
+        "relay_small",
+        "relay_merged",
+        "commit",
+        "capture_bulk",
+        "capture_single",
+    ];
     match std::env::args().nth(1).as_deref() {
         Some("relay_unverified") => relay(SHAPES[0], Verify::FramingOnly),
         Some("relay_verified") => relay(SHAPES[0], Verify::Full),
         Some("relay_small") => relay(SHAPES[1], Verify::Full),
         Some("relay_merged") => relay(SHAPES[2], Verify::Full),
         Some("commit") => commit(),
+        Some("capture_bulk") => capture::drain(50, 1_000),
+        Some("capture_single") => capture::drain(30_000, 1),
         // Cargo runs benchmarks with arguments of its own.
         _ => println!("{}", names.join("\n")),
     }

@@ -3,6 +3,7 @@
 
 pub mod admin;
 pub mod capture;
+mod catalog;
 pub mod config;
 pub mod iggy;
 pub mod pipeline;
