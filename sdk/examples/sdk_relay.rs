@@ -7,7 +7,8 @@
 //! * explicit offsets, no sleep but while there is nothing to copy
 //!
 //! An example and not part of `tidegate`, so that the daemon neither links the SDK nor depends on
-//! it. Build it like the program it is compared with: `cargo build --release --example sdk_relay`.
+//! it. Build it like the program it is compared with:
+//! `cargo build --release -p tidegate-sdk --example sdk_relay`.
 #![allow(clippy::disallowed_methods, reason = "a program of its own, with files and clocks")]
 
 use std::error::Error;

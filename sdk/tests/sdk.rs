@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests own their files, sockets and clock")]
 
-#[path = "support/mod.rs"]
+#[path = "../../tests/support/mod.rs"]
 mod support;
 
 use std::collections::BTreeMap;
@@ -400,7 +400,7 @@ async fn a_key_falls_on_the_partition_that_the_server_chooses_r2() {
         let topic = support::unique_topic("keys");
         pair.down.create_topic(&topic, count);
         for n in 0..50u32 {
-            let (text, number) = ("ü".repeat(n as usize) + "k", n * 87_654_321);
+            let (text, number) = ("ü".repeat(n as usize) + "k", n.wrapping_mul(87_654_321));
             for (encoding, text, key) in [
                 (KeyEncoding::Bytes, &text, Partitioning::messages_key_str(&text).expect("a key")),
                 (KeyEncoding::KeyU32, &number.to_string(), Partitioning::messages_key_u32(number)),

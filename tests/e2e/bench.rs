@@ -366,8 +366,9 @@ fn the_official_client_is_a_peer_where_its_program_is() {
     let own = Path::new(env!("CARGO_BIN_EXE_tidegate"));
     let program = own.with_file_name("examples").join("sdk_relay");
     if !program.is_file() {
-        // `cargo test` builds it, `cargo test --test bench` alone does not.
-        let why = format!("no {}: cargo build --example sdk_relay", program.display());
+        // `scripts/test` builds it, `cargo test` does not.
+        let why =
+            format!("no {}: cargo build -p tidegate-sdk --example sdk_relay", program.display());
         return crate::support::skipped("the_official_client_is_a_peer_where_its_program_is", &why);
     }
     let dir = scratch();

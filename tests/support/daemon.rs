@@ -16,6 +16,13 @@ use tidegate::cli::demo::process::{Ended, Process, Signal};
 use super::cluster::Pair;
 use super::{Port, eventually, soak};
 
+/// The binary. The package in `sdk/` links its own under another name.
+const PROGRAM: &str =
+    match (option_env!("CARGO_BIN_EXE_tidegate"), option_env!("CARGO_BIN_EXE_tidegate-under-test"))
+    {
+        (Some(path), _) | (_, Some(path)) => path,
+        (None, None) => panic!("cargo names no binary"),
+    };
 /// Log lines shown when a test fails.
 const LINES_SHOWN: usize = 60;
 /// Above the daemon's own bound on an orderly stop.
@@ -81,7 +88,7 @@ impl Home {
 
     /// Runs another subcommand to its end: exit code, standard output, standard error.
     pub fn run(&self, arguments: &[&str]) -> (i32, String, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        let mut command = Command::new(PROGRAM);
         let output = command.args(arguments).output().expect("the binary");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let code = output.status.code().unwrap_or(-1);
@@ -238,7 +245,7 @@ impl Daemon {
 
     /// The same with more arguments.
     pub fn start_as(home: &Home, more: &[&str], environment: &[(&str, &str)]) -> Daemon {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        let mut command = Command::new(PROGRAM);
         command.envs(environment.iter().copied());
         Daemon::start_command(command, home, more)
     }
@@ -248,7 +255,7 @@ impl Daemon {
         std::fs::write(home.config_file(), config.text(home)).expect("a configuration file");
         let mut command = Command::new("sh");
         let script = format!("{script} && exec \"$@\"");
-        command.args(["-c", &script, "sh", env!("CARGO_BIN_EXE_tidegate")]);
+        command.args(["-c", &script, "sh", PROGRAM]);
         Daemon::start_command(command, home, &[])
     }
 
