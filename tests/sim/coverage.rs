@@ -9,7 +9,7 @@ use crate::status::{Condition, Status, reason};
 
 use crate::sim::faults::Fault;
 
-/// Hits that a possible pair needs over the seeds of CI.
+/// Hits that a possible pair needs over the seeds of `scripts/soak coverage`.
 pub const LEAST: u64 = 20;
 
 /// How a feed is when something befalls it.

@@ -11,9 +11,11 @@ use std::time::Instant;
 use crate::sim::coverage::{Coverage, LEAST};
 use crate::sim::run::{self, Figures};
 
-/// Seeds where nobody says how many, from 0 on: the same everywhere, so that what they cover is,
-/// too.
-const SEEDS: u64 = 30_000;
+/// The number of seeds, from 0 on, unless the environment gives one.
+const SEEDS: u64 = 2_000;
+/// A run of this many seeds from 0 on must try every fault in every state.
+/// `scripts/soak coverage` runs them.
+const COVERAGE_SEEDS: u64 = 30_000;
 
 /// A number from the environment.
 pub fn variable(name: &str) -> Option<u64> {
@@ -124,7 +126,7 @@ pub fn run_all() {
         failed.iter().take(SHOWN).cloned().collect::<Vec<_>>().join("\n")
     );
     assert!(median(&mut steps) >= 2000 && median(&mut faults) >= 3, "too little happens");
-    if first == 0 && count >= SEEDS {
+    if first == 0 && count >= COVERAGE_SEEDS {
         assert!(listing.min(large) >= LEAST, "too few seeds list topics or run short of room");
         let findings = coverage.findings();
         assert!(findings.is_empty(), "{}", findings.join("\n"));
