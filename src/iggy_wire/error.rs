@@ -35,6 +35,11 @@ pub struct ServerError {
 }
 
 impl ServerError {
+    pub(crate) const UNAUTHENTICATED: u32 = 40;
+    pub(crate) const UNAUTHORIZED: u32 = 41;
+    pub(crate) const UNKNOWN_OUTCOME: u32 = 57;
+    pub(crate) const NOT_ACCEPTED: u32 = 58;
+
     /// The code in words, for logs and status.
     pub fn name(self) -> &'static str {
         match self.code {
@@ -75,12 +80,12 @@ impl ServerError {
 
     /// Done or not, nobody can say (57): look before doing it again.
     pub fn is_unknown_outcome(self) -> bool {
-        self.code == 57
+        self.code == Self::UNKNOWN_OUTCOME
     }
 
     /// Certainly not done, and worth trying again soon, here or at another node (58).
     pub fn is_not_accepted(self) -> bool {
-        self.code == 58
+        self.code == Self::NOT_ACCEPTED
     }
 
     /// Done earlier, its reply is gone (59): read the state.
@@ -100,12 +105,12 @@ impl ServerError {
 
     /// The session is gone (30, 40): log in again.
     pub fn is_unauthenticated(self) -> bool {
-        matches!(self.code, 30 | 40)
+        matches!(self.code, 30 | Self::UNAUTHENTICATED)
     }
 
     /// The user may not do this (41).
     pub fn is_unauthorized(self) -> bool {
-        self.code == 41
+        self.code == Self::UNAUTHORIZED
     }
 
     /// The server does not know or does not take this topic option (4041, 4042).

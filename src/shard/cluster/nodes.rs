@@ -185,6 +185,16 @@ impl Nodes {
     }
 }
 
+/// The index of the first item after `last` that `accept` takes, wrapping around once.
+pub(crate) fn next_after<T>(
+    all: &[T],
+    last: Option<usize>,
+    accept: impl Fn(&T) -> bool,
+) -> Option<usize> {
+    let from = last.map_or(0, |last| last + 1);
+    (from..from + all.len()).map(|index| index % all.len()).find(|index| accept(&all[*index]))
+}
+
 /// The address, unless it is known.
 fn once(known: &[Arc<str>], address: Arc<str>) -> Option<Arc<str>> {
     (!known.iter().any(|known| same_address(known, &address))).then_some(address)

@@ -44,20 +44,20 @@ impl NodeQuarantine {
     }
 
     /// Whether the address is left alone.
-    pub(crate) fn shuns(&self, address: &str, now: Millis) -> bool {
+    pub(crate) fn contains(&self, address: &str, now: Millis) -> bool {
         let is_it = |known: &Stranger| *known.node.address == *address && known.until > now;
         self.known.iter().any(is_it)
     }
 
     /// The address shows another topic, or none.
-    pub(crate) fn met(&mut self, address: &Arc<str>, why: String, now: Millis) {
+    pub(crate) fn insert(&mut self, address: &Arc<str>, why: String, now: Millis) {
         self.known.retain(|known| known.node.address != *address);
         let node = ForeignNode { address: address.clone(), why };
         self.known.push(Stranger { node, until: now + LEFT_ALONE });
     }
 
     /// The address shows the right topic.
-    pub(crate) fn admit(&mut self, address: &str) {
+    pub(crate) fn remove(&mut self, address: &str) {
         self.known.retain(|known| *known.node.address != *address);
     }
 
@@ -91,7 +91,7 @@ impl Feed {
             None => Some("was reached before any configured address showed the topic".into()),
         };
         let Some(why) = why else {
-            self.strangers.admit(&node);
+            self.strangers.remove(&node);
             return true;
         };
         self.is_stranger(ctx, &node, why);
@@ -103,7 +103,7 @@ impl Feed {
     /// An address led to another cluster.
     pub(crate) fn is_stranger(&mut self, ctx: &mut Ctx<'_>, address: &Arc<str>, why: String) {
         self.error(format!("{address} {why}"));
-        self.strangers.met(address, why, ctx.now.mono);
+        self.strangers.insert(address, why, ctx.now.mono);
     }
 
     /// Back to the configured addresses, if that is owed: what was found at one of the cluster's
@@ -123,12 +123,12 @@ mod tests {
     #[test]
     fn only_addresses_that_are_named_are_strangers_m14() {
         let mut strangers = NodeQuarantine::default();
-        strangers.met(&"10.0.0.9:1".into(), "shows another topic".into(), Millis(0));
-        strangers.met(&"10.0.0.1:1".into(), "shows another topic".into(), Millis(0));
+        strangers.insert(&"10.0.0.9:1".into(), "shows another topic".into(), Millis(0));
+        strangers.insert(&"10.0.0.1:1".into(), "shows another topic".into(), Millis(0));
         let place = Place { peer: "10.0.0.1:1".into(), address: "10.0.0.1:1".into() };
         strangers.keep_named(&Nodes::new(&["10.0.0.1:1".into()], &[], &place));
         let shown: Vec<_> = strangers.shown().into_iter().map(|node| node.address).collect();
         assert_eq!(shown, ["10.0.0.1:1".into()]);
-        assert!(!strangers.shuns("10.0.0.9:1", Millis(1)));
+        assert!(!strangers.contains("10.0.0.9:1", Millis(1)));
     }
 }

@@ -14,7 +14,7 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
-use crate::shard::cluster::nodes::address_of;
+use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
 
 /// Largest reply to `ask`: a topic with a thousand partitions and every option is a tenth of it.
@@ -230,9 +230,7 @@ fn elsewhere(
         return Some(leader);
     }
     let here = configured.iter().position(|address| place.is(address));
-    let from = here.map_or(0, |here| here + 1);
-    let mut others = (from..from + configured.len()).map(|index| index % configured.len());
-    let next = others.find(|index| !place.is(&configured[*index]))?;
+    let next = next_after(configured, here, |address| !place.is(address))?;
     Some(configured[next].as_str().into())
 }
 

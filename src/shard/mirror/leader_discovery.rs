@@ -31,7 +31,7 @@ use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
 
 /// How long a node may refuse sends before the next one is tried.
-pub const WALK_AFTER: Duration = Duration::from_secs(2);
+const WALK_AFTER: Duration = Duration::from_secs(2);
 /// Nodes named in a detail.
 const NAMED: usize = 3;
 
@@ -283,7 +283,7 @@ impl Feed {
             match stranger {
                 _ if ballot.absent.is_some() => {}
                 Some(why) => self.is_stranger(ctx, &address, why),
-                None => self.strangers.admit(&address),
+                None => self.strangers.remove(&address),
             }
         }
         self.count_votes(ctx);
@@ -450,7 +450,7 @@ impl Feed {
     }
 
     fn can_reach(&self, ctx: &Ctx<'_>, address: &Arc<str>) -> bool {
-        !self.strangers.shuns(address, ctx.now.mono)
+        !self.strangers.contains(address, ctx.now.mono)
             && ctx.conns.unreachable(self.wish(address), ctx.now.mono).is_none()
     }
 

@@ -16,18 +16,17 @@ use super::feed::{Feed, Restart, Stage};
 use super::reservations::LargeSlot;
 use crate::batch::{Fingerprint, TopicName};
 use crate::config::{OnDestinationLost, OnHistoryChanged, TopicPlan};
-use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo, Verify, record};
 use crate::ingest::history::end_of_empty_reply;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, Failure, ToControl};
 use crate::shard::pipeline::conns::Purpose;
+pub(super) use crate::shard::pipeline::conns::{TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
-/// Reply bound of identity requests: 1,000 partition rows and options fit many times.
-pub const TOPIC_REPLY: u64 = 256 * 1024;
 /// Pause between two looks at an end that should not be where it is.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
@@ -420,9 +419,4 @@ impl Feed {
             self.stage = Stage::Streaming;
         }
     }
-}
-
-/// The request for a topic's identity and partitions.
-pub(crate) fn look_up(topic: &TopicName) -> Request {
-    Request::Topic { stream: topic.stream.clone(), topic: topic.topic.clone() }
 }

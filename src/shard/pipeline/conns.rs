@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
@@ -25,6 +25,14 @@ pub const UPSTREAM_CONNECTIONS: usize = 4;
 /// Send connections of one source to one node on one shard, at most: a lost one makes all its
 /// feeds look at the destination again.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
+
+/// Reply limit of a topic lookup. It fits 1,000 partition rows and all options many times.
+pub(crate) const TOPIC_REPLY: u64 = 256 * 1024;
+
+/// The request for a topic's identity and partitions.
+pub(crate) fn look_up(topic: &TopicName) -> Request {
+    Request::Topic { stream: topic.stream.clone(), topic: topic.topic.clone() }
+}
 
 /// Which end of a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

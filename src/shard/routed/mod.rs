@@ -7,12 +7,11 @@
 //!     └────────────────── Held ◀─────────────────────┘ the session ended
 //! ```
 //! [`session`] talks to Postgres, [`intake`] reads chunks, [`sink`] turns rows into batches,
-//! [`outflow`] sends them, [`guide`] finds the node that takes them, [`progress`] moves the
+//! [`outflow`] sends them, [`LeaderCache`] finds the node that takes them, [`progress`] moves the
 //! position. What was read outlives a lost session: the next one goes on behind it.
 
 mod branch;
 mod give_up;
-mod guide;
 mod halt;
 mod intake;
 mod items;
@@ -26,14 +25,14 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use self::guide::Guides;
 use self::intake::Intake;
 pub use self::press::RoutingBenchmark;
 use self::progress::Progress;
 use self::session::Sessions;
 use self::sink::Sink;
+use super::cluster::leader_cache::LeaderCache;
+use super::cluster::rotation::Dialer;
 use super::pipeline::budget::Reservation;
-use super::pipeline::conns::{ConnOptions, Side};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::ingest::postgres_cdc::setup::Setup;
@@ -83,7 +82,7 @@ pub(crate) struct Capture {
     intake: Intake,
     sink: Sink,
     conns: Vec<ConnId>,
-    guides: Guides,
+    leaders: LeaderCache,
     progress: Progress,
     holding: Reservation,
     condition: Condition,
@@ -102,14 +101,9 @@ impl Capture {
         let started = spec.saved.is_some();
         let entry = spec.saved.clone().unwrap_or_else(|| fresh_entry(&spec));
         let backoff = || Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        let conns: Vec<ConnId> = (0..outflow::CONNECTIONS)
-            .map(|_| {
-                let (source, cluster) = (&plan.key, &plan.to);
-                let (feed, side) = (spec.id, Side::Downstream);
-                let wish = ConnOptions { feed, source, side, cluster, node: None };
-                ctx.conns.assign(wish, ctx.now.mono, backoff())
-            })
-            .collect();
+        let (source, cluster) = (plan.key.clone(), plan.to.clone());
+        let dialer = Dialer { feed: spec.id, source, cluster, backoff: backoff() };
+        let conns = (0..outflow::CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
         let mut sink = Sink::new(plan, &entry.routed);
         sink.outlet.start(ctx.now.mono);
         Capture {
@@ -121,7 +115,7 @@ impl Capture {
             progress: Progress::new(&entry, ctx.now),
             sink,
             conns,
-            guides: Guides::default(),
+            leaders: LeaderCache::new(dialer, outflow::CONNECTIONS),
             holding: Reservation::default(),
             condition: condition(reason::CONNECTING, String::new(), ctx.now),
             last_error: String::new(),

@@ -1,14 +1,12 @@
 //! Requests to the destination cluster: which connection takes them, what their answers mean.
 
-use super::guide::Walker;
 use super::{Capture, Stage};
 use crate::fanout::Failure as Trouble;
 use crate::fanout::producer::{Notice, ProducerRequest, Token};
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::mirror::resume::TOPIC_REPLY;
-use crate::shard::pipeline::conns::{Purpose, Waiter};
+use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter};
 use crate::shard::pipeline::context::Ctx;
 
 /// Connections to the destination cluster. The last is for destinations that failed lately: a
@@ -20,7 +18,7 @@ impl Capture {
     pub(super) fn send_on(&mut self, ctx: &mut Ctx<'_>) {
         self.sink.outlet.is_warm(ctx.now.mono);
         self.tell_notices(ctx);
-        self.vet(ctx);
+        self.leaders.probe_nodes(ctx, |queue| self.sink.outlet.identity(queue));
         let is_up = self.any_up(ctx).is_some();
         self.unreachable.take_if(|_| is_up);
         let resting = match self.stage {
@@ -49,8 +47,8 @@ impl Capture {
     /// The connections to the node that a request was led to. Looking is for the configured ones:
     /// what they show is what counts.
     fn led(&self, ctx: &Ctx<'_>, ask: &ProducerRequest) -> Option<&[ConnId]> {
-        let conns = self.guides.conns(Walker::of(ask.token))?;
-        let is_trusted = conns.iter().all(|conn| self.guides.trusts(ctx, *conn));
+        let conns = self.leaders.conns(ask.token)?;
+        let is_trusted = conns.iter().all(|conn| self.leaders.trusts(ctx, *conn));
         let goes = match (ask.token, &ask.request) {
             (Token::Send(_), _) => is_trusted,
             (_, Request::Topic { .. }) => false,
@@ -62,7 +60,7 @@ impl Capture {
 
     /// A connection to the destination cluster that is up.
     pub(super) fn any_up(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
-        let guests = self.guides.all().filter(|conn| self.guides.trusts(ctx, *conn));
+        let guests = self.leaders.all().filter(|conn| self.leaders.trusts(ctx, *conn));
         self.conns.iter().copied().chain(guests).find(|conn| ctx.conns.is_up(*conn))
     }
 
@@ -74,7 +72,9 @@ impl Capture {
         token: Token,
         answer: Result<Reply, Failure>,
     ) {
-        self.heed(ctx, conn, token, &answer);
+        if let Some(text) = self.leaders.handle_reply(ctx, conn, token, &answer) {
+            self.note(ctx, false, text);
+        }
         match (token, &answer) {
             (Token::Send(_), Ok(_)) => self.progress.acked_at = ctx.now.mono,
             // A lost connection is counted where it was lost.
@@ -97,6 +97,17 @@ impl Capture {
             self.touch(ctx);
         }
         self.tell_notices(ctx);
+    }
+
+    /// The reply to a probe of a node that is not configured.
+    pub fn vetted(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
+        let Some(node) = self.leaders.handle_probe(ctx, conn, reply) else { return };
+        self.error(format!("{} {}", node.address, node.why));
+        self.note(
+            ctx,
+            true,
+            format!("{} is left alone for a while: it {}", node.address, node.why),
+        );
     }
 
     fn tell_notices(&mut self, ctx: &mut Ctx<'_>) {

@@ -1,0 +1,195 @@
+//! Which node of the destination cluster takes each write of a routed feed.
+//!
+//! Each partition has its own leader, and topics are created at the metadata leader. A write that
+//! a node refuses as "not accepted" was never admitted, so it can be repeated at any node. After a
+//! run of refusals that [`Target`] moves to the next node, and it stays where it is accepted.
+//! A node that is not configured gets no send until it has shown one of the feed's topics with the
+//! expected creation time, because an advertised address may lead to another cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::quarantine::NodeQuarantine;
+use super::quorum;
+use super::rotation::{Dialer, Rotation};
+use crate::batch::TopicName;
+use crate::fanout::producer::Token;
+use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::shard::event::{ConnId, Failure};
+use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter, look_up};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::snapshot::ForeignNode;
+
+/// The writes that share a leader: the sends of one partition queue, or all topic creation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    Queue(u32),
+    Metadata,
+}
+
+impl Target {
+    fn of(token: Token) -> Target {
+        match token {
+            Token::Send(queue) => Target::Queue(queue.number()),
+            Token::Ensure(_) => Target::Metadata,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Leader {
+    node: Option<Arc<str>>,
+    rotation: Rotation,
+}
+
+/// The topic that a node must show to prove that it belongs to the cluster.
+#[derive(Debug)]
+struct Probe {
+    topic: TopicName,
+    /// Microseconds.
+    created_at: u64,
+    passed: bool,
+}
+
+/// The leaders that one feed has found, and the connections to them.
+#[derive(Debug)]
+pub(crate) struct LeaderCache {
+    dialer: Dialer,
+    conns_per_node: usize,
+    /// Only the targets that were refused at some time.
+    leaders: BTreeMap<Target, Leader>,
+    conns: BTreeMap<Arc<str>, Vec<ConnId>>,
+    probes: BTreeMap<Arc<str>, Probe>,
+    quarantine: NodeQuarantine,
+}
+
+impl LeaderCache {
+    pub fn new(dialer: Dialer, conns_per_node: usize) -> LeaderCache {
+        let (leaders, conns, probes, quarantine) = Default::default();
+        LeaderCache { dialer, conns_per_node, leaders, conns, probes, quarantine }
+    }
+
+    /// The connections to the leader for this request, if one was found.
+    pub fn conns(&self, token: Token) -> Option<&[ConnId]> {
+        let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
+        self.conns.get(node).map(Vec::as_slice)
+    }
+
+    /// The connections to all leaders.
+    pub fn all(&self) -> impl Iterator<Item = ConnId> {
+        self.conns.values().flatten().copied()
+    }
+
+    /// Whether the node of this connection is configured or has passed its probe.
+    pub fn trusts(&self, ctx: &Ctx<'_>, conn: ConnId) -> bool {
+        let unconfigured = ctx.conns.slot(conn).guest();
+        unconfigured.is_none_or(|node| self.probes.get(node).is_some_and(|probe| probe.passed))
+    }
+
+    /// Learns from a reply whether its node leads. Returns a log line if the target moves on.
+    pub fn handle_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        token: Token,
+        reply: &Result<Reply, Failure>,
+    ) -> Option<String> {
+        let target = Target::of(token);
+        match reply {
+            // Every node answers lookups.
+            Ok(Reply::Topic(_) | Reply::Options(_)) => {}
+            Ok(_) => self.leaders.get_mut(&target)?.rotation = Rotation::default(),
+            Err(Failure::Refused(ServerError::NOT_ACCEPTED)) => {
+                return self.handle_refusal(ctx, conn, target);
+            }
+            Err(_) => {}
+        }
+        None
+    }
+
+    fn handle_refusal(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        target: Target,
+    ) -> Option<String> {
+        if ctx.conns.takes_roster(conn) {
+            self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
+        }
+        let leader = self.leaders.entry(target).or_default();
+        if !leader.rotation.handle_refusal(ctx.now.mono) {
+            return None;
+        }
+        let can_reach = |node: &_| self.dialer.can_reach(ctx, &self.quarantine, node);
+        let node = leader.rotation.next_node(ctx, conn, can_reach)?;
+        leader.node = Some(node.clone());
+        let here = ctx.conns.slot(conn).address().to_owned();
+        self.conns.entry(node.clone()).or_insert_with(|| {
+            (0..self.conns_per_node).map(|_| self.dialer.assign(ctx, Some(&node))).collect()
+        });
+        self.release_unused(ctx);
+        let what = if target == Target::Metadata { "new topics" } else { "sends" };
+        Some(format!("{here} does not accept {what} (58): trying {node}"))
+    }
+
+    /// Probes each connected leader that is not configured. `known_topic` returns a topic and its
+    /// creation time, if possible that of the given partition queue.
+    pub fn probe_nodes(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        known_topic: impl Fn(Option<u32>) -> Option<(TopicName, u64)>,
+    ) {
+        // After a reconnect, another server may answer at the same address.
+        let is_up = |conns: &Vec<ConnId>| conns.iter().any(|conn| ctx.conns.is_up(*conn));
+        self.probes.retain(|node, _| self.conns.get(node).is_some_and(is_up));
+        for (node, conns) in &self.conns {
+            let conn = conns.iter().copied().find(|conn| ctx.conns.is_up(*conn));
+            let conn = conn.filter(|conn| ctx.conns.slot(*conn).guest().is_some());
+            let Some(conn) = conn.filter(|_| !self.probes.contains_key(node)) else { continue };
+            let queue = self.leaders.iter().find_map(|(target, leader)| match target {
+                Target::Queue(queue) if leader.node.as_ref() == Some(node) => Some(*queue),
+                _ => None,
+            });
+            if let Some((topic, created_at)) = known_topic(queue) {
+                self.request(ctx, conn, look_up(&topic), Purpose::Vet);
+                self.probes.insert(node.clone(), Probe { topic, created_at, passed: false });
+            }
+        }
+    }
+
+    /// Takes the reply to a probe. Returns the node if it is quarantined as a result.
+    pub fn handle_probe(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        reply: Result<Reply, Failure>,
+    ) -> Option<ForeignNode> {
+        let address = ctx.conns.slot(conn).guest()?.clone();
+        let probe = self.probes.remove(&address)?;
+        // A failed probe proves nothing and is repeated.
+        let Ok(Reply::Topic(info)) = reply else { return None };
+        let Some(why) = quorum::stranger(info.as_ref(), &probe.topic, probe.created_at) else {
+            self.quarantine.remove(&address);
+            self.probes.insert(address, Probe { passed: true, ..probe });
+            return None;
+        };
+        self.quarantine.insert(&address, why.clone(), ctx.now.mono);
+        for leader in self.leaders.values_mut() {
+            leader.node.take_if(|node| *node == address);
+        }
+        self.release_unused(ctx);
+        Some(ForeignNode { address, why })
+    }
+
+    fn release_unused(&mut self, ctx: &mut Ctx<'_>) {
+        let leads = |node: &_| self.leaders.values().any(|it| it.node.as_ref() == Some(node));
+        for conn in self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|(_, conns)| conns) {
+            ctx.conns.release(self.dialer.feed, conn, ctx.out);
+        }
+    }
+
+    fn request(&self, ctx: &mut Ctx<'_>, conn: ConnId, request: Request, purpose: Purpose) {
+        let waiter = Waiter { feed: self.dialer.feed, round: 0, purpose };
+        ctx.conns.request(conn, request, TOPIC_REPLY, waiter, ctx.out);
+    }
+}
