@@ -163,6 +163,11 @@ impl Reader {
         self.next_at = self.punished_until;
     }
 
+    /// The next offset to read.
+    pub(crate) fn cursor(&self) -> u64 {
+        self.cursor
+    }
+
     /// A poll is outstanding.
     pub fn is_waiting(&self) -> bool {
         self.asked.is_some()

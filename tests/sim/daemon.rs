@@ -16,6 +16,7 @@ use crate::sim::control::{Control, tell};
 use crate::sim::faults::Fault;
 use crate::sim::invariants;
 use crate::sim::memory::Memory;
+use crate::sim::removal::Remover;
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
@@ -28,6 +29,7 @@ pub struct Shard {
     pub has_turned: bool,
     pub memory: Memory,
     events: Vec<Event>,
+    remover: Remover,
     wake: u64,
     spills: BTreeMap<(FeedId, u32), Vec<u8>>,
 }
@@ -52,6 +54,7 @@ impl Daemon {
                 has_turned: false,
                 memory: Memory::default(),
                 events,
+                remover: Remover::default(),
                 wake: 0,
                 spills,
             }
@@ -124,7 +127,10 @@ impl Daemon {
             turns += 1;
             let mut out = Vec::new();
             shard.events.iter().for_each(|event| shard.memory.event(event));
+            shard.remover.before_step(&mut shard.pipeline, &shard.events, &mut world.rng);
             let wake = shard.pipeline.step(clock, &mut shard.events, &mut out);
+            let again = shard.remover.after_step(&shard.pipeline, clock);
+            shard.events.extend(again.filter(|_| !self.control.is_draining));
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));

@@ -139,6 +139,11 @@ impl Nodes {
         self.shared.iter().any(|shared| same_address(shared, address))
     }
 
+    /// The address of a node that a server at `place` has named, unless other nodes share it.
+    pub(crate) fn locate(&self, node: &Node, place: &Place) -> Option<Arc<str>> {
+        address_of(node, place).filter(|address| !self.is_shared(address))
+    }
+
     /// Whether an address is the operator's word, not the cluster's.
     pub fn is_configured(&self, address: &str) -> bool {
         self.configured.iter().any(|known| same_address(known, address))

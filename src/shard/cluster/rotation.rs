@@ -35,6 +35,11 @@ impl Dialer {
         ctx.conns.assign(self.options(node), ctx.now.mono, self.backoff.clone())
     }
 
+    /// A slot to `node` for a query, while the feed sends through another slot.
+    pub fn visit(&self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
+        ctx.conns.visit(self.options(Some(node)), ctx.now.mono, self.backoff.clone())
+    }
+
     /// Whether `node` is neither quarantined nor backing off after a failed dial.
     pub fn can_reach(&self, ctx: &Ctx<'_>, quarantine: &NodeQuarantine, node: &Arc<str>) -> bool {
         !quarantine.contains(node, ctx.now.mono)
@@ -57,6 +62,10 @@ pub(crate) struct Rotation {
 }
 
 impl Rotation {
+    pub fn is_refused(&self) -> bool {
+        self.refused_since.is_some()
+    }
+
     /// Records a refusal. Returns true when it is time for the next node.
     pub fn handle_refusal(&mut self, now: Millis) -> bool {
         let is_due = now.since(*self.refused_since.get_or_insert(now)) >= ROTATE_AFTER;

@@ -1,538 +1,464 @@
-//! One mirror feed: its reader, its writer, its entry in the state file, and the stage it is in.
+//! One mirror feed: it holds the stage, hands each event to a phase, and carries out transitions.
 //!
-//! [`super::resume`] brings it from "nothing is known" to "sending is safe", [`super::copy`]
-//! copies. Every way back (a lost connection, an unknown outcome) leads through resume.
+//! ```text
+//! Waiting ─▶ Resuming ─▶ Saving ─▶ Copying ─▶ Closing ─▶ Ended
+//!    ▲          │                     │
+//!    └── Held ◀─┴─────────────────────┘ a lost connection, a refusal, an unknown outcome
+//! ```
+//!
+//! Every way back to copying leads through resume, which reads the destination before any send.
 
-use super::compare::Compare;
-use super::gap::SeenOnce;
-use super::lag::Lag;
-use super::leader_discovery::{Search, Searching};
-use super::locate::Found;
-use super::poison::PoisonDetector;
-use super::reservations::LargeSlot;
-use super::resume::LOOK_AGAIN;
-use super::rtt::RttEstimator;
-use super::watch::{ASLEEP, BLIND_AFTER};
-use crate::batch::{OffsetMap, TopicName};
-use crate::commit::policy::Backoff;
-use crate::config::{Partitions, TopicPlan};
-use crate::fanout::dispatch::Writer;
-use crate::iggy_wire::{PollFrom, Request, Verify};
-use crate::ingest::iggy::Reader;
-use crate::shard::cluster::quarantine::NodeQuarantine;
-use crate::shard::event::{ConnError, ConnId, FeedSpec};
-use crate::shard::pipeline::budget::Reservation;
-use crate::shard::pipeline::conns::{Purpose, Waiter};
+use std::time::Duration;
+
+use super::parts::{Flow, Parts, Transition, hold};
+use super::poll::Poller;
+use super::resume::Resume;
+use super::send;
+use super::watch::Watched;
+use crate::iggy_wire::Reply;
+use crate::shard::event::{Command, ConnError, ConnId, Failure, FeedSpec, ToControl};
+use crate::shard::pipeline::buffer_wait::BufferWait;
+use crate::shard::pipeline::conns::{Conns, Purpose, Waiter};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::FeedState;
 use crate::status::reason::{self, Reason};
-use crate::status::{Condition, condition};
 use crate::time::{Millis, Now};
 
-/// Where a feed stands.
-#[derive(Debug)]
-pub(crate) enum Stage {
-    /// Needs both connections, `settle` to pass, earlier requests to end, and its part of the
-    /// reserve.
+/// The pause of [`Transition::Recheck`].
+const RECHECK_AFTER: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Waits for the preconditions in [`Feed::begin_resume`].
     Waiting,
-    /// Needs the daemon-wide slot for a large message.
-    WaitingSlot,
-    /// Asked both topics for their identity.
-    Identifying { upstream: bool, downstream: bool },
-    /// Asked the control thread for a destination.
-    Ensuring,
-    /// Looking for the node of the destination to send to.
-    Searching(Searching),
-    /// Asked where the destination ends.
-    Tail,
-    /// Asked where the first start begins; the destination ends at `end`.
-    Locating { end: u64, found: Option<Found> },
-    /// Comparing the last messages of both sides.
-    Comparing(Compare),
-    /// What was decided is being saved; then the copy goes on.
-    Saving { generation: u64 },
-    /// Copying.
-    Streaming,
-    /// Tries again at this time.
-    Held { until: Millis },
-    /// Rests by the operator's word; what was outstanding has ended and is known.
+    /// Waits for the daemon-wide slot, to compare a large message.
+    WaitingForSlot,
+    Resuming,
+    /// Waits for the control thread to create the destination topic again.
+    Recreating,
+    /// Waits for the save of this generation before it copies.
+    Saving(u64),
+    Copying,
+    /// Resumes at this time.
+    Held(Millis),
+    /// Paused by the operator, with no send in flight.
     Paused,
-    /// The last save of an orderly stop.
-    Closing { generation: u64 },
-    /// Ended: drained, or stopped by an error.
+    /// Waits for the last save, of this generation.
+    Closing(u64),
+    /// Drained, or stopped by an error.
     Ended,
 }
 
-/// A record that could not be read.
-#[derive(Debug)]
-pub(crate) struct Bad {
-    /// Upstream offset it was named by.
-    pub offset: u64,
-    pub why: String,
-    /// How often it was met as the next thing to read.
-    pub seen: u32,
-    /// Where the reader stood when it was met.
-    pub cursor: u64,
-}
-
-/// A first offset above the one asked for: the earliest message tells whether it is a gap.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Jump {
-    pub found: u64,
-    pub asked: bool,
-}
-
-/// Why the next resume does not simply go on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Restart {
-    /// It does.
-    No,
-    /// The upstream log is another one: copy it from its first message (M5).
-    History,
-    /// The destination was lost: copy everything again (M6).
-    Refill,
-}
-
-/// A feed.
 pub(crate) struct Feed {
-    pub spec: FeedSpec,
-    pub up: ConnId,
-    pub down: ConnId,
-    pub stage: Stage,
-    pub round: u32,
-    pub entry: FeedState,
-    pub map: OffsetMap,
-    /// The entry says something: it was saved, or its start is resolved.
-    pub started: bool,
-    /// A save must be asked for before the next send.
-    pub barrier_owed: bool,
-    /// A save was asked for and must be on disk before the next send, whatever happens to the
-    /// connections meanwhile.
-    pub barrier: Option<u64>,
-    /// The saved entry ended in an orderly stop and nothing was sent since.
-    pub clean: bool,
-    pub reader: Reader,
-    pub writer: Writer,
-    pub holding: Reservation,
-    /// Upstream identity was checked on the connection that is up now.
-    pub identified: bool,
-    pub identity_asked: bool,
-    /// Since when a send of a lost connection may be appended (M6), until `settle` has passed.
-    pub unsettled_since: Option<Millis>,
-    /// The range of that send.
-    pub lost_send: Option<(u64, u64, u32)>,
-    /// The destination itself left that send without a good answer; a connection that ended for
-    /// another reason says nothing about the record (M15).
-    pub lost_unanswered: bool,
-    pub doubt: PoisonDetector,
-    pub restart: Restart,
-    /// A jump was seen and is not explained yet.
-    pub jump: Option<Jump>,
-    pub once: SeenOnce,
-    /// Behind the queue lies a gap up to this offset.
-    pub gap_to: Option<u64>,
-    /// The next thing upstream is a record that cannot be copied.
-    pub bad: Option<Bad>,
-    /// The next message upstream is larger than the shard's share allows.
-    pub wide: bool,
-    /// A message to compare was larger than the fixed reserve; they go one at a time, until the
-    /// end is settled.
-    pub wide_compare: bool,
-    pub large: LargeSlot,
-    /// Requests without a reply, of this round and of earlier ones.
-    pub outstanding: u32,
-    /// Dropped everything; gives it back when nothing is outstanding.
-    pub leaving: bool,
-    /// Since when the destination ends below what it acked, and at which offset.
-    pub short_tail: Option<(Millis, u64)>,
-    /// An ack named another offset than expected: the feed stops unless its destination turns out
-    /// to be another topic.
-    pub divergence: Option<String>,
-    /// Messages that were acked and that the destination did not show later; those that it acks or
-    /// shows next are counted already.
-    pub missed: u64,
-    /// Since when upstream shows too little.
-    pub lag: Lag,
-    pub upstream_created_at: u64,
-    pub upstream_messages: u64,
-    pub downstream_created_at: u64,
-    pub downstream_messages: u64,
-    pub backoff: Backoff,
-    pub durable_position: u64,
-    pub moved_at: Millis,
-    pub condition: Condition,
-    pub last_error: String,
-    /// Failed tries in a row to move the position (C3).
-    pub commit_failures: u32,
-    /// Since when the destination topic is absent.
-    pub absent_since: Option<Millis>,
-    /// Could not reserve: wants a turn when bytes are given back.
-    pub starved: bool,
-    /// Its last turn ended in the line for a larger poll.
-    pub crowded: bool,
-    /// Since when it stands there.
-    pub crowded_since: Option<Millis>,
-    /// For the node to send to.
-    pub search: Search,
-    /// Nodes that are not what they are named as.
-    pub strangers: NodeQuarantine,
-    /// The next resume begins at a configured address.
-    pub goes_home: bool,
-    /// The way to the destination, and what went there.
-    pub trip: RttEstimator,
+    stage: Stage,
+    parts: Parts,
+    resume: Resume,
+    poller: Poller,
+    durable_position: u64,
 }
 
 impl Feed {
-    /// A feed as control hands it over.
-    pub fn new(spec: FeedSpec, up: ConnId, down: ConnId, now: Now) -> Feed {
-        let plan = spec.plan.clone();
-        let topic = &plan.topics[spec.topic];
-        let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
-        let started = spec.saved.is_some();
-        let mut entry = spec.saved.clone().unwrap_or_else(|| fresh_entry(topic, spec.partition));
-        entry.first_count = Some(spec.first_count);
-        let clean = entry.clean_stop;
-        let exact = plan.partitions == Partitions::Preserve;
-        let mut feed = Feed {
-            up,
-            down,
-            stage: Stage::Waiting,
-            round: 0,
-            map: entry.map(),
-            durable_position: entry.position,
-            started,
-            barrier_owed: true,
-            barrier: None,
-            clean,
-            reader: Reader::new(verify),
-            writer: Writer::default(),
-            holding: Reservation::default(),
-            identified: false,
-            identity_asked: false,
-            unsettled_since: (started && !clean && exact).then_some(now.mono),
-            lost_send: None,
-            lost_unanswered: false,
-            doubt: PoisonDetector::new(&plan),
-            restart: Restart::No,
-            jump: None,
-            once: SeenOnce::default(),
-            gap_to: None,
-            bad: None,
-            wide: false,
-            wide_compare: false,
-            large: LargeSlot::None,
-            outstanding: 0,
-            leaving: false,
-            short_tail: None,
-            divergence: None,
-            missed: 0,
-            lag: Lag::default(),
-            upstream_created_at: spec.upstream_created_at,
-            upstream_messages: 0,
-            downstream_created_at: spec.downstream_created_at,
-            downstream_messages: 0,
-            backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
-            moved_at: now.mono,
-            condition: condition(reason::CONNECTING, String::new(), now),
-            last_error: String::new(),
-            commit_failures: 0,
-            absent_since: None,
-            starved: false,
-            crowded: false,
-            crowded_since: None,
-            search: Search::default(),
-            strangers: NodeQuarantine::default(),
-            goes_home: false,
-            trip: RttEstimator::default(),
-            entry,
-            spec,
-        };
-        feed.entry.clean_stop = false;
-        feed
+    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Feed {
+        let resume = Resume::new(spec.downstream_created_at);
+        let parts = Parts::new(spec, ctx);
+        let durable_position = parts.ledger.position();
+        Feed { stage: Stage::Waiting, parts, resume, poller: Poller::default(), durable_position }
     }
 
-    /// The topics of this feed.
-    pub fn topic(&self) -> &TopicPlan {
-        &self.spec.plan.topics[self.spec.topic]
+    /// The entry for the state file, once the feed has a position.
+    pub fn entry(&self) -> Option<&FeedState> {
+        self.parts.ledger.started()
     }
 
-    /// The server picks the partition: at least once, no end to look at.
-    pub fn is_balanced(&self) -> bool {
-        self.spec.plan.partitions == Partitions::Balanced
-    }
-
-    /// Caught up, nothing outstanding, and nothing expected soon.
-    pub fn is_quiet(&self) -> bool {
-        matches!(self.stage, Stage::Streaming)
-            && self.identified
-            && self.reader.is_idle()
-            && !self.reader.is_waiting()
-            && self.reader.not_ready_since().is_none()
-            && self.writer.is_empty()
-    }
-
-    /// Has not heard for a while how far upstream is, and nothing else will tell: it stopped, or
-    /// waits for the destination or the disk.
-    pub fn is_blind(&self, now: Millis) -> bool {
-        !self.is_quiet() && now.since(self.reader.replied_at()) >= BLIND_AFTER
-    }
-
-    /// Its topic is being watched: polls by itself only now and then.
-    pub fn sleep(&mut self) -> Millis {
-        let at = self.reader.replied_at() + ASLEEP;
-        self.reader.sleep_until(at);
-        at
-    }
-
-    /// Nothing more will happen.
     pub fn is_ended(&self) -> bool {
-        matches!(self.stage, Stage::Ended)
+        self.stage == Stage::Ended
     }
 
-    /// Takes a turn: does whatever the stage allows now.
+    /// Whether the feed has ended and has returned its memory.
+    pub fn is_released(&self) -> bool {
+        self.is_ended() && !self.parts.buffers.is_abandoned()
+    }
+
+    pub fn buffer_wait(&self) -> &BufferWait {
+        &self.poller.wait
+    }
+
+    /// The feed as the topic watches see it.
+    pub fn watched(&mut self) -> Watched<'_> {
+        Watched::new(&mut self.parts, self.stage == Stage::Copying)
+    }
+
+    /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
-        (self.starved, self.crowded) = (false, false);
-        self.advance(ctx);
-        self.end_visits(ctx);
-        self.crowded_since.take_if(|_| !self.crowded);
+        self.poller.wait.begin_turn();
+        let flow = self.advance(ctx);
+        self.apply(ctx, flow);
+        let is_settled = self.stage == Stage::Copying && !self.parts.leader.is_refusing();
+        if is_settled || matches!(self.stage, Stage::Paused | Stage::Closing(_) | Stage::Ended) {
+            self.parts.leader.end_visits(ctx);
+        }
     }
 
-    fn advance(&mut self, ctx: &mut Ctx<'_>) {
-        if ctx.draining && !matches!(self.stage, Stage::Closing { .. } | Stage::Ended) {
-            return self.drain(ctx);
-        }
-        if ctx.paused && !ctx.draining && !self.is_ended() {
-            return self.rest(ctx);
-        }
+    fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         match self.stage {
-            Stage::Paused => {
-                self.stage = Stage::Waiting;
-                self.begin(ctx);
+            Stage::Closing(generation) if ctx.lane.reached(generation) => self.end(ctx),
+            Stage::Closing(_) | Stage::Ended => {}
+            _ if ctx.draining => self.drain(ctx),
+            _ if ctx.paused => self.pause(ctx),
+            Stage::Held(until) if ctx.now.mono < until => ctx.wake(Some(until)),
+            Stage::Waiting | Stage::Held(_) | Stage::Paused => self.begin_resume(ctx),
+            Stage::Resuming => self.resume.turn(&mut self.parts, ctx)?,
+            Stage::Saving(generation) if ctx.lane.reached(generation) => {
+                self.stage = Stage::Copying;
+                self.parts.report(ctx, reason::RUNNING, "");
+                self.advance(ctx)?;
             }
-            Stage::Held { until } if ctx.now.mono >= until => {
-                self.stage = Stage::Waiting;
-                self.begin(ctx);
+            Stage::Copying => {
+                send::turn(&mut self.parts, ctx)?;
+                self.poller.turn(&mut self.parts, ctx)?;
             }
-            Stage::Held { until } => ctx.wake(Some(until)),
-            Stage::Waiting => self.begin(ctx),
-            Stage::Saving { generation } if ctx.lane.reached(generation) => {
-                self.barrier = None;
-                self.stage = Stage::Streaming;
-                self.say(reason::RUNNING, "", ctx.now);
-                self.pump(ctx);
+            Stage::Saving(_) | Stage::WaitingForSlot | Stage::Recreating => {}
+        }
+        Ok(())
+    }
+
+    /// Resume needs earlier requests to have ended, both connections, no send that may still be
+    /// appended, and memory for its replies.
+    fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
+        self.stage = Stage::Waiting;
+        let parts = &mut self.parts;
+        if parts.buffers.is_abandoned() {
+            return;
+        }
+        parts.leader.begin_resume(ctx);
+        if !ctx.conns.is_up(parts.up) || !ctx.conns.is_up(parts.down()) {
+            return;
+        }
+        if let Some(until) = parts.settles_at(ctx) {
+            parts.report(ctx, reason::SETTLING, "a send of a lost connection may still arrive");
+            ctx.wake(Some(until));
+        } else if self.resume.needs_slot(parts) && !parts.buffers.has_slot() {
+            parts.report(ctx, reason::RESUMING, "waits for the slot for large messages");
+            parts.buffers.request_slot(ctx);
+            self.stage = Stage::WaitingForSlot;
+        } else if !parts.buffers.borrow_for_query(ctx) {
+            let detail = "waits for its turn: other partitions of this shard are being compared";
+            parts.report(ctx, reason::RESUMING, detail);
+        } else {
+            parts.report(ctx, reason::RESUMING, "");
+            self.stage = Stage::Resuming;
+            self.resume.begin(parts, ctx);
+        }
+    }
+
+    /// Waits for the send in flight. The queue is kept meanwhile, because the pause may end first.
+    fn pause(&mut self, ctx: &mut Ctx<'_>) {
+        if self.stage == Stage::Paused {
+            return;
+        }
+        self.parts.report(ctx, reason::PAUSED, "");
+        if !self.parts.writer.is_waiting() {
+            self.parts.ledger.pause(self.has_resumed());
+            self.leave(ctx, Stage::Paused);
+            self.forget_lag(self.parts.up);
+            self.forget_lag(self.parts.down());
+        }
+    }
+
+    /// Waits for the send in flight, drops the queue and requests the last save.
+    fn drain(&mut self, ctx: &mut Ctx<'_>) {
+        self.parts.report(ctx, reason::DRAINING, "");
+        self.parts.writer.clear_queue();
+        if self.parts.writer.is_waiting() {
+            return;
+        }
+        let was_copying = self.has_resumed();
+        self.leave(ctx, Stage::Ended);
+        match self.entry() {
+            Some(_) => self.stage = Stage::Closing(self.parts.ledger.close(ctx, was_copying)),
+            None => self.end(ctx),
+        }
+    }
+
+    fn end(&mut self, ctx: &Ctx<'_>) {
+        self.parts.report(ctx, reason::DRAINED, "");
+        self.stage = Stage::Ended;
+    }
+
+    fn has_resumed(&self) -> bool {
+        matches!(self.stage, Stage::Copying | Stage::Saving(_))
+    }
+
+    fn apply(&mut self, ctx: &mut Ctx<'_>, flow: Flow) {
+        let Err(transition) = flow else { return };
+        let (parts, now) = (&mut self.parts, ctx.now.mono);
+        match transition {
+            Transition::Resumed(end) => {
+                parts.leader.end_resume();
+                parts.writer.restart(end);
+                parts.seek(parts.ledger.message_before());
+                parts.health.moved(now);
+                parts.buffers.return_loan(ctx);
+                parts.buffers.release_slot(ctx);
+                self.poller.start(parts.ledger.position());
+                self.stage = parts.ledger.resumed(ctx).map_or(Stage::Copying, Stage::Saving);
             }
-            Stage::Streaming => self.pump(ctx),
-            Stage::Searching(_) => self.search(ctx),
-            Stage::Closing { generation } if ctx.lane.reached(generation) => {
-                self.say(reason::DRAINED, "", ctx.now);
-                self.stage = Stage::Ended;
+            Transition::Save => self.stage = Stage::Saving(parts.ledger.save_first(ctx)),
+            Transition::Restart => self.leave(ctx, Stage::Waiting),
+            Transition::Move(node) => {
+                self.leave(ctx, Stage::Waiting);
+                self.parts.leader.use_node(ctx, Some(&node));
+            }
+            Transition::Diverged(detail) => {
+                self.resume.set_divergence(detail);
+                self.leave(ctx, Stage::Waiting);
+            }
+            Transition::Recheck => self.leave(ctx, Stage::Held(now + RECHECK_AFTER)),
+            Transition::Hold(reason, detail) => {
+                let until = now + parts.backoff.failed(ctx.rng);
+                self.leave_with_error(ctx, Stage::Held(until), reason, detail);
+            }
+            Transition::Relogin(conn, reason, detail) => {
+                self.apply(ctx, hold(reason, detail));
+                ctx.conns.close(conn, ctx.out);
+            }
+            Transition::Yield => {
+                parts.poison.begin_outage();
+                let until = parts.poison.retry_at(ctx);
+                self.leave(ctx, Stage::Held(until));
+            }
+            Transition::Recreate => {
+                parts.leader.restart_at_configured();
+                self.leave(ctx, Stage::Recreating);
+                let feed = self.parts.id;
+                ctx.out.push(Command::Control(ToControl::EnsureDestination { feed }));
+            }
+            Transition::Fail(reason, detail) => {
+                self.leave_with_error(ctx, Stage::Ended, reason, detail);
+                if self.entry().is_some() {
+                    // The error count should survive a restart.
+                    self.parts.ledger.touch(ctx);
+                }
+            }
+        }
+    }
+
+    fn leave_with_error(&mut self, ctx: &mut Ctx<'_>, next: Stage, reason: Reason, detail: String) {
+        self.parts.ledger.error(detail.clone());
+        self.parts.report(ctx, reason, detail);
+        self.leave(ctx, next);
+    }
+
+    /// Drops what is queued and abandons what is in flight. A send becomes an unknown outcome.
+    fn leave(&mut self, ctx: &mut Ctx<'_>, next: Stage) {
+        if self.parts.writer.is_waiting() {
+            send::abandon(&mut self.parts, ctx, false);
+        }
+        self.parts.writer.clear_queue();
+        self.parts.reader.reconnected();
+        self.poller.stop();
+        self.parts.next_round(ctx);
+        self.stage = next;
+    }
+
+    /// One side was out of sight. What must persist to be believed is timed from its next sight.
+    fn forget_lag(&mut self, conn: ConnId) {
+        if conn == self.parts.up {
+            self.parts.history.forget_lag();
+            self.parts.reader.forget_not_ready();
+        }
+        if conn == self.parts.down() {
+            self.resume.forget_lag();
+        }
+    }
+
+    /// A request has ended. `reply` is `None` for a roster, which belongs to the connection.
+    pub fn handle_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        (conn, waiter): (ConnId, Waiter),
+        reply: Option<Result<Reply, Failure>>,
+    ) {
+        let is_current = self.parts.end_request(waiter) && !self.is_ended();
+        match waiter.purpose {
+            Purpose::Identity | Purpose::Earliest => self.parts.buffers.return_loan(ctx),
+            // A resume keeps its loan for the requests that follow.
+            Purpose::UpstreamRoster if self.stage == Stage::Copying => {
+                self.poller.end_lookup();
+                self.parts.buffers.return_loan(ctx);
             }
             _ => {}
         }
+        if let Some(reply) = reply.filter(|_| is_current) {
+            let flow = self.dispatch(ctx, conn, waiter.purpose, reply);
+            self.apply(ctx, flow);
+        }
+        self.parts.release_abandoned(ctx);
     }
 
-    /// The connection a purpose uses.
-    pub fn conn_for(&self, purpose: Purpose) -> ConnId {
-        match purpose {
-            Purpose::DownstreamTopic
-            | Purpose::Roster
-            | Purpose::Primary
-            | Purpose::Vote
-            | Purpose::Tail
-            | Purpose::CompareDownstream
-            | Purpose::CompareSaved
-            | Purpose::Send => self.down,
-            Purpose::UpstreamTopic
-            | Purpose::UpstreamRoster
-            | Purpose::Locate
-            | Purpose::CompareUpstream
-            | Purpose::Identity
-            | Purpose::Earliest
-            | Purpose::Watch
-            | Purpose::List
-            | Purpose::Look
-            | Purpose::Poll => self.up,
-            // A capture's requests name their connection.
-            Purpose::Capture(_) | Purpose::Vet => self.down,
+    fn dispatch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        purpose: Purpose,
+        reply: Result<Reply, Failure>,
+    ) -> Flow {
+        let Feed { parts, poller, resume, .. } = self;
+        if reply.is_ok() {
+            ctx.conns.proven(conn);
+            if parts.rtt.handle_reply(purpose, ctx.now.mono) {
+                ctx.conns.near(conn);
+            }
+        }
+        match (purpose, reply) {
+            (Purpose::Send, reply) => send::handle_reply(parts, ctx, reply),
+            (Purpose::Poll, Ok(Reply::Polled(polled))) => poller.handle_poll(parts, ctx, polled),
+            (Purpose::Earliest, Ok(Reply::Polled(it))) => poller.handle_earliest(parts, ctx, &it),
+            (Purpose::Identity, Ok(Reply::Topic(it))) => {
+                poller.handle_topic(parts, ctx, it.as_ref())
+            }
+            (Purpose::Poll | Purpose::Earliest | Purpose::Identity, Err(failure)) => {
+                poller.handle_failure(parts, ctx, purpose, &failure)
+            }
+            (_, reply) => resume.handle_reply(parts, ctx, (conn, purpose), reply),
         }
     }
 
-    /// Asks a side for something.
-    pub fn request(&mut self, ctx: &mut Ctx<'_>, request: Request, purpose: Purpose, limit: u64) {
-        self.outstanding += 1;
-        self.trip.asked(purpose, ctx.now.mono);
-        let waiter = Waiter { feed: self.spec.id, round: self.round, purpose };
-        ctx.conns.request(self.conn_for(purpose), request, limit, waiter, ctx.out);
-    }
-
-    /// A poll of one side's partition.
-    pub fn poll(&self, topic: &TopicName, from: PollFrom, count: u32) -> Request {
-        Request::Poll {
-            stream: topic.stream.clone(),
-            topic: topic.topic.clone(),
-            partition: self.spec.partition,
-            from,
-            count,
+    /// The roster request of a connection has failed.
+    pub fn handle_roster_failure(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, failure: &Failure) {
+        if self.stage == Stage::Resuming && self.resume.awaits_roster() && conn == self.parts.down()
+        {
+            let flow = self.resume.handle_failure(&mut self.parts, Purpose::Roster, failure);
+            self.apply(ctx, flow);
         }
     }
 
-    /// Says how it is; `since` moves only when the reason does.
-    pub fn say(&mut self, reason: Reason, detail: impl Into<String>, now: Now) {
-        let detail = detail.into();
-        if self.search.hides(reason) || self.doubt.hides(reason) {
-            return;
-        }
-        if self.condition.reason == reason.code && self.condition.status == reason.status {
-            self.condition.detail = detail;
-        } else {
-            self.condition = condition(reason, detail, now);
-        }
-    }
-
-    /// Counts an error and keeps its words.
-    pub fn error(&mut self, detail: impl Into<String>) {
-        self.entry.counters.errors += 1;
-        self.last_error = detail.into();
-    }
-
-    /// Stops the feed for good; other feeds go on.
-    pub fn fail(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: String) {
-        self.error(detail.clone());
-        self.say(reason, detail, ctx.now);
-        self.drop_buffers(ctx);
-        self.stage = Stage::Ended;
-        self.round += 1;
-        // The entry stays as it is; its error count should survive.
-        if self.started {
-            self.touch(ctx);
-        }
-    }
-
-    /// Tries again from the start of resume after a pause.
-    pub fn hold(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: String) {
-        self.error(detail.clone());
-        self.say(reason, detail, ctx.now);
-        self.drop_buffers(ctx);
-        self.round += 1;
-        self.stage = Stage::Held { until: ctx.now.mono + self.backoff.failed(ctx.rng) };
-    }
-
-    /// Looks once more in a moment: what was seen may pass by itself.
-    pub fn look_later(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: impl Into<String>) {
-        self.say(reason, detail, ctx.now);
-        self.drop_buffers(ctx);
-        self.round += 1;
-        self.stage = Stage::Held { until: ctx.now.mono + LOOK_AGAIN };
-    }
-
-    /// Goes back to the start of resume.
-    pub fn restart_resume(&mut self, ctx: &mut Ctx<'_>) {
-        self.drop_buffers(ctx);
-        self.round += 1;
-        self.stage = Stage::Waiting;
-    }
-
-    /// The outstanding send was appended, or not, or will be. `unanswered`: the destination had
-    /// its chance to answer.
-    pub fn unknown(&mut self, ctx: &mut Ctx<'_>, unanswered: bool) {
-        self.lost_send = self.writer.outstanding();
-        self.lost_unanswered = unanswered;
-        self.commit_failures = self.commit_failures.saturating_add(1);
-        let _ = self.writer.lost();
-        if !self.is_balanced() {
-            self.unsettled_since = Some(ctx.now.mono);
-        }
-        ctx.conns.close(self.down, ctx.out);
-    }
-
-    /// The entry changed: the next save carries it.
-    pub fn touch(&mut self, ctx: &mut Ctx<'_>) {
-        self.entry.sequence += 1;
-        ctx.lane.mark();
-    }
-
-    /// The entry changed and nothing may be sent before that is on disk.
-    pub fn save_first(&mut self, ctx: &mut Ctx<'_>) {
-        self.entry.sequence += 1;
-        self.entry.deltas = self.map.pieces().to_vec();
-        self.barrier_owed = false;
-        let generation = ctx.lane.barrier();
-        self.barrier = Some(generation);
-        self.stage = Stage::Saving { generation };
-    }
-
-    /// Messages that the destination acked, or shows beyond what is known to be acked.
-    pub fn count(&mut self, messages: u64) {
-        self.entry.counters.messages += messages;
-        self.missed = self.missed.saturating_sub(messages);
-    }
-
-    /// Messages that the destination lost, or a node of it does not show yet.
-    pub fn count_missed(&mut self, messages: u64) {
-        let messages = messages.min(self.entry.counters.messages);
-        self.entry.counters.messages -= messages;
-        self.missed += messages;
-    }
-
-    /// Offsets that are missing upstream: those that had been copied will not be again.
-    pub fn count_gone(&mut self, offsets: u64) {
-        let gone = offsets.min(self.missed);
-        self.missed -= gone;
-        self.entry.counters.messages += gone;
-    }
-
-    /// A new epoch: the watermark may move back (I1).
-    pub fn new_epoch(&mut self) {
-        self.entry.epoch += 1;
-        self.entry.counters.resets += 1;
-    }
-
-    /// A connection of this feed went down.
-    pub fn connection_lost(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
-        self.let_go(ctx);
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
+        self.parts.release_abandoned(ctx);
         if self.is_ended() {
             return;
         }
-        let ours = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
-        if !ours {
-            self.error(cause.to_string());
+        let is_up = conn == self.parts.up;
+        let is_fault = !matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
+        if is_fault {
+            self.parts.ledger.error(cause.to_string());
+            self.forget_lag(conn);
         }
-        if !ours {
-            self.forget_sightings(conn);
+        if is_up {
+            self.parts.history.set_verified(false);
+            self.parts.reader.reconnected();
+            self.poller.forget_queries();
         }
-        if conn == self.up {
-            self.identified = false;
-            self.identity_asked = false;
-            self.jump = None;
-            self.reader.reconnected();
+        if is_up && self.has_resumed() {
+            // The queued messages are still sent, and the poll in flight is repeated.
+            ctx.budget.arrived(self.parts.buffers.polls(), 0, 0);
+            self.parts.buffers.return_loan(ctx);
+            self.parts.buffers.release_empty_slot(ctx, false);
+        } else if !matches!(self.stage, Stage::Closing(_) | Stage::Held(_)) {
+            self.leave(ctx, Stage::Waiting);
         }
-        let streaming = matches!(self.stage, Stage::Streaming | Stage::Saving { .. });
-        if conn == self.up && streaming {
-            // What is queued goes on; a poll that was under way is asked again.
-            ctx.budget.arrived(&mut self.holding, 0, 0);
-            self.return_question(ctx);
-            self.release_empty_slot(ctx);
-        } else if !matches!(self.stage, Stage::Closing { .. } | Stage::Held { .. }) {
-            self.restart_resume(ctx);
+        if conn == self.parts.down() {
+            self.parts.rtt.forget();
+            if is_fault {
+                self.parts.leader.use_configured(ctx);
+            }
         }
-        if conn == self.down {
-            self.trip.forget();
-        }
-        if conn == self.down && !ours {
-            self.leave_node(ctx);
-        }
-        if !ours && !ctx.draining {
+        if is_fault && !ctx.draining {
             let reason = match cause {
                 ConnError::Login { .. } => reason::LOGIN_REFUSED,
                 ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
-                _ if conn == self.up => reason::UPSTREAM_UNREACHABLE,
+                _ if is_up => reason::UPSTREAM_UNREACHABLE,
                 _ => reason::DESTINATION_UNREACHABLE,
             };
-            self.say(reason, cause.to_string(), ctx.now);
+            self.parts.report(ctx, reason, cause.to_string());
         }
     }
-}
 
-fn fresh_entry(topic: &TopicPlan, partition: u32) -> FeedState {
-    FeedState::fresh(topic.upstream.clone(), topic.downstream.clone(), partition)
+    pub fn handle_saved(&mut self, position: u64) {
+        self.durable_position = position;
+    }
+
+    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
+        let can_poll = self.stage == Stage::Copying && ctx.conns.is_up(self.parts.up);
+        let can_use = (can_poll || self.stage == Stage::WaitingForSlot) && !ctx.draining;
+        if self.parts.buffers.handle_grant(ctx, can_use) && !can_poll {
+            self.stage = Stage::Waiting;
+        }
+    }
+
+    /// The operator restarts the source. The feed resumes as after a start of the daemon.
+    pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.draining {
+            return;
+        }
+        self.poller.forget_bad_record();
+        self.resume.forget_divergence();
+        self.parts.backoff.reset();
+        self.parts.poison.end_outage();
+        self.parts.report(ctx, reason::CONNECTING, "");
+        self.leave(ctx, Stage::Waiting);
+    }
+
+    /// The control thread has answered [`Transition::Recreate`].
+    pub fn handle_recreated(&mut self, ctx: &mut Ctx<'_>, refusal: Option<String>) {
+        if self.stage == Stage::Recreating {
+            let hold = |why| Transition::Hold(reason::WAITING_DESTINATION, why);
+            self.apply(ctx, Err(refusal.map_or(Transition::Restart, hold)));
+        }
+    }
+
+    /// The destination topic is about to be created again. A send to the old topic must not land
+    /// in the new one, so the feed abandons it and identifies the topic before the next send.
+    pub fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
+        self.identify_destination(ctx);
+        let (feed, began_in) = (self.parts.id, self.entry().map(|it| it.downstream_created_at));
+        ctx.out.push(Command::Control(ToControl::DestinationReleased { feed, began_in }));
+    }
+
+    /// The control thread has seen a destination topic with this creation time, or none.
+    pub fn handle_destination_seen(&mut self, ctx: &mut Ctx<'_>, created_at: u64) {
+        if self.resume.created_at() != created_at {
+            self.identify_destination(ctx);
+        }
+    }
+
+    fn identify_destination(&mut self, ctx: &mut Ctx<'_>) {
+        if !matches!(self.stage, Stage::Recreating | Stage::Closing(_) | Stage::Ended) {
+            let restart = self.parts.leader.restart_at_configured();
+            self.apply(ctx, Err(restart));
+        }
+    }
+
+    pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {
+        let Parts { plan, topic, ledger, reader, writer, health, rtt, .. } = &self.parts;
+        let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
+        let (entry, position, end) = (ledger.entry(), ledger.position(), reader.reported_end());
+        FeedSnapshot {
+            id: self.parts.id,
+            source: plan.key.clone(),
+            upstream: topic.upstream.clone(),
+            downstream: topic.downstream.clone(),
+            partition: self.parts.partition,
+            condition: health.shown(now, plan, !writer.is_empty(), ledger.last_error()),
+            knows_end: reader.knows_end(),
+            upstream_end: end,
+            position,
+            // A new epoch may begin below the saved position of the old one.
+            durable_position: self.durable_position.min(position),
+            delta: ledger.map().delta(position),
+            lag_messages: end.saturating_sub(position),
+            counters: ledger.counters(),
+            gaps: entry.gaps.clone(),
+            repeats: entry.repeats.clone(),
+            last_error: ledger.last_error().into(),
+            epoch: entry.epoch,
+            upstream_node: node(self.parts.up),
+            downstream_node: node(self.parts.down()),
+            foreign_nodes: self.parts.leader.quarantine.shown(),
+            sends: rtt.sends,
+            sent_records: rtt.records,
+            round_trip: rtt.least(),
+        }
+    }
 }

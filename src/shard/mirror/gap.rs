@@ -1,7 +1,10 @@
-//! Messages that are missing upstream: what makes them a gap, and what becomes of it (M5).
+//! Decides whether offsets that a poll jumped over are a gap, and where the copy continues.
+//!
+//! A jump is a gap only if the log's earliest message lies above the cursor. A gap is permanent, so
+//! a second connection must show the same.
 
-use super::feed::{Feed, Jump};
-use crate::batch::Gap;
+use super::parts::{Flow, Parts, Transition, fail};
+use super::poll::distrust;
 use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::history::end_of_empty_reply;
@@ -9,119 +12,97 @@ use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
-/// What one connection showed. It would be for ever, so a second one must show the same.
 #[derive(Debug, Default)]
-pub(crate) struct SeenOnce {
-    /// The log begins above this cursor.
-    pub gap: Option<u64>,
-    /// Before this cursor stands another message than was read there.
-    pub other: Option<u64>,
-    /// The two sides differ.
-    pub differs: bool,
+pub(super) struct GapDetector {
+    /// The offset that a poll jumped to, until the earliest message explains it.
+    jump: Option<u64>,
+    is_querying: bool,
+    /// The cursor at which one connection has shown a gap.
+    seen_at: Option<u64>,
+    /// The offset at which the copy continues, once everything before the gap is acked.
+    skip_to: Option<u64>,
 }
 
-impl Feed {
-    pub(crate) fn jumped(&mut self, ctx: &mut Ctx<'_>, found: u64) {
-        self.jump = Some(Jump { found, asked: false });
-        self.ask_earliest(ctx);
+impl GapDetector {
+    pub fn has_jump(&self) -> bool {
+        self.jump.is_some()
     }
 
-    /// One question at a time: an identity that is being asked for comes first.
-    pub(crate) fn ask_earliest(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(jump) = self.jump.filter(|jump| !jump.asked) else { return };
-        if self.identity_asked || !self.borrow_for_resume(ctx) {
-            return;
+    pub fn has_gap(&self) -> bool {
+        self.skip_to.is_some()
+    }
+
+    pub fn set_jump(&mut self, jump: Option<u64>) {
+        (self.jump, self.is_querying) = (jump, false);
+    }
+
+    pub fn forget_gap(&mut self) {
+        self.skip_to = None;
+    }
+
+    pub fn query_earliest(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        if !self.is_querying && parts.buffers.borrow_for_query(ctx) {
+            self.is_querying = true;
+            parts.poll(ctx, Purpose::Earliest, PollFrom::First, 1);
         }
-        self.jump = Some(Jump { asked: true, ..jump });
-        let poll = self.poll(&self.topic().upstream, PollFrom::First, 1);
-        self.request(ctx, poll, Purpose::Earliest, self.compare_limit());
     }
 
-    /// Where the upstream log begins: only this makes a jump a gap.
-    pub(crate) fn earliest(&mut self, ctx: &mut Ctx<'_>, polled: &Polled) {
-        let Some(Jump { found, .. }) = self.jump.take() else { return };
-        self.release_slot(ctx);
-        self.wide = false;
-        let cursor = self.cursor();
-        let earliest = match record::scan(&polled.records, Verify::FramingOnly) {
-            Ok(records) => records.first().map(Record::first_offset),
-            Err(error) => return self.distrust(ctx, error.to_string()),
+    pub fn handle_earliest(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+    ) -> Flow {
+        let Some(found) = self.jump.take() else { return Ok(()) };
+        let (cursor, counted) = (parts.reader.cursor(), parts.history.messages());
+        let end = end_of_empty_reply(polled);
+        let records = record::scan(&polled.records, Verify::FramingOnly);
+        let why = match records.map(|records| records.first().map(Record::first_offset)) {
+            Err(error) => error.to_string(),
+            Ok(Some(earliest)) if earliest > cursor => return self.expired(parts, ctx, earliest),
+            Ok(None) if counted > 0 => format!("no message in a partition that counts {counted}"),
+            // No message is left, so the log begins where it ends.
+            Ok(None) if found > cursor && end == found => return self.expired(parts, ctx, found),
+            // Retention has removed only the message that proves the history.
+            Ok(Some(earliest)) if earliest == cursor && found == cursor => {
+                parts.reader.seek(cursor, None);
+                return Ok(());
+            }
+            Ok(earliest) => format!(
+                "asked for offset {cursor}, got {found}, but the log begins at {earliest:?} (end \
+                 {end})"
+            ),
         };
-        match earliest {
-            Some(earliest) if earliest > cursor => self.expired(ctx, cursor, earliest),
-            None if self.upstream_messages > 0 => {
-                let counted = self.upstream_messages;
-                self.distrust(ctx, format!("no message in a partition that counts {counted}"));
-            }
-            // Nothing is left: the log begins where it ends.
-            None if found > cursor && end_of_empty_reply(polled) == found => {
-                self.expired(ctx, cursor, found);
-            }
-            // Retention took the message that proves the history, and nothing else.
-            Some(earliest) if earliest == cursor && found == cursor => {
-                self.reader.seek(cursor, None);
-            }
-            _ => {
-                let end = end_of_empty_reply(polled);
-                self.distrust(
-                    ctx,
-                    format!(
-                        "asked for offset {cursor}, got {found}, but the log begins at \
-                         {earliest:?} (end {end})"
-                    ),
-                );
-            }
-        }
+        distrust(parts, ctx, why);
+        Ok(())
     }
 
-    fn expired(&mut self, ctx: &mut Ctx<'_>, cursor: u64, earliest: u64) {
-        if self.once.gap != Some(cursor) {
-            // A gap is for ever: a second connection must see the same.
-            self.once.gap = Some(cursor);
-            ctx.conns.close(self.up, ctx.out);
-            return;
+    fn expired(&mut self, parts: &Parts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
+        let cursor = parts.reader.cursor();
+        if self.seen_at.replace(cursor) != Some(cursor) {
+            ctx.conns.close(parts.up, ctx.out);
+            return Ok(());
         }
-        self.once.gap = None;
-        let plan = &self.spec.plan;
-        let target = match plan.on_offset_expired {
-            OnOffsetExpired::EarliestAvailable => earliest,
-            OnOffsetExpired::InitialOffset => match plan.initial_offset {
-                InitialOffset::Earliest => earliest,
-                InitialOffset::Latest => self.reader.reported_end().max(earliest),
-                InitialOffset::At(offset) => offset.max(earliest),
-            },
-            OnOffsetExpired::Fail => {
-                let detail = format!(
-                    "retention removed offsets {cursor} to {} before they were copied",
-                    earliest - 1
-                );
-                return self.fail(ctx, reason::OFFSET_EXPIRED, detail);
+        self.seen_at = None;
+        self.skip_to = Some(match (parts.plan.on_offset_expired, parts.plan.initial_offset) {
+            (OnOffsetExpired::Fail, _) => {
+                let last = earliest - 1;
+                let detail =
+                    format!("retention removed offsets {cursor} to {last} before they were copied");
+                return fail(reason::OFFSET_EXPIRED, detail);
             }
-        };
-        // What was read before the gap is sent first; see `open_gap`.
-        self.gap_to = Some(target);
+            (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => earliest,
+            (_, InitialOffset::Latest) => parts.reader.reported_end().max(earliest),
+            (_, InitialOffset::At(offset)) => offset.max(earliest),
+        });
+        Ok(())
     }
 
-    /// Everything before the gap is acked: the gap record is saved before anything behind it is
-    /// sent.
-    pub(crate) fn open_gap(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(to) = self.gap_to.take() else { return };
-        let from = self.entry.position;
-        if to > from && !self.lacks_only_message(to) {
-            let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
-            self.record_gap(gap, self.map.newly_missing(&gap));
-        }
-        self.map.push(to, self.writer.next_offset());
-        self.entry.position = to;
-        self.reader.seek(to, None);
-        self.wait_for_start();
-        self.save_first(ctx);
-    }
-
-    /// `missing` of its offsets are in no earlier gap.
-    pub(crate) fn record_gap(&mut self, gap: Gap, missing: u64) {
-        self.error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
-        self.entry.record_gap(gap, missing);
-        self.count_gone(missing);
+    /// Records the gap once everything before it is acked. The record is saved before any send.
+    pub fn skip_when_acked(&mut self, parts: &mut Parts, ctx: &Ctx<'_>) -> Flow {
+        let Some(to) = self.skip_to.take_if(|_| parts.writer.is_empty()) else { return Ok(()) };
+        parts.ledger.skip(ctx, to, parts.writer.next_offset());
+        parts.seek(None);
+        Err(Transition::Save)
     }
 }

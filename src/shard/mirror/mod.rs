@@ -1,18 +1,27 @@
 //! The mirror: one feed for each upstream partition, which relays records without decoding them.
+//!
+//! Start with [`feed`], the coordinator. A feed alternates between two phases:
+//!
+//! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`locate`] and
+//!   [`compare`] as its steps.
+//! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`].
+//!
+//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard.
 
-pub(crate) mod compare;
-pub(crate) mod copy;
-pub(crate) mod emptied;
+mod buffers;
+mod compare;
 pub(crate) mod feed;
-pub(crate) mod gap;
-pub(crate) mod halt;
-pub(crate) mod lag;
-pub(crate) mod leader_discovery;
-pub(crate) mod locate;
-pub(crate) mod poison;
-pub(crate) mod replies;
-pub(crate) mod reservations;
-pub(crate) mod resume;
-pub(crate) mod rtt;
-pub(crate) mod snapshot;
+mod gap;
+mod health;
+mod history;
+mod leader;
+mod leader_discovery;
+pub(crate) mod ledger;
+mod locate;
+mod parts;
+mod poison;
+mod poll;
+mod resume;
+mod rtt;
+mod send;
 pub(crate) mod watch;

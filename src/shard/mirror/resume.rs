@@ -1,422 +1,432 @@
-//! From "nothing is known" to "sending is safe" (M4, M5, M6).
+//! Resume takes a feed from "nothing is known" to "sending is safe".
 //!
 //! ```text
-//! Waiting ─settle─▶ Identifying ─▶ Searching ─▶ Tail ─┬─ no state ─▶ Locating ─┐
-//!                                                     └─ state ─▶ Comparing ───┴▶ Saving
-//!                                                                   Streaming ◀─────┘
+//! Identifying ─▶ Searching ─▶ read the end ─┬─ no position ─▶ Locating ──┬─▶ resumed
+//!                                           └─ a position ──▶ Comparing ─┘
 //! ```
 //!
-//! The destination's log is the truth: its end, through the saved deltas, is the upstream
-//! position. The last messages readable on both sides must be equal. An end below the known one
-//! is believed only when it stays: a server that is starting answers as if it were empty.
+//! The destination's log is the truth: its end, through the saved deltas, gives the upstream
+//! position. An end below the known one is accepted only if it persists, because a server that is
+//! starting answers as if it were empty.
 
-use std::time::Duration;
-
-use super::feed::{Feed, Restart, Stage};
-use super::reservations::LargeSlot;
-use crate::batch::{Fingerprint, TopicName};
-use crate::config::{OnDestinationLost, OnHistoryChanged, TopicPlan};
-use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo, Verify, record};
+use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
+use super::history::{Reset, older_topic};
+use super::leader_discovery::{self, Search};
+use super::locate::StartSearch;
+use super::parts::{Flow, Parts, Transition, fail, hold, records_of};
+use super::poison;
+use crate::config::OnDestinationLost;
+use crate::iggy_wire::{PollFrom, Polled, Record, Reply, ServerError, TopicInfo};
 use crate::ingest::history::end_of_empty_reply;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::event::{Command, Failure, ToControl};
-use crate::shard::pipeline::conns::Purpose;
-pub(super) use crate::shard::pipeline::conns::{TOPIC_REPLY, look_up};
+use crate::shard::cluster::quorum::Shown;
+use crate::shard::event::{ConnId, Failure};
+use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
-use crate::status::reason::{self, Reason};
+use crate::status::reason;
 use crate::time::Millis;
 
-/// Pause between two looks at an end that should not be where it is.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(250);
+#[derive(Debug, Default)]
+enum Step {
+    #[default]
+    Idle,
+    /// Both topics are being looked up. So many lookups have yet to succeed.
+    Identifying(u8),
+    Searching(Search),
+    Locating(StartSearch),
+    Comparing(Comparison),
+}
 
-impl Feed {
-    /// Starts over when both connections are up, what was asked before is answered, nothing can
-    /// arrive late any more and the reserve has room for the replies.
-    pub(crate) fn begin(&mut self, ctx: &mut Ctx<'_>) {
-        if self.leaving {
-            return;
-        }
-        self.go_home(ctx);
-        if !ctx.conns.is_up(self.up) || !ctx.conns.is_up(self.down) {
-            return;
-        }
-        if let Some(until) = self.settles_at(ctx) {
-            self.say(reason::SETTLING, "a send of a lost connection may still arrive", ctx.now);
-            ctx.wake(Some(until));
-            return;
-        }
-        if self.needs_slot_to_compare() && self.large != LargeSlot::Held {
-            self.say(reason::RESUMING, "waits for the slot for large messages", ctx.now);
-            self.want_slot(ctx);
-            self.stage = Stage::WaitingSlot;
-            return;
-        }
-        if !self.borrow_for_resume(ctx) {
-            let detail = "waits for its turn: other partitions of this shard are being compared";
-            return self.say(reason::RESUMING, detail, ctx.now);
-        }
-        self.say(reason::RESUMING, "", ctx.now);
-        self.stage = Stage::Identifying { upstream: false, downstream: false };
-        let TopicPlan { upstream, downstream } = self.topic();
-        let (up, down) = (look_up(upstream), look_up(downstream));
-        self.ask_upstream_roster(ctx);
-        self.ask_roster(ctx);
-        self.request(ctx, up, Purpose::UpstreamTopic, TOPIC_REPLY);
-        self.request(ctx, down, Purpose::DownstreamTopic, TOPIC_REPLY);
+/// The current step, and what earlier attempts have seen of the destination.
+#[derive(Debug, Default)]
+pub(super) struct Resume {
+    step: Step,
+    /// The destination topic's creation time at the latest lookup, in microseconds.
+    created_at: u64,
+    /// The destination partition's message count at the latest lookup.
+    messages: u64,
+    absent_since: Option<Millis>,
+    /// Since when the destination ends below what it acked, and at which offset.
+    short_end: Option<(Millis, u64)>,
+    /// The sides differed once. New connections must show the same before the feed acts on it.
+    has_differed: bool,
+    /// A message to compare did not fit the reserve.
+    has_large_message: bool,
+    /// See [`Transition::Diverged`].
+    divergence: Option<String>,
+}
+
+impl Resume {
+    pub fn new(created_at: u64) -> Resume {
+        Resume { created_at, ..Resume::default() }
     }
 
-    /// How long a send may still be appended: what is configured, or what is usual for one server
-    /// or, once it says that it is one of several, for a cluster.
-    fn settle(&self, ctx: &Ctx<'_>) -> Duration {
-        let several = ctx.conns.nodes(self.down).is_some_and(Nodes::are_several);
-        self.spec.plan.to.settle.among(several)
+    pub fn created_at(&self) -> u64 {
+        self.created_at
     }
 
-    /// Until when a send of a lost connection may still be appended, if that is to come.
-    pub(crate) fn settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
-        let until = self.unsettled_since? + self.settle(ctx);
-        let waits = ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored);
-        waits.then_some(until)
+    pub fn needs_slot(&self, parts: &Parts) -> bool {
+        self.has_large_message || last_len(&parts.ledger) > COMPARE_BYTES
     }
 
-    /// Identity of the upstream topic, before resuming.
-    pub(crate) fn upstream_topic(&mut self, ctx: &mut Ctx<'_>, info: Option<TopicInfo>) {
-        if self.upstream_is_older(ctx, info.as_ref()) {
-            return;
-        }
-        if let Some(info) = info.as_ref().filter(|_| self.started && self.restart == Restart::No) {
-            let known = self.entry.upstream_created_at;
-            if info.created_at != known {
-                let detail = format!(
-                    "upstream topic {} was created at {} us, the saved position belongs to the \
-                     one created at {known} us",
-                    self.topic().upstream,
-                    info.created_at
-                );
-                if !self.history_changed(ctx, detail) {
-                    return;
-                }
+    pub fn awaits_roster(&self) -> bool {
+        matches!(self.step, Step::Searching(Search::AwaitingRoster))
+    }
+
+    pub fn set_divergence(&mut self, detail: String) {
+        self.divergence = Some(detail);
+    }
+
+    pub fn forget_divergence(&mut self) {
+        (self.divergence, self.has_differed) = (None, false);
+    }
+
+    /// The destination was out of sight, so the grace periods start again.
+    pub fn forget_lag(&mut self) {
+        (self.short_end, self.absent_since) = (None, None);
+    }
+
+    pub fn begin(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        self.step = Step::Identifying(2);
+        parts.request_roster(ctx, Purpose::UpstreamRoster);
+        parts.request_roster(ctx, Purpose::Roster);
+        parts.request(ctx, look_up(&parts.topic.upstream), Purpose::UpstreamTopic, TOPIC_REPLY);
+        parts.request(ctx, look_up(&parts.topic.downstream), Purpose::DownstreamTopic, TOPIC_REPLY);
+    }
+
+    /// Continues a search that waits for a roster or for connections.
+    pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+        let search = match std::mem::take(&mut self.step) {
+            Step::Searching(Search::AwaitingRoster) if ctx.conns.nodes(parts.down()).is_some() => {
+                leader_discovery::begin(parts, ctx)?
             }
-        }
-        if self.upstream_present(ctx, info).is_some() {
-            self.identified_one(ctx, true);
-        }
+            Step::Searching(Search::AwaitingVotes(read)) => read.advance(parts, ctx)?,
+            step => {
+                self.step = step;
+                return Ok(());
+            }
+        };
+        self.search(parts, ctx, search)
     }
 
-    /// Checks that topic and partition are there; holds the feed otherwise.
-    pub(crate) fn upstream_present(
+    pub fn handle_reply(
         &mut self,
+        parts: &mut Parts,
         ctx: &mut Ctx<'_>,
-        info: Option<TopicInfo>,
-    ) -> Option<TopicInfo> {
-        let partition = self.spec.partition;
-        let row = info.as_ref().and_then(|info| info.partitions.iter().find(|p| p.id == partition));
-        let Some(row) = row else {
-            let detail = format!("upstream {} has no partition {partition}", self.topic().upstream);
-            self.hold(ctx, reason::WAITING_UPSTREAM, detail);
-            return None;
-        };
-        self.upstream_messages = row.messages_count;
-        info
-    }
-
-    /// The upstream topic is another one. True when the copy starts over, false when it stops.
-    pub(crate) fn history_changed(&mut self, ctx: &mut Ctx<'_>, detail: String) -> bool {
-        self.starts_over(ctx, reason::HISTORY_CHANGED, detail)
-    }
-
-    /// The upstream topic is the same, without messages that were copied. As above.
-    pub(crate) fn history_lost(&mut self, ctx: &mut Ctx<'_>, detail: String) -> bool {
-        let (name, known) = (&self.topic().upstream, self.entry.upstream_created_at);
-        let detail = format!(
-            "{detail}; upstream topic {name} is still the one created at {known} us: it lost \
-             messages that were copied, in a crash or a purge"
-        );
-        self.starts_over(ctx, reason::HISTORY_LOST, detail)
-    }
-
-    fn starts_over(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: String) -> bool {
-        match self.spec.plan.on_history_changed {
-            OnHistoryChanged::Fail => {
-                self.fail(ctx, reason, detail);
-                false
+        (conn, purpose): (ConnId, Purpose),
+        reply: Result<Reply, Failure>,
+    ) -> Flow {
+        match (purpose, &reply, &mut self.step) {
+            (Purpose::UpstreamTopic, Ok(Reply::Topic(info)), _) => {
+                check_upstream(parts, ctx, info.as_ref())?;
+                self.identified(parts, ctx)
             }
-            OnHistoryChanged::Restart => {
-                self.error(detail);
-                self.restart = Restart::History;
-                true
+            (Purpose::DownstreamTopic, Ok(Reply::Topic(info)), _) => {
+                self.handle_destination(parts, ctx, info.as_ref())
+            }
+            (Purpose::Primary, Ok(Reply::Primary(node)), _) => {
+                let search = leader_discovery::handle_primary(parts, ctx, node)?;
+                self.search(parts, ctx, search)
+            }
+            (Purpose::Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
+                let detail = "the destination partition has no primary at the moment (58)";
+                parts.recheck(ctx, reason::NOT_ACCEPTED, detail.into())
+            }
+            (Purpose::Primary, &Err(Failure::Refused(code)), _)
+                if (ServerError { code }).is_unsupported() =>
+            {
+                ctx.conns.no_primaries(parts.down());
+                let search = leader_discovery::read_ends(parts, ctx)?;
+                self.search(parts, ctx, search)
+            }
+            (Purpose::Vote, _, Step::Searching(Search::AwaitingVotes(read))) => {
+                read.handle_reply(parts, ctx, conn, &reply);
+                self.turn(parts, ctx)
+            }
+            (Purpose::Tail, Ok(Reply::Polled(polled)), Step::Searching(Search::Here(highest))) => {
+                let highest = highest.take();
+                self.handle_end(parts, ctx, polled, highest)
+            }
+            (Purpose::Locate, Ok(Reply::Polled(polled)), Step::Locating(search)) => {
+                let Some(start) = search.handle_reply(parts, ctx, polled)? else { return Ok(()) };
+                let end = search.end();
+                parts.history.clear_short();
+                parts.history.set_reset(None);
+                parts.ledger.start(start, end, (parts.history.created_at(), self.created_at));
+                self.finish(end)
+            }
+            (
+                Purpose::CompareDownstream | Purpose::CompareUpstream | Purpose::CompareSaved,
+                Ok(Reply::Polled(polled)),
+                Step::Comparing(comparison),
+            ) => {
+                let verdict = comparison.handle_reply(parts, ctx, purpose, polled)?;
+                self.conclude(parts, ctx, verdict)
+            }
+            (_, Err(failure), _) => self.handle_failure(parts, purpose, failure),
+            (_, Ok(_), _) => {
+                let failure = Failure::Malformed("another kind of reply".into());
+                self.handle_failure(parts, purpose, &failure)
             }
         }
     }
 
-    /// Identity of the destination topic, before resuming.
-    pub(crate) fn downstream_topic(&mut self, ctx: &mut Ctx<'_>, info: Option<TopicInfo>) {
-        if !self.knows_node(ctx, info.as_ref()) || self.downstream_is_older(ctx, info.as_ref()) {
-            return;
-        }
-        let name = self.topic().downstream.clone();
-        let Some(info) = info else {
-            if !self.started {
-                let detail = format!("destination topic {name} does not exist");
-                return self.hold(ctx, reason::WAITING_DESTINATION, detail);
+    /// A request has failed. If that ends the connection, the loss restarts resume.
+    pub fn handle_failure(&mut self, parts: &mut Parts, purpose: Purpose, why: &Failure) -> Flow {
+        let detail = format!("{purpose:?}: {why:?}");
+        let conn = parts.conn_for(purpose);
+        let waiting =
+            if conn == parts.up { reason::WAITING_UPSTREAM } else { reason::WAITING_DESTINATION };
+        match why {
+            Failure::TooLarge { .. } | Failure::Lost => {
+                self.has_large_message |= matches!(why, Failure::TooLarge { .. });
+                parts.ledger.error(detail);
+                Ok(())
             }
-            return self.destination_absent(ctx, &name);
-        };
-        self.absent_since = None;
-        let known = self.entry.downstream_created_at;
-        if info.created_at == known && self.restart == Restart::Refill {
-            // It was away, not lost.
-            self.restart = Restart::No;
+            Failure::Refused(ServerError::UNAUTHORIZED) => hold(reason::UNAUTHORIZED, detail),
+            Failure::Refused(ServerError::UNAUTHENTICATED) => {
+                Err(Transition::Relogin(conn, waiting, detail))
+            }
+            Failure::Refused(_) => hold(waiting, detail),
+            Failure::TimedOut | Failure::Malformed(_) => hold(reason::RESUMING, detail),
         }
-        if self.started && self.restart != Restart::Refill && info.created_at != known {
+    }
+
+    fn handle_destination(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        let name = parts.topic.downstream.clone();
+        parts.leader.check_node(ctx, &mut parts.ledger, &name, info)?;
+        let saved = parts.ledger.entry().downstream_created_at;
+        let newest = saved.max(self.created_at);
+        let Some(info) = info else { return self.handle_absence(parts, ctx, newest) };
+        let seen = info.created_at;
+        if seen < newest && ctx.conns.nodes(parts.down()).is_none_or(Nodes::are_several) {
+            let node = ctx.conns.slot(parts.down()).address();
+            let detail = older_topic("destination", &name, seen, newest);
+            let detail = format!("{detail}; {node} is one of several nodes and may lag");
+            return hold(reason::DESTINATION_NOT_READY, detail);
+        }
+        (self.created_at, self.absent_since) = (seen, None);
+        let is_refill = |parts: &Parts| parts.history.reset() == Some(Reset::Refill);
+        if seen == saved && is_refill(parts) {
+            // The topic was unavailable, not lost.
+            parts.history.set_reset(None);
+        } else if seen != saved && !is_refill(parts) && parts.ledger.started().is_some() {
             let detail = format!(
-                "destination topic {name} was created at {} us, messages were copied to the one \
-                 created at {known} us",
-                info.created_at
+                "destination topic {name} was created at {seen} us, messages were copied to the \
+                 one created at {saved} us"
             );
-            if !self.destination_lost(ctx, detail) {
-                return;
-            }
+            destination_lost(parts, detail)?;
         }
-        // Only another topic explains it; another history upstream does not.
-        if let Some(detail) = self.divergence.take().filter(|_| self.restart != Restart::Refill) {
-            return self.fail(ctx, reason::DIVERGED, detail);
+        // Only another destination topic explains it. Another history upstream does not.
+        if let Some(detail) = self.divergence.take().filter(|_| !is_refill(parts)) {
+            return fail(reason::DIVERGED, detail);
         }
-        if info.partitions_count <= self.spec.partition && !self.is_balanced() {
+        if info.partitions_count <= parts.partition && !parts.is_balanced() {
             let detail = format!(
                 "destination {name} has {} partitions, partition {} is missing",
-                info.partitions_count, self.spec.partition
+                info.partitions_count, parts.partition
             );
-            return self.hold(ctx, reason::WAITING_DESTINATION, detail);
+            return hold(reason::WAITING_DESTINATION, detail);
         }
-        let row = info.partitions.iter().find(|row| row.id == self.spec.partition);
-        self.downstream_messages = row.map_or(0, |row| row.messages_count);
-        self.identified_one(ctx, false);
+        let row = info.partitions.iter().find(|row| row.id == parts.partition);
+        self.messages = row.map_or(0, |row| row.messages_count);
+        self.identified(parts, ctx)
     }
 
-    /// A topic that was copied to is not there: lost only if it stays away for `settle`, and where
-    /// there are several nodes only if a majority of them says so.
-    fn destination_absent(&mut self, ctx: &mut Ctx<'_>, name: &TopicName) {
-        let now = ctx.now.mono;
-        let detail = format!("destination topic {name} does not exist any more");
-        let since = *self.absent_since.get_or_insert(now);
-        if now.since(since) < self.settle(ctx) {
-            return self.look_later(ctx, reason::DESTINATION_NOT_READY, detail);
+    /// A topic that was copied to counts as lost only if it stays absent for the settle time, and
+    /// in a cluster only if a majority of the nodes agrees.
+    fn handle_absence(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, created_at: u64) -> Flow {
+        let detail = format!("destination topic {} does not exist", parts.topic.downstream);
+        if parts.ledger.started().is_none() {
+            return hold(reason::WAITING_DESTINATION, detail);
         }
-        match ctx.conns.nodes(self.down).map(Nodes::are_several) {
-            None => self.look_later(ctx, reason::DESTINATION_NOT_READY, detail),
-            Some(true) => self.ask_whether_absent(ctx, detail),
-            Some(false) => self.absence_is_sure(ctx, detail),
-        }
-    }
-
-    /// The topic that was copied to is gone, as `detail` says.
-    pub(crate) fn absence_is_sure(&mut self, ctx: &mut Ctx<'_>, detail: String) {
-        if self.destination_lost(ctx, detail) {
-            self.ensure(ctx);
-        }
-    }
-
-    fn destination_lost(&mut self, ctx: &mut Ctx<'_>, detail: String) -> bool {
-        match self.spec.plan.on_destination_lost {
-            OnDestinationLost::Fail => {
-                self.fail(ctx, reason::DESTINATION_LOST, detail);
-                false
-            }
-            OnDestinationLost::Refill => {
-                self.error(detail);
-                self.restart = Restart::Refill;
-                true
-            }
-        }
-    }
-
-    /// Another feed found the topic gone and it will be made again. A send on its way to the old
-    /// one must not land in the new one: what is outstanding becomes an unknown outcome, and the
-    /// topic is identified before the next.
-    pub(crate) fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
-        if !matches!(self.stage, Stage::Ensuring | Stage::Closing { .. } | Stage::Ended) {
-            self.goes_home = true;
-            self.restart_resume(ctx);
-        }
-        let feed = self.spec.id;
-        let began_in = self.started.then_some(self.entry.downstream_created_at);
-        ctx.out.push(Command::Control(ToControl::DestinationReleased { feed, began_in }));
-    }
-
-    /// The control thread saw another destination topic, or none; a feed that identified it knows
-    /// it.
-    pub(crate) fn destination_replaced(&mut self, ctx: &mut Ctx<'_>, created_at: u64) {
-        let is_busy = matches!(self.stage, Stage::Ensuring | Stage::Closing { .. } | Stage::Ended);
-        if !is_busy && self.downstream_created_at != created_at {
-            self.goes_home = true;
-            self.restart_resume(ctx);
-        }
-    }
-
-    fn ensure(&mut self, ctx: &mut Ctx<'_>) {
-        let feed = self.spec.id;
-        self.drop_buffers(ctx);
-        self.goes_home = true;
-        self.round += 1;
-        self.stage = Stage::Ensuring;
-        ctx.out.push(Command::Control(ToControl::EnsureDestination { feed }));
-    }
-
-    fn identified_one(&mut self, ctx: &mut Ctx<'_>, is_upstream: bool) {
-        let Stage::Identifying { upstream, downstream } = &mut self.stage else { return };
-        *upstream |= is_upstream;
-        *downstream |= !is_upstream;
-        if !(*upstream && *downstream) {
-            return;
-        }
-        self.identified = true;
-        if self.is_balanced() {
-            // No partition of its own there: no end to look at.
-            self.lost_send = None;
-            if !self.started || self.restart != Restart::No {
-                return self.locate(ctx, 0);
-            }
-            return self.settled(ctx, self.entry.position, self.message_before(), 0);
-        }
-        self.find_node(ctx);
-    }
-
-    pub(crate) fn ask_tail(&mut self, ctx: &mut Ctx<'_>) {
-        self.stage = Stage::Tail;
-        let poll = self.poll(&self.topic().downstream, PollFrom::Last, 1);
-        self.request(ctx, poll, Purpose::Tail, self.compare_limit());
-    }
-
-    /// Where the destination ends.
-    pub(crate) fn tail(&mut self, ctx: &mut Ctx<'_>, polled: &Polled) {
-        let Some(records) = self.readable(ctx, polled) else { return };
-        let end = match records.last() {
-            Some(last) => last.next_offset(),
-            None => end_of_empty_reply(polled),
+        let (now, detail) = (ctx.now.mono, detail + " any more");
+        let has_settled =
+            now.since(*self.absent_since.get_or_insert(now)) >= parts.settle_time(ctx);
+        let nodes = ctx.conns.nodes(parts.down()).filter(|_| has_settled);
+        let search = match nodes.map(Nodes::are_several) {
+            None => return parts.recheck(ctx, reason::DESTINATION_NOT_READY, detail),
+            Some(true) => leader_discovery::confirm_absence(parts, ctx, created_at, detail)?,
+            Some(false) => Search::Absent(detail),
         };
-        if self.is_behind(ctx, end) {
-            return;
+        self.search(parts, ctx, search)
+    }
+
+    /// One of the two topics has passed its checks.
+    fn identified(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+        let Step::Identifying(left) = &mut self.step else { return Ok(()) };
+        *left -= 1;
+        if *left > 0 {
+            return Ok(());
         }
-        let fresh = !self.started || self.restart != Restart::No;
-        let known = if fresh { 0 } else { self.map.downstream(self.entry.position).unwrap_or(0) };
-        if !self.tail_is_believed(ctx, end, known) {
-            return;
+        parts.history.set_verified(true);
+        if !parts.is_balanced() {
+            let search = leader_discovery::begin(parts, ctx)?;
+            return self.search(parts, ctx, search);
         }
-        self.short_tail = None;
-        if fresh {
-            return self.locate(ctx, end);
+        // The feed has no destination partition of its own, so there is no end to read.
+        parts.poison.set_lost(None, false);
+        if is_new_copy(parts) { self.locate(parts, ctx, 0) } else { self.finish(0) }
+    }
+
+    fn search(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, search: Search) -> Flow {
+        match search {
+            Search::Absent(detail) => {
+                destination_lost(parts, detail)?;
+                return Err(Transition::Recreate);
+            }
+            Search::Here(_) => parts.poll(ctx, Purpose::Tail, PollFrom::Last, 1),
+            _ => {}
         }
-        if end > known && self.clean {
+        self.step = Step::Searching(search);
+        Ok(())
+    }
+
+    /// Takes the destination's last message. `highest` is the most that another node showed.
+    fn handle_end(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+        highest: Option<Shown>,
+    ) -> Flow {
+        let end = records_of(polled)?.last().map(Record::next_offset);
+        let end = end.unwrap_or_else(|| end_of_empty_reply(polled));
+        if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
+            let why = format!("has the partition up to offset {higher}, this one up to {end}");
+            return Err(parts.leader.hop(ctx, place.address, &why));
+        }
+        let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts)).unwrap_or(0);
+        self.await_stable_end(parts, ctx, end, known)?;
+        self.short_end = None;
+        if is_new_copy(parts) {
+            return self.locate(parts, ctx, end);
+        }
+        if end > known && parts.ledger.is_clean() {
             let detail = format!(
                 "the destination ends at offset {end}, but an orderly stop left it at {known}: \
                  somebody else wrote there, or the state file is an old one that was put back"
             );
-            return self.diverged(ctx, detail);
+            return self.diverged(parts, ctx, detail);
         }
-        self.compare(ctx, end);
+        self.compare(parts, ctx, end)
     }
 
-    /// A poll reply of a comparison, checked as framing only: what differs is found by content.
-    pub(crate) fn readable(&mut self, ctx: &mut Ctx<'_>, polled: &Polled) -> Option<Vec<Record>> {
-        match record::scan(&polled.records, Verify::FramingOnly) {
-            Ok(records) => Some(records),
-            Err(error) => {
-                self.hold(ctx, reason::RESUMING, format!("a message to compare: {error}"));
-                None
-            }
-        }
-    }
-
-    /// False while the end may be a passing one. A lower end than the known one is believed
-    /// after `settle`, an empty log after `reset_grace` where messages were acked or the topic
-    /// counts some, and after `settle` where a send may have landed behind it.
-    fn tail_is_believed(&mut self, ctx: &mut Ctx<'_>, end: u64, known: u64) -> bool {
-        let (plan, settle) = (&self.spec.plan, self.settle(ctx));
-        let wait = if end == 0 && (known > 0 || self.downstream_messages > 0) {
-            plan.reset_grace
-        } else if end < known || (end == 0 && self.lost_send.is_some()) {
-            settle
+    /// An empty log that should have messages must persist for `reset_grace`. A short log, or an
+    /// empty one that a lost send may have landed in, must persist for the settle time.
+    fn await_stable_end(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, end: u64, known: u64) -> Flow {
+        let wait = if end == 0 && (known > 0 || self.messages > 0) {
+            parts.plan.reset_grace
+        } else if end < known || (end == 0 && parts.poison.has_lost_send()) {
+            parts.settle_time(ctx)
         } else {
-            return true;
+            return Ok(());
         };
-        let now = ctx.now.mono;
-        let since = match self.short_tail {
-            Some((since, at)) if at == end => since,
-            _ => now,
-        };
-        self.short_tail = Some((since, end));
-        if now.since(since) >= wait {
-            return true;
+        self.short_end.take_if(|(_, at)| *at != end);
+        let (since, _) = *self.short_end.get_or_insert((ctx.now.mono, end));
+        if ctx.now.mono.since(since) >= wait {
+            return Ok(());
         }
         let detail = format!(
             "the destination ends at offset {end}; acked were {known}, the topic counts {}",
-            self.downstream_messages
+            self.messages
         );
-        self.look_later(ctx, reason::DESTINATION_NOT_READY, detail);
-        false
+        parts.recheck(ctx, reason::DESTINATION_NOT_READY, detail)
     }
 
-    /// A question of the resume has no good answer; a lost connection starts it over anyway.
-    pub(crate) fn resume_failed(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, failure: &Failure) {
-        let detail = format!("{purpose:?}: {failure:?}");
-        match failure {
-            Failure::TooLarge { .. } => {
-                self.error(detail);
-                self.wide_compare = true;
+    fn locate(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Flow {
+        self.step = Step::Locating(StartSearch::begin(parts, ctx, end)?);
+        Ok(())
+    }
+
+    fn compare(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Flow {
+        let (comparison, verdict) = Comparison::begin(parts, ctx, end, self.has_large_message);
+        self.step = Step::Comparing(comparison);
+        self.conclude(parts, ctx, verdict)
+    }
+
+    fn conclude(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, verdict: Verdict) -> Flow {
+        let Step::Comparing(Comparison { end, position, .. }) = self.step else { return Ok(()) };
+        match verdict {
+            Verdict::Pending => Ok(()),
+            Verdict::Repeat => self.compare(parts, ctx, end),
+            Verdict::Diverged(detail) => self.diverged(parts, ctx, detail),
+            Verdict::OtherHistory(detail) => {
+                self.confirm_difference(parts, ctx, &detail)?;
+                parts.history.lost(&mut parts.ledger, detail)?;
+                self.has_differed = false;
+                self.search(parts, ctx, Search::Here(None))
             }
-            Failure::Lost => self.error(detail),
-            Failure::Refused(41) => self.hold(ctx, reason::UNAUTHORIZED, detail),
-            Failure::Refused(code) => {
-                let conn = self.conn_for(purpose);
-                let reason = if conn == self.up {
-                    reason::WAITING_UPSTREAM
-                } else {
-                    reason::WAITING_DESTINATION
-                };
-                self.hold(ctx, reason, detail);
-                if *code == 40 {
-                    ctx.conns.close(conn, ctx.out);
+            Verdict::HistoryLost(detail) => {
+                parts.history.lost(&mut parts.ledger, detail)?;
+                self.search(parts, ctx, Search::Here(None))
+            }
+            Verdict::Equal(last) => {
+                let position = position + u64::from(sabotage::is(Sabotage::OffByOneResume));
+                parts.history.clear_short();
+                self.has_differed = false;
+                poison::judge(parts, ctx, position)?;
+                if position > parts.ledger.position() {
+                    parts.health.clear_failures();
                 }
-            }
-            Failure::TimedOut | Failure::Malformed(_) => {
-                self.hold(ctx, reason::RESUMING, detail);
+                parts.ledger.adopt(ctx, position, end, last);
+                self.finish(end)
             }
         }
     }
 
-    /// Reader and writer stand at the same message; saves first if that is owed.
-    pub(crate) fn settled(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        position: u64,
-        last: Option<Fingerprint>,
-        end: u64,
-    ) {
-        self.search.settled();
-        self.unsettled_since = None;
-        self.wide_compare = false;
-        self.clean = false;
-        self.writer.restart(end);
-        self.reader.seek(position, last);
-        self.wait_for_start();
-        self.moved_at = ctx.now.mono;
-        self.return_question(ctx);
-        self.release_slot(ctx);
-        self.wide = false;
-        // What stands before a damaged record is read anew, and copied first.
-        self.bad.take_if(|bad| bad.cursor != position);
-        self.absent_since = None;
-        if self.barrier_owed {
-            self.save_first(ctx);
-        } else if let Some(generation) = self.barrier.filter(|g| !ctx.lane.reached(*g)) {
-            self.touch(ctx);
-            self.stage = Stage::Saving { generation };
-        } else {
-            self.barrier = None;
-            self.touch(ctx);
-            self.stage = Stage::Streaming;
-        }
+    fn diverged(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) -> Flow {
+        self.confirm_difference(parts, ctx, &detail)?;
+        fail(reason::DIVERGED, detail)
     }
+
+    /// A difference has lasting effects, so its first sight only replaces both connections.
+    fn confirm_difference(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: &str) -> Flow {
+        if std::mem::replace(&mut self.has_differed, true) {
+            return Ok(());
+        }
+        parts.ledger.error(detail);
+        ctx.conns.close(parts.up, ctx.out);
+        ctx.conns.close(parts.down(), ctx.out);
+        Err(Transition::Restart)
+    }
+
+    fn finish(&mut self, end: u64) -> Flow {
+        (self.step, self.has_large_message, self.absent_since) = (Step::Idle, false, None);
+        Err(Transition::Resumed(end))
+    }
+}
+
+fn is_new_copy(parts: &Parts) -> bool {
+    parts.ledger.started().is_none() || parts.history.reset().is_some()
+}
+
+fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
+    let other = parts.history.check_age(ctx, &parts.ledger, info)?;
+    if let Some(seen) = other.filter(|_| !is_new_copy(parts)) {
+        let detail = format!(
+            "upstream topic {} was created at {seen} us, the saved position belongs to the one \
+             created at {} us",
+            parts.topic.upstream,
+            parts.ledger.entry().upstream_created_at
+        );
+        parts.history.changed(&mut parts.ledger, detail)?;
+    }
+    parts.history.check_partition(info, parts.partition)
+}
+
+/// Fails the feed or schedules a refill, as configured.
+fn destination_lost(parts: &mut Parts, detail: String) -> Flow {
+    match parts.plan.on_destination_lost {
+        OnDestinationLost::Fail => return fail(reason::DESTINATION_LOST, detail),
+        OnDestinationLost::Refill => parts.history.set_reset(Some(Reset::Refill)),
+    }
+    parts.ledger.error(detail);
+    Ok(())
 }

@@ -1,242 +1,296 @@
-//! Idle partitions of a topic are watched together: one look at the topic tells which of them
-//! has news, so that they need not be polled one by one. Where many topics of a stream are due at
-//! once, the list of the stream's topics stands in for the looks, and only those are looked at that
-//! it shows changed. Hints only: every feed still polls by itself every [`ASLEEP`].
+//! Watches the idle partitions of a topic together, so that they need not be polled one by one.
 //!
-//! Partitions that do not poll at all, because they stopped or wait for the destination or the
-//! disk, are looked at in the same way every [`BLIND_AFTER`]: what piles up upstream meanwhile is
-//! their lag (M9).
+//! One topic lookup tells which partitions have new messages. When many topics of a stream are due,
+//! one listing of the stream tells which topics to look up. These are only hints: every feed still
+//! polls every [`IDLE_POLL`]. Feeds that do not poll at all, because they stopped or wait for the
+//! destination or the disk, get their lag from a lookup every [`LAG_LOOKUP`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::resume::{TOPIC_REPLY, look_up};
-use crate::batch::{FeedId, SourceKey};
+use super::parts::Parts;
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
-use crate::ingest::Source as _;
 use crate::shard::event::{Command, Failure, Wake};
-use crate::shard::pipeline::Pipeline;
-use crate::shard::pipeline::conns::{Purpose, Waiter};
-use crate::shard::pipeline::reserve::Use;
-use crate::time::{Millis, Now};
+use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
+use crate::shard::pipeline::feeds::Feeds;
+use crate::shard::pipeline::reserve::{Reserve, Use};
+use crate::time::Millis;
 
-/// How often an idle topic is looked at.
-pub const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often an idle topic is looked up.
+const IDLE_LOOKUP: Duration = Duration::from_millis(50);
 /// How often a watched feed polls by itself.
-pub const ASLEEP: Duration = Duration::from_secs(5);
-/// How often the end of partitions that do not poll is looked at.
-pub const BLIND_AFTER: Duration = Duration::from_secs(1);
-/// More topics of a stream than this are listed instead of looked at one by one.
+const IDLE_POLL: Duration = Duration::from_secs(5);
+/// How often the end offsets of feeds that do not poll are looked up.
+const LAG_LOOKUP: Duration = Duration::from_secs(1);
+/// A stream with more due topics than this is listed.
 const FEW_TOPICS: usize = 4;
-/// For each so many topics the list comes [`LOOK_EVERY`] later: it costs what it is long.
+/// Each so many topics add [`IDLE_LOOKUP`] to the interval of listings, whose cost grows with them.
 const LISTED_AT_ONCE: u64 = 256;
-/// A topic that the list shows changed is looked at by itself for so long: what servers say of a
-/// partition may trail what they say of its topic.
-const NEWS: Duration = Duration::from_millis(200);
-/// Bytes for a list at first: some two thousand topics.
+/// A topic that a listing shows as changed is looked up for this long, because a server's partition
+/// counts may lag its topic counts.
+const CHANGED_FOR: Duration = Duration::from_millis(200);
+/// The initial reply limit of a listing, enough for about 2,000 topics.
 const LIST_REPLY: u64 = 1 << 20;
-/// A stream whose list is longer is looked at topic by topic.
+/// The topics of a stream with a longer listing are looked up one by one.
 const LIST_MOST: u64 = 4 << 20;
-/// After so many failed lists in a row the topics are looked at one by one, and the list is tried
-/// every [`ASLEEP`].
+/// After so many consecutive failures, a listing is only tried every [`IDLE_POLL`].
 const LIST_TRIES: u32 = 2;
-const NEVER: Millis = Millis(u64::MAX);
 
-/// One watch per source and topic, and one list per source and stream.
-#[derive(Debug)]
+type TopicKey = (SourceKey, TopicName);
+type StreamKey = (SourceKey, Arc<str>);
+
+/// A mirror feed as the watches see it.
+pub(crate) struct Watched<'a> {
+    parts: &'a mut Parts,
+    is_copying: bool,
+}
+
+impl Watched<'_> {
+    pub(super) fn new(parts: &mut Parts, is_copying: bool) -> Watched<'_> {
+        Watched { parts, is_copying }
+    }
+
+    fn key(&self) -> TopicKey {
+        (self.parts.plan.key.clone(), self.parts.topic.upstream.clone())
+    }
+
+    /// Caught up, with nothing in flight and nothing expected soon.
+    fn is_quiet(&self) -> bool {
+        let Parts { history, reader, writer, .. } = &*self.parts;
+        let is_idle =
+            reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
+        self.is_copying && history.is_verified() && is_idle && writer.is_empty()
+    }
+
+    /// Neither watched nor polling, so its lag is out of date.
+    fn has_stale_lag(&self, now: Millis) -> bool {
+        !self.is_quiet() && now.since(self.parts.reader.replied_at()) >= LAG_LOOKUP
+    }
+}
+
+/// What the pipeline lends to the watches for one call.
+pub(crate) struct WatchCtx<'a> {
+    pub now: Millis,
+    pub feeds: &'a mut Feeds,
+    pub conns: &'a mut Conns,
+    pub reserve: &'a mut Reserve,
+    /// The feeds that get a turn.
+    pub ready: &'a mut VecDeque<FeedId>,
+    pub out: &'a mut Vec<Command>,
+    pub draining: bool,
+}
+
+impl WatchCtx<'_> {
+    fn feed(&mut self, id: FeedId) -> Option<Watched<'_>> {
+        self.feeds.mirror_mut(id).map(|feed| feed.watched())
+    }
+
+    /// Sends a request on a feed's upstream connection. Returns false if the reserve has no room.
+    fn request(&mut self, feed: FeedId, request: Request, purpose: Purpose, limit: u64) -> bool {
+        let Some(conn) = self.feed(feed).map(|feed| feed.parts.up) else { return false };
+        let has_room = self.reserve.borrow_now(feed, loan_for(purpose), limit);
+        if has_room {
+            self.conns.request(conn, request, limit, Waiter { feed, round: 0, purpose }, self.out);
+        }
+        has_room
+    }
+}
+
+/// The loan from the reserve that covers a watch's request.
+pub(crate) fn loan_for(purpose: Purpose) -> Use {
+    match purpose {
+        Purpose::Watch => Use::Watch,
+        Purpose::List => Use::List,
+        _ => Use::Look,
+    }
+}
+
+/// One watch per source and upstream topic, and one listing per source and stream.
+#[derive(Debug, Default)]
 pub(crate) struct Watches {
     topics: BTreeMap<TopicKey, Watch>,
     lists: BTreeMap<StreamKey, List>,
-    /// Nothing is due before.
-    next_at: Millis,
+    /// No watch is due before this time.
+    next_at: Wake,
+    lag_lookup_at: Millis,
 }
-
-type TopicKey = (SourceKey, usize);
-type StreamKey = (SourceKey, Arc<str>);
 
 #[derive(Debug, Default)]
 struct Watch {
     idle: Vec<FeedId>,
     next_at: Millis,
-    asked: Option<FeedId>,
-    /// As the last list showed the topic.
-    seen: Option<Seen>,
-    /// The list showed a change: the topic is looked at by itself, until an answer after this
-    /// time.
-    has_news: bool,
-    news_until: Millis,
-}
-
-/// What changes with every message, and with the topic itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
-    created_at: u64,
-    messages: u64,
-    size: u64,
+    is_in_flight: bool,
+    /// Creation time, message count and size in the latest listing.
+    listed: Option<(u64, u64, u64)>,
+    /// A listing showed a change, so the topic is looked up until a reply arrives after this time.
+    changed_until: Option<Millis>,
 }
 
 #[derive(Debug, Default)]
 struct List {
-    asked: bool,
-    asked_at: Millis,
-    /// Bytes to reserve for it; above [`LIST_MOST`] it is not asked for.
-    reply: u64,
-    /// In a row.
+    is_in_flight: bool,
+    requested_at: Millis,
+    /// The reply limit. Above [`LIST_MOST`] the stream is not listed.
+    limit: u64,
     failures: u32,
 }
 
-/// What is due in one stream: topics, each with a feed that can ask.
+/// The due topics of one stream, each with a feed whose connection is up.
 #[derive(Debug, Default)]
 struct Due {
-    news: Vec<FeedId>,
-    quiet: Vec<FeedId>,
-}
-
-impl Default for Watches {
-    fn default() -> Watches {
-        Watches { topics: BTreeMap::new(), lists: BTreeMap::new(), next_at: NEVER }
-    }
+    changed: Vec<(TopicKey, FeedId)>,
+    quiet: Vec<(TopicKey, FeedId)>,
 }
 
 impl Watches {
-    /// A feed expects nothing soon and will sleep.
-    pub(crate) fn watch(&mut self, source: &SourceKey, topic: usize, feed: FeedId) {
-        let watch = self.topics.entry((source.clone(), topic)).or_default();
-        if !watch.idle.contains(&feed) {
-            watch.idle.push(feed);
+    /// Watches a feed if it is quiet. Returns when it then polls by itself.
+    pub fn watch_if_quiet(&mut self, feed: Watched<'_>) -> Wake {
+        if !feed.is_quiet() {
+            return None;
         }
-        self.next_at = self.next_at.min(watch.next_at);
+        let watch = self.topics.entry(feed.key()).or_default();
+        if !watch.idle.contains(&feed.parts.id) {
+            watch.idle.push(feed.parts.id);
+        }
+        self.next_at = earlier(self.next_at, watch.next_at);
+        let at = feed.parts.reader.replied_at() + IDLE_POLL;
+        feed.parts.reader.sleep_until(at);
+        Some(at)
     }
-}
 
-impl Seen {
-    fn of(info: &TopicInfo) -> Seen {
-        Seen { created_at: info.created_at, messages: info.messages_count, size: info.size }
+    /// Forgets a feed that has no request in flight, and the watches that only it needed.
+    pub fn remove_feed(&mut self, id: FeedId) {
+        self.topics.retain(|_, watch| {
+            watch.idle.retain(|feed| *feed != id);
+            watch.is_in_flight || !watch.idle.is_empty()
+        });
+        self.lists.retain(|(source, stream), list| {
+            let is_of_stream = |key: &TopicKey| (&key.0, &key.1.stream) == (source, stream);
+            list.is_in_flight || self.topics.keys().any(is_of_stream)
+        });
     }
-}
 
-impl Pipeline {
-    /// Looks at idle topics that are due.
-    pub(crate) fn watch(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
-        if self.watches.next_at <= now.mono {
-            let mut due: Vec<_> = self.due(now).into_iter().collect();
-            // There may be room for a few lists only: the next time it is for others.
-            let lists = &self.watches.lists;
-            due.sort_by_key(|(stream, _)| lists.get(stream).map(|list| list.asked_at));
+    /// Sends the lookups and listings that are due. Returns when the next ones are.
+    pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
+        if self.next_at.is_some_and(|at| at <= cx.now) {
+            let mut due: Vec<_> = self.take_due(cx).into_iter().collect();
+            // The reserve may have room for only a few listings, so the streams take turns.
+            due.sort_by_key(|(stream, _)| self.lists.get(stream).map(|list| list.requested_at));
             for (stream, due) in due {
-                // Once listed, always listed: topics that are due by themselves join the others.
-                let is_many = due.quiet.len() > FEW_TOPICS;
-                let is_listed = is_many || self.watches.lists.contains_key(&stream);
-                let is_listed = is_listed && self.list(now, &stream, &due, out);
-                if is_listed {
-                    self.rest(now, &due.quiet);
-                }
-                let quiet = if is_listed { &[] } else { due.quiet.as_slice() };
-                due.news.iter().chain(quiet).for_each(|feed| self.look_at(*feed, out));
+                self.query_stream(cx, &stream, due);
             }
         }
-        Some(self.watches.next_at).filter(|at| *at < NEVER)
+        if !cx.feeds.has_mirrors() || cx.draining {
+            return self.next_at;
+        }
+        if cx.now >= self.lag_lookup_at {
+            self.lag_lookup_at = cx.now + LAG_LOOKUP;
+            look_up_lag(cx);
+        }
+        earlier(self.next_at, self.lag_lookup_at)
     }
 
-    /// Topics that are due, by stream. They are due again after [`LOOK_EVERY`], whatever becomes of
-    /// this time.
-    fn due(&mut self, now: Now) -> BTreeMap<StreamKey, Due> {
+    /// The due topics by stream. They are due again after [`IDLE_LOOKUP`] in any case.
+    fn take_due(&mut self, cx: &mut WatchCtx<'_>) -> BTreeMap<StreamKey, Due> {
         let mut found: BTreeMap<StreamKey, Due> = BTreeMap::new();
-        let mut next = NEVER;
-        for ((source, _), watch) in &mut self.watches.topics {
-            if watch.asked.is_some() {
-                continue;
-            }
-            if watch.next_at <= now.mono {
-                let feeds = &self.feeds;
-                watch.idle.retain(|id| feeds.mirror(*id).is_some_and(|feed| feed.reader.is_idle()));
+        self.next_at = None;
+        for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight) {
+            if watch.next_at <= cx.now {
+                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.parts.reader.is_idle()));
                 if watch.idle.is_empty() {
                     continue;
                 }
-                watch.next_at = now.mono + LOOK_EVERY;
-                let mut idle = watch.idle.iter().filter_map(|id| feeds.mirror(*id));
-                if let Some(feed) = idle.find(|feed| self.conns.is_up(feed.up)) {
-                    let stream = (source.clone(), feed.topic().upstream.stream.clone());
-                    let due = found.entry(stream).or_default();
-                    let which = if watch.has_news { &mut due.news } else { &mut due.quiet };
-                    which.push(feed.spec.id);
+                watch.next_at = cx.now + IDLE_LOOKUP;
+                let is_up = |id: &&_| {
+                    cx.feed(**id).map(|it| it.parts.up).is_some_and(|up| cx.conns.is_up(up))
+                };
+                if let Some(feed) = watch.idle.iter().find(is_up) {
+                    let due = found.entry((key.0.clone(), key.1.stream.clone())).or_default();
+                    let is_changed = watch.changed_until.is_some();
+                    let topics = if is_changed { &mut due.changed } else { &mut due.quiet };
+                    topics.push((key.clone(), *feed));
                 }
             }
-            next = next.min(watch.next_at);
+            self.next_at = earlier(self.next_at, watch.next_at);
         }
-        self.watches.next_at = next;
         found
     }
 
-    /// The topics of these feeds are listed: the more there are, the less often, and all at the
-    /// same times, so that one list is for all.
-    fn rest(&mut self, now: Now, feeds: &[FeedId]) {
-        let steps = 1 + self.watches.topics.len() as u64 / LISTED_AT_ONCE;
-        let every = steps * LOOK_EVERY.as_millis() as u64;
-        let next_at = Millis((now.mono.0 / every + 1) * every);
-        for feed in feeds.iter().filter_map(|id| self.feeds.mirror(*id)) {
-            let key = (feed.spec.plan.key.clone(), feed.spec.topic);
-            if let Some(watch) = self.watches.topics.get_mut(&key) {
-                watch.next_at = next_at;
+    fn query_stream(&mut self, cx: &mut WatchCtx<'_>, stream: &StreamKey, mut due: Due) {
+        // A stream stays listed, so that topics which are due alone join the others.
+        let wants_list = due.quiet.len() > FEW_TOPICS || self.lists.contains_key(stream);
+        if wants_list && self.list(cx, stream, due.quiet.first().map(|(_, feed)| *feed)) {
+            // Align the topics in time, so that one listing serves them all.
+            let steps = 1 + self.topics.len() as u64 / LISTED_AT_ONCE;
+            let every = steps * IDLE_LOOKUP.as_millis() as u64;
+            let next_at = Millis((cx.now.0 / every + 1) * every);
+            for (key, _) in due.quiet.drain(..) {
+                self.topics.entry(key).and_modify(|watch| watch.next_at = next_at);
+            }
+        }
+        for (key, feed) in due.changed.into_iter().chain(due.quiet) {
+            if cx.request(feed, look_up(&key.1), Purpose::Watch, TOPIC_REPLY) {
+                self.topics.entry(key).and_modify(|watch| watch.is_in_flight = true);
             }
         }
     }
 
-    /// Looks at the topic of this feed.
-    fn look_at(&mut self, id: FeedId, out: &mut Vec<Command>) {
-        let Some(feed) = self.feeds.mirror(id) else { return };
-        let key = (feed.spec.plan.key.clone(), feed.spec.topic);
-        let Some(watch) = self.watches.topics.get_mut(&key) else { return };
-        if !self.budget.reserve.borrow_now(id, Use::Watch, TOPIC_REPLY) {
-            return;
-        }
-        watch.asked = Some(id);
-        let waiter = Waiter { feed: id, round: feed.round, purpose: Purpose::Watch };
-        let topic = look_up(&feed.topic().upstream);
-        self.conns.request(feed.up, topic, TOPIC_REPLY, waiter, out);
-    }
-
-    /// Asks for the topics of a stream, unless that is under way; false if it cannot be had.
-    fn list(&mut self, now: Now, key: &StreamKey, due: &Due, out: &mut Vec<Command>) -> bool {
-        let list = self.watches.lists.entry(key.clone());
-        let list = list.or_insert(List { reply: LIST_REPLY, ..List::default() });
+    /// Lists a stream unless that is in flight. Returns whether listings work for this stream.
+    fn list(&mut self, cx: &mut WatchCtx<'_>, key: &StreamKey, feed: Option<FeedId>) -> bool {
+        let list = self.lists.entry(key.clone());
+        let list = list.or_insert(List { limit: LIST_REPLY, ..List::default() });
         let works = list.failures < LIST_TRIES;
-        if list.reply > LIST_MOST || (!works && now.mono < list.asked_at + ASLEEP) {
+        if list.limit > LIST_MOST || (!works && cx.now < list.requested_at + IDLE_POLL) {
             return false;
         }
-        let feed = due.quiet.first().and_then(|id| self.feeds.mirror(*id));
-        let Some(feed) = feed.filter(|_| !list.asked) else { return works };
-        if self.budget.reserve.borrow_now(feed.spec.id, Use::List, list.reply) {
-            (list.asked, list.asked_at) = (true, now.mono);
-            let waiter = Waiter { feed: feed.spec.id, round: feed.round, purpose: Purpose::List };
-            let topics = Request::Topics { stream: key.1.clone() };
-            self.conns.request(feed.up, topics, list.reply, waiter, out);
+        if let Some(feed) = feed.filter(|_| !list.is_in_flight)
+            && cx.request(
+                feed,
+                Request::Topics { stream: key.1.clone() },
+                Purpose::List,
+                list.limit,
+            )
+        {
+            (list.is_in_flight, list.requested_at) = (true, cx.now);
         }
         works
     }
 
-    /// What a list showed: topics that changed are looked at now.
-    pub(crate) fn listed(&mut self, now: Now, asked: FeedId, result: Result<Reply, Failure>) {
-        self.budget.reserve.give_back(asked, Use::List);
-        self.wake_waiting();
-        let Some(feed) = self.feeds.mirror(asked) else { return };
-        let key = (feed.spec.plan.key.clone(), feed.topic().upstream.stream.clone());
-        let Some(list) = self.watches.lists.get_mut(&key) else { return };
-        list.asked = false;
-        let topics = match result {
+    /// Takes a reply. The caller has returned its loan.
+    pub fn handle_reply(
+        &mut self,
+        cx: &mut WatchCtx<'_>,
+        to: Waiter,
+        reply: Result<Reply, Failure>,
+    ) {
+        let Some(key) = cx.feed(to.feed).map(|feed| feed.key()) else { return };
+        match (to.purpose, reply) {
+            (Purpose::List, reply) => self.handle_list(cx.now, &(key.0, key.1.stream), reply),
+            (Purpose::Watch, Ok(Reply::Topic(info))) => self.handle_lookup(cx, &key, info.as_ref()),
+            (Purpose::Watch, _) => self.handle_lookup(cx, &key, None),
+            (_, Ok(Reply::Topic(Some(info)))) if !cx.draining => update_lag(cx, &key, &info),
+            _ => {}
+        }
+    }
+
+    /// Makes the topics due that a listing shows as changed.
+    fn handle_list(&mut self, now: Millis, key: &StreamKey, reply: Result<Reply, Failure>) {
+        let Some(list) = self.lists.get_mut(key) else { return };
+        list.is_in_flight = false;
+        let topics = match reply {
             Ok(Reply::Topics(topics)) => topics,
             Err(Failure::TooLarge { size }) => {
                 let size = u64::from(size);
-                list.reply = if size > LIST_MOST { size } else { (2 * size).min(LIST_MOST) };
+                list.limit = if size > LIST_MOST { size } else { (2 * size).min(LIST_MOST) };
                 return;
             }
-            // Whoever may see a topic need not see them all.
+            // A user who may read a topic may not be allowed to list the stream.
             Err(Failure::Refused(code))
-                if (ServerError { code }).is_unauthorized()
-                    || (ServerError { code }).is_unsupported() =>
+                if code == ServerError::UNAUTHORIZED || (ServerError { code }).is_unsupported() =>
             {
-                list.reply = u64::MAX;
+                list.limit = u64::MAX;
                 return;
             }
             _ => {
@@ -245,109 +299,83 @@ impl Pipeline {
             }
         };
         list.failures = 0;
-        let shown: HashMap<&str, Seen> =
-            topics.iter().map(|info| (info.name.as_str(), Seen::of(info))).collect();
-        for ((source, _), watch) in &mut self.watches.topics {
-            let feed = watch.idle.first().and_then(|id| self.feeds.mirror(*id));
-            let Some(feed) = feed.filter(|_| *source == key.0) else { continue };
-            let name = &feed.topic().upstream;
-            let seen = shown.get(&*name.topic).copied();
-            if name.stream == key.1 && (seen.is_none() || seen != watch.seen) {
-                // Listed for the first time it is looked at once: something may have come since its
-                // last poll.
-                let news = if watch.seen.is_some() { NEWS } else { Duration::ZERO };
-                watch.news_until = now.mono + news;
-                (watch.seen, watch.has_news) = (seen, true);
-                watch.next_at = now.mono;
-                self.watches.next_at = now.mono;
+        let shown: HashMap<&str, _> = topics
+            .iter()
+            .map(|it| (it.name.as_str(), (it.created_at, it.messages_count, it.size)))
+            .collect();
+        for ((source, name), watch) in &mut self.topics {
+            let is_of_stream = (source, &name.stream) == (&key.0, &key.1);
+            let listed = shown.get(&*name.topic).copied();
+            if is_of_stream
+                && !watch.idle.is_empty()
+                && (listed.is_none() || listed != watch.listed)
+            {
+                // A topic's first listing leads to one lookup, for messages since its last poll.
+                let period = if watch.listed.is_some() { CHANGED_FOR } else { Duration::ZERO };
+                (watch.listed, watch.changed_until) = (listed, Some(now + period));
+                (watch.next_at, self.next_at) = (now, Some(now));
             }
         }
     }
 
-    /// What a look found: feeds with news poll at once.
-    pub(crate) fn watched(&mut self, now: Now, asked: FeedId, result: Result<Reply, Failure>) {
-        self.budget.reserve.give_back(asked, Use::Watch);
-        self.wake_waiting();
-        let Some(feed) = self.feeds.mirror(asked) else { return };
-        let key = (feed.spec.plan.key.clone(), feed.spec.topic);
-        let Some(watch) = self.watches.topics.get_mut(&key) else { return };
-        watch.asked = None;
-        watch.has_news &= now.mono < watch.news_until;
-        watch.next_at = now.mono + LOOK_EVERY;
-        self.watches.next_at = self.watches.next_at.min(watch.next_at);
-        let info = match result {
-            Ok(Reply::Topic(Some(info))) => info,
-            // Anything else is for the feeds themselves to find out.
-            _ => {
-                for id in watch.idle.drain(..) {
-                    if let Some(feed) = self.feeds.mirror_mut(id) {
-                        feed.reader.nudge();
-                    }
-                    self.ready.push_back(id);
-                }
-                return;
-            }
-        };
+    /// Wakes the feeds that have new messages. If the lookup failed, all poll to find out why.
+    fn handle_lookup(&mut self, cx: &mut WatchCtx<'_>, key: &TopicKey, info: Option<&TopicInfo>) {
+        let Some(watch) = self.topics.get_mut(key) else { return };
+        watch.is_in_flight = false;
+        watch.changed_until.take_if(|until| cx.now >= *until);
+        watch.next_at = cx.now + IDLE_LOOKUP;
+        self.next_at = earlier(self.next_at, watch.next_at);
         for id in &watch.idle {
-            let Some(feed) = self.feeds.mirror_mut(*id) else { continue };
-            let Some(row) = info.partition(feed.spec.partition) else { continue };
-            // An empty partition and one with a single message both say offset 0.
-            let end =
-                if row.messages_count == 0 { 0 } else { row.current_offset.saturating_add(1) };
-            let replaced = info.created_at != feed.entry.upstream_created_at;
-            if end > feed.reader.position() || replaced {
-                feed.identified &= !replaced;
-                feed.reader.nudge();
-                self.ready.push_back(*id);
-            }
-        }
-    }
-
-    /// Looks at topics of feeds that do not poll.
-    pub(crate) fn look(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
-        if !self.feeds.has_mirrors() || self.draining {
-            return None;
-        }
-        if now.mono >= self.look_at {
-            self.look_at = now.mono + BLIND_AFTER;
-            let mut asked = BTreeSet::new();
-            for feed in self.feeds.mirrors() {
-                let ready = self.conns.is_up(feed.up) && feed.is_blind(now.mono);
-                if !ready || !asked.insert((&feed.spec.plan.key, feed.spec.topic)) {
+            let Some(Watched { parts, .. }) = cx.feed(*id) else { continue };
+            if let Some(info) = info {
+                let Some(row) = info.partition(parts.partition) else { continue };
+                // An empty partition and one with a single message both report offset 0.
+                let end =
+                    if row.messages_count == 0 { 0 } else { row.current_offset.saturating_add(1) };
+                if info.created_at != parts.ledger.entry().upstream_created_at {
+                    parts.history.set_verified(false);
+                } else if end <= parts.reader.cursor() {
                     continue;
                 }
-                if !self.budget.reserve.borrow_now(feed.spec.id, Use::Look, TOPIC_REPLY) {
-                    continue;
-                }
-                let topic = look_up(&feed.topic().upstream);
-                let (feed, conn) = (feed.spec.id, feed.up);
-                let waiter = Waiter { feed, round: 0, purpose: Purpose::Look };
-                self.conns.request(conn, topic, TOPIC_REPLY, waiter, out);
             }
+            parts.reader.nudge();
+            cx.ready.push_back(*id);
         }
-        Some(self.look_at)
+        if info.is_none() {
+            watch.idle.clear();
+        }
     }
+}
 
-    /// Where the partitions of a topic end.
-    pub(crate) fn looked(&mut self, now: Now, asked: FeedId, result: Result<Reply, Failure>) {
-        self.budget.reserve.give_back(asked, Use::Look);
-        self.wake_waiting();
-        // Anything else is for the feeds themselves to find out.
-        let Ok(Reply::Topic(Some(info))) = result else { return };
-        let Some(feed) = self.feeds.mirror(asked) else { return };
-        let (source, topic) = (feed.spec.plan.key.clone(), feed.spec.topic);
-        for id in self.sources.get(&source).map_or(&[][..], |source| &source.feeds) {
-            let Some(feed) = self.feeds.mirror_mut(*id) else { continue };
-            let ours = !self.draining && feed.spec.topic == topic;
-            let entry = &feed.entry;
-            let known =
-                if feed.started { entry.upstream_created_at } else { feed.upstream_created_at };
-            let same = info.created_at == known;
-            let row = info.partition(feed.spec.partition);
-            if let Some(row) = row.filter(|_| ours && same && feed.is_blind(now.mono)) {
-                let empty = row.messages_count == 0 && row.current_offset == 0;
-                feed.reader.saw_end(if empty { 0 } else { row.current_offset.saturating_add(1) });
-            }
+fn earlier(known: Wake, at: Millis) -> Wake {
+    Some(known.map_or(at, |known| known.min(at)))
+}
+
+/// Looks up each topic that has a feed with a stale lag.
+fn look_up_lag(cx: &mut WatchCtx<'_>) {
+    let mut seen = BTreeSet::new();
+    let feeds = cx.feeds.mirrors_mut().map(|feed| feed.watched());
+    let stale = feeds.filter(|feed| cx.conns.is_up(feed.parts.up) && feed.has_stale_lag(cx.now));
+    let first = stale.filter(|feed| seen.insert(feed.key()));
+    let lookups: Vec<_> =
+        first.map(|it| (it.parts.id, look_up(&it.parts.topic.upstream))).collect();
+    for (feed, lookup) in lookups {
+        cx.request(feed, lookup, Purpose::Look, TOPIC_REPLY);
+    }
+}
+
+fn update_lag(cx: &mut WatchCtx<'_>, key: &TopicKey, info: &TopicInfo) {
+    for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
+        let Parts { plan, topic, ledger, history, partition, .. } = &*feed.parts;
+        let known = ledger.started().map_or(history.created_at(), |it| it.upstream_created_at);
+        let is_same = (&plan.key, &topic.upstream, known) == (&key.0, &key.1, info.created_at);
+        if is_same
+            && feed.has_stale_lag(cx.now)
+            && let Some(row) = info.partition(*partition)
+        {
+            let is_empty = row.messages_count == 0 && row.current_offset == 0;
+            let end = if is_empty { 0 } else { row.current_offset.saturating_add(1) };
+            feed.parts.reader.saw_end(end);
         }
     }
 }

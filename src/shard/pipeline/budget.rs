@@ -33,7 +33,7 @@ pub struct Budget {
     /// What polls can never take.
     pub reserve: Reserve,
     /// Who waits for the pool.
-    pub(super) crowd: BufferWaitQueue,
+    pub(super) wait_queue: BufferWaitQueue,
 }
 
 /// What one feed holds for its polls.
@@ -58,13 +58,28 @@ struct Counted {
 impl Budget {
     /// `limit`: this shard's part of `max_buffered_bytes`, the reserve included.
     pub fn new(limit: u64) -> Budget {
-        let (reserve, crowd) = Default::default();
-        Budget { limit, feeds: 0, pooled: 0, polled: 0, slots: 0, freed: false, reserve, crowd }
+        let (reserve, wait_queue) = Default::default();
+        Budget {
+            limit,
+            feeds: 0,
+            pooled: 0,
+            polled: 0,
+            slots: 0,
+            freed: false,
+            reserve,
+            wait_queue,
+        }
     }
 
     /// One more feed keeps a share.
     pub fn add_feed(&mut self) {
         self.feeds += 1;
+    }
+
+    /// A feed that holds nothing has left. Its share returns to the pool.
+    pub(super) fn remove_feed(&mut self) {
+        self.feeds -= 1;
+        self.freed = true;
     }
 
     /// Bytes reserved, buffered or lent. Passes the limit by the daemon-wide slot.
@@ -178,8 +193,11 @@ impl Budget {
         self.slots = self.slots - known.slot + now.slot;
         self.freed |= now.polled < known.polled;
         holding.counted = now;
+        // A shard that had too many feeds may still be above the limit right after some have left.
         assert!(
-            self.polled <= self.poll_limit() || budget::pool(self.limit, self.feeds).is_none(),
+            self.polled <= self.poll_limit()
+                || now.polled <= known.polled
+                || budget::pool(self.limit, self.feeds).is_none(),
             "G6: polls hold {} of {} bytes",
             self.polled,
             self.poll_limit()

@@ -1,62 +1,64 @@
-//! More feeds are behind than the pool has room for: they take turns at large polls (G6).
+//! The two queues in which mirror feeds wait for buffer memory.
 //!
-//! Each could poll within its own share at any time. But a thousand small polls at once cost a
-//! request and a cut record each, and their bytes have left the CPU's caches when they are sent. So
-//! a feed with much to read stands in line for the pool. Nobody waits for long, nor for a pool that
-//! stalled feeds hold, nor where a cluster is far: there the bytes on their way are the rate.
+//! A feed that cannot reserve a poll at all waits in [`StarvedFeeds`]. A feed with a large backlog
+//! could poll within its own share, but a thousand small polls each cost a request and a cut
+//! record, and their bytes leave the CPU caches before they are sent. It therefore waits in
+//! [`BufferWaitQueue`] for a large poll. No feed waits there for long, or for a pool that stalled
+//! feeds hold, or with a long round trip, where the bytes in flight determine the rate.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
+use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
+use crate::config::MirrorPlan;
 use crate::config::budget::FEED_SHARE;
-use crate::shard::event::Wake;
-use crate::shard::mirror::feed::Feed;
-use crate::shard::pipeline::context::Ctx;
+use crate::shard::event::{ConnId, Wake};
 use crate::time::Millis;
 
-/// Bytes of a reply that are worth waiting for.
+/// The reply size that is worth waiting for.
 const WORTHWHILE: u64 = 4 << 20;
-/// So little is read sooner in a few small polls.
+/// A backlog up to this size is read sooner in a few small polls.
 const BURST: u64 = 4 * FEED_SHARE;
-/// The pool has to hold so many such replies.
+/// The pool must have room for so many large replies.
 const AT_ONCE: u64 = 8;
-/// After so long a feed polls with what room it has.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// A line in which nobody found room for so long breaks up,
+/// After waiting this long, a feed polls with the room that it has.
+const LONGEST_WAIT: Duration = Duration::from_secs(2);
+/// The wait queue is dissolved if no feed obtains a buffer within this time.
 const STANDSTILL: Duration = Duration::from_millis(100);
-/// and no other forms for so long.
-const DISPERSED: Duration = Duration::from_secs(2);
+/// A dissolved queue does not form again for this long.
+const DISSOLVED_FOR: Duration = Duration::from_secs(2);
+/// All starved feeds retry this often, because freed memory may suit none of the first ones.
+const RETRY_STARVED: Duration = Duration::from_millis(50);
 
-/// The line of one shard.
+/// The feeds of a shard that wait for a large poll.
 #[derive(Debug, Default)]
 pub(crate) struct BufferWaitQueue {
-    /// Who waits and since when. A feed that names another time has left this place.
-    line: VecDeque<(FeedId, Millis)>,
-    /// Whose feeds these are. Those of others pass: their destination may be faster.
+    /// Each feed with the time it joined. An entry is stale if the feed reports another time.
+    feeds: VecDeque<(FeedId, Millis)>,
+    /// The source of these feeds. Other sources do not queue: their destination may be faster.
     source: SourceKey,
-    /// When it formed, or somebody in it found room.
+    /// When the queue formed or last obtained a buffer.
     moved_at: Millis,
-    dispersed_until: Millis,
+    dissolved_until: Millis,
 }
 
 impl BufferWaitQueue {
-    /// When it breaks up unless it moves.
-    pub(crate) fn wake_at(&self) -> Wake {
-        self.line.front().map(|_| self.moved_at + STANDSTILL)
+    pub(super) fn wake_at(&self) -> Wake {
+        self.feeds.front().map(|_| self.moved_at + STANDSTILL)
     }
 
     pub(super) fn front(&self) -> Option<FeedId> {
-        self.line.front().map(|(feed, _)| *feed)
+        self.feeds.front().map(|(feed, _)| *feed)
     }
 
-    /// The front feed had its turn and now waits `since` then, if at all. Returns false if the
-    /// queue cannot move on.
-    pub(super) fn advance(&mut self, now: Millis, since: Option<Millis>) -> bool {
-        if self.line.front().map(|(_, since)| *since) != since {
-            self.line.pop_front();
+    /// The front feed has had its turn. Returns false if the queue cannot move on.
+    pub(super) fn advance(&mut self, now: Millis, front: Option<&BufferWait>) -> bool {
+        let since = front.filter(|wait| wait.is_queued).and_then(|wait| wait.queued_since);
+        if self.feeds.front().map(|(_, since)| *since) != since {
+            self.feeds.pop_front();
         } else if now.since(self.moved_at) >= STANDSTILL {
-            self.dispersed_until = now + DISPERSED;
+            self.dissolved_until = now + DISSOLVED_FOR;
         } else {
             return false;
         }
@@ -64,34 +66,99 @@ impl BufferWaitQueue {
     }
 }
 
-impl Feed {
-    /// Whether it stands in line instead of polling for `target` bytes.
-    pub(crate) fn awaits_room(&mut self, ctx: &mut Ctx<'_>, target: u64) -> bool {
+/// What one feed waited for in its latest turn.
+#[derive(Debug, Default)]
+pub(crate) struct BufferWait {
+    is_starved: bool,
+    is_queued: bool,
+    queued_since: Option<Millis>,
+}
+
+impl BufferWait {
+    /// A feed keeps its place in the queue only by queueing up in every turn.
+    pub fn begin_turn(&mut self) {
+        self.queued_since.take_if(|_| !self.is_queued);
+        (self.is_starved, self.is_queued) = (false, false);
+    }
+
+    pub fn starve(&mut self) {
+        self.is_starved = true;
+    }
+
+    pub fn is_starved(&self) -> bool {
+        self.is_starved
+    }
+
+    /// Returns true if the feed is to wait instead of polling `room` bytes of its `backlog`.
+    pub fn queue_up(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        (feed, plan): (FeedId, &MirrorPlan),
+        conns: [ConnId; 2],
+        backlog: u64,
+        room: u64,
+    ) -> bool {
         let now = ctx.now.mono;
-        let most = u64::from(self.spec.plan.max_batch_bytes).min(ctx.budget.ceiling() / AT_ONCE);
-        let crowd = &mut ctx.budget.crowd;
-        let appetite = self.reader.appetite();
-        let wanted = appetite.min(WORTHWHILE).min(most);
-        let is_theirs = !crowd.line.is_empty() && crowd.source != self.spec.plan.key;
-        if appetite <= BURST || wanted <= FEED_SHARE || is_theirs {
+        let most = u64::from(plan.max_batch_bytes).min(ctx.budget.ceiling() / AT_ONCE);
+        let wanted = backlog.min(WORTHWHILE).min(most);
+        let queue = &mut ctx.budget.wait_queue;
+        let is_other_source = !queue.feeds.is_empty() && queue.source != plan.key;
+        if backlog <= BURST || wanted <= FEED_SHARE || is_other_source {
             return false;
         }
-        let is_next = crowd.line.front().is_none_or(|(first, _)| *first == self.spec.id);
-        if is_next && target >= wanted {
-            crowd.moved_at = now;
+        if queue.front().is_none_or(|first| first == feed) && room >= wanted {
+            queue.moved_at = now;
             return false;
         }
-        let is_near = [self.up, self.down].iter().all(|conn| ctx.conns.slot(*conn).is_near);
-        if !is_near || now < crowd.dispersed_until {
+        if !conns.iter().all(|conn| ctx.conns.slot(*conn).is_near) || now < queue.dissolved_until {
             return false;
         }
-        let since = *self.crowded_since.get_or_insert_with(|| {
-            if crowd.line.is_empty() {
-                (crowd.source, crowd.moved_at) = (self.spec.plan.key.clone(), now);
+        let since = *self.queued_since.get_or_insert_with(|| {
+            if queue.feeds.is_empty() {
+                (queue.source, queue.moved_at) = (plan.key.clone(), now);
             }
-            crowd.line.push_back((self.spec.id, now));
+            queue.feeds.push_back((feed, now));
             now
         });
-        now.since(since) < PATIENCE
+        self.is_queued = now.since(since) < LONGEST_WAIT;
+        self.is_queued
+    }
+}
+
+/// The feeds of a shard that could not reserve a poll, in the order in which they retry.
+#[derive(Debug, Default)]
+pub(super) struct StarvedFeeds {
+    order: VecDeque<FeedId>,
+    members: HashSet<FeedId>,
+    retry_at: Wake,
+}
+
+impl StarvedFeeds {
+    pub fn push(&mut self, feed: FeedId) {
+        if self.members.insert(feed) {
+            self.order.push_back(feed);
+        }
+    }
+
+    /// Moves the first `most` feeds to `ready`.
+    pub fn retry(&mut self, most: usize, ready: &mut VecDeque<FeedId>) {
+        for feed in self.order.drain(..most.min(self.order.len())) {
+            self.members.remove(&feed);
+            ready.push_back(feed);
+        }
+    }
+
+    pub fn handle_timeout(&mut self, now: Millis, ready: &mut VecDeque<FeedId>) {
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.retry(usize::MAX, ready);
+        }
+    }
+
+    /// When all feeds retry.
+    pub fn poll_timeout(&mut self, now: Millis) -> Wake {
+        if !self.order.is_empty() {
+            self.retry_at.get_or_insert(now + RETRY_STARVED);
+        }
+        self.retry_at
     }
 }

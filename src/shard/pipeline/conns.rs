@@ -14,9 +14,9 @@ use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
 use crate::fanout::producer::Token;
-use crate::iggy_wire::{Node, Request};
+use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::event::{Command, ConnError, ConnId, Place, Ticket};
+use crate::shard::event::{Command, ConnError, ConnId, Failure, Place, Ticket};
 use crate::time::Millis;
 
 /// Poll connections of one source on one shard, at most: the server answers the polls of a
@@ -228,6 +228,17 @@ impl Conns {
         self.close_unwanted(conn, out);
     }
 
+    /// Whether a request of this feed is in flight.
+    pub(super) fn has_request_of(&self, feed: FeedId) -> bool {
+        self.waiting.values().any(|(_, waiter)| waiter.feed == feed)
+    }
+
+    /// Releases every slot that a feed uses or visits.
+    pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Command>) {
+        (0..self.slots.len()).for_each(|index| self.release(feed, conn_of(index), out));
+        self.leave(feed, out);
+    }
+
     /// A feed visits nobody any more.
     pub fn leave(&mut self, feed: FeedId, out: &mut Vec<Command>) {
         for index in 0..self.slots.len() {
@@ -286,6 +297,26 @@ impl Conns {
             }
             _ => Roster::Unasked,
         };
+    }
+
+    /// Takes the reply to a roster request. After a failure the roster can be requested again.
+    pub(super) fn handle_roster(
+        &mut self,
+        conn: ConnId,
+        reply: Result<Reply, Failure>,
+    ) -> Result<(), Failure> {
+        let roster = match reply {
+            Ok(Reply::Cluster(nodes)) => {
+                self.proven(conn);
+                Ok(nodes)
+            }
+            // The server will never tell, so the configured addresses are all that is known.
+            Err(Failure::Refused(code)) if !(ServerError { code }).is_passing() => Ok(Vec::new()),
+            Ok(_) => Err(Failure::Malformed("another kind of reply".into())),
+            Err(failure) => Err(failure),
+        };
+        self.roster(conn, roster.as_deref().ok());
+        roster.map(drop)
     }
 
     /// The nodes of the cluster, once the server has said.

@@ -31,23 +31,38 @@ impl AnyFeed {
         }
     }
 
+    /// Whether the feed has ended and can be dropped after [`AnyFeed::release`].
+    pub fn is_released(&self) -> bool {
+        match self {
+            AnyFeed::Mirror(feed) => feed.is_released(),
+            AnyFeed::Routed(feed) => feed.is_ended(),
+        }
+    }
+
+    /// Releases what an ended feed still holds.
+    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+        if let AnyFeed::Routed(feed) = self {
+            feed.release_all(ctx);
+        }
+    }
+
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
         match self {
-            AnyFeed::Mirror(feed) => feed.connection_lost(ctx, conn, cause),
+            AnyFeed::Mirror(feed) => feed.handle_conn_down(ctx, conn, cause),
             AnyFeed::Routed(feed) => feed.connection_lost(ctx, cause),
         }
     }
 
     pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
         match self {
-            AnyFeed::Mirror(feed) => feed.granted(ctx),
+            AnyFeed::Mirror(feed) => feed.handle_large_slot(ctx),
             AnyFeed::Routed(feed) => feed.granted(ctx),
         }
     }
 
     pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
         match self {
-            AnyFeed::Mirror(feed) => feed.begin_again(ctx),
+            AnyFeed::Mirror(feed) => feed.handle_restart(ctx),
             AnyFeed::Routed(feed) => feed.begin_again(ctx),
         }
     }
@@ -55,7 +70,7 @@ impl AnyFeed {
     /// A save starts. Returns the position that it makes durable, if the feed has one yet.
     pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
         match self {
-            AnyFeed::Mirror(feed) => feed.started.then_some(feed.entry.position),
+            AnyFeed::Mirror(feed) => feed.entry().map(|entry| entry.position),
             AnyFeed::Routed(feed) => feed.started.then(|| feed.saving(now)),
         }
     }
@@ -63,7 +78,7 @@ impl AnyFeed {
     /// Adds the feed's entry to a state file, if the feed has a position yet.
     pub fn write_entry(&self, state: &mut SourceState) {
         match self {
-            AnyFeed::Mirror(feed) => state.feeds.extend(feed.started.then(|| feed.entry.clone())),
+            AnyFeed::Mirror(feed) => state.feeds.extend(feed.entry().cloned()),
             AnyFeed::Routed(feed) => {
                 state.captures.extend(feed.started.then(|| feed.entry.clone().consistent()));
             }
@@ -73,7 +88,7 @@ impl AnyFeed {
     /// The save that [`AnyFeed::begin_save`] returned `position` for is on disk.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>, position: u64) {
         match self {
-            AnyFeed::Mirror(feed) => feed.durable_position = position,
+            AnyFeed::Mirror(feed) => feed.handle_saved(position),
             AnyFeed::Routed(feed) => feed.saved(ctx),
         }
     }
@@ -108,6 +123,11 @@ impl Feeds {
             .insert(id, Scheduled { feed, source, timer: None, draining: false, paused: false });
     }
 
+    pub(super) fn remove(&mut self, id: FeedId) -> Option<Scheduled> {
+        self.routed.remove(&id);
+        self.all.remove(&id)
+    }
+
     pub(super) fn scheduled(&mut self, id: FeedId) -> Option<&mut Scheduled> {
         self.all.get_mut(&id)
     }
@@ -135,6 +155,13 @@ impl Feeds {
     pub fn mirrors(&self) -> impl Iterator<Item = &Feed> {
         self.all.values().filter_map(|scheduled| match &scheduled.feed {
             AnyFeed::Mirror(feed) => Some(&**feed),
+            AnyFeed::Routed(_) => None,
+        })
+    }
+
+    pub fn mirrors_mut(&mut self) -> impl Iterator<Item = &mut Feed> {
+        self.all.values_mut().filter_map(|scheduled| match &mut scheduled.feed {
+            AnyFeed::Mirror(feed) => Some(&mut **feed),
             AnyFeed::Routed(_) => None,
         })
     }

@@ -1,12 +1,11 @@
-//! The heart of a shard: events in, commands out, nothing else. No clock, no socket, no file.
+//! A shard's scheduler: events go in and commands come out, with no clock, socket or file.
 //!
 //! ```text
 //! events ─▶ connections, replies, saves ─▶ feeds take turns ─▶ lanes save ─▶ commands
 //! ```
 //!
-//! Open [`Pipeline::step`] first. A feed takes a turn when something happened to it or its timer
-//! is due; [`feed`] holds its state, [`resume`] and [`stream`] its two lives, [`search`] finds the
-//! node to send to.
+//! Start with [`Pipeline::step`]. A feed takes a turn after each event that concerns it, and when
+//! its timer is due.
 
 pub mod budget;
 pub(crate) mod buffer_wait;
@@ -17,13 +16,14 @@ pub mod reserve;
 mod source;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::budget::Budget;
-use self::conns::{ConnOptions, Conns, Purpose, Side};
-use self::feeds::{AnyFeed, Feeds};
+use self::buffer_wait::StarvedFeeds;
+use self::conns::{Conns, Purpose};
+use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::source::Source;
 use super::event::{
     CaptureSpec, Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError,
@@ -32,33 +32,27 @@ use super::event::{
 use super::snapshot::{CaptureSnapshot, FeedSnapshot};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
-use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
-use crate::shard::mirror::feed::{Feed, Stage};
-use crate::shard::mirror::replies::answer;
-use crate::shard::mirror::watch::Watches;
+use crate::shard::mirror::feed::Feed;
+use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 pub use crate::shard::routed::RoutingBenchmark;
 use crate::shard::routed::{Capture, feed_of};
-use crate::statefile::{SourceState, format};
-use crate::status::reason;
 use crate::time::{Millis, Now};
 
-/// Feeds that try again when bytes are given back: one ack makes room for a poll or two.
+/// How many starved feeds retry when memory is freed. One ack makes room for a poll or two.
 const STARVED_TRIES: usize = 8;
-/// All try this often, whatever is given back: it may suit none of the first.
-const RETRY_STARVED: Duration = Duration::from_millis(50);
 
-/// What a pipeline is made with.
+/// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
 pub struct PipelineConfig {
     /// Shard number, part of the state files' names.
     pub shard: u16,
     /// This shard's part of `max_buffered_bytes`.
     pub buffer_limit: u64,
-    /// Of the jitter; equal seeds and events give equal commands.
+    /// Seeds the jitter. Equal seeds and events give equal commands.
     pub seed: u64,
 }
 
@@ -66,24 +60,20 @@ pub struct PipelineConfig {
 pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,
-    pub(super) budget: Budget,
-    pub(super) conns: Conns,
-    pub(super) feeds: Feeds,
-    pub(super) sources: BTreeMap<SourceKey, Source>,
-    pub(super) ready: VecDeque<FeedId>,
-    /// Feeds that could not reserve, in the order of trying.
-    starved: VecDeque<FeedId>,
-    /// The same ones.
-    in_line: HashSet<FeedId>,
-    /// When all of them try again.
-    retry_at: Option<Millis>,
+    budget: Budget,
+    conns: Conns,
+    feeds: Feeds,
+    sources: BTreeMap<SourceKey, Source>,
+    /// The feeds that get a turn in this step.
+    ready: VecDeque<FeedId>,
+    starved: StarvedFeeds,
     timers: BinaryHeap<Reverse<(Millis, FeedId)>>,
-    pub(super) watches: Watches,
-    /// Sources that rest by the operator's word.
+    watches: Watches,
+    /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
-    /// When partitions that do not poll are looked at again.
-    pub(super) look_at: Millis,
-    pub(super) draining: bool,
+    /// The feeds that drain in order to be removed, each with its last save once it has stopped.
+    leaving: BTreeMap<FeedId, Option<u64>>,
+    draining: bool,
     drained: bool,
 }
 
@@ -98,23 +88,21 @@ impl Pipeline {
             feeds: Feeds::default(),
             sources: BTreeMap::new(),
             ready: VecDeque::new(),
-            starved: VecDeque::new(),
-            in_line: HashSet::new(),
-            retry_at: None,
+            starved: StarvedFeeds::default(),
             timers: BinaryHeap::new(),
             watches: Watches::default(),
             paused: BTreeSet::new(),
-            look_at: Millis(0),
+            leaving: BTreeMap::new(),
             draining: false,
             drained: false,
         }
     }
 
-    /// One turn: takes every event, lets the feeds concerned act, starts what saves are due.
-    /// Returns when the next turn is needed if no event comes first.
+    /// Takes every event, runs the feeds concerned and starts the saves that are due.
+    /// Returns when the next step is needed if no event comes first.
     pub fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake {
         for event in events.drain(..) {
-            self.take(now, event, out);
+            self.handle_event(now, event, out);
         }
         while let Some(&Reverse((at, feed))) = self.timers.peek() {
             if at > now.mono {
@@ -126,28 +114,29 @@ impl Pipeline {
             }
             self.ready.push_back(feed);
         }
-        if self.retry_at.take_if(|at| *at <= now.mono).is_some() {
-            self.retry_starved(usize::MAX);
-        }
+        self.starved.handle_timeout(now.mono, &mut self.ready);
         self.take_turns(now, out);
-        if !self.starved.is_empty() {
-            self.retry_at.get_or_insert(now.mono + RETRY_STARVED);
+        while let Some(id) = self.removable() {
+            self.drop_feed(now, id, out);
+            self.take_turns(now, out);
         }
-        let watch = self.watch(now, out);
-        let look = self.look(now, out);
+        let starved = self.starved.poll_timeout(now.mono);
+        let watch = self.with_watches(now, out, Watches::turn);
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
         let timer = self.timers.peek().map(|Reverse((at, _))| *at);
-        let crowd = self.budget.crowd.wake_at();
-        [watch, look, saves, dials, timer, crowd, self.retry_at].into_iter().flatten().min()
+        [watch, saves, dials, timer, starved, self.budget.wait_queue.wake_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Every feed as status shows it.
     pub fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
         let shown = |feed: &Feed| {
-            let source = self.sources.get(&feed.spec.plan.key)?;
             let mut shown = feed.snapshot(now, &self.conns);
+            let source = self.sources.get(&shown.source)?;
             if !feed.is_ended() {
                 shown.condition = source.condition(shown.condition, now);
             }
@@ -174,7 +163,7 @@ impl Pipeline {
         (self.budget.held(), self.budget.limit())
     }
 
-    /// Bytes of the fixed reserve that are lent, and how many wait for some.
+    /// Bytes of the fixed reserve that are lent, and how many loans wait.
     pub fn reserve(&self) -> (u64, usize) {
         (self.budget.reserve.lent(), self.budget.reserve.waiting())
     }
@@ -187,7 +176,7 @@ impl Pipeline {
             .fold((0, 0), |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
     }
 
-    fn take(&mut self, now: Now, event: Event, out: &mut Vec<Command>) {
+    fn handle_event(&mut self, now: Now, event: Event, out: &mut Vec<Command>) {
         match event {
             Event::ConnUp { conn, place, .. } => {
                 self.conns.up(conn, place);
@@ -217,7 +206,7 @@ impl Pipeline {
             FromControl::Carry { plan, generation, entries } => {
                 self.source(&plan, generation).carried = entries;
             }
-            FromControl::AddFeed(spec) => self.add_feed(now, *spec),
+            FromControl::AddFeed(spec) => self.add_feed(now, *spec, out),
             FromControl::AddCapture(spec) => self.add_capture(now, *spec, out),
             FromControl::Abandon { feed, order, range } => {
                 self.with_capture(now, feed, out, |capture, ctx| {
@@ -225,10 +214,8 @@ impl Pipeline {
                 });
             }
             FromControl::DestinationReady { feed, result } => {
-                self.with_feed(now, feed, out, |feed, ctx| match result {
-                    _ if !matches!(feed.stage, Stage::Ensuring) => {}
-                    Ok(_) => feed.restart_resume(ctx),
-                    Err(why) => feed.hold(ctx, reason::WAITING_DESTINATION, why),
+                self.with_feed(now, feed, out, |feed, ctx| {
+                    feed.handle_recreated(ctx, result.err())
                 });
             }
             FromControl::ReleaseDestination { feed } => {
@@ -236,7 +223,7 @@ impl Pipeline {
             }
             FromControl::LookAgain { feed, created_at } => {
                 self.with_feed(now, feed, out, |feed, ctx| {
-                    feed.destination_replaced(ctx, created_at)
+                    feed.handle_destination_seen(ctx, created_at)
                 });
             }
             FromControl::LargeSlotGranted { feed } => {
@@ -269,41 +256,73 @@ impl Pipeline {
         self.sources.get(source).map(|source| source.feeds.clone()).unwrap_or_default()
     }
 
-    fn add_feed(&mut self, now: Now, spec: FeedSpec) {
-        let (id, plan) = (spec.id, spec.plan.clone());
-        let backoff = || Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        let mut assign = |side, cluster| {
-            let wish = ConnOptions { feed: id, source: &plan.key, side, cluster, node: None };
-            self.conns.assign(wish, now.mono, backoff())
-        };
-        let up = assign(Side::Upstream, &plan.from);
-        let down = assign(Side::Downstream, &plan.to);
-        let source = self.source(&plan, spec.generation);
-        source.feeds.push(id);
-        let (topic, partition) = (&plan.topics[spec.topic], spec.partition);
-        source.carried.retain(|entry| {
-            let names = (&entry.upstream, &entry.downstream, entry.partition);
-            names != (&topic.upstream, &topic.downstream, partition)
-        });
-        self.budget.add_feed();
-        let feed = Box::new(Feed::new(spec, up, down, now));
-        self.feeds.insert(id, plan.key.clone(), AnyFeed::Mirror(feed));
-        self.ready.push_back(id);
+    fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Command>) {
+        let (id, key) = (spec.id, spec.plan.key.clone());
+        self.source(&spec.plan, spec.generation).reclaim(&mut spec);
+        self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
-    fn add_capture(&mut self, now: Now, spec: CaptureSpec, out: &mut Vec<Command>) {
+    fn add_capture(&mut self, now: Now, mut spec: CaptureSpec, out: &mut Vec<Command>) {
         let (id, key) = (spec.id, spec.plan.key.clone());
         // No interval beyond the lane's own pace: Postgres keeps its WAL until a position is saved.
-        let source = self.sources.entry(key.clone()).or_insert_with(|| Source {
-            carried_captures: spec.carried.clone(),
-            ..Source::new(Duration::ZERO, spec.generation)
-        });
+        self.sources
+            .entry(key.clone())
+            .and_modify(|it| it.reclaim_capture(&mut spec))
+            .or_insert_with(|| Source {
+                carried_captures: spec.carried.clone(),
+                ..Source::new(Duration::ZERO, spec.generation)
+            });
+        self.insert(now, id, key, out, |ctx| AnyFeed::Routed(Box::new(Capture::new(spec, ctx))));
+    }
+
+    fn insert(
+        &mut self,
+        now: Now,
+        id: FeedId,
+        key: SourceKey,
+        out: &mut Vec<Command>,
+        create: impl FnOnce(&mut Ctx<'_>) -> AnyFeed,
+    ) {
+        let Some(source) = self.sources.get_mut(&key) else { return };
         source.feeds.push(id);
         self.budget.add_feed();
         let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
-        let feed = Box::new(Capture::new(spec, &mut ctx));
-        self.feeds.insert(id, key, AnyFeed::Routed(feed));
+        self.feeds.insert(id, key, create(&mut ctx));
         self.ready.push_back(id);
+    }
+
+    /// Drains one feed and then drops it. Its entry stays in the state file. Its partition or slot
+    /// may get a new feed once snapshots no longer show this one, and continues from that entry.
+    #[cfg_attr(not(test), expect(dead_code, reason = "for topic discovery and reload"))]
+    pub(crate) fn remove_feed(&mut self, id: FeedId) {
+        self.leaving.extend(self.feeds.get(id).map(|_| (id, None)));
+        self.ready.push_back(id);
+    }
+
+    /// A leaving feed that has stopped, has received all its replies, and has its entry on disk.
+    fn removable(&mut self) -> Option<FeedId> {
+        self.leaving.iter_mut().find_map(|(&id, generation)| {
+            let Scheduled { feed, source, .. } = self.feeds.scheduled(id)?;
+            let lane = &mut self.sources.get_mut(source)?.lane;
+            if !feed.is_released() || self.conns.has_request_of(id) {
+                return None;
+            }
+            let generation = *generation.get_or_insert_with(|| lane.barrier());
+            lane.reached(generation).then_some(id)
+        })
+    }
+
+    /// Timers and wait queues skip a feed that is gone, so they need no update.
+    fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
+        self.leaving.remove(&id);
+        self.budget.remove_feed();
+        self.act(now, id, out, AnyFeed::release);
+        self.conns.remove_feed(id, out);
+        self.watches.remove_feed(id);
+        // This also withdraws a request for the slot.
+        out.push(Command::Control(ToControl::LargeSlotReleased { feed: id }));
+        let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
+        self.sources.entry(source).and_modify(|source| source.carry(id, &feed));
     }
 
     fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
@@ -335,40 +354,49 @@ impl Pipeline {
         result: Result<Reply, Failure>,
         out: &mut Vec<Command>,
     ) {
-        let Some((conn, waiter)) = self.conns.answered(ticket) else { return };
+        let Some(to @ (conn, waiter)) = self.conns.answered(ticket) else { return };
         match waiter.purpose {
             Purpose::Capture(token) => {
                 if result.is_ok() {
                     self.conns.proven(conn);
                 }
-                return self.with_capture(now, waiter.feed, out, |capture, ctx| {
+                self.with_capture(now, waiter.feed, out, |capture, ctx| {
                     capture.replied(ctx, conn, token, result);
                 });
             }
+            Purpose::Vet => self.with_capture(now, waiter.feed, out, |capture, ctx| {
+                capture.vetted(ctx, conn, result);
+            }),
             Purpose::Roster | Purpose::UpstreamRoster => {
-                self.with_feed(now, waiter.feed, out, |feed, ctx| {
-                    feed.request_ended(ctx, waiter.purpose);
-                    feed.let_go(ctx);
-                });
-                return self.rostered(now, conn, result, out);
+                self.with_feed(now, waiter.feed, out, |feed, ctx| feed.handle_reply(ctx, to, None));
+                // Every feed of the connection may be waiting for the roster.
+                let failure = self.conns.handle_roster(conn, result).err();
+                for id in self.conns.slot(conn).feeds.clone() {
+                    self.with_feed(now, id, out, |feed, ctx| {
+                        failure.iter().for_each(|why| feed.handle_roster_failure(ctx, conn, why));
+                    });
+                }
             }
-            Purpose::Vet => {
-                return self.with_capture(now, waiter.feed, out, |capture, ctx| {
-                    capture.vetted(ctx, conn, result);
-                });
+            Purpose::Watch | Purpose::List | Purpose::Look => {
+                self.budget.reserve.give_back(waiter.feed, loan_for(waiter.purpose));
+                self.wake_waiting();
+                self.with_watches(now, out, |watches, cx| watches.handle_reply(cx, waiter, result));
             }
-            Purpose::Watch => return self.watched(now, waiter.feed, result),
-            Purpose::List => return self.listed(now, waiter.feed, result),
-            Purpose::Look => return self.looked(now, waiter.feed, result),
-            _ => {}
+            _ => self.with_feed(now, waiter.feed, out, |feed, ctx| {
+                feed.handle_reply(ctx, to, Some(result));
+            }),
         }
-        self.with_feed(now, waiter.feed, out, |feed, ctx| {
-            feed.request_ended(ctx, waiter.purpose);
-            if feed.round == waiter.round && !feed.is_ended() {
-                answer(feed, ctx, conn, waiter.purpose, result);
-            }
-            feed.let_go(ctx);
-        });
+    }
+
+    fn with_watches<T>(
+        &mut self,
+        now: Now,
+        out: &mut Vec<Command>,
+        act: impl FnOnce(&mut Watches, &mut WatchCtx<'_>) -> T,
+    ) -> T {
+        let Pipeline { watches, feeds, conns, budget: Budget { reserve, .. }, ready, .. } = self;
+        let (now, draining) = (now.mono, self.draining);
+        act(watches, &mut WatchCtx { now, feeds, conns, reserve, ready, out, draining })
     }
 
     fn persisted(
@@ -397,7 +425,7 @@ impl Pipeline {
     }
 
     /// [`Pipeline::deliver`] for an event that only a mirror feed takes.
-    pub(super) fn with_feed(
+    fn with_feed(
         &mut self,
         now: Now,
         id: FeedId,
@@ -456,21 +484,12 @@ impl Pipeline {
         wake_at
     }
 
-    /// Feeds that there is room for now.
-    pub(super) fn wake_waiting(&mut self) {
+    /// Queues the feeds for which memory has become available.
+    fn wake_waiting(&mut self) {
         self.ready.extend(self.budget.reserve.take_granted());
         if self.budget.take_freed() {
-            self.retry_starved(STARVED_TRIES);
+            self.starved.retry(STARVED_TRIES, &mut self.ready);
             self.ready.extend(self.feeds.routed_ids());
-        }
-    }
-
-    /// So many of the feeds that could not reserve try again.
-    fn retry_starved(&mut self, most: usize) {
-        let most = most.min(self.starved.len());
-        for id in self.starved.drain(..most) {
-            self.in_line.remove(&id);
-            self.ready.push_back(id);
         }
     }
 
@@ -487,10 +506,10 @@ impl Pipeline {
 
     /// Runs the feeds in the buffer wait queue, up to the first one that keeps waiting.
     fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Command>) {
-        while let Some(id) = self.budget.crowd.front() {
+        while let Some(id) = self.budget.wait_queue.front() {
             self.turn(now, id, out);
-            let since = self.feeds.mirror(id).and_then(|feed| feed.crowded_since);
-            if !self.budget.crowd.advance(now.mono, since) {
+            let wait = self.feeds.mirror(id).map(Feed::buffer_wait);
+            if !self.budget.wait_queue.advance(now.mono, wait) {
                 return;
             }
         }
@@ -498,18 +517,15 @@ impl Pipeline {
 
     fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
         let Some(scheduled) = self.feeds.scheduled(id) else { return };
-        scheduled.draining = self.draining;
+        scheduled.draining = self.draining || self.leaving.contains_key(&id);
         scheduled.paused = self.paused.contains(&scheduled.source);
         let mut wake_at = self.act(now, id, out, AnyFeed::turn);
         let Some(scheduled) = self.feeds.scheduled(id) else { return };
         if let AnyFeed::Mirror(feed) = &mut scheduled.feed {
-            if feed.starved && self.in_line.insert(id) {
-                self.starved.push_back(id);
+            if feed.buffer_wait().is_starved() {
+                self.starved.push(id);
             }
-            if feed.is_quiet() {
-                self.watches.watch(&feed.spec.plan.key, feed.spec.topic, id);
-                wake_at = Some(feed.sleep());
-            }
+            wake_at = self.watches.watch_if_quiet(feed.watched()).or(wake_at);
         }
         if let Some(at) = wake_at.map(|at| at.max(Millis(now.mono.0 + 1)))
             && scheduled.timer.is_none_or(|queued| at < queued)
@@ -522,26 +538,7 @@ impl Pipeline {
     fn save(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
-            let position =
-                |id: &FeedId| Some((*id, self.feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
-            let positions = || source.feeds.iter().filter_map(position).collect();
-            if let Some(generation) = source.lane.start(now.mono, positions) {
-                let mut state = SourceState {
-                    source: key.clone(),
-                    shard: self.shard,
-                    generation,
-                    saved_at: now.wall.0,
-                    feeds: Vec::new(),
-                    captures: Vec::new(),
-                };
-                for feed in source.feeds.iter().filter_map(|id| self.feeds.get(*id)) {
-                    feed.write_entry(&mut state);
-                }
-                state.feeds.extend_from_slice(&source.carried);
-                state.captures.extend_from_slice(&source.carried_captures);
-                let image = format::encode(&state);
-                out.push(Command::Persist { source: key.clone(), generation, image });
-            }
+            source.save_if_due(now, key, self.shard, &mut self.feeds, out);
             next = [next, source.lane.due_at()].into_iter().flatten().min();
         }
         next
@@ -558,8 +555,20 @@ impl Pipeline {
 
 #[cfg(test)]
 impl Pipeline {
+    pub(super) fn capture(&self, id: FeedId) -> Option<&Capture> {
+        self.feeds.routed(id)
+    }
+
     pub(super) fn capture_mut(&mut self, id: FeedId) -> Option<&mut Capture> {
         let AnyFeed::Routed(feed) = &mut self.feeds.scheduled(id)?.feed else { return None };
         Some(feed)
+    }
+
+    pub(super) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(super) fn lane_mut(&mut self, source: &str) -> Option<&mut crate::commit::lane::Lane> {
+        self.sources.get_mut(source).map(|source| &mut source.lane)
     }
 }

@@ -5,24 +5,25 @@ use std::time::Duration;
 use super::budget::Budget;
 use super::conns::Conns;
 use super::context::Ctx;
-use crate::batch::FeedId;
+use super::feeds::{AnyFeed, Feeds};
+use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Lane;
-use crate::shard::event::{Command, SaveError};
-use crate::statefile::{CaptureState, FeedState};
+use crate::shard::event::{CaptureSpec, Command, FeedSpec, SaveError};
+use crate::statefile::{CaptureState, FeedState, SourceState, format};
 use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
-/// One source on this shard: its lane and the highest generation found on disk.
+/// One source on this shard.
 pub(crate) struct Source {
     pub lane: Lane,
+    /// Why the latest save failed.
     pub problem: Option<SaveError>,
     pub feeds: Vec<FeedId>,
-    /// When a send of it was acked last.
+    /// When the latest send of any of its feeds was acked.
     pub acked_at: Option<Millis>,
-    /// Entries of the file whose feeds do not run, saved as they are: a topic that left the plan
-    /// may come back.
+    /// Entries without a running feed. They are saved unchanged, because their topic may return.
     pub carried: Vec<FeedState>,
-    /// The same of slots that the source used before.
+    /// The same for replication slots that the source used before.
     pub carried_captures: Vec<CaptureState>,
 }
 
@@ -52,7 +53,70 @@ impl Source {
         Ctx { now, out, conns, budget, lane, rng, acked_at, draining, paused, wake_at }
     }
 
-    /// What is shown of a feed: that its source's positions cannot be saved, or how it is.
+    /// Starts a save if the lane has one due.
+    pub fn save_if_due(
+        &mut self,
+        now: Now,
+        key: &SourceKey,
+        shard: u16,
+        feeds: &mut Feeds,
+        out: &mut Vec<Command>,
+    ) {
+        let position = |id: &FeedId| Some((*id, feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
+        let positions = || self.feeds.iter().filter_map(position).collect();
+        let Some(generation) = self.lane.start(now.mono, positions) else { return };
+        let mut state = SourceState {
+            source: key.clone(),
+            shard,
+            generation,
+            saved_at: now.wall.0,
+            ..empty_state()
+        };
+        for feed in self.feeds.iter().filter_map(|id| feeds.get(*id)) {
+            feed.write_entry(&mut state);
+        }
+        state.feeds.extend_from_slice(&self.carried);
+        state.captures.extend_from_slice(&self.carried_captures);
+        out.push(Command::Persist {
+            source: key.clone(),
+            generation,
+            image: format::encode(&state),
+        });
+    }
+
+    /// Keeps the entries of a feed that was removed, so that later saves still hold them.
+    pub fn carry(&mut self, id: FeedId, feed: &AnyFeed) {
+        self.feeds.retain(|other| *other != id);
+        let mut state = empty_state();
+        feed.write_entry(&mut state);
+        self.carried.append(&mut state.feeds);
+        self.carried_captures.append(&mut state.captures);
+    }
+
+    /// Stops carrying the entry of a partition that gets a feed. If the partition had a feed here
+    /// before, that entry is newer than the one that the control thread read at start-up.
+    pub fn reclaim(&mut self, spec: &mut FeedSpec) {
+        let topic = &spec.plan.topics[spec.topic];
+        let names = (&topic.upstream, &topic.downstream, spec.partition);
+        let is_own = |it: &mut FeedState| (&it.upstream, &it.downstream, it.partition) == names;
+        for entry in self.carried.extract_if(.., is_own) {
+            if spec.saved.as_ref().is_none_or(|saved| saved.sequence < entry.sequence) {
+                spec.saved = Some(entry);
+            }
+        }
+    }
+
+    /// The same for the replication slot of a capture that was removed.
+    pub fn reclaim_capture(&mut self, spec: &mut CaptureSpec) {
+        let names = (&spec.plan.slot, &spec.plan.postgres.database);
+        for entry in self.carried_captures.extract_if(.., |it| (&it.slot, &it.database) == names) {
+            if spec.saved.as_ref().is_none_or(|saved| saved.sequence < entry.sequence) {
+                spec.saved = Some(entry);
+            }
+        }
+    }
+
+    /// A feed's condition for status. A failing save takes precedence over the feed's own.
     pub fn condition(&self, own: Condition, now: Now) -> Condition {
         let Some(problem) = &self.problem else { return own };
         let reason = match problem {
@@ -61,4 +125,9 @@ impl Source {
         };
         Condition { since: own.since, ..crate::status::condition(reason, problem.to_string(), now) }
     }
+}
+
+fn empty_state() -> SourceState {
+    let (source, feeds, captures) = Default::default();
+    SourceState { source, shard: 0, generation: 0, saved_at: 0, feeds, captures }
 }

@@ -9,7 +9,7 @@
 
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
-use crate::shard::mirror::emptied::forget_doubt;
+use crate::shard::mirror::ledger::forget_sole_message;
 use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
 
 /// Which feed, and who its topics are today.
@@ -95,7 +95,7 @@ pub fn accepted(
     now: u64,
 ) -> Accepted {
     let mut entry = identity.next_epoch(saved);
-    forget_doubt(&mut entry, end);
+    forget_sole_message(&mut entry, end);
     // Offsets of another upstream topic cannot be compared with today's.
     let known = saved.filter(|saved| saved.upstream_created_at == identity.upstream_created_at);
     let map = known.map(FeedState::map).unwrap_or_default();

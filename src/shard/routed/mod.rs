@@ -132,6 +132,13 @@ impl Capture {
         matches!(self.stage, Stage::Ended)
     }
 
+    /// Closes the sessions and returns all buffer memory before the feed is dropped.
+    pub fn release_all(&mut self, ctx: &mut Ctx<'_>) {
+        self.end_sessions(ctx);
+        ctx.budget.release(&mut self.holding);
+        ctx.budget.hold_slot(&mut self.holding, None);
+    }
+
     /// Nothing more is read, unless it is begun again.
     pub fn has_stopped(&self) -> bool {
         matches!(self.stage, Stage::Failing { .. } | Stage::Ended)

@@ -128,7 +128,7 @@ impl World {
     }
 
     fn capture(&self, id: u32) -> &Capture {
-        self.pipeline.feeds.routed(FeedId(id)).expect("the capture")
+        self.pipeline.capture(FeedId(id)).expect("the capture")
     }
 
     fn reason(&self, id: u32) -> &'static str {
@@ -410,7 +410,7 @@ fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
         let note = vec![b'x'; 8 << 20];
         world.bring(0, &[begin(0x3900), row(&note)]);
         assert!(world.capture(0).intake.holds_slot(), "it waits for the destination");
-        let held = world.pipeline.budget.held();
+        let held = world.pipeline.budget().held();
         if pause {
             let source = plans[0].key.clone();
             world.tell(FromControl::Pause { source, paused: true });
@@ -422,7 +422,7 @@ fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
             assert!(world.capture(0).is_ended());
         }
         assert_eq!(world.slots.last(), Some(&(FeedId(0), false)), "others may have it");
-        assert!(world.pipeline.budget.held() + note.len() as u64 <= held);
+        assert!(world.pipeline.budget().held() + note.len() as u64 <= held);
     }
 }
 

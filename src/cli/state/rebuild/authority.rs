@@ -9,7 +9,7 @@ use super::look::{Links, cluster, words};
 use crate::batch::TopicName;
 use crate::config::MirrorPlan;
 use crate::iggy_wire::{Reply, Request, ServerError};
-use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters, address_of};
+use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
 use crate::shard::driver::link::Link;
 use crate::shard::event::{Failure, Place, RequestError};
@@ -80,10 +80,7 @@ impl Links {
                 _ => break,
             };
             let Some(place) = at.place() else { break };
-            let Some(address) = address_of(&node, place) else { break };
-            if nodes.is_shared(&address) {
-                break;
-            }
+            let Some(address) = nodes.locate(&node, place) else { break };
             if place.is(&address) {
                 return Some(at);
             }

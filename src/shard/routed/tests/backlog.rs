@@ -32,7 +32,7 @@ fn late_rows_share_a_save_until_as_much_is_at_stake_as_may_be_in_flight_g2() {
     world.bring(0, &[table(), begin(0x3800)]);
     let due_after = |world: &mut World| {
         world.run();
-        let lane = &mut world.pipeline.sources.get_mut("shop").unwrap().lane;
+        let lane = world.pipeline.lane_mut("shop").unwrap();
         lane.mark();
         lane.due_at().unwrap().0 - saved_at
     };

@@ -78,7 +78,7 @@ fn a_large_row_out_of_the_pool_leaves_the_one_in_the_slot_where_it_is() {
     world.chunks[0].clear();
     world.restart(0);
     world.pass(100);
-    let room = |world: &World| world.pipeline.budget.available(&world.capture(0).holding, true);
+    let room = |world: &World| world.pipeline.budget().available(&world.capture(0).holding, true);
     let before = room(&world);
     announce(&mut world, 300_100);
     world.bring(1, &[row(&vec![b'x'; 300_000])]);

@@ -1,0 +1,136 @@
+//! The memory that a mirror feed holds: poll buffers, a loan from the shard's reserve for queries,
+//! and the daemon-wide slot for one large message.
+//!
+//! When a feed goes back to resume, replies to its earlier requests still arrive. Their memory
+//! stays booked until the last one has ended, so the budget never counts less than is in use.
+
+use super::compare::COMPARE_BYTES;
+use crate::batch::FeedId;
+use crate::config::budget::FEED_SHARE;
+use crate::shard::event::{Command, ToControl};
+use crate::shard::pipeline::budget::{LARGE_SLOT, Reservation};
+use crate::shard::pipeline::conns::TOPIC_REPLY;
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::reserve::Use;
+
+/// The loan for a resume: the compared messages and slack for their record headers. A resume makes
+/// one comparison at a time, or four lookups (topic and nodes of both sides), or [`VOTES_AT_ONCE`].
+const QUERY_BYTES: u64 = COMPARE_BYTES + 64 * 1024;
+/// How many nodes a resume queries for the end offset at once.
+pub(super) const VOTES_AT_ONCE: usize = 4;
+
+const _: () = assert!(4 * TOPIC_REPLY <= QUERY_BYTES);
+const _: () = assert!(VOTES_AT_ONCE as u64 * TOPIC_REPLY <= QUERY_BYTES);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LargeSlot {
+    None,
+    Requested,
+    /// No longer needed. The slot is returned when it is granted, because a cancellation could
+    /// cross the grant on its way to the control thread.
+    Withdrawn,
+    Held,
+}
+
+pub(super) struct Buffers {
+    feed: FeedId,
+    reservation: Reservation,
+    slot: LargeSlot,
+    /// Everything is to be released as soon as no request is in flight.
+    is_abandoned: bool,
+}
+
+impl Buffers {
+    pub fn new(feed: FeedId) -> Buffers {
+        let reservation = Reservation::default();
+        Buffers { feed, reservation, slot: LargeSlot::None, is_abandoned: false }
+    }
+
+    /// The poll buffers, for calls to the shard's budget.
+    pub fn polls(&mut self) -> &mut Reservation {
+        &mut self.reservation
+    }
+
+    /// Whether the feed holds memory that other feeds may need: pool bytes or the large slot.
+    pub fn exceeds_share(&self) -> bool {
+        self.reservation.total() > FEED_SHARE || self.has_slot()
+    }
+
+    /// Borrows room for replies of up to [`Buffers::query_limit`].
+    pub fn borrow_for_query(&self, ctx: &mut Ctx<'_>) -> bool {
+        self.has_slot() || ctx.budget.reserve.borrow(self.feed, Use::Question, QUERY_BYTES)
+    }
+
+    pub fn borrow_for_lookup(&self, ctx: &mut Ctx<'_>) -> bool {
+        ctx.budget.reserve.borrow(self.feed, Use::Question, TOPIC_REPLY)
+    }
+
+    pub fn return_loan(&self, ctx: &mut Ctx<'_>) {
+        ctx.budget.reserve.give_back(self.feed, Use::Question);
+    }
+
+    pub fn query_limit(&self) -> u64 {
+        if self.has_slot() { LARGE_SLOT } else { QUERY_BYTES }
+    }
+
+    pub fn abandon(&mut self) {
+        self.is_abandoned = true;
+    }
+
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned
+    }
+
+    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+        self.is_abandoned = false;
+        ctx.budget.release(&mut self.reservation);
+        self.return_loan(ctx);
+        self.release_slot(ctx);
+    }
+
+    pub fn has_slot(&self) -> bool {
+        self.slot == LargeSlot::Held
+    }
+
+    pub fn request_slot(&mut self, ctx: &mut Ctx<'_>) {
+        if self.slot == LargeSlot::None {
+            ctx.out.push(Command::Control(ToControl::LargeSlotWanted { feed: self.feed }));
+        }
+        if !self.has_slot() {
+            self.slot = LargeSlot::Requested;
+        }
+    }
+
+    /// The slot was granted. Returns whether the feed keeps it.
+    pub fn handle_grant(&mut self, ctx: &mut Ctx<'_>, can_use: bool) -> bool {
+        let is_empty = self.reservation.total() == 0 && !self.is_abandoned;
+        let keeps = can_use && is_empty && self.slot == LargeSlot::Requested;
+        self.slot = LargeSlot::Held;
+        if keeps {
+            ctx.budget.hold_slot(&mut self.reservation, Some(u64::MAX));
+        } else {
+            self.release_slot(ctx);
+        }
+        keeps
+    }
+
+    /// Returns the slot, or withdraws the request for it.
+    pub fn release_slot(&mut self, ctx: &mut Ctx<'_>) {
+        match self.slot {
+            LargeSlot::Held => {
+                ctx.budget.hold_slot(&mut self.reservation, None);
+                ctx.out.push(Command::Control(ToControl::LargeSlotReleased { feed: self.feed }));
+                self.slot = LargeSlot::None;
+            }
+            LargeSlot::Requested => self.slot = LargeSlot::Withdrawn,
+            LargeSlot::None | LargeSlot::Withdrawn => {}
+        }
+    }
+
+    /// Returns the slot if it holds no message and no poll can bring one.
+    pub fn release_empty_slot(&mut self, ctx: &mut Ctx<'_>, is_polling: bool) {
+        if self.has_slot() && self.reservation.total() == 0 && !is_polling {
+            self.release_slot(ctx);
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! The node of the destination that a mirror feed sends to, and its moves to other nodes.
+//!
+//! An advertised address may lead to another cluster. A node that is not configured must therefore
+//! show the same topic as a configured address. If it does not, the feed concludes nothing from
+//! it, quarantines it and returns to the configured addresses.
+
+use std::sync::Arc;
+
+use super::ledger::Ledger;
+use super::parts::{Flow, Transition};
+use crate::batch::TopicName;
+use crate::iggy_wire::TopicInfo;
+use crate::shard::cluster::nodes::MOST_HOPS;
+use crate::shard::cluster::quarantine::NodeQuarantine;
+use crate::shard::cluster::quorum;
+use crate::shard::cluster::rotation::{Dialer, Rotation};
+use crate::shard::event::ConnId;
+use crate::shard::pipeline::context::Ctx;
+use crate::status::reason;
+
+pub(super) struct Leader {
+    pub quarantine: NodeQuarantine,
+    dialer: Dialer,
+    conn: ConnId,
+    rotation: Rotation,
+    /// Redirects that were followed since the latest resume finished.
+    hops: u32,
+    /// The feed holds slots to other nodes for a quorum read.
+    is_visiting: bool,
+    /// The next resume begins at a configured address.
+    must_return: bool,
+    /// The topic's creation time as a configured address last showed it.
+    trusted_created_at: Option<u64>,
+}
+
+impl Leader {
+    pub fn new(dialer: Dialer, ctx: &mut Ctx<'_>) -> Leader {
+        Leader {
+            quarantine: NodeQuarantine::default(),
+            conn: dialer.assign(ctx, None),
+            dialer,
+            rotation: Rotation::default(),
+            hops: 0,
+            is_visiting: false,
+            must_return: false,
+            trusted_created_at: None,
+        }
+    }
+
+    pub fn conn(&self) -> ConnId {
+        self.conn
+    }
+
+    pub fn trusted_created_at(&self) -> Option<u64> {
+        self.trusted_created_at
+    }
+
+    pub fn can_reach(&self, ctx: &Ctx<'_>, node: &Arc<str>) -> bool {
+        self.dialer.can_reach(ctx, &self.quarantine, node)
+    }
+
+    /// Checks that the current node's view of the topic can be trusted.
+    pub fn check_node(
+        &mut self,
+        ctx: &Ctx<'_>,
+        ledger: &mut Ledger,
+        name: &TopicName,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        let Some(node) = ctx.conns.slot(self.conn).guest() else {
+            let created_at = info.map(|info| info.created_at);
+            if std::mem::replace(&mut self.trusted_created_at, created_at) != created_at {
+                // The quarantined nodes were compared with a topic that is gone.
+                self.quarantine = NodeQuarantine::default();
+            }
+            return Ok(());
+        };
+        let why = match self.trusted_created_at {
+            Some(created_at) => quorum::stranger(info, name, created_at),
+            None => Some("was reached before any configured address showed the topic".into()),
+        };
+        let Some(why) = why else {
+            self.quarantine.remove(node);
+            return Ok(());
+        };
+        ledger.error(format!("{node} {why}"));
+        self.quarantine.insert(node, why, ctx.now.mono);
+        Err(self.restart_at_configured())
+    }
+
+    /// Makes the next resume begin at a configured address.
+    pub fn restart_at_configured(&mut self) -> Transition {
+        self.must_return = true;
+        Transition::Restart
+    }
+
+    pub fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::take(&mut self.must_return) {
+            self.use_configured(ctx);
+        }
+    }
+
+    pub fn end_resume(&mut self) {
+        self.hops = 0;
+    }
+
+    pub fn use_configured(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.conns.slot(self.conn).node().is_some() {
+            self.use_node(ctx, None);
+        }
+    }
+
+    pub fn use_node(&mut self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) {
+        ctx.conns.release(self.dialer.feed, self.conn, ctx.out);
+        self.conn = self.dialer.assign(ctx, node);
+    }
+
+    /// Follows a redirect, unless the nodes keep pointing at each other.
+    pub fn hop(&mut self, ctx: &Ctx<'_>, address: Arc<str>, why: &str) -> Transition {
+        if self.hops < MOST_HOPS {
+            self.hops += 1;
+            return Transition::Move(address);
+        }
+        self.hops = 0;
+        let here = ctx.conns.slot(self.conn).address();
+        let detail = format!(
+            "{here} was reached after {MOST_HOPS} moves from node to node, and still another one, \
+             {address}, {why}"
+        );
+        Transition::Hold(reason::NOT_ACCEPTED, detail)
+    }
+
+    pub fn is_refusing(&self) -> bool {
+        self.rotation.is_refused()
+    }
+
+    /// A send was acked, or nothing is left to send.
+    pub fn handle_accepted(&mut self) {
+        self.rotation = Rotation::default();
+    }
+
+    /// The node has refused a send. Returns what to do once it has refused for too long.
+    pub fn handle_refusal(&mut self, ctx: &Ctx<'_>) -> Option<Transition> {
+        self.rotation.handle_refusal(ctx.now.mono).then(|| {
+            let can_reach = |node: &_| self.dialer.can_reach(ctx, &self.quarantine, node);
+            let next = self.rotation.next_node(ctx, self.conn, can_reach);
+            next.inspect(|_| self.hops = 0).map_or(Transition::Recheck, Transition::Move)
+        })
+    }
+
+    /// A slot to another node for a quorum read.
+    pub fn visit(&mut self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
+        self.is_visiting = true;
+        self.dialer.visit(ctx, node)
+    }
+
+    pub fn end_visits(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::take(&mut self.is_visiting) {
+            ctx.conns.leave(self.dialer.feed, ctx.out);
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! A mirror feed's entry in the state file, and every rule by which that entry changes.
+//!
+//! One case needs explaining. A destination that reports an empty log after a single message was
+//! acked has either lost that *sole message* and assigns offset 0 again, or retention has removed
+//! it and offset 1 is next. Only an append tells which:
+//!
+//! ```text
+//!                          upstream has it: sent again     upstream no longer has it
+//! append lands at 0: lost  nothing to record               a gap record
+//! append lands at 1        a repeat record                 nothing to record
+//! ```
+//!
+//! Until then the open question is saved as a repeat record of that one message, next to a position
+//! that maps to offset 0. The record is removed if nothing was repeated.
+
+use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat};
+use crate::config::{InitialOffset, Partitions, TopicPlan};
+use crate::iggy_wire::Batch;
+use crate::ingest::history::fingerprint;
+use crate::shard::event::FeedSpec;
+use crate::shard::pipeline::context::Ctx;
+use crate::statefile::{Counters, FeedState, LastMessage, MAX_GAPS};
+use crate::time::Millis;
+
+/// A copy starts at destination offset `end`. Removes repeat records that would pass for an open
+/// question about a sole message.
+pub(crate) fn forget_sole_message(entry: &mut FeedState, end: u64) {
+    while entry.repeats.pop_if(|repeat| end == 0 && repeat.len() == 1).is_some() {}
+}
+
+pub(super) struct Ledger {
+    entry: FeedState,
+    map: OffsetMap,
+    /// Offsets correspond on both sides, which they do not in balanced mode.
+    is_exact: bool,
+    /// The entry has a position: it was loaded, or its start was located.
+    is_started: bool,
+    /// A save must be requested before the next send.
+    needs_barrier: bool,
+    /// The generation that must be on disk before the next send, even across reconnects.
+    barrier: Option<u64>,
+    /// The feed stopped in order and has sent nothing since.
+    is_clean: bool,
+    /// When a send was lost that the destination may still append.
+    unsettled_since: Option<Millis>,
+    /// Acked messages that the destination later lacked. Status keeps counting them.
+    missed: u64,
+    last_error: String,
+}
+
+impl Ledger {
+    pub fn new(spec: FeedSpec, now: Millis) -> Ledger {
+        let TopicPlan { upstream, downstream } = spec.plan.topics[spec.topic].clone();
+        let is_exact = spec.plan.partitions == Partitions::Preserve;
+        let is_started = spec.saved.is_some();
+        let fresh = || FeedState::fresh(upstream, downstream, spec.partition);
+        let mut entry = spec.saved.unwrap_or_else(fresh);
+        entry.first_count = Some(spec.first_count);
+        let is_clean = std::mem::take(&mut entry.clean_stop);
+        Ledger {
+            map: entry.map(),
+            entry,
+            is_exact,
+            is_started,
+            needs_barrier: true,
+            barrier: None,
+            is_clean,
+            unsettled_since: (is_started && !is_clean && is_exact).then_some(now),
+            missed: 0,
+            last_error: String::new(),
+        }
+    }
+
+    pub fn entry(&self) -> &FeedState {
+        &self.entry
+    }
+
+    /// The entry, once it has a position.
+    pub fn started(&self) -> Option<&FeedState> {
+        self.is_started.then_some(&self.entry)
+    }
+
+    pub fn map(&self) -> &OffsetMap {
+        &self.map
+    }
+
+    /// The next upstream offset to copy.
+    pub fn position(&self) -> u64 {
+        self.entry.position
+    }
+
+    /// The destination offset that belongs to the position.
+    pub fn known_end(&self) -> Option<u64> {
+        self.map.downstream(self.entry.position)
+    }
+
+    /// The message right before the position, if it was copied. After a gap it was not.
+    pub fn message_before(&self) -> Option<Fingerprint> {
+        let last = self.entry.last.filter(|last| last.offset + 1 == self.entry.position)?;
+        Some(last.fingerprint)
+    }
+
+    /// Whether the position is still a numeric `initial_offset`, which may lie beyond the log.
+    pub fn is_at_start(&self, initial: InitialOffset) -> bool {
+        initial == InitialOffset::At(self.position())
+            && self.map.pieces().last().is_some_and(|it| it.from_upstream == self.position())
+    }
+
+    pub fn is_clean(&self) -> bool {
+        self.is_clean
+    }
+
+    pub fn unsettled_since(&self) -> Option<Millis> {
+        self.unsettled_since
+    }
+
+    /// The counters for status, which never fall while the daemon runs.
+    pub fn counters(&self) -> Counters {
+        Counters { messages: self.entry.counters.messages + self.missed, ..self.entry.counters }
+    }
+
+    pub fn last_error(&self) -> &str {
+        &self.last_error
+    }
+
+    pub fn error(&mut self, detail: impl Into<String>) {
+        self.entry.counters.errors += 1;
+        self.last_error = detail.into();
+    }
+
+    /// Has the next save carry the entry.
+    pub fn touch(&mut self, ctx: &mut Ctx<'_>) {
+        self.entry.sequence += 1;
+        ctx.lane.mark();
+    }
+
+    /// Requests a save that must be on disk before the next send. Returns its generation.
+    pub fn save_first(&mut self, ctx: &mut Ctx<'_>) -> u64 {
+        self.entry.sequence += 1;
+        self.entry.deltas = self.map.pieces().to_vec();
+        self.needs_barrier = false;
+        *self.barrier.insert(ctx.lane.barrier())
+    }
+
+    /// Resume has finished. Returns the generation to wait for before the first send, if any.
+    pub fn resumed(&mut self, ctx: &mut Ctx<'_>) -> Option<u64> {
+        (self.unsettled_since, self.is_clean) = (None, false);
+        if self.needs_barrier {
+            return Some(self.save_first(ctx));
+        }
+        self.touch(ctx);
+        self.barrier.filter(|generation| !ctx.lane.reached(*generation))
+    }
+
+    /// The outcome of a send is unknown.
+    pub fn unsettle(&mut self, now: Millis) {
+        self.unsettled_since = self.is_exact.then_some(now);
+    }
+
+    /// The feed pauses with no send in flight. `was_copying` means that it knows the destination.
+    pub fn pause(&mut self, was_copying: bool) {
+        self.is_clean |= was_copying && self.unsettled_since.is_none();
+    }
+
+    /// Requests the last save. The stop is clean only if the outcome of every send is known.
+    pub fn close(&mut self, ctx: &mut Ctx<'_>, was_copying: bool) -> u64 {
+        self.entry.clean_stop = (was_copying || self.is_clean) && self.unsettled_since.is_none();
+        self.save_first(ctx)
+    }
+
+    /// Starts a copy from upstream offset `start` to destination offset `end`. `created_at` holds
+    /// the creation times of the upstream and the destination topic.
+    pub fn start(&mut self, start: u64, end: u64, created_at: (u64, u64)) {
+        if self.is_started {
+            self.new_epoch();
+        }
+        self.map = OffsetMap::starting(start, end);
+        (self.is_started, self.needs_barrier) = (true, true);
+        (self.entry.position, self.entry.last) = (start, None);
+        (self.entry.upstream_created_at, self.entry.downstream_created_at) = created_at;
+        forget_sole_message(&mut self.entry, end);
+    }
+
+    /// The destination has acked the batch that begins at the position.
+    pub fn advance(&mut self, ctx: &mut Ctx<'_>, batch: &Batch) {
+        self.sole_message_was_lost(ctx);
+        self.entry.position = batch.next_offset();
+        let last = batch.last();
+        self.entry.last =
+            last.map(|last| LastMessage { offset: last.offset, fingerprint: fingerprint(&last) });
+        self.count(u64::from(batch.count()));
+        self.entry.counters.bytes += batch.len() as u64;
+        self.is_clean = false;
+        self.touch(ctx);
+    }
+
+    /// Adopts what a comparison found: the destination ends at `end`, with the message `last`,
+    /// and that corresponds to upstream offset `position`.
+    pub fn adopt(&mut self, ctx: &Ctx<'_>, position: u64, end: u64, last: Option<Fingerprint>) {
+        // Counts use destination offsets, because upstream offsets may span a gap.
+        let known = self.known_end().unwrap_or(end);
+        if end == 0 && known == 1 {
+            let repeats = &mut self.entry.repeats;
+            repeats.push(Repeat { first: position, last: position, found_at: ctx.now.wall.0 });
+            repeats.drain(..repeats.len().saturating_sub(MAX_GAPS));
+        }
+        if position < self.entry.position {
+            self.error(format!(
+                "the destination lost its tail: messages from upstream offset {position} to {} \
+                 are sent again",
+                self.entry.position - 1
+            ));
+            let lost = known.saturating_sub(end).min(self.entry.counters.messages);
+            self.entry.counters.messages -= lost;
+            self.missed += lost;
+            self.new_epoch();
+            self.needs_barrier = true;
+        } else if position > self.entry.position {
+            self.count(end.saturating_sub(known));
+        }
+        let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
+        let newest = newest.map(|(fingerprint, piece)| LastMessage {
+            offset: (end - 1).saturating_add_signed(-piece.delta),
+            fingerprint,
+        });
+        let is_there =
+            |kept: &LastMessage| self.map.downstream(kept.offset).is_some_and(|at| at < end);
+        self.entry.last = newest.or(self.entry.last.filter(is_there));
+        self.entry.position = position;
+    }
+
+    /// Skips to upstream offset `to`, which will land at destination offset `end`.
+    pub fn skip(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
+        let from = self.entry.position;
+        // Whether a sole message is a gap is decided by the next append.
+        let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
+        if to > from && !is_sole {
+            let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
+            self.record_gap(gap, self.map.newly_missing(&gap));
+        }
+        self.map.push(to, end);
+        self.entry.position = to;
+    }
+
+    /// The upstream offset of the sole message, while its fate is open.
+    pub fn sole_message(&self) -> Option<u64> {
+        let repeat = self.entry.repeats.last().filter(|repeat| repeat.len() == 1)?;
+        (self.known_end() == Some(0) && self.is_exact).then_some(repeat.first)
+    }
+
+    /// The destination has assigned offset 0 again.
+    pub fn sole_message_was_lost(&mut self, ctx: &Ctx<'_>) {
+        let Some(offset) = self.sole_message() else { return };
+        forget_sole_message(&mut self.entry, 0);
+        if self.was_passed_over(offset) {
+            self.record_gap(Gap { first: offset, last: offset, found_at: ctx.now.wall.0 }, 1);
+        }
+    }
+
+    /// The destination has continued at offset 1.
+    pub fn sole_message_had_expired(&mut self) {
+        let Some(offset) = self.sole_message() else { return };
+        if offset < self.entry.position {
+            self.entry.repeats.pop();
+        }
+        self.count(u64::from(self.was_passed_over(offset)));
+        self.map.push(self.entry.position, 1);
+        self.entry.deltas = self.map.pieces().to_vec();
+        self.needs_barrier = true;
+    }
+
+    /// Whether the offset was neither sent again nor recorded as a gap.
+    fn was_passed_over(&self, offset: u64) -> bool {
+        let covers = |gap: &Gap| (gap.first..=gap.last).contains(&offset);
+        offset < self.entry.position && !self.entry.gaps.iter().any(covers)
+    }
+
+    /// `missing` offsets of the gap are in no earlier gap.
+    fn record_gap(&mut self, gap: Gap, missing: u64) {
+        self.error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
+        self.entry.record_gap(gap, missing);
+        // Missed messages in the gap were copied once and will not be copied again.
+        self.count(missing.min(self.missed));
+    }
+
+    fn count(&mut self, messages: u64) {
+        self.entry.counters.messages += messages;
+        self.missed = self.missed.saturating_sub(messages);
+    }
+
+    /// Only a new epoch lets the watermark move back (I1).
+    fn new_epoch(&mut self) {
+        self.entry.epoch += 1;
+        self.entry.counters.resets += 1;
+    }
+}

@@ -1,0 +1,267 @@
+//! The parts of a mirror feed that both phases use, and the way a step leaves its stage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::buffers::Buffers;
+use super::health::Health;
+use super::history::History;
+use super::leader::Leader;
+use super::ledger::Ledger;
+use super::poison::PoisonDetector;
+use super::rtt::RttEstimator;
+use crate::batch::{FeedId, Fingerprint};
+use crate::commit::policy::Backoff;
+use crate::config::{MirrorPlan, Partitions, TopicPlan};
+use crate::fanout::dispatch::Writer;
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, Verify, record};
+use crate::ingest::iggy::Reader;
+use crate::sabotage::{self, Sabotage};
+use crate::shard::cluster::nodes::Nodes;
+use crate::shard::cluster::rotation::Dialer;
+use crate::shard::event::{ConnId, FeedSpec};
+use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter};
+use crate::shard::pipeline::context::Ctx;
+use crate::status::reason::{self, Reason};
+use crate::time::Millis;
+
+/// A change of stage. A step returns it as its error, and only the feed carries it out.
+#[derive(Debug)]
+pub(super) enum Transition {
+    /// Resume has finished. The destination ends at this offset.
+    Resumed(u64),
+    /// Save the entry before the next send.
+    Save,
+    /// Resume again at once.
+    Restart,
+    /// Resume again at this node of the destination.
+    Move(Arc<str>),
+    /// An ack had an unexpected offset. Resume again, and fail unless the topic was replaced.
+    Diverged(String),
+    /// Resume again after a short pause, because what was seen may pass by itself.
+    Recheck,
+    /// Count an error and resume again after a back-off.
+    Hold(Reason, String),
+    /// The same, and close this connection, whose session has expired.
+    Relogin(ConnId, Reason, String),
+    /// The destination accepts nothing. Resume again after the poison detector's back-off.
+    Yield,
+    /// Have the control thread create the destination topic again.
+    Recreate,
+    /// Stop until the operator restarts the source. Other feeds go on.
+    Fail(Reason, String),
+}
+
+/// The result of a step. `Ok` stays in the current stage.
+pub(super) type Flow<T = ()> = Result<T, Transition>;
+
+pub(super) fn hold<T>(reason: Reason, detail: String) -> Flow<T> {
+    Err(Transition::Hold(reason, detail))
+}
+
+pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
+    Err(Transition::Fail(reason, detail))
+}
+
+/// The records of a reply during resume. Only the framing is checked: contents are compared.
+pub(super) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
+    record::scan(&polled.records, Verify::FramingOnly)
+        .or_else(|error| hold(reason::RESUMING, format!("a message to compare: {error}")))
+}
+
+/// What the feed mirrors, its parts, and its requests in flight.
+pub(super) struct Parts {
+    pub id: FeedId,
+    pub plan: Arc<MirrorPlan>,
+    pub topic: TopicPlan,
+    pub partition: u32,
+    /// The upstream connection. `leader` holds the one to the destination.
+    pub up: ConnId,
+    pub leader: Leader,
+    pub ledger: Ledger,
+    pub history: History,
+    pub reader: Reader,
+    pub writer: Writer,
+    pub buffers: Buffers,
+    pub poison: PoisonDetector,
+    pub health: Health,
+    pub rtt: RttEstimator,
+    pub backoff: Backoff,
+    /// Replies to requests of an earlier round are ignored.
+    round: u32,
+    /// Requests without a reply, of all rounds.
+    outstanding: u32,
+    /// One of them is a send. The writer forgets an abandoned send, but I2 covers that too.
+    is_sending: bool,
+}
+
+impl Parts {
+    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Parts {
+        let (id, plan) = (spec.id, spec.plan.clone());
+        let topic = plan.topics[spec.topic].clone();
+        let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
+        let (source, cluster) = (&plan.key, &plan.from);
+        let options = ConnOptions { feed: id, source, side: Side::Upstream, cluster, node: None };
+        let up = ctx.conns.assign(options, ctx.now.mono, backoff.clone());
+        let (source, cluster) = (plan.key.clone(), plan.to.clone());
+        let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
+        Parts {
+            leader: Leader::new(
+                Dialer { feed: id, source, cluster, backoff: backoff.clone() },
+                ctx,
+            ),
+            history: History::new(&spec, up),
+            partition: spec.partition,
+            ledger: Ledger::new(spec, ctx.now.mono),
+            reader: Reader::new(verify),
+            writer: Writer::default(),
+            buffers: Buffers::new(id),
+            poison: PoisonDetector::new(backoff.clone()),
+            health: Health::new(ctx.now),
+            rtt: RttEstimator::default(),
+            round: 0,
+            outstanding: 0,
+            is_sending: false,
+            id,
+            plan,
+            topic,
+            up,
+            backoff,
+        }
+    }
+
+    /// The connection to the destination.
+    pub fn down(&self) -> ConnId {
+        self.leader.conn()
+    }
+
+    /// The server picks the partition, so delivery is at least once and there is no end to read.
+    pub fn is_balanced(&self) -> bool {
+        self.plan.partitions == Partitions::Balanced
+    }
+
+    /// The connection that requests with this purpose use.
+    pub fn conn_for(&self, purpose: Purpose) -> ConnId {
+        if is_upstream(purpose) { self.up } else { self.down() }
+    }
+
+    pub fn request(&mut self, ctx: &mut Ctx<'_>, request: Request, purpose: Purpose, limit: u64) {
+        self.request_at(ctx, self.conn_for(purpose), request, purpose, limit);
+    }
+
+    pub fn request_at(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        request: Request,
+        purpose: Purpose,
+        limit: u64,
+    ) {
+        self.outstanding += 1;
+        if purpose == Purpose::Send {
+            let is_second = std::mem::replace(&mut self.is_sending, true);
+            assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
+        }
+        self.rtt.handle_request(purpose, ctx.now.mono);
+        let waiter = Waiter { feed: self.id, round: self.round, purpose };
+        ctx.conns.request(conn, request, limit, waiter, ctx.out);
+    }
+
+    /// Polls the partition on the side that `purpose` belongs to.
+    pub fn poll(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, from: PollFrom, count: u32) {
+        self.poll_within(ctx, purpose, from, count, self.buffers.query_limit());
+    }
+
+    /// The same with a reply limit that the caller has reserved.
+    pub fn poll_within(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        purpose: Purpose,
+        from: PollFrom,
+        count: u32,
+        limit: u64,
+    ) {
+        let name = if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream };
+        let (stream, topic, partition) = (name.stream.clone(), name.topic.clone(), self.partition);
+        self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
+    }
+
+    /// Requests a cluster's nodes. Returns false if some feed of that connection has done so.
+    pub fn request_roster(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose) -> bool {
+        let is_first = ctx.conns.takes_roster(self.conn_for(purpose));
+        if is_first {
+            self.request(ctx, Request::ClusterMetadata, purpose, TOPIC_REPLY);
+        }
+        is_first
+    }
+
+    /// A request has ended. Returns whether it belongs to the current round.
+    pub fn end_request(&mut self, waiter: Waiter) -> bool {
+        assert!(self.outstanding > 0, "more replies than requests: {:?}", waiter.purpose);
+        self.outstanding -= 1;
+        self.is_sending &= waiter.purpose != Purpose::Send;
+        waiter.round == self.round
+    }
+
+    /// Abandons all requests in flight. Their memory is released when the last one has ended.
+    pub fn next_round(&mut self, ctx: &mut Ctx<'_>) {
+        self.round += 1;
+        self.buffers.abandon();
+        self.release_abandoned(ctx);
+    }
+
+    /// Releases abandoned memory, unless a reply is due or a closing connection may still write.
+    pub fn release_abandoned(&mut self, ctx: &mut Ctx<'_>) {
+        if self.buffers.is_abandoned()
+            && self.outstanding == 0
+            && !ctx.conns.is_closing(self.down())
+        {
+            self.buffers.release(ctx);
+        }
+    }
+
+    /// How long the destination may still append a send whose connection was lost.
+    pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
+        self.plan.to.settle.among(ctx.conns.nodes(self.down()).is_some_and(Nodes::are_several))
+    }
+
+    /// The end of that time, if it lies in the future.
+    pub fn settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
+        let until = self.ledger.unsettled_since()? + self.settle_time(ctx);
+        (ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored)).then_some(until)
+    }
+
+    /// Moves the reader to the ledger's position. `last` is the message before it, if known.
+    pub fn seek(&mut self, last: Option<Fingerprint>) {
+        self.reader.seek(self.ledger.position(), last);
+        if self.ledger.is_at_start(self.plan.initial_offset) {
+            self.reader.wait_for_cursor();
+        }
+    }
+
+    /// Sets the status. While the destination takes no sends, good news does not replace that.
+    pub fn report(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
+        let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
+        let is_masked = (is_good && self.leader.is_refusing())
+            || ((is_good || reason == reason::SETTLING) && self.poison.is_outage());
+        if !is_masked {
+            self.health.set(reason, detail.into(), ctx.now);
+        }
+    }
+
+    /// Sets the status and returns [`Transition::Recheck`].
+    pub fn recheck<T>(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: String) -> Flow<T> {
+        self.report(ctx, reason, detail);
+        Err(Transition::Recheck)
+    }
+}
+
+fn is_upstream(purpose: Purpose) -> bool {
+    use Purpose::{
+        CompareUpstream, Earliest, Identity, Locate, Poll, UpstreamRoster, UpstreamTopic,
+    };
+    matches!(
+        purpose,
+        UpstreamTopic | UpstreamRoster | Locate | CompareUpstream | Identity | Earliest | Poll
+    )
+}

@@ -1,0 +1,388 @@
+//! The reading half of the copy: polls ahead of the sends, as far as the buffers allow.
+
+use std::time::Duration;
+
+use super::gap::GapDetector;
+use super::parts::{Flow, Parts, Transition, fail};
+use super::send::is_moving;
+use crate::iggy_wire::run::PARTS_MOST;
+use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
+use crate::ingest::iggy::Outcome;
+use crate::sabotage::{self, Sabotage};
+use crate::shard::event::Failure;
+use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::pipeline::buffer_wait::BufferWait;
+use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::context::Ctx;
+use crate::status::reason;
+
+/// How many replies a feed holds: one that is being sent, and one that is ready.
+const REPLIES_AHEAD: usize = 2;
+/// The same when the round trip is long, as long as less than a full batch waits.
+const REPLIES_FAR_AHEAD: usize = PARTS_MOST;
+/// The pause between polls of a log that returns less than it held.
+const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
+
+/// A record that could not be read.
+#[derive(Debug)]
+struct BadRecord {
+    offset: u64,
+    why: String,
+    /// How often it was the next record to read.
+    seen: u32,
+    /// The reader's cursor when it was found.
+    cursor: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Poller {
+    /// What the latest turn waited for.
+    pub wait: BufferWait,
+    gaps: GapDetector,
+    /// A lookup of the topic or of the nodes is in flight.
+    is_looking_up: bool,
+    bad: Option<BadRecord>,
+    /// The next message is larger than the shard's budget allows.
+    needs_slot: bool,
+    /// The cursor before which one connection has shown another message than was read there.
+    mismatch_at: Option<u64>,
+}
+
+impl Poller {
+    /// No reply to an earlier lookup or query will be used.
+    pub fn forget_queries(&mut self) {
+        self.is_looking_up = false;
+        self.gaps.set_jump(None);
+    }
+
+    /// The feed leaves the copy phase.
+    pub fn stop(&mut self) {
+        self.forget_queries();
+        self.gaps.forget_gap();
+    }
+
+    /// The feed enters the copy phase.
+    pub fn start(&mut self, position: u64) {
+        self.needs_slot = false;
+        // The messages before a damaged record are read again and copied first.
+        self.bad.take_if(|bad| bad.cursor != position);
+    }
+
+    pub fn forget_bad_record(&mut self) {
+        self.bad = None;
+    }
+
+    pub fn end_lookup(&mut self) {
+        self.is_looking_up = false;
+    }
+
+    pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+        self.gaps.skip_when_acked(parts, ctx)?;
+        if !ctx.conns.is_up(parts.up) || self.gaps.has_gap() {
+            return Ok(());
+        }
+        if self.gaps.has_jump() {
+            self.explain_jump(parts, ctx);
+        } else if !parts.history.is_verified() {
+            self.look_up_topic(parts, ctx);
+        } else if let Some(bad) = self.bad.as_ref().filter(|bad| bad.seen > 1) {
+            if parts.writer.is_empty() {
+                let detail = format!("upstream offset {}: {}", bad.offset, bad.why);
+                return fail(reason::BAD_RECORD, detail);
+            }
+        } else if !has_read_ahead(parts) {
+            self.poll(parts, ctx);
+        }
+        Ok(())
+    }
+
+    /// Queries share one loan, so a lookup in flight comes first.
+    fn explain_jump(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        if !self.is_looking_up {
+            self.gaps.query_earliest(parts, ctx);
+        }
+    }
+
+    /// Each new connection looks up the nodes and then the topic before its first poll.
+    fn look_up_topic(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        if self.is_looking_up || !parts.buffers.borrow_for_lookup(ctx) {
+            return;
+        }
+        self.is_looking_up = true;
+        if !parts.request_roster(ctx, Purpose::UpstreamRoster) {
+            parts.request(ctx, look_up(&parts.topic.upstream), Purpose::Identity, TOPIC_REPLY);
+        }
+    }
+
+    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        let now = ctx.now.mono;
+        if self.needs_slot && !parts.buffers.has_slot() {
+            return request_slot(parts, ctx);
+        }
+        let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage());
+        // During an outage one message is enough to see whether it has ended.
+        let room = if is_outage { 0 } else { ctx.budget.available(parts.buffers.polls(), moving) };
+        let target = u64::from(parts.plan.max_batch_bytes).min(room / 2);
+        let Some(mut poll) = parts.reader.ask(now, target) else {
+            return ctx.wake(Some(parts.reader.next_at()));
+        };
+        if poll.reserve > ctx.budget.ceiling() {
+            // Together with the message that proves the history, the reply would never fit.
+            poll = parts.reader.ask(now, 0).unwrap_or(poll);
+        }
+        if let (Some(bad), PollFrom::Offset(from)) = (&self.bad, poll.from) {
+            // Poll up to the damaged record, not into it.
+            let most = bad.offset.saturating_sub(from).max(1);
+            poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
+        }
+        let (conns, backlog) = ([parts.up, parts.down()], parts.reader.appetite());
+        if parts.buffers.has_slot() {
+            (poll.count, poll.reserve) = (1, LARGE_SLOT);
+        } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
+            self.needs_slot = true;
+            return request_slot(parts, ctx);
+        } else if moving
+            && !is_outage
+            && self.wait.queue_up(ctx, (parts.id, &parts.plan), conns, backlog, target)
+        {
+            return;
+        } else if !ctx.budget.reserve(parts.buffers.polls(), poll.reserve, moving) {
+            return self.wait.starve();
+        }
+        parts.reader.asked(poll);
+        parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
+    }
+
+    pub fn handle_topic(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &Ctx<'_>,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        self.is_looking_up = false;
+        if let Some(seen) = parts.history.check_age(ctx, &parts.ledger, info)? {
+            let detail = format!(
+                "upstream topic {} was created at {seen} us, it was the one created at {} us",
+                parts.topic.upstream,
+                parts.ledger.entry().upstream_created_at
+            );
+            parts.history.changed(&mut parts.ledger, detail)?;
+            return Err(Transition::Restart);
+        }
+        parts.history.check_partition(info, parts.partition)?;
+        parts.history.set_verified(true);
+        if parts.reader.not_ready_since().is_none() {
+            parts.report(ctx, reason::RUNNING, "");
+        }
+        Ok(())
+    }
+
+    pub fn handle_earliest(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+    ) -> Flow {
+        if self.gaps.has_jump() {
+            parts.buffers.release_slot(ctx);
+            self.needs_slot = false;
+        }
+        self.gaps.handle_earliest(parts, ctx, polled)
+    }
+
+    pub fn handle_poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, polled: Polled) -> Flow {
+        let (bytes, asked, answered) = (polled.body_len(), parts.partition, polled.partition);
+        let outcome = if answered == asked {
+            parts.reader.replied(ctx.now.mono, polled)
+        } else {
+            Outcome::Wrong(format!("asked partition {asked}, partition {answered} answered"))
+        };
+        let has_records = matches!(outcome, Outcome::Records(_));
+        if !has_records {
+            ctx.budget.arrived(parts.buffers.polls(), 0, 0);
+        }
+        let has_more = parts.reader.reported_end() > parts.reader.cursor();
+        let keeps_slot =
+            matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
+        if parts.buffers.has_slot() && !keeps_slot {
+            self.needs_slot = false;
+            if !has_records {
+                parts.buffers.release_slot(ctx);
+            }
+        }
+        match outcome {
+            Outcome::Records(run) => {
+                ctx.budget.arrived(parts.buffers.polls(), bytes, run.next_offset());
+                self.bad.take_if(|bad| bad.offset < run.next_offset());
+                if parts.writer.is_empty() {
+                    parts.health.moved(ctx.now.mono);
+                }
+                parts.writer.push(*run);
+                self.report_running(parts, ctx);
+            }
+            Outcome::Idle => {
+                if parts.writer.is_empty() && !has_more {
+                    // Nothing is left to send, so earlier failures no longer matter.
+                    parts.leader.handle_accepted();
+                    parts.poison.end_outage();
+                    parts.health.clear_failures();
+                }
+                self.report_running(parts, ctx);
+            }
+            Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
+            Outcome::Jump { found } => self.handle_jump(parts, ctx, found),
+            Outcome::Wrong(detail) => distrust(parts, ctx, detail),
+            Outcome::OtherHistory(detail) => self.handle_mismatch(parts, ctx, detail)?,
+            Outcome::Bad(error) => self.handle_bad_record(parts, ctx, error.offset, error.why),
+        }
+        Ok(())
+    }
+
+    fn report_running(&mut self, parts: &mut Parts, ctx: &Ctx<'_>) {
+        self.mismatch_at = None;
+        parts.backoff.reset();
+        parts.report(ctx, reason::RUNNING, "");
+    }
+
+    fn handle_jump(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, found: u64) {
+        self.gaps.set_jump(Some(found));
+        self.explain_jump(parts, ctx);
+    }
+
+    /// The last message read has changed. A second connection rules out damage in transit.
+    fn handle_mismatch(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) -> Flow {
+        let cursor = parts.reader.cursor();
+        if self.mismatch_at.replace(cursor) != Some(cursor) {
+            parts.ledger.error(detail);
+            ctx.conns.close(parts.up, ctx.out);
+            return Ok(());
+        }
+        parts.history.lost(&mut parts.ledger, detail)?;
+        self.mismatch_at = None;
+        Err(Transition::Restart)
+    }
+
+    fn handle_not_ready(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) -> Flow {
+        let now = ctx.now.mono;
+        let since = parts.reader.not_ready_since().unwrap_or(now);
+        let (reason, detail) = parts.history.explain_lag(ctx, since, detail);
+        let is_lasting = now.since(since) >= parts.plan.reset_grace
+            || sabotage::is(Sabotage::EmptyAnswerIsReset);
+        let end = parts.reader.reported_end();
+        if is_lasting && end > parts.reader.cursor() {
+            // Retention may have removed every message. The start of the log tells.
+            self.handle_jump(parts, ctx, end);
+            return Ok(());
+        }
+        if is_lasting && !parts.history.may_lag(ctx) {
+            parts.history.lost(&mut parts.ledger, detail)?;
+            return Err(Transition::Restart);
+        }
+        if !parts.health.is(reason) {
+            parts.ledger.error(detail.clone());
+        }
+        parts.report(ctx, reason, detail);
+        parts.reader.sleep_until(now + NOT_READY_PAUSE);
+        parts.history.set_verified(false);
+        Ok(())
+    }
+
+    fn handle_bad_record(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        offset: u64,
+        why: String,
+    ) {
+        let cursor = parts.reader.cursor();
+        parts.ledger.error(format!("upstream offset {offset}: {why}"));
+        let earlier = self.bad.take().filter(|bad| bad.cursor == cursor);
+        if offset > cursor && earlier.is_none() {
+            // The messages before it are copied first.
+            self.bad = Some(BadRecord { offset, why, seen: 0, cursor });
+            return;
+        }
+        // A damaged header may name any offset, so the damaged record is the one at the cursor.
+        let seen = 1 + earlier.filter(|bad| bad.offset == cursor).map_or(0, |bad| bad.seen);
+        self.bad = Some(BadRecord { offset: cursor, why, seen, cursor });
+        if seen == 1 {
+            // A second connection tells damage in transit from damage on disk.
+            ctx.conns.close(parts.up, ctx.out);
+        }
+    }
+
+    /// A poll, lookup or query has failed. It is repeated, on a new connection if this one ends.
+    pub fn handle_failure(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        purpose: Purpose,
+        failure: &Failure,
+    ) -> Flow {
+        parts.ledger.error(format!("{purpose:?}: {failure:?}"));
+        let is_poll = purpose == Purpose::Poll;
+        if is_poll {
+            ctx.budget.arrived(parts.buffers.polls(), 0, 0);
+        } else {
+            self.forget_queries();
+        }
+        match failure {
+            Failure::TooLarge { size } if parts.buffers.has_slot() => {
+                let detail = format!(
+                    "the message at upstream offset {} needs a frame of {size} bytes, at most \
+                     {LARGE_SLOT} can be buffered",
+                    parts.reader.cursor()
+                );
+                return fail(reason::BAD_RECORD, detail);
+            }
+            Failure::TooLarge { size } if is_poll => parts.reader.too_large(u64::from(*size)),
+            Failure::TooLarge { .. } => {
+                self.needs_slot = true;
+                parts.reader.unanswered();
+            }
+            _ if is_poll => parts.reader.unanswered(),
+            _ => {}
+        }
+        // The slot can serve another feed meanwhile.
+        parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
+        if let Failure::Refused(code) = *failure {
+            let is_denied = code == ServerError::UNAUTHORIZED;
+            let reason = if is_denied { reason::UNAUTHORIZED } else { reason::WAITING_UPSTREAM };
+            parts.report(ctx, reason, format!("upstream refused with code {code}"));
+            parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+            parts.history.set_verified(false);
+            if code == ServerError::UNAUTHENTICATED {
+                ctx.conns.close(parts.up, ctx.out);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether enough is read, or being read, for the next send.
+fn has_read_ahead(parts: &mut Parts) -> bool {
+    let has_batch = parts.writer.waiting() >= u64::from(parts.plan.max_batch_bytes);
+    let most = match parts.rtt.is_far() && !has_batch {
+        _ if parts.buffers.has_slot() => 1,
+        true => REPLIES_FAR_AHEAD,
+        false => REPLIES_AHEAD,
+    };
+    parts.reader.is_waiting() || parts.buffers.polls().replies() >= most
+}
+
+fn request_slot(parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    if ctx.now.mono < parts.reader.next_at() {
+        ctx.wake(Some(parts.reader.next_at()));
+    } else if parts.writer.is_empty() && !ctx.lane.failing() {
+        parts.buffers.request_slot(ctx);
+    }
+}
+
+/// A reply cannot be trusted. The poll is repeated on a new connection after a back-off.
+pub(super) fn distrust(parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) {
+    parts.ledger.error(detail.clone());
+    parts.report(ctx, reason::WAITING_UPSTREAM, detail);
+    parts.reader.unanswered();
+    parts.reader.punish_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+    ctx.conns.close(parts.up, ctx.out);
+}

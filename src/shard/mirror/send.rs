@@ -1,0 +1,192 @@
+//! The writing half of the copy: one send at a time (I2), and each ack moves the position (I1).
+
+use std::time::Duration;
+
+use super::parts::{Flow, Parts, Transition, fail, hold};
+use crate::fanout::dispatch::{Ack, SendLimits};
+use crate::iggy_wire::encode::send_frame_len;
+use crate::iggy_wire::frame::MAX_REQUEST;
+use crate::iggy_wire::{Batch, Reply, Request, SendTo, ServerError};
+use crate::ingest::iggy::RESERVE_LEAST;
+use crate::sabotage::{self, Sabotage};
+use crate::shard::event::Failure;
+use crate::shard::pipeline::conns::Purpose;
+use crate::shard::pipeline::context::Ctx;
+use crate::status::reason;
+use crate::time::Millis;
+
+/// A feed with unacked messages may draw from the pool for this long after its latest ack.
+const MOVING: Duration = Duration::from_secs(2);
+
+/// Whether the feed may draw from the shard's pool.
+pub(super) fn is_moving(parts: &Parts, now: Millis) -> bool {
+    parts.writer.is_empty() || (parts.health.since_moved(now) < MOVING && !parts.poison.is_outage())
+}
+
+/// Sends the next batch, if there is one and none is in flight.
+pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+    if ctx.lane.failing() || !ctx.conns.is_up(parts.down()) {
+        return Ok(());
+    }
+    parts.writer.next_upstream().map_or(Ok(()), |next| check_order(parts, next))?;
+    let to =
+        if parts.is_balanced() { SendTo::Balanced } else { SendTo::Partition(parts.partition) };
+    let name = &parts.topic.downstream;
+    let limits = SendLimits {
+        bytes: MAX_REQUEST - send_frame_len(&name.stream, &name.topic, to, 0),
+        merged: parts.plan.max_batch_bytes as usize,
+        is_far: parts.rtt.is_far(),
+    };
+    match parts.writer.next(ctx.now.mono, limits) {
+        Ok(None) => ctx.wake(parts.writer.next_at()),
+        Ok(Some(record)) => {
+            parts.poison.handle_send(*ctx.acked_at);
+            let (stream, topic) = (name.stream.clone(), name.topic.clone());
+            let send = Request::Send { stream, topic, to, record };
+            parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
+        }
+        Err(offset) => {
+            let detail = format!("the message at upstream offset {offset} fits no frame");
+            return fail(reason::BAD_RECORD, detail);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn handle_reply(
+    parts: &mut Parts,
+    ctx: &mut Ctx<'_>,
+    reply: Result<Reply, Failure>,
+) -> Flow {
+    match reply {
+        Ok(Reply::Sent { base_offset }) => handle_ack(parts, ctx, base_offset),
+        Err(Failure::Refused(code)) => handle_refusal(parts, ctx, code),
+        Err(Failure::TimedOut) => unanswered(parts, ctx, "no answer in time"),
+        Err(Failure::Lost) => {
+            parts.ledger.error("outcome of a send is unknown: the connection ended");
+            Err(Transition::Restart)
+        }
+        Ok(_) | Err(Failure::TooLarge { .. } | Failure::Malformed(_)) => {
+            unanswered(parts, ctx, "the answer cannot be read")
+        }
+    }
+}
+
+/// Gives up the send in flight, whose outcome stays unknown until resume has read the end.
+pub(super) fn abandon(parts: &mut Parts, ctx: &mut Ctx<'_>, is_unanswered: bool) {
+    parts.poison.set_lost(parts.writer.outstanding(), is_unanswered);
+    parts.health.count_failure();
+    parts.writer.lost();
+    parts.ledger.unsettle(ctx.now.mono);
+    ctx.conns.close(parts.down(), ctx.out);
+}
+
+fn unanswered(parts: &mut Parts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
+    parts.ledger.error(format!("outcome of a send is unknown: {why}"));
+    abandon(parts, ctx, true);
+    Err(Transition::Restart)
+}
+
+fn handle_ack(parts: &mut Parts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) -> Flow {
+    let ack = match base_offset {
+        _ if !parts.is_balanced() => parts.writer.confirmed(base_offset),
+        None => Ack::Unknown,
+        Some(_) if !parts.writer.is_waiting() => return Ok(()),
+        Some(_) => parts.writer.confirmed_anywhere().map_or(Ack::Unknown, Ack::Done),
+    };
+    match ack {
+        Ack::Done(batch) => advance(parts, ctx, &batch),
+        Ack::Unknown => unanswered(parts, ctx, "an empty confirmation"),
+        Ack::Diverged { expected: 0, confirmed: 1 } if parts.ledger.sole_message().is_some() => {
+            parts.ledger.sole_message_had_expired();
+            Err(Transition::Restart)
+        }
+        Ack::Diverged { expected, confirmed } => {
+            let why = if confirmed > expected {
+                "somebody else writes there"
+            } else {
+                "it lost messages below our batch"
+            };
+            Err(Transition::Diverged(format!(
+                "the destination gave offset {confirmed}, expected was {expected}: {why}"
+            )))
+        }
+    }
+}
+
+fn advance(parts: &mut Parts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
+    check_order(parts, batch.first_offset())?;
+    parts.ledger.advance(ctx, batch);
+    parts.rtt.handle_ack(batch.records());
+    parts.health.moved(ctx.now.mono);
+    parts.health.clear_failures();
+    parts.leader.handle_accepted();
+    *ctx.acked_at = Some(ctx.now.mono);
+    ctx.budget.acked(parts.buffers.polls(), batch.next_offset());
+    parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
+    if parts.poison.end_outage() || parts.health.is(reason::NOT_ACCEPTED) {
+        parts.report(ctx, reason::RUNNING, "");
+    }
+    Ok(())
+}
+
+/// A batch must begin at the position (I1). Otherwise going on would leave messages out.
+fn check_order(parts: &Parts, found: u64) -> Flow {
+    let position = parts.ledger.position();
+    if found == position {
+        return Ok(());
+    }
+    let detail = format!("upstream offset {found} came up, the next one to copy is {position}");
+    fail(reason::OUT_OF_ORDER, detail)
+}
+
+fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
+    let error = ServerError { code };
+    if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
+        return unanswered(parts, ctx, "the server says so (57)");
+    }
+    if error.is_not_accepted() || error.is_unknown_outcome() {
+        return not_accepted(parts, ctx);
+    }
+    let (first, next, _) = parts.writer.outstanding().unwrap_or_default();
+    parts.writer.put_back();
+    match code {
+        ServerError::UNAUTHENTICATED => {
+            parts.ledger.error("the session is gone (40)");
+            ctx.conns.close(parts.down(), ctx.out);
+            Ok(())
+        }
+        ServerError::UNAUTHORIZED => {
+            hold(reason::UNAUTHORIZED, "the destination refused: code 41".into())
+        }
+        _ if error.is_not_found() => {
+            hold(reason::WAITING_DESTINATION, format!("the destination is not there (code {code})"))
+        }
+        _ => {
+            let last = next.saturating_sub(1);
+            let what = format!("upstream offsets {first} to {last} with code {code}");
+            fail(reason::BAD_RECORD, format!("the destination refused {what}"))
+        }
+    }
+}
+
+/// The node does not lead the partition. In a cluster the send is never repeated blindly: the node
+/// may become the primary with more messages than it showed, so the end is read again.
+fn not_accepted(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+    let now = ctx.now.mono;
+    parts.ledger.error("the destination did not accept a send (58)");
+    parts.health.count_failure();
+    parts.writer.not_accepted(now);
+    if ctx.conns.nodes(parts.down()).is_none_or(|nodes| nodes.to_try().len() < 2) {
+        parts.report(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
+        let blocks_others = !is_moving(parts, now) && parts.buffers.exceeds_share();
+        return if blocks_others { Err(Transition::Yield) } else { Ok(()) };
+    }
+    let here = ctx.conns.slot(parts.down()).address();
+    parts.report(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
+    if let Some(transition) = parts.leader.handle_refusal(ctx) {
+        parts.poison.begin_outage();
+        return Err(transition);
+    }
+    if parts.is_balanced() { Ok(()) } else { Err(Transition::Recheck) }
+}
