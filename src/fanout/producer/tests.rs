@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::config::CapturePlan;
 use crate::fanout::fixture::{plan, routed, row};
 use crate::iggy_wire::record::{Verify, scan};
 use crate::iggy_wire::{OptionInfo, Relay, TopicInfo, TopicOption};

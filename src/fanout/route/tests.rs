@@ -1,6 +1,7 @@
 //! Routing of single rows.
 
 use super::*;
+use crate::config::CapturePlan;
 use crate::fanout::fixture::{Row, plan, routed, row};
 use crate::fanout::partition::{NOWHERE, hash};
 
