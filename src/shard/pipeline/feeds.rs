@@ -136,8 +136,9 @@ impl Feeds {
         self.all.get(&id).map(|scheduled| &scheduled.feed)
     }
 
+    /// The mirror feeds, then the routed ones.
     pub fn ids(&self) -> impl Iterator<Item = FeedId> {
-        self.all.keys().copied()
+        self.all.keys().copied().filter(|id| !self.routed.contains(id)).chain(self.routed_ids())
     }
 
     pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
