@@ -174,7 +174,7 @@ pub struct MirrorPlan {
 }
 
 /// One topic of a mirror.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicPlan {
     /// Read from.
     pub upstream: TopicName,

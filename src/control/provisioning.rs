@@ -1,7 +1,7 @@
-//! One task per source on the control thread: runs its provisioner, keeps the I/O thin.
+//! The control thread's task for one mirror: it performs the I/O of the provisioner.
 //!
-//! Before anything else it writes the files of feeds that moved to another shard; until that
-//! worked, the source has no feeds, and its old files are what they were.
+//! It first writes the state files of feeds that moved to another shard. Until that succeeds, the
+//! source has no feeds and its old files are unchanged.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -33,8 +33,8 @@ pub(crate) struct Source {
     machine: RefCell<Option<Provisioner>>,
     findings: RefCell<Vec<SourceFinding>>,
     logs: RefCell<HashMap<Option<TopicName>, LogLimit>>,
-    /// An operator has it rest; the machine hears of it when there is one.
-    rests: Cell<bool>,
+    /// The operator has paused the source. The provisioner may not exist yet.
+    paused: Cell<bool>,
     poked: Notify,
 }
 
@@ -47,7 +47,7 @@ impl Source {
             machine: RefCell::default(),
             findings: RefCell::default(),
             logs: RefCell::default(),
-            rests: Cell::new(false),
+            paused: Cell::new(false),
             poked: Notify::default(),
         }
     }
@@ -57,16 +57,16 @@ impl Source {
         self.poked.notify();
     }
 
-    /// An operator has it rest, or go on.
-    pub(crate) fn rest(&self, now: Now, rests: bool) {
-        self.rests.set(rests);
+    /// Pauses or resumes the source.
+    pub(crate) fn rest(&self, now: Now, paused: bool) {
+        self.paused.set(paused);
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.rest(now, rests);
+            machine.rest(now, paused);
         }
         self.poke();
     }
 
-    /// An operator wants it to begin again.
+    /// Restarts the source.
     pub(crate) fn begin_again(&self, now: Now) {
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
             machine.begin_again(now);
@@ -74,7 +74,7 @@ impl Source {
         self.poke();
     }
 
-    /// A feed wants its destination made again.
+    /// A feed requests that its destination be created again.
     pub(crate) fn ensure(&self, now: Now, topic: usize, feed: FeedId) {
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
             machine.ensure(now, topic, feed);
@@ -82,7 +82,7 @@ impl Source {
         self.poke();
     }
 
-    /// A feed has let go of its destination.
+    /// A feed has released its destination.
     pub(crate) fn released(&self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
             machine.released(now, topic, feed, began_in);
@@ -98,11 +98,11 @@ impl Source {
     pub(crate) fn set_findings(&self, findings: Vec<SourceFinding>) {
         let before = self.findings.replace(findings);
         let (findings, now) = (self.findings.borrow(), Instant::now());
-        // Of several about one topic, or about none, the first counts.
-        let told = before.iter().rev().filter(|old| is_told(old));
-        let mut told: BTreeMap<_, _> = told.map(|old| (&old.topic, old)).collect();
-        for finding in findings.iter().filter(|finding| is_told(finding)) {
-            let known = told.get(&finding.topic);
+        // Of several findings about one topic, or about none, the first counts.
+        let logged = before.iter().rev().filter(|old| is_logged(old));
+        let mut logged: BTreeMap<_, _> = logged.map(|old| (&old.topic, old)).collect();
+        for finding in findings.iter().filter(|finding| is_logged(finding)) {
+            let known = logged.get(&finding.topic);
             let (reason, detail) = (finding.condition.reason, &finding.condition.detail);
             let is_news = known.is_none_or(|old| {
                 (old.condition.reason, &old.condition.detail) != (reason, detail)
@@ -119,9 +119,9 @@ impl Source {
             }
         }
         for finding in findings.iter() {
-            told.remove(&finding.topic);
+            logged.remove(&finding.topic);
         }
-        for old in told.values() {
+        for old in logged.values() {
             self.log(old.topic.as_ref(), now, |left_out| {
                 let (reason, topic) = (old.condition.reason, old.topic.as_ref());
                 let topic = topic.map(ToString::to_string);
@@ -138,8 +138,8 @@ impl Source {
     }
 }
 
-/// What passes by itself and what an operator ordered is not logged as trouble.
-fn is_told(finding: &SourceFinding) -> bool {
+/// Starting and stopping are not logged as problems.
+fn is_logged(finding: &SourceFinding) -> bool {
     !matches!(finding.condition.status, Status::Starting | Status::Stopped)
 }
 
@@ -154,7 +154,7 @@ pub(crate) async fn run(control: Rc<Control>, source: Rc<Source>, saved: SavedSo
     control.carry(&source, &saved);
     let now = control.clock.now();
     let mut machine = Provisioner::new(now, source.plan.clone(), &saved.feeds, fastrand::u64(..));
-    if source.rests.get() {
+    if source.paused.get() {
         machine.rest(now, true);
     }
     source.machine.replace(Some(machine));
@@ -200,7 +200,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> Next {
             Output::LookAgain { topic, created_at } => {
                 control.look_again(source, topic, created_at);
             }
-            Output::Notice(notice) => tell(&source.plan.key, notice),
+            Output::Notice(notice) => log_notice(&source.plan.key, notice),
         }
     }
     if changed || *source.findings.borrow() != findings {
@@ -210,7 +210,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> Next {
     next
 }
 
-fn tell(source: &str, notice: Notice) {
+fn log_notice(source: &str, notice: Notice) {
     match notice {
         Notice::Done(text) => tracing::info!(source, "{text}"),
         Notice::Unusual(text) => tracing::warn!(source, "{text}"),
@@ -267,8 +267,8 @@ mod tests {
         let subscriber = tracing_subscriber::fmt().with_ansi(false).without_time();
         let subscriber = subscriber.with_writer(move || into.clone()).finish();
         tracing::subscriber::with_default(subscriber, || {
-            tell("orders", Notice::Done("created".into()));
-            tell("orders", Notice::Unusual("left out".into()));
+            log_notice("orders", Notice::Done("created".into()));
+            log_notice("orders", Notice::Unusual("left out".into()));
         });
         let text = String::from_utf8(writer.0.lock().unwrap().clone()).unwrap();
         let lines: Vec<&str> = text.lines().map(str::trim_start).collect();

@@ -1,28 +1,28 @@
-//! How many nodes a cluster has, and so how long a change may still take to have effect there.
+//! Queries whether a cluster has several nodes, which determines its settle time.
 
 use std::time::Duration;
 
-use super::topic::{Step, failure_words};
+use super::topic::{Step, describe_failure};
 use super::{Provisioner, RequestError, Side};
+use crate::config::TopicPlan;
 use crate::iggy_wire::{Reply, ServerError};
 use crate::shard::event::Failure;
 use crate::status::reason::{self, Reason};
 use crate::time::Now;
 
 impl Provisioner {
-    /// Before a change, and before feeds that wait for one: how long it may take to have effect.
+    /// The settle time must be known before a change, and before feeds that wait for one.
     pub(super) fn needs_nodes(&self, step: Step) -> bool {
         let side = step.side();
         self.links[side as usize].several.is_none()
             && (side == Side::Downstream || step.changes_something())
     }
 
-    /// The cluster says how many nodes it has. One that does not know the question is as many as
-    /// there are addresses, as for the feeds.
+    /// Takes the roster. A cluster that cannot tell has one node per configured address.
     pub(super) fn nodes(
         &mut self,
         now: Now,
-        index: usize,
+        key: &TopicPlan,
         side: Side,
         answer: Result<Reply, RequestError>,
     ) {
@@ -31,15 +31,15 @@ impl Provisioner {
             Ok(Reply::Cluster(nodes)) if !nodes.is_empty() => nodes.len() > 1,
             Ok(_) => configured > 1,
             Err(RequestError::Unreachable(error)) => {
-                return self.unreachable(now, index, side, &error);
+                return self.unreachable(now, key, side, &error);
             }
             Err(RequestError::Failed(failure)) => match failure {
                 Failure::Refused(code) if !ServerError { code }.is_passing() => configured > 1,
                 failure => {
                     let cluster = &self.cluster(side).key;
-                    let why = failure_words(&failure);
+                    let why = describe_failure(&failure);
                     let detail = format!("asking which nodes cluster {cluster} has: {why}");
-                    return self.retry(now, index, silent(side), detail);
+                    return self.retry(now, key, silent(side), detail);
                 }
             },
         };
@@ -53,7 +53,7 @@ impl Provisioner {
     }
 }
 
-/// A cluster that does not answer.
+/// The status reason for a cluster that does not answer.
 pub(super) fn silent(side: Side) -> Reason {
     match side {
         Side::Upstream => reason::UPSTREAM_UNREACHABLE,

@@ -1,12 +1,12 @@
-//! Which options a destination topic is created with (M8): those of the upstream topic that the
-//! destination's catalogue knows; the rest is named, not dropped in silence.
+//! The options of a new destination topic: those of the upstream topic that the destination
+//! supports. The others are logged.
 
 use std::collections::BTreeSet;
 
 use crate::iggy_wire::{TopicInfo, TopicOption};
 
-/// Keys worth copying, in the order they are sent. What is not here is the server's own business
-/// (preallocation) or has no counterpart (partition count is an argument).
+/// The keys that are copied, in the order they are sent. Preallocation is left to the server, and
+/// the partition count is an argument.
 const COPIED: [&str; 9] = [
     "compression_algorithm",
     "message_expiry",
@@ -42,7 +42,7 @@ fn value_of(topic: &TopicInfo, key: &str) -> Option<String> {
     let number = |value: u64| (value != 0).then(|| value.to_string());
     let listed = topic.options.iter().find(|option| option.key == key);
     match (listed, key) {
-        // An edge server's way of saying that there is nothing to ask for.
+        // An edge server reports this value when the option is not set.
         (Some(option), "enforce_fsync") if option.value == "false" => None,
         (Some(option), _) => Some(option.value.clone()),
         (None, "compression_algorithm") => match topic.compression {

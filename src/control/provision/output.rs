@@ -1,4 +1,4 @@
-//! What goes into a provisioner and comes out of it.
+//! The requests and outputs of a provisioner.
 
 use std::sync::Arc;
 
@@ -23,9 +23,9 @@ pub enum Side {
 pub enum Next {
     /// Send this and report with [`super::Provisioner::answer`].
     Ask {
-        /// Where to.
+        /// The cluster.
         side: Side,
-        /// What.
+        /// The request.
         request: Request,
     },
     /// Nothing before this time, unless a feed asks.
@@ -41,7 +41,7 @@ pub struct NewFeed {
     pub partition: u32,
     /// Newest saved entry.
     pub saved: Option<FeedState>,
-    /// How many partitions the upstream topic had at its first start (M4).
+    /// How many partitions the upstream topic had at its first start.
     pub first_count: u32,
     /// Creation time of the upstream topic.
     pub upstream_created_at: u64,
@@ -50,7 +50,7 @@ pub struct NewFeed {
 }
 
 impl NewFeed {
-    /// What its shard is told. `generation`: the highest one in the source's files.
+    /// The spec for the feed's shard. `generation` is the highest one in the source's files.
     pub fn spec(self, id: FeedId, plan: Arc<MirrorPlan>, generation: u64) -> FeedSpec {
         FeedSpec {
             id,
@@ -66,41 +66,40 @@ impl NewFeed {
     }
 }
 
-/// What came of it.
+/// A decision for the control thread to carry out.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
     /// Run this feed.
     Add(Box<NewFeed>),
     /// The answer to [`super::Provisioner::ensure`].
     Ready {
-        /// Who asked.
+        /// The feed that requested it.
         feed: FeedId,
         /// Creation time of the destination topic, or why there is none.
         result: Result<u64, String>,
     },
-    /// The destination of this topic will be made again: its feeds must let go of it first and
-    /// report with [`super::Provisioner::released`].
+    /// The destination will be created again. Its feeds must first release it, which is reported
+    /// with [`super::Provisioner::released`].
     Release {
         /// Index into the plan's topics.
         topic: usize,
     },
-    /// The destination of this topic is gone, or another one than before: no feed may send before
-    /// it looked at it.
+    /// The destination is gone or was replaced. Its feeds must identify it before they send.
     LookAgain {
         /// Index into the plan's topics.
         topic: usize,
         /// Creation time of the one that is there now, 0 for none.
         created_at: u64,
     },
-    /// Something to tell once.
+    /// A line for the log.
     Notice(Notice),
 }
 
 /// See [`Output::Notice`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The mirror did what it is there for: created or grew a destination.
+    /// A destination was created or grown.
     Done(String),
-    /// The copy is not what the original is, or the original was made up: to be looked at.
+    /// The copy differs from the original, or the original was created by the mirror.
     Unusual(String),
 }

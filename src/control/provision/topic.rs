@@ -1,23 +1,24 @@
-//! What the provisioner knows of one topic and of the way to one cluster.
+//! The provisioner's state for each topic and for each of the two clusters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Index, IndexMut};
 
-use super::Side;
+use super::{Side, options};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
-use crate::config::TopicPlan;
-use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::config::{MirrorPlan, TopicPlan};
+use crate::iggy_wire::{Request, ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::statefile::FeedState;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, condition};
 use crate::time::{Millis, Now, UnixMicros};
 
-/// How far the upstream's clock may be behind ours, microseconds. Within it a topic counts as new:
-/// that copies too much rather than too little.
+/// How far upstream's clock may lag ours, in microseconds. A topic created within this time counts
+/// as new, which copies too much rather than too little.
 const CLOCK_SLACK: u64 = 60_000_000;
 
-/// The way to one cluster.
+/// The connection state of one cluster.
 pub(super) struct Link {
     pub(super) backoff: Backoff,
     pub(super) retry_at: Millis,
@@ -26,38 +27,84 @@ pub(super) struct Link {
     pub(super) condition: Option<Condition>,
 }
 
+/// The topics of one source, by their upstream and destination names.
+pub(super) struct Topics(BTreeMap<TopicPlan, Topic>);
+
+impl Topics {
+    pub(super) fn new(names: &[TopicPlan], backoff: &Backoff, now: Now) -> Topics {
+        let topic = |(index, name): (usize, &TopicPlan)| {
+            (name.clone(), Topic::new(name.clone(), index, backoff.clone(), now))
+        };
+        Topics(names.iter().enumerate().map(topic).collect())
+    }
+
+    pub(super) fn find(&mut self, name: &TopicPlan) -> Option<&mut Topic> {
+        self.0.get_mut(name)
+    }
+
+    /// Resolves an index of the public interface.
+    pub(super) fn at(&mut self, plan: &MirrorPlan, index: usize) -> Option<&mut Topic> {
+        self.find(plan.topics.get(index)?)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Topic> {
+        self.0.values()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Topic> {
+        self.0.values_mut()
+    }
+}
+
+impl Index<&TopicPlan> for Topics {
+    type Output = Topic;
+
+    fn index(&self, name: &TopicPlan) -> &Topic {
+        &self.0[name]
+    }
+}
+
+impl IndexMut<&TopicPlan> for Topics {
+    fn index_mut(&mut self, name: &TopicPlan) -> &mut Topic {
+        self.find(name).unwrap_or_else(|| unreachable!("{name:?} is not provisioned"))
+    }
+}
+
 pub(super) struct Topic {
+    pub(super) name: TopicPlan,
+    /// The topic's place in the plan, for outputs and for the order of requests.
+    pub(super) index: usize,
     pub(super) step: Step,
     pub(super) due: Millis,
-    /// No request before this, whoever wants one: a change may still take effect.
+    /// No request is made before this time, because a change may still take effect.
     pub(super) quiet_until: Millis,
     /// No growth before this: a look-up may still show the count from before the last one.
     pub(super) grow_at: Millis,
     pub(super) upstream: Option<TopicInfo>,
-    /// Identity the feeds were made for, or saved with; 0 if there are none.
+    /// The creation time of the destination that the feeds belong to, or 0 without feeds.
     pub(super) downstream_created_at: u64,
-    /// Identity at the last look-up, whatever came of it; the newest saved one before the first.
+    /// The creation time at the latest lookup. Before the first, the newest saved one.
     pub(super) seen_created_at: u64,
-    /// It was gone at the last look-up.
+    /// The destination was absent at the latest lookup.
     is_gone: bool,
     pub(super) added: BTreeSet<u32>,
-    /// Partitions that something was copied to, as far as it was told.
+    /// The partitions that messages are known to have been copied to.
     pub(super) copied: BTreeSet<u32>,
-    /// A feed has a position in the destination: saved, or as it said when it let go.
+    /// Some feed has a position in the destination, saved or reported at its release.
     pub(super) has_begun: bool,
-    /// Partitions from this number on are late (M4): how many there were when the topic was first
-    /// started; `None` until it is.
+    /// The partition count when the topic was first started. Later partitions ignore
+    /// `initial_offset`.
     known_count: Option<u32>,
-    /// The same as far as entries tell that do not say it: all that have a position.
+    /// The same count inferred from older entries that lack it.
     saved_count: Option<u32>,
     /// When upstream was first seen missing.
     pub(super) missing_at: Option<UnixMicros>,
     /// Created or grown in this round: the look-up that follows must show it.
     pub(super) changed: bool,
     pub(super) ensuring: Vec<FeedId>,
-    /// Feeds that let go of a destination that is gone.
+    /// The feeds that have released an absent destination.
     pub(super) released: BTreeSet<FeedId>,
-    /// When it may be made again, or when they are asked again.
+    /// When the destination may be created again, or the feeds are asked again.
     pub(super) create_at: Millis,
     pub(super) backoff: Backoff,
     pub(super) condition: Condition,
@@ -86,7 +133,7 @@ impl Step {
         }
     }
 
-    /// The look-up that tells what came of it.
+    /// The lookup that shows the outcome of this step.
     pub(super) fn look_up(self) -> Step {
         match self.side() {
             Side::Upstream => Step::FindUpstream,
@@ -95,7 +142,7 @@ impl Step {
     }
 
     /// In words, for errors.
-    pub(super) fn words(self, plan: &TopicPlan) -> String {
+    pub(super) fn describe(self, plan: &TopicPlan) -> String {
         let TopicPlan { upstream, downstream } = plan;
         match self {
             Step::FindUpstream | Step::Ended => format!("looking up upstream topic {upstream}"),
@@ -123,7 +170,7 @@ impl Link {
         Link { backoff, retry_at: Millis(0), several: None, condition: None }
     }
 
-    pub(super) fn say(&mut self, reason: Reason, detail: String, now: Now) {
+    pub(super) fn report(&mut self, reason: Reason, detail: String, now: Now) {
         let since = self.condition.take().filter(|old| old.reason == reason.code);
         let since = since.map_or(now.wall.0, |old| old.since);
         self.condition = Some(Condition { since, ..condition(reason, detail, now) });
@@ -131,8 +178,10 @@ impl Link {
 }
 
 impl Topic {
-    pub(super) fn new(backoff: Backoff, now: Now) -> Topic {
+    pub(super) fn new(name: TopicPlan, index: usize, backoff: Backoff, now: Now) -> Topic {
         Topic {
+            name,
+            index,
             step: Step::FindUpstream,
             due: now.mono,
             quiet_until: Millis(0),
@@ -153,6 +202,37 @@ impl Topic {
             create_at: Millis(0),
             backoff,
             condition: condition(reason::CONNECTING, String::new(), now),
+        }
+    }
+
+    pub(super) fn request(&self, catalogue: Option<&BTreeSet<String>>) -> Request {
+        let TopicPlan { upstream, downstream } = &self.name;
+        let name = |name: &TopicName| (name.stream.clone(), name.topic.clone());
+        let ((up_stream, up_topic), (stream, topic)) = (name(upstream), name(downstream));
+        match self.step {
+            Step::FindUpstream | Step::Ended => {
+                Request::Topic { stream: up_stream, topic: up_topic }
+            }
+            Step::CreateUpstreamStream => Request::CreateStream { stream: up_stream },
+            Step::CreateUpstreamTopic => Request::CreateTopic {
+                stream: up_stream,
+                topic: up_topic,
+                partitions: 1,
+                options: Vec::new(),
+            },
+            Step::FindDownstream => Request::Topic { stream, topic },
+            Step::AskOptions => Request::DescribeTopicOptions,
+            Step::CreateStream => Request::CreateStream { stream },
+            Step::CreateTopic => {
+                let none = BTreeSet::new();
+                let known = catalogue.unwrap_or(&none);
+                let partitions = self.upstream.as_ref().map_or(1, |info| info.partitions_count);
+                let options = self.upstream.as_ref();
+                let options = options.map(|info| options::options_for(info, known).0);
+                let options = options.unwrap_or_default();
+                Request::CreateTopic { stream, topic, partitions: partitions.max(1), options }
+            }
+            Step::Grow { add } => Request::CreatePartitions { stream, topic, add },
         }
     }
 
@@ -180,9 +260,9 @@ impl Topic {
         self.known_count.or(self.saved_count).unwrap_or(u32::MAX)
     }
 
-    /// Upstream was found. At the first start of a topic its partitions of this moment are the
-    /// ones that `initial_offset` is meant for; a topic that was missing and is younger than that
-    /// has none. One that is older was there all the time, whatever the server answered.
+    /// Upstream was found. `initial_offset` applies to the partitions that exist at the first
+    /// start. A topic created after it was seen missing has no such partitions, but an older one
+    /// existed all along.
     pub(super) fn started(&mut self, info: &TopicInfo) {
         let is_new = |at: UnixMicros| info.created_at.saturating_add(CLOCK_SLACK) > at.0;
         let count = if self.missing_at.is_some_and(is_new) { 0 } else { info.partitions_count };
@@ -196,7 +276,7 @@ impl Topic {
         self.due = now.mono;
     }
 
-    pub(super) fn say(&mut self, reason: Reason, detail: String, now: Now) {
+    pub(super) fn report(&mut self, reason: Reason, detail: String, now: Now) {
         let since =
             if self.condition.reason == reason.code && self.condition.status == reason.status {
                 self.condition.since
@@ -206,13 +286,13 @@ impl Topic {
         self.condition = Condition { since, ..condition(reason, detail, now) };
     }
 
-    /// The topic that is read.
+    /// Whether `info` describes the upstream topic itself.
     pub(super) fn is_upstream(&self, info: &TopicInfo) -> bool {
         let at = self.upstream.as_ref().map_or(0, |upstream| upstream.created_at);
         at != 0 && at == info.created_at
     }
 
-    /// A feed has let go. The destination that counts is the oldest that one of them began in.
+    /// A feed has released the destination. The oldest topic that any feed began in counts.
     pub(super) fn release(&mut self, feed: FeedId, began_in: Option<u64>) {
         self.released.insert(feed);
         let known = self.has_begun.then_some(self.downstream_created_at);
@@ -223,35 +303,35 @@ impl Topic {
         }
     }
 
-    /// No feed can write to it before it looks at it anew.
+    /// Whether every feed must identify the destination again before it sends.
     pub(super) fn is_released(&self) -> bool {
         self.released.len() >= self.added.len()
     }
 
-    /// At once if nobody ever wrote to it.
+    /// A destination that never had feeds may be created at once.
     pub(super) fn may_create(&self, now: Millis) -> bool {
         self.added.is_empty() || (self.is_released() && now >= self.create_at)
     }
 
-    /// Feeds run, and the destination is not the one of the look-up before: true once per change.
+    /// Returns true once each time the destination of running feeds is replaced.
     pub(super) fn is_another(&mut self, created_at: u64) -> bool {
         self.is_gone = false;
         let before = std::mem::replace(&mut self.seen_created_at, created_at);
         before != 0 && before != created_at && !self.added.is_empty()
     }
 
-    /// No feed has a position there, so none takes it for lost. Certain once it is released.
+    /// Whether no feed has a position in the destination. This is certain once it is released.
     pub(super) fn is_untouched(&self) -> bool {
         self.added.is_empty() || !self.has_begun && self.copied.is_empty()
     }
 
-    /// Feeds run, and the destination is gone since this look-up.
-    pub(super) fn goes(&mut self) -> bool {
+    /// Returns true once when the destination of running feeds disappears.
+    pub(super) fn becomes_absent(&mut self) -> bool {
         !std::mem::replace(&mut self.is_gone, true) && !self.added.is_empty()
     }
 
-    /// What of the copy is gone, in words. `counts`: the number of partitions can be believed and
-    /// matters.
+    /// Describes what the destination has lost, if anything. `counts` tells whether its partition
+    /// count is current and relevant.
     pub(super) fn lost(&self, name: &TopicName, info: &TopicInfo, counts: bool) -> Option<String> {
         let (now_at, known) = (info.created_at, self.downstream_created_at);
         if known != 0 && known != now_at {
@@ -272,7 +352,7 @@ impl Topic {
     }
 }
 
-pub(super) fn failure_words(failure: &Failure) -> String {
+pub(super) fn describe_failure(failure: &Failure) -> String {
     match failure {
         Failure::Refused(code) => ServerError { code: *code }.to_string(),
         Failure::TimedOut => "no answer in time".into(),
