@@ -1,12 +1,11 @@
-//! One destination partition: a FIFO of records, of which one batch at most is outstanding (I2).
-//! What waits as an ack arrives goes out together (M16), small records always, large ones where the
-//! round trip is long: a send costs little there, and rewriting a message costs what it is long.
+//! The writer of one destination partition: a queue of records, with at most one batch in flight
+//! (I2). Records that wait when an ack arrives are merged into one batch. Large records are merged
+//! only if the round trip is long, because merging rewrites every message.
 //!
-//! The writer knows the offset the destination must give to the next message. An ack with
-//! another offset means that somebody else writes there or that our batch stands behind a hole:
-//! the feed stops. A reply that was lost, or an empty confirmation, is *unknown*: the writer
-//! forgets what it held and the feed looks at the destination before anything is sent again
-//! (G5, M6).
+//! The writer knows the offset that the destination must assign next. An ack with another offset
+//! means a foreign writer or a hole, and stops the feed. After a lost reply or an empty
+//! confirmation the outcome is *unknown*: the writer drops its queue and the feed reads the
+//! destination before it sends again.
 
 use std::time::Duration;
 
@@ -20,24 +19,24 @@ use crate::time::Millis;
 pub const NOT_ACCEPTED_PAUSE: Duration = Duration::from_millis(50);
 /// Longest such pause.
 pub const NOT_ACCEPTED_LONGEST: Duration = Duration::from_secs(1);
-/// Unknown outcomes with an unmoved end after which the record is halved (M15).
+/// Unknown outcomes with an unmoved end after which the record is halved.
 pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
 
-/// How much may go out at once.
+/// The limits of one send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendLimits {
     /// Bytes of a batch beside the names of its destination.
     pub bytes: usize,
-    /// Bytes of several records merged into one batch (M16).
+    /// Bytes of several records merged into one batch.
     pub merged: usize,
     /// The round trip is long: large records are merged too.
     pub is_far: bool,
 }
 
-/// What is on its way.
+/// The send in flight.
 #[derive(Debug)]
 pub struct InFlight {
-    /// What was made of the records.
+    /// The batch that was sent.
     pub batch: Batch,
     /// Destination offset its first message must get.
     pub expected: u64,
@@ -48,14 +47,14 @@ pub struct InFlight {
 pub enum Ack {
     /// Acked at the expected offset; the batch is done.
     Done(Batch),
-    /// Acked elsewhere: stop, never papered over.
+    /// Acked at another offset, which the feed must never ignore.
     Diverged {
         /// Offset the message should have got.
         expected: u64,
         /// Offset it got.
         confirmed: u64,
     },
-    /// Appended or not: look before sending again.
+    /// The batch may have been appended. Read the destination before sending again.
     Unknown,
 }
 
@@ -63,7 +62,7 @@ pub enum Ack {
 #[derive(Debug, Default)]
 pub struct Writer {
     queue: Runs,
-    /// Was out already and goes out again as it is, before the queue.
+    /// A refused batch, which is sent again unchanged before the queue.
     again: Option<Batch>,
     in_flight: Option<InFlight>,
     next_offset: u64,
@@ -80,13 +79,13 @@ struct Unknowns {
     count: u32,
     messages: u32,
     until: u64,
-    /// Since when: the first of them, of the record that was halved meanwhile.
+    /// The time of the first one, also for the larger batch that was halved since.
     since: Millis,
-    /// How many went out behind another send that was acked after `since`.
+    /// How many were sent after an ack of another send that came after `since`.
     proven: u32,
 }
 
-/// What to do about a record that keeps vanishing.
+/// The verdict on a batch whose sends stay unanswered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
     /// Nothing yet.
@@ -95,8 +94,7 @@ pub enum Suspicion {
     Halved(u32),
     /// The one message at this upstream offset is never taken.
     Message(u64),
-    /// The one message at this upstream offset is not taken, but no other one was meanwhile: it
-    /// may as well be that nothing is.
+    /// The message at this upstream offset is not accepted, but neither was any other meanwhile.
     Outage(u64),
 }
 
@@ -126,7 +124,7 @@ impl Writer {
         self.in_flight.take().is_some()
     }
 
-    /// Queues records behind what is there.
+    /// Appends records to the queue.
     pub fn push(&mut self, run: Run) {
         self.queue.push(run);
     }
@@ -136,7 +134,7 @@ impl Writer {
         !self.has_queued() && self.in_flight.is_none()
     }
 
-    /// Bytes that wait behind what is outstanding.
+    /// Bytes in the queue.
     pub fn waiting(&self) -> u64 {
         self.queue.bytes() as u64
     }
@@ -192,7 +190,7 @@ impl Writer {
         Ok(Some(relay))
     }
 
-    /// Less than `most` where the destination does not take as much (M15).
+    /// Lowers the message limit while a poison message is being isolated.
     fn limits(&self, most: SendLimits) -> Limits {
         Limits {
             bytes: most.bytes,
@@ -246,16 +244,14 @@ impl Writer {
         Some((batch.first_offset(), batch.next_offset(), batch.count()))
     }
 
-    /// An unknown outcome was looked into: the destination ends at the place of upstream offset
-    /// `position`. `lost` is what [`Writer::outstanding`] said before.
+    /// Records that after an unknown outcome the destination ends at upstream offset `position`.
+    /// `lost` is the earlier result of [`Writer::outstanding`].
     ///
-    /// Until all of it is taken, no send has more messages than the one that was lost: else more
-    /// would have come to wait meanwhile, and no two of them could be compared. Halving what was
-    /// merged leads to its records first.
+    /// Until the lost range is acked, no send has more messages than the lost one, so that attempts
+    /// stay comparable. Halving a merged batch first yields its records.
     ///
-    /// A destination that answers reads and no sends looks the same from here for every message.
-    /// So only sends that went out behind the ack of another one count against a message, and
-    /// only if that ack is younger than the first sign of trouble.
+    /// A destination that answers no sends looks the same for every message. A send therefore
+    /// counts against a message only if it followed an ack that came after the first failure.
     pub fn looked(&mut self, position: u64, lost: (u64, u64, u32), at: Lookup) -> Suspicion {
         let (first, until, messages) = lost;
         if position != first {

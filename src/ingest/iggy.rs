@@ -1,10 +1,9 @@
-//! One Iggy partition as a source: which poll to send next and what its reply means (M1, M5).
+//! The reader of one Iggy partition: it chooses the next poll and interprets the reply.
 //!
-//! The reader owns the cursor (next offset to read, ahead of what is acked), the size of the
-//! next poll and the proof that the log is still the one it was reading: after a reconnect, an
-//! empty reply or a stall it polls one message early and that message must be the one it read
-//! last. It never accepts a jump by itself: a first offset above the one asked is a gap only if
-//! a poll of the earliest message says so.
+//! The reader owns the cursor (the next offset to read, ahead of the acks) and the size of the next
+//! poll. After a reconnect, an empty reply or a stall it polls from one message earlier, which must
+//! equal the last one read and so proves the history. It never accepts a jump by itself: only a
+//! poll of the earliest message can show a gap.
 
 use std::time::Duration;
 
@@ -21,15 +20,15 @@ use crate::time::Millis;
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// Shortest pause.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// So many pauses between two messages that come at a steady pace.
+/// How many polls are made between two messages that arrive at a steady pace.
 const PAUSES: u32 = 3;
-/// So many messages in one reply come thick.
-const THICK: u32 = 8;
+/// A reply with this many messages is followed by the next poll at once.
+const DENSE: u32 = 8;
 /// A pause longer than this between replies makes the next poll prove the history.
 pub const STALL: Duration = Duration::from_secs(1);
 /// Most messages one poll asks for: bounds the server's work on tiny messages.
 pub const COUNT_MOST: u32 = 65_536;
-/// A poll that came back full is followed by one for so many times as much.
+/// The factor by which the count grows after a full reply.
 const GROWTH: u32 = 8;
 /// Bytes assumed per message before the first reply.
 const SIZE_GUESS: u64 = 4096;
@@ -39,14 +38,14 @@ pub const RESERVE_LEAST: u64 = 64 * 1024;
 /// Reply header, record headers and slack on top of the messages' own bytes.
 const REPLY_SLACK: u64 = 4096;
 
-/// What the shard should ask upstream.
+/// A poll to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollRequest {
     /// Where to start.
     pub from: PollFrom,
     /// How many messages.
     pub count: u32,
-    /// Reply bytes to reserve before asking (G6).
+    /// Reply bytes to reserve before asking.
     pub reserve: u64,
 }
 
@@ -86,17 +85,17 @@ pub struct Reader {
     per_message: u64,
     count: u32,
     /// The last reply brought nothing.
-    dry: bool,
-    /// Messages come so thick that polls follow each other at once.
-    thick: bool,
+    was_empty: bool,
+    /// Messages arrive so fast that polls follow each other at once.
+    is_dense: bool,
     /// The pause before the next poll.
     idle: Duration,
     /// When messages came last.
     found_at: Millis,
-    /// How long that usually takes, the last times counting most.
+    /// A moving average of the time between such replies.
     gap: Duration,
     next_at: Millis,
-    punished_until: Millis,
+    back_off_until: Millis,
     replied_at: Millis,
     end: u64,
     heard_end: bool,
@@ -124,13 +123,13 @@ impl Reader {
             asked: None,
             per_message: SIZE_GUESS,
             count: 1,
-            dry: false,
-            thick: false,
+            was_empty: false,
+            is_dense: false,
             idle: Duration::ZERO,
             found_at: Millis(0),
             gap: Duration::ZERO,
             next_at: Millis(0),
-            punished_until: Millis(0),
+            back_off_until: Millis(0),
             replied_at: Millis(0),
             end: 0,
             heard_end: false,
@@ -160,7 +159,7 @@ impl Reader {
         self.asked = None;
         self.prove = self.last.is_some();
         self.wake();
-        self.next_at = self.punished_until;
+        self.next_at = self.back_off_until;
     }
 
     /// The next offset to read.
@@ -188,7 +187,7 @@ impl Reader {
         self.heard_end
     }
 
-    /// The end as somebody else saw it, while this reader does not poll.
+    /// Takes the end from a topic lookup, while this reader does not poll.
     pub fn saw_end(&mut self, end: u64) {
         self.heard_end = true;
         self.end = end;
@@ -219,14 +218,14 @@ impl Reader {
         self.not_ready_since = None;
     }
 
-    /// Something says there is news: poll at once.
+    /// Makes the next poll due at once.
     pub fn nudge(&mut self) {
         self.next_at = Millis(0);
     }
 
     /// The last reply could not be trusted: no poll before `at`, on no connection.
     pub fn punish_until(&mut self, at: Millis) {
-        self.punished_until = at;
+        self.back_off_until = at;
         self.next_at = at;
     }
 
@@ -235,7 +234,7 @@ impl Reader {
         self.next_at = at;
     }
 
-    /// What to ask with a reply of about `target` bytes; not while one is outstanding.
+    /// The next poll, for a reply of about `target` bytes, if one is due and none is in flight.
     pub fn ask(&self, now: Millis, target: u64) -> Option<PollRequest> {
         if self.asked.is_some() || now < self.next_at {
             return None;
@@ -258,7 +257,7 @@ impl Reader {
         self.wanted().min(self.end.saturating_sub(self.cursor)).saturating_mul(self.per_message)
     }
 
-    /// The ask went out.
+    /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
         self.asked = Some(ask);
     }
@@ -307,7 +306,7 @@ impl Reader {
 
     /// Nothing is expected: the next poll only sees whether there is any.
     fn is_probing(&self) -> bool {
-        self.dry || self.is_idle()
+        self.was_empty || self.is_idle()
     }
 
     fn must_prove(&self, now: Millis) -> bool {
@@ -335,8 +334,8 @@ impl Reader {
         ))
     }
 
-    /// Checks the shape of a reply and cuts off the message that proves the history. What stands
-    /// before a hole is good; the hole itself meets the next poll.
+    /// Checks where a reply begins and removes the message that proves the history. Messages before
+    /// a hole are kept, and the next poll finds the hole.
     fn accept(&self, asked: u64, run: Run) -> Result<(Option<Run>, bool), Outcome> {
         let first = run.first_offset();
         if first < asked {
@@ -405,7 +404,7 @@ impl Reader {
 
     fn learn(&mut self, messages: u32, size: u64) {
         let seen = size.div_ceil(u64::from(messages.max(1)));
-        // Up at once, down slowly: an underestimate costs a connection.
+        // The estimate rises at once and falls slowly, because too low a value costs a connection.
         self.per_message = if seen >= self.per_message {
             seen + seen / 4
         } else {
@@ -414,44 +413,43 @@ impl Reader {
         .max(64);
     }
 
-    /// Messages came: when to look for the next ones.
+    /// Schedules the next poll after a reply with messages.
     fn found(&mut self, now: Millis, count: u32) {
-        self.thick |= count >= THICK;
-        // A long silence says little of what follows it, and what was there at the first look says
-        // that the pause was long, not how long the next one should be.
-        let most = if self.dry { (self.gap + IDLE_FIRST) * 2 } else { Duration::ZERO };
+        self.is_dense |= count >= DENSE;
+        // A long silence does not predict the pace that follows. Messages found by the first poll
+        // show only that the pause was too long.
+        let most = if self.was_empty { (self.gap + IDLE_FIRST) * 2 } else { Duration::ZERO };
         let since = now.since(self.found_at).min(most);
         (self.gap, self.found_at) = ((self.gap + since) / 2, now);
         self.wake();
-        if self.end <= self.cursor && !self.thick {
-            self.rest(now, self.gap / PAUSES);
+        if self.end <= self.cursor && !self.is_dense {
+            self.delay_poll(now, self.gap / PAUSES);
         }
     }
 
-    /// Nothing came: what is late may be long in coming.
+    /// Schedules the next poll after an empty reply. Overdue messages double the pause.
     fn pause(&mut self, now: Millis) {
         let is_late = now.since(self.found_at) > self.gap * 2;
-        self.rest(now, if is_late { self.idle * 2 } else { self.gap / PAUSES });
-        (self.dry, self.thick) = (true, false);
+        self.delay_poll(now, if is_late { self.idle * 2 } else { self.gap / PAUSES });
+        (self.was_empty, self.is_dense) = (true, false);
     }
 
     /// Whole milliseconds, rounded up.
-    fn rest(&mut self, now: Millis, pause: Duration) {
+    fn delay_poll(&mut self, now: Millis, pause: Duration) {
         self.idle = pause.clamp(IDLE_FIRST, IDLE_LONGEST);
         self.next_at = now + (self.idle + Duration::from_micros(999));
     }
 
     fn wake(&mut self) {
-        self.dry = false;
+        self.was_empty = false;
         self.idle = Duration::ZERO;
         self.next_at = Millis(0);
     }
 }
 
-/// Drops the last record where that costs less than renumbering its rest: it will come whole
-/// with the next poll. To read a large one twice costs more than to renumber it, and where upstream
-/// is far away, a part of every round trip. `probing`: an idle poll asked for one message only to
-/// see whether there is any.
+/// Drops a cut last record if reading it again whole costs less than renumbering its rest. For a
+/// large record it costs more, and with a distant upstream a part of every round trip. `probing`
+/// marks an idle poll for a single message.
 fn drop_cut_record(run: Run, probing: bool) -> Option<Run> {
     let (last, rest) = run.last_and_rest();
     let is_alone = rest == 0;

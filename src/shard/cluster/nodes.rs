@@ -1,13 +1,11 @@
-//! The nodes of a cluster, as addresses: which a server advertises, which the operator wrote
-//! down, and which of them are one.
+//! A cluster's nodes: the advertised addresses, the configured ones, and which of them are the
+//! same.
 //!
-//! An address only ever stands for one node, and a set of voters is either the configured
-//! addresses or the advertised ones, never a mixture: one node under two names would count twice.
-//! Which answers came from different nodes is told by what the cluster calls them, see
-//! [`Nodes::told_apart`]. How many nodes there are is what the roster counts, whatever their
-//! addresses: nodes that share one, as behind a translated network, have one vote among them, and a
-//! majority stays that of all. Advertised loopback addresses are believed only over a loopback
-//! connection; from elsewhere they lead to another server, perhaps to the mirror's other side.
+//! A set of voters is either the configured or the advertised addresses, never a mixture, because a
+//! node under two names would count twice ([`Nodes::told_apart`]). The roster determines the number
+//! of nodes. Nodes that share an address, as behind NAT, have one vote, and a majority is still
+//! that of all nodes. An advertised loopback address is used only over a loopback connection. From
+//! elsewhere it leads to another server, perhaps to the mirror's other side.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,37 +14,36 @@ use crate::config::same_address;
 use crate::iggy_wire::Node;
 use crate::shard::event::Place;
 
-/// Moves from node to node, each because of what the last one said, before whoever moves stays
-/// where it is (H08).
+/// The most redirects that are followed in a row.
 pub const MOST_HOPS: u32 = 3;
 
 /// What is known of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nodes {
     configured: Vec<Arc<str>>,
-    /// Those of the roster that can be dialled from here, each once.
+    /// The distinct roster addresses that can be dialled from here.
     advertised: Vec<Arc<str>>,
-    /// Those that several nodes advertise.
+    /// The addresses that several nodes advertise.
     shared: Vec<Arc<str>>,
     /// How many nodes there are.
     count: usize,
 }
 
-/// Who is asked where a partition ends.
+/// The addresses that a quorum read queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voters {
     /// One address per node.
     pub addresses: Vec<Arc<str>>,
-    /// The addresses are the cluster's own words.
+    /// The addresses come from the roster.
     pub is_advertised: bool,
 }
 
-/// How many answered.
+/// The turnout of a quorum read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Heard {
-    /// Nodes for certain.
+    /// How many distinct nodes certainly answered.
     pub nodes: usize,
-    /// Addresses.
+    /// How many addresses answered.
     pub answers: usize,
 }
 
@@ -58,8 +55,8 @@ impl Place {
 }
 
 impl Nodes {
-    /// What the roster says that came over the connection to `place`. An empty one says nothing:
-    /// every configured address is a node then.
+    /// Takes the roster that the server at `place` returned. If it is empty, every configured
+    /// address counts as a node.
     pub fn new(configured: &[String], roster: &[Node], place: &Place) -> Nodes {
         let mut nodes = Nodes::default();
         for address in configured {
@@ -80,15 +77,15 @@ impl Nodes {
         self.count > 1
     }
 
-    /// How many nodes have to answer before their word counts.
+    /// How many nodes form a majority.
     pub fn majority(&self) -> usize {
         self.count / 2 + 1
     }
 
-    /// Who is asked, and who is asked next where too few of those can be reached: the configured
-    /// addresses if there are as many as nodes, and the advertised ones if they are a majority.
-    /// Fewer configured addresses say nothing: two of them may lead to one node (its IPv4 and its
-    /// IPv6 address), and would be a majority of three.
+    /// The sets of voters in the order they are tried: the configured addresses if they are at
+    /// least as many as the nodes, then the advertised ones if they are a majority. Fewer
+    /// configured addresses prove nothing: the IPv4 and IPv6 addresses of one node would be a
+    /// majority of three.
     pub fn voters(&self) -> Vec<Voters> {
         let configured = Voters { addresses: self.configured.clone(), is_advertised: false };
         let advertised = Voters { addresses: self.advertised.clone(), is_advertised: true };
@@ -102,13 +99,12 @@ impl Nodes {
         all
     }
 
-    /// How many nodes certainly answered, of those at these places; all of one set of voters.
+    /// How many distinct nodes these places certainly are. All must belong to one set of voters.
     ///
-    /// One node may be reached at several addresses (IPv4 and IPv6, a name of its own), so only
-    /// what the cluster calls a node tells it from another: as soon as one configured address or
-    /// its peer is an advertised one, the others that are not count for nothing. Where none is,
-    /// as behind a translated network, the operator's word has to do that every node is named:
-    /// then each address beyond the number of nodes may be the second one of any.
+    /// A node may have several addresses, so only its advertised one identifies it. If any
+    /// configured address or its peer is advertised, the addresses that are not do not count. If
+    /// none is, as behind NAT, the operator is trusted to list every node, and each address beyond
+    /// the number of nodes may be a duplicate.
     pub fn told_apart(&self, places: &[Place]) -> usize {
         let of_peer = |peer: &str| self.advertised.iter().position(|it| same_address(it, peer));
         let name_of = |place: &Place| of_peer(&place.peer).or_else(|| of_peer(&place.address));
@@ -134,7 +130,7 @@ impl Nodes {
         sure.max(usize::from(!places.is_empty()))
     }
 
-    /// Whether an address is advertised by several nodes: who is named by it is not known.
+    /// Whether several nodes advertise this address, so that it identifies none of them.
     pub fn is_shared(&self, address: &str) -> bool {
         self.shared.iter().any(|shared| same_address(shared, address))
     }
@@ -144,7 +140,7 @@ impl Nodes {
         address_of(node, place).filter(|address| !self.is_shared(address))
     }
 
-    /// Whether an address is the operator's word, not the cluster's.
+    /// Whether an address is configured.
     pub fn is_configured(&self, address: &str) -> bool {
         self.configured.iter().any(|known| same_address(known, address))
     }
@@ -164,8 +160,7 @@ impl Nodes {
         all
     }
 
-    /// That too few nodes answered, and what to do where too few are configured, or where some of
-    /// those that answered cannot be told apart.
+    /// Describes a missed majority, with advice if addresses are missing or ambiguous.
     pub fn too_few(&self, heard: Heard, silent: &str) -> String {
         let (count, majority, configured) = (self.count, self.majority(), self.configured.len());
         let Heard { nodes, answers } = heard;
@@ -205,7 +200,7 @@ fn once(known: &[Arc<str>], address: Arc<str>) -> Option<Arc<str>> {
     (!known.iter().any(|known| same_address(known, &address))).then_some(address)
 }
 
-/// The address at which a node can be dialled by whoever reached `place`.
+/// The address at which a client that reached `place` can dial a node.
 pub fn address_of(node: &Node, place: &Place) -> Option<Arc<str>> {
     let host = node.ip.trim_start_matches('[').trim_end_matches(']');
     let ip = host.parse::<IpAddr>().ok();

@@ -1,5 +1,4 @@
-//! Where a partition ends in a cluster of several nodes, as its nodes say (M6): what each is
-//! asked, and what the answers of several mean.
+//! The quorum read of a partition's end offset: the queries to each node and the count of answers.
 //!
 //! ```text
 //! node ─▶ is the topic the one we mean? ─▶ poll behind the end ─┬─ end
@@ -8,10 +7,9 @@
 //!               not this cluster
 //! ```
 //!
-//! An address that the cluster advertises may lead to another cluster: the roster is old, the
-//! network translates, an address was given to somebody else. So nothing counts that a node says
-//! of a topic that was created at another time. What a node shows is committed: the highest end
-//! is the end, once a majority has answered.
+//! An advertised address may lead to another cluster, so a node counts only if its topic has the
+//! expected creation time. Nodes show only committed messages, so the highest end among a majority
+//! is the true end.
 
 use super::nodes::{Heard, Nodes};
 use crate::batch::TopicName;
@@ -19,11 +17,11 @@ use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo,
 use crate::ingest::history::end_of_empty_reply;
 use crate::shard::event::{Failure, Place};
 
-/// Behind every log's end: a poll there answers where the log ends and no message. Below the
-/// range's end, so that a server may add to it.
+/// An offset beyond every log, where a poll returns the end and no message. It leaves room for a
+/// server to add to it.
 const BEYOND: u64 = u64::MAX / 2;
 
-/// One node, and what it is being asked.
+/// The sequence of queries to one node.
 #[derive(Clone, Debug)]
 pub struct EndOffsetQuery {
     topic: TopicName,
@@ -50,7 +48,7 @@ pub enum Silence {
     Mute(String),
 }
 
-/// What a node shows.
+/// One node's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown {
     /// Where it is.
@@ -98,7 +96,7 @@ impl EndOffsetQuery {
                 end => Some(end),
             },
             (Question::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
-            // There is a message, and a moment ago there was none behind it.
+            // A message exists, and the previous poll reported offset 0 as the last one.
             (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
             (_, Err(failure)) => Some(Err(Silence::Mute(words(failure)))),
             (_, Ok(_)) => Some(Err(Silence::Mute("another kind of reply".into()))),
@@ -117,7 +115,7 @@ impl EndOffsetQuery {
     }
 }
 
-/// Why a topic is not the one that was created at `created_at`.
+/// Explains why a topic is not the one created at `created_at`, if it is not.
 pub fn stranger(info: Option<&TopicInfo>, name: &TopicName, created_at: u64) -> Option<String> {
     let seen = match info {
         Some(info) if info.created_at == created_at => return None,
@@ -135,8 +133,7 @@ fn words(failure: &Failure) -> String {
     }
 }
 
-/// How many nodes said where the partition ends. A node that was reached under two names counts
-/// once. `home`: where the node in use is, if it is one of those that count.
+/// Counts the nodes that answered, each once. `home` is the current node if it is a voter.
 pub fn heard(nodes: &Nodes, home: Option<&Place>, shown: &[Shown]) -> Heard {
     let others = shown.iter().map(|shown| &shown.place);
     let places: Vec<Place> = home.into_iter().chain(others).cloned().collect();

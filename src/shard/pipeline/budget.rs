@@ -1,5 +1,5 @@
-//! Buffer bytes of one shard (G6): reserved before a poll, shrunk to what arrived, given back
-//! when the last record of a reply is acked.
+//! A shard's budget of buffer bytes. They are reserved before a poll, reduced to what arrived, and
+//! returned when the last record of a reply is acked.
 //!
 //! ```text
 //! polls  ≤ limit − SHARD_RESERVE   shares, and a pool for feeds whose destination moves
@@ -7,9 +7,8 @@
 //! slot   ≤ LARGE_SLOT, outside     one message at a time, of one feed of the whole daemon
 //! ```
 //!
-//! A feed gives back what a request can still fill only when that request has ended, whatever
-//! became of the feed meanwhile. More feeds than there are shares for may pass the limit by what
-//! is missing; that is shown as a finding.
+//! A feed returns the bytes that a request can fill only when that request has ended. With more
+//! feeds than shares the limit may be exceeded by the missing shares, which status reports.
 
 use std::collections::VecDeque;
 
@@ -30,24 +29,24 @@ pub struct Budget {
     polled: u64,
     slots: u64,
     freed: bool,
-    /// What polls can never take.
+    /// The bytes that polls can never take.
     pub reserve: Reserve,
-    /// Who waits for the pool.
+    /// The feeds that wait for the pool.
     pub(super) wait_queue: BufferWaitQueue,
 }
 
-/// What one feed holds for its polls.
+/// The bytes that one feed holds for its polls.
 #[derive(Debug, Default)]
 pub struct Reservation {
     reserved: u64,
     chunks: VecDeque<(u64, u64)>,
     chunk_bytes: u64,
-    /// Holds the daemon-wide slot: so much of what it holds is in there.
+    /// With the daemon-wide slot, how many of the bytes are in it.
     slot: Option<u64>,
     counted: Counted,
 }
 
-/// How far the accounts know of a holding.
+/// The part of a reservation that the budget has booked.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counted {
     polled: u64,
@@ -71,7 +70,7 @@ impl Budget {
         }
     }
 
-    /// One more feed keeps a share.
+    /// Sets a share aside for one more feed.
     pub fn add_feed(&mut self) {
         self.feeds += 1;
     }
@@ -98,13 +97,17 @@ impl Budget {
     }
 
     /// Bytes a feed could reserve now. `moving`: its destination acked lately or owes nothing.
-    pub fn available(&self, holding: &Reservation, moving: bool) -> u64 {
-        let share = FEED_SHARE.saturating_sub(holding.drawn());
+    pub fn available(&self, reservation: &Reservation, moving: bool) -> u64 {
+        let share = FEED_SHARE.saturating_sub(reservation.drawn());
         let pool = budget::pool(self.limit, self.feeds);
         let left = pool.unwrap_or(0).saturating_sub(self.pooled);
-        let wish = if moving { share + left } else { share };
+        let bytes = if moving { share + left } else { share };
         // A feed that came late finds its share once what others drew before has come back.
-        if pool.is_some() { wish.min(self.poll_limit().saturating_sub(self.polled)) } else { wish }
+        if pool.is_some() {
+            bytes.min(self.poll_limit().saturating_sub(self.polled))
+        } else {
+            bytes
+        }
     }
 
     /// The most any feed of this shard can ever reserve without the large slot.
@@ -113,67 +116,66 @@ impl Budget {
     }
 
     /// Reserves; false when it does not fit.
-    pub fn reserve(&mut self, holding: &mut Reservation, bytes: u64, moving: bool) -> bool {
-        if bytes > self.available(holding, moving) {
+    pub fn reserve(&mut self, reservation: &mut Reservation, bytes: u64, moving: bool) -> bool {
+        if bytes > self.available(reservation, moving) {
             return false;
         }
-        holding.reserved += bytes;
-        self.settle(holding);
+        reservation.reserved += bytes;
+        self.settle(reservation);
         true
     }
 
     /// The reply is there: `bytes` stay until `until` (upstream offset) is acked.
-    pub fn arrived(&mut self, holding: &mut Reservation, bytes: u64, until: u64) {
-        holding.reserved = 0;
+    pub fn arrived(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
+        reservation.reserved = 0;
         if bytes > 0 {
-            holding.chunks.push_back((until, bytes));
-            holding.chunk_bytes += bytes;
+            reservation.chunks.push_back((until, bytes));
+            reservation.chunk_bytes += bytes;
         }
-        self.settle(holding);
+        self.settle(reservation);
     }
 
     /// Everything below `position` is acked.
-    pub fn acked(&mut self, holding: &mut Reservation, position: u64) {
-        while holding.chunks.front().is_some_and(|(until, _)| *until <= position) {
-            let (_, bytes) = holding.chunks.pop_front().unwrap_or_default();
-            holding.chunk_bytes -= bytes;
+    pub fn acked(&mut self, reservation: &mut Reservation, position: u64) {
+        while reservation.chunks.front().is_some_and(|(until, _)| *until <= position) {
+            let (_, bytes) = reservation.chunks.pop_front().unwrap_or_default();
+            reservation.chunk_bytes -= bytes;
         }
-        self.settle(holding);
+        self.settle(reservation);
     }
 
-    /// This much is kept now, and a request under way can still bring `asked`. What was made of a
-    /// large row may pass the limit: then others have their shares and no more until it is gone.
-    /// `large`: so many of the bytes belong to the message that the daemon-wide slot is for; the
-    /// others are drawn as ever.
-    pub fn keep(&mut self, holding: &mut Reservation, asked: u64, bytes: u64, large: u64) {
-        let large = if holding.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
-        holding.slot = holding.slot.map(|_| large);
-        holding.chunks.clear();
-        holding.reserved = asked.min(holding.reserved);
-        let others = self.polled.saturating_sub(holding.counted.polled);
-        let drawn_by_others = self.pooled.saturating_sub(holding.counted.pooled);
+    /// The feed now keeps `bytes`, of which `large` belong to the message in the daemon-wide slot,
+    /// and a read in flight can still bring `asked`. An encoded row may exceed the limit. Other
+    /// feeds then have only their shares until it is gone.
+    pub fn keep(&mut self, reservation: &mut Reservation, asked: u64, bytes: u64, large: u64) {
+        let large = if reservation.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
+        reservation.slot = reservation.slot.map(|_| large);
+        reservation.chunks.clear();
+        reservation.reserved = asked.min(reservation.reserved);
+        let others = self.polled.saturating_sub(reservation.counted.polled);
+        let drawn_by_others = self.pooled.saturating_sub(reservation.counted.pooled);
         let room = self.ceiling().saturating_sub(drawn_by_others).max(FEED_SHARE);
         let room = room.min(self.poll_limit().saturating_sub(others));
-        let room = room.saturating_sub(holding.reserved);
+        let room = room.saturating_sub(reservation.reserved);
         let is_split = budget::pool(self.limit, self.feeds).is_some();
         let plain = bytes - large;
-        holding.chunk_bytes = large + if is_split { plain.min(room) } else { plain };
-        self.settle(holding);
+        reservation.chunk_bytes = large + if is_split { plain.min(room) } else { plain };
+        self.settle(reservation);
     }
 
     /// The feed dropped its reservation and everything it buffered.
-    pub fn release(&mut self, holding: &mut Reservation) {
-        holding.reserved = 0;
-        holding.chunks.clear();
-        holding.chunk_bytes = 0;
-        self.settle(holding);
+    pub fn release(&mut self, reservation: &mut Reservation) {
+        reservation.reserved = 0;
+        reservation.chunks.clear();
+        reservation.chunk_bytes = 0;
+        self.settle(reservation);
     }
 
-    /// The daemon-wide slot is this feed's, or no longer (`None`): at most so many of the bytes
-    /// that it holds are in there, `u64::MAX` all.
-    pub fn hold_slot(&mut self, holding: &mut Reservation, part: Option<u64>) {
-        holding.slot = part;
-        self.settle(holding);
+    /// Books the daemon-wide slot for a feed, or returns it with `None`. `part` is the most bytes
+    /// of the feed that are in the slot, `u64::MAX` for all.
+    pub fn hold_slot(&mut self, reservation: &mut Reservation, part: Option<u64>) {
+        reservation.slot = part;
+        self.settle(reservation);
     }
 
     fn poll_limit(&self) -> u64 {
@@ -181,9 +183,9 @@ impl Budget {
     }
 
     /// Brings the accounts in line with what the feed holds.
-    fn settle(&mut self, holding: &mut Reservation) {
-        let known = holding.counted;
-        let now = holding.count();
+    fn settle(&mut self, reservation: &mut Reservation) {
+        let known = reservation.counted;
+        let now = reservation.count();
         assert!(
             known.polled <= self.polled && known.pooled <= self.pooled && known.slot <= self.slots,
             "G6: {known:?} of a feed is not in {self:?}"
@@ -192,7 +194,7 @@ impl Budget {
         self.pooled = self.pooled - known.pooled + now.pooled;
         self.slots = self.slots - known.slot + now.slot;
         self.freed |= now.polled < known.polled;
-        holding.counted = now;
+        reservation.counted = now;
         // A shard that had too many feeds may still be above the limit right after some have left.
         assert!(
             self.polled <= self.poll_limit()
@@ -223,7 +225,7 @@ impl Reservation {
         Counted { polled, pooled: polled.saturating_sub(FEED_SHARE), slot }
     }
 
-    /// What is not in the daemon-wide slot.
+    /// The bytes outside the daemon-wide slot.
     fn drawn(&self) -> u64 {
         self.total().saturating_sub(self.slot.unwrap_or(0))
     }
@@ -241,19 +243,19 @@ mod tests {
     fn a_reservation_ends_with_its_read_and_what_became_of_it_never_passes_the_books() {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
-        let mut holding = Reservation::default();
+        let mut reservation = Reservation::default();
         for _ in 0..1_000 {
-            assert!(budget.reserve(&mut holding, FEED_SHARE, true));
-            budget.keep(&mut holding, FEED_SHARE, 10, 0);
+            assert!(budget.reserve(&mut reservation, FEED_SHARE, true));
+            budget.keep(&mut reservation, FEED_SHARE, 10, 0);
             assert_eq!(budget.held(), FEED_SHARE + 10, "the read is under way");
-            budget.keep(&mut holding, 0, MIB, 0);
+            budget.keep(&mut reservation, 0, MIB, 0);
             assert_eq!(budget.held(), MIB, "it brought what became a MiB");
-            budget.keep(&mut holding, 0, 0, 0);
+            budget.keep(&mut reservation, 0, 0, 0);
         }
-        budget.keep(&mut holding, 0, 20 * MIB, 0);
-        assert_eq!(budget.available(&holding, true), 0);
-        budget.keep(&mut holding, 0, MIB, 0);
-        assert_eq!(budget.available(&holding, true), 7 * MIB);
+        budget.keep(&mut reservation, 0, 20 * MIB, 0);
+        assert_eq!(budget.available(&reservation, true), 0);
+        budget.keep(&mut reservation, 0, MIB, 0);
+        assert_eq!(budget.available(&reservation, true), 7 * MIB);
     }
 
     #[test]
@@ -384,25 +386,25 @@ mod tests {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
         budget.add_feed();
-        let mut holding = Reservation::default();
-        budget.hold_slot(&mut holding, Some(0));
-        budget.keep(&mut holding, 0, 20 * MIB, 20 * MIB);
-        assert_eq!((budget.held(), holding.total()), (LARGE_SLOT, 20 * MIB));
+        let mut reservation = Reservation::default();
+        budget.hold_slot(&mut reservation, Some(0));
+        budget.keep(&mut reservation, 0, 20 * MIB, 20 * MIB);
+        assert_eq!((budget.held(), reservation.total()), (LARGE_SLOT, 20 * MIB));
         let mut plain = 0;
-        while budget.reserve(&mut holding, FEED_SHARE, false) {
+        while budget.reserve(&mut reservation, FEED_SHARE, false) {
             plain += FEED_SHARE;
-            budget.keep(&mut holding, 0, 20 * MIB + plain, 20 * MIB);
+            budget.keep(&mut reservation, 0, 20 * MIB + plain, 20 * MIB);
         }
         assert_eq!(plain, FEED_SHARE, "a share, as without the slot");
-        while budget.reserve(&mut holding, FEED_SHARE, true) {
+        while budget.reserve(&mut reservation, FEED_SHARE, true) {
             plain += FEED_SHARE;
-            budget.keep(&mut holding, 0, 20 * MIB + plain, 20 * MIB);
+            budget.keep(&mut reservation, 0, 20 * MIB + plain, 20 * MIB);
         }
         assert_eq!(plain, budget.ceiling());
         assert!(budget.held() <= budget.limit() + LARGE_SLOT);
         // The message is acked, the rest is not: the slot can go.
-        budget.keep(&mut holding, 0, plain, 0);
-        budget.hold_slot(&mut holding, None);
+        budget.keep(&mut reservation, 0, plain, 0);
+        budget.hold_slot(&mut reservation, None);
         assert_eq!(budget.held(), plain);
         let mut other = Reservation::default();
         budget.hold_slot(&mut other, Some(0));

@@ -1,9 +1,8 @@
-//! Connection slots of one shard: which cluster, which node of it, which state, when to dial
-//! again, and who waits for which reply.
+//! A shard's connection slots, with their state and back-off, and the requests in flight.
 //!
-//! A slot leads to whichever configured address answers first, or to one named node. Feeds *use*
-//! a slot for all they do, or *visit* one to ask another node a question. A slot that nobody uses
-//! or visits is closed and not dialled; its place is taken by the next node.
+//! A slot leads to the first configured address that answers, or to one named node. A feed *uses* a
+//! slot for its work, or *visits* one to query another node. A slot without users or visitors is
+//! closed and can be reused for another node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,11 +18,11 @@ use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, Place, Ticket};
 use crate::time::Millis;
 
-/// Poll connections of one source on one shard, at most: the server answers the polls of a
-/// connection one after the other.
+/// The most upstream connections of one source on one shard. There are several because the server
+/// answers the polls of a connection one at a time.
 pub const UPSTREAM_CONNECTIONS: usize = 4;
-/// Send connections of one source to one node on one shard, at most: a lost one makes all its
-/// feeds look at the destination again.
+/// The most connections of one source to one destination node on one shard. There are several
+/// because all feeds of a lost connection must resume.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
 
 /// Reply limit of a topic lookup. It fits 1,000 partition rows and all options many times.
@@ -43,18 +42,18 @@ pub enum Side {
     Downstream,
 }
 
-/// What a reply is for. The round tells a reply of an abandoned attempt from a wanted one.
+/// The recipient of a reply. The round identifies replies to an abandoned attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// Who asked.
+    /// The feed that made the request.
     pub feed: FeedId,
     /// Its round when it asked.
     pub round: u32,
-    /// Why.
+    /// The purpose of the request.
     pub purpose: Purpose,
 }
 
-/// Why a feed asked.
+/// The purpose of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Identity of the upstream topic, before resuming.
@@ -83,11 +82,11 @@ pub enum Purpose {
     Identity,
     /// Where the upstream log begins, after a jump.
     Earliest,
-    /// A look at a topic for its idle partitions.
+    /// A topic lookup for idle partitions.
     Watch,
-    /// A list of topics, in the place of many such looks.
+    /// A stream listing that replaces many such lookups.
     List,
-    /// A look at a topic for partitions that do not poll.
+    /// A topic lookup for partitions that do not poll.
     Look,
     /// The next messages.
     Poll,
@@ -107,10 +106,10 @@ enum State {
     Closing { proven: bool },
 }
 
-/// Who wants a slot, for what, and where it is to lead.
+/// A feed's request for a slot.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnOptions<'a> {
-    /// Who.
+    /// The feed.
     pub feed: FeedId,
     /// Its source.
     pub source: &'a SourceKey,
@@ -122,7 +121,7 @@ pub struct ConnOptions<'a> {
     pub node: Option<&'a Arc<str>>,
 }
 
-/// Whether a slot can be asked something.
+/// Whether a slot can take requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// Logged in.
@@ -153,11 +152,11 @@ pub struct Slot {
     roster: Roster,
     /// The server answers which node leads a partition.
     names_primaries: bool,
-    /// The place that it leads to has answered something at once.
+    /// The round trip to its server was seen to be short.
     pub is_near: bool,
 }
 
-/// Whether the server at a slot has said which nodes its cluster has.
+/// Whether the server of a slot has listed the nodes of its cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum Roster {
     Unasked,
@@ -176,40 +175,40 @@ pub struct Conns {
 impl Conns {
     /// Gives a feed a slot to use: a new one until there are the most that may lead there, then
     /// the one with the fewest feeds.
-    pub fn assign(&mut self, wish: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let most = match wish.side {
+    pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
+        let most = match options.side {
             Side::Upstream => UPSTREAM_CONNECTIONS,
             Side::Downstream => DOWNSTREAM_CONNECTIONS,
         };
-        let used = |slot: &Slot| slot.leads_to(&wish) && !slot.feeds.is_empty();
+        let used = |slot: &Slot| slot.leads_to(&options) && !slot.feeds.is_empty();
         let index = if self.slots.iter().filter(|slot| used(slot)).count() < most {
-            self.vacant(&wish, now, backoff)
+            self.vacant(&options, now, backoff)
         } else {
             let fewest = self.slots.iter().enumerate().filter(|(_, slot)| used(slot));
             fewest.min_by_key(|(_, slot)| slot.feeds.len()).map_or(0, |(index, _)| index)
         };
-        self.slots[index].feeds.push(wish.feed);
+        self.slots[index].feeds.push(options.feed);
         conn_of(index)
     }
 
     /// Gives a feed a slot to visit, of those that lead there already if there is one.
-    pub fn visit(&mut self, wish: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let known = self.slots.iter().position(|slot| slot.leads_to(&wish) && slot.is_wanted());
-        let index = known.unwrap_or_else(|| self.vacant(&wish, now, backoff));
+    pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
+        let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
+        let index = known.unwrap_or_else(|| self.vacant(&options, now, backoff));
         let visitors = &mut self.slots[index].visitors;
-        if !visitors.contains(&wish.feed) {
-            visitors.push(wish.feed);
+        if !visitors.contains(&options.feed) {
+            visitors.push(options.feed);
         }
         conn_of(index)
     }
 
-    /// A slot that leads there and is not used, one whose node nobody wants, or a new one.
-    fn vacant(&mut self, wish: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
-        let free = |slot: &Slot| slot.leads_to(wish) && slot.feeds.is_empty();
+    /// An unused slot to that node, else a forgotten one, else a new one.
+    fn vacant(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
+        let free = |slot: &Slot| slot.leads_to(options) && slot.feeds.is_empty();
         if let Some(index) = self.slots.iter().position(free) {
             return index;
         }
-        let fresh = Slot::new(wish, backoff);
+        let fresh = Slot::new(options, backoff);
         match self.slots.iter().position(|slot| slot.is_forgotten(now)) {
             Some(index) => {
                 self.slots[index] = fresh;
@@ -222,7 +221,7 @@ impl Conns {
         }
     }
 
-    /// A feed uses this slot no more.
+    /// Ends a feed's use of a slot.
     pub fn release(&mut self, feed: FeedId, conn: ConnId, out: &mut Vec<Command>) {
         self.slots[conn.0 as usize].feeds.retain(|user| *user != feed);
         self.close_unwanted(conn, out);
@@ -239,7 +238,7 @@ impl Conns {
         self.leave(feed, out);
     }
 
-    /// A feed visits nobody any more.
+    /// Ends all of a feed's visits.
     pub fn leave(&mut self, feed: FeedId, out: &mut Vec<Command>) {
         for index in 0..self.slots.len() {
             let visitors = &mut self.slots[index].visitors;
@@ -250,14 +249,14 @@ impl Conns {
         }
     }
 
-    /// Closes a slot that came up, or lost its last feed, and that nobody wants.
+    /// Closes the slot if no feed uses or visits it.
     pub fn close_unwanted(&mut self, conn: ConnId, out: &mut Vec<Command>) {
         if !self.slot(conn).is_wanted() {
             self.close(conn, out);
         }
     }
 
-    /// Whether it can be asked something.
+    /// Whether the slot can take requests.
     pub fn reach(&self, conn: ConnId, now: Millis) -> Reach {
         let slot = self.slot(conn);
         match (&slot.state, &slot.failure) {
@@ -270,15 +269,15 @@ impl Conns {
     }
 
     /// Why a node cannot be reached: its last dial failed and the next one is not due.
-    pub fn unreachable(&self, wish: ConnOptions<'_>, now: Millis) -> Option<String> {
-        let there = (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&wish));
+    pub fn unreachable(&self, options: ConnOptions<'_>, now: Millis) -> Option<String> {
+        let there = (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&options));
         let mut reaches = there.map(|index| self.reach(conn_of(index), now)).peekable();
         reaches.peek()?;
         let failed = |reach| if let Reach::Failed(why) = reach { Some(why) } else { None };
         reaches.map(failed).collect::<Option<Vec<String>>>()?.pop()
     }
 
-    /// True if the slot is to ask which nodes there are; the caller does so.
+    /// Returns true once per connection. The caller then requests the roster.
     pub fn takes_roster(&mut self, conn: ConnId) -> bool {
         let slot = &mut self.slots[conn.0 as usize];
         let takes = slot.roster == Roster::Unasked;
@@ -288,7 +287,7 @@ impl Conns {
         takes
     }
 
-    /// What the server says of its nodes; `None`: it did not say, and is to be asked again.
+    /// Records the server's roster. After `None` it is requested again.
     pub fn roster(&mut self, conn: ConnId, roster: Option<&[Node]>) {
         let slot = &mut self.slots[conn.0 as usize];
         slot.roster = match (roster, &slot.place) {
@@ -332,12 +331,12 @@ impl Conns {
         self.slot(conn).names_primaries
     }
 
-    /// It does not know the question.
+    /// The server does not support the query for a primary.
     pub fn no_primaries(&mut self, conn: ConnId) {
         self.slots[conn.0 as usize].names_primaries = false;
     }
 
-    /// An answer came at once: the way is short, also for busier slots that lead to the same place.
+    /// Marks the round trip as short, for all slots to the same server.
     pub fn near(&mut self, conn: ConnId) {
         if self.slot(conn).is_near {
             return;
@@ -397,7 +396,7 @@ impl Conns {
         slot.names_primaries = true;
     }
 
-    /// A slot went down: when it is dialled again depends on whose doing it was.
+    /// A slot went down. It is dialled again at once only if we closed a working connection.
     pub fn down(&mut self, conn: ConnId, cause: ConnError, now: Millis, rng: &mut fastrand::Rng) {
         let slot = &mut self.slots[conn.0 as usize];
         let ours = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
@@ -447,19 +446,19 @@ impl Conns {
         });
     }
 
-    /// Who waited for this reply, and over which slot.
+    /// The slot and the recipient of this reply.
     pub fn answered(&mut self, ticket: Ticket) -> Option<(ConnId, Waiter)> {
         self.waiting.remove(&ticket)
     }
 }
 
 impl Slot {
-    fn new(wish: &ConnOptions<'_>, backoff: Backoff) -> Slot {
+    fn new(options: &ConnOptions<'_>, backoff: Backoff) -> Slot {
         Slot {
-            source: wish.source.clone(),
-            side: wish.side,
-            cluster: wish.cluster.clone(),
-            node: wish.node.cloned(),
+            source: options.source.clone(),
+            side: options.side,
+            cluster: options.cluster.clone(),
+            node: options.node.cloned(),
             state: State::Down { dial_at: Millis(0) },
             backoff,
             feeds: Vec::new(),
@@ -477,7 +476,7 @@ impl Slot {
         self.node.as_ref()
     }
 
-    /// The same if it is not one that the operator configured.
+    /// That node, unless it is a configured address.
     pub fn guest(&self) -> Option<&Arc<str>> {
         let is_configured = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
@@ -499,20 +498,21 @@ impl Slot {
         }
     }
 
-    /// How a node of this cluster can be dialled by whoever reached this one.
+    /// The address and the peer of its latest connection.
     pub fn place(&self) -> Option<&Place> {
         self.place.as_ref()
     }
 
-    fn leads_to(&self, wish: &ConnOptions<'_>) -> bool {
-        (&self.source, self.side, self.node.as_ref()) == (wish.source, wish.side, wish.node)
+    fn leads_to(&self, options: &ConnOptions<'_>) -> bool {
+        (&self.source, self.side, self.node.as_ref())
+            == (options.source, options.side, options.node)
     }
 
     fn is_wanted(&self) -> bool {
         !self.feeds.is_empty() || !self.visitors.is_empty()
     }
 
-    /// Nobody wants its node, and whether that can be reached is not worth remembering.
+    /// No feed needs its node, and its back-off has expired.
     fn is_forgotten(&self, now: Millis) -> bool {
         let is_down = matches!(self.state, State::Down { dial_at } if dial_at <= now);
         is_down && self.node.is_some() && !self.is_wanted()

@@ -6,7 +6,7 @@ use crate::commit::lane::Lane;
 use crate::shard::event::Command;
 use crate::time::{Millis, Now};
 
-/// What a feed may use while it takes a turn.
+/// The shard's resources that a feed may use.
 pub(crate) struct Ctx<'a> {
     pub now: Now,
     pub out: &'a mut Vec<Command>,

@@ -1,15 +1,14 @@
-//! The fixed reserve of one shard (G6): bytes that polls can never take, lent for the questions
-//! of a resume and for questions beside polls.
+//! A shard's fixed reserve: bytes that polls can never take, lent for the replies to lookups and to
+//! the queries of a resume.
 //!
 //! ```text
 //! borrow ─┬─ it fits and nobody waits ─▶ lent ─▶ given back ─▶ lent to the first in line
 //!         └─ else ─▶ the end of the line ──────────────────────▲  as long as it fits
 //! ```
 //!
-//! First come, first served: nobody passes the one in front, however little it needs, so nobody
-//! starves. What is given back is lent on at once, in the name of whoever waited: there is no
-//! wake-up to lose. What is lent never exceeds the reserve; the line holds each feed once per
-//! use. A loan must not wait for another loan to come back, only for replies.
+//! Loans are served in order, however small a later one is, so no feed starves. Returned bytes are
+//! lent to the waiting feeds at once, so no wake-up can be lost. The queue holds each feed once per
+//! use. A loan must wait only for replies, never for another loan to be returned.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,17 +18,17 @@ use crate::config::budget::SHARD_RESERVE;
 /// What a part of the reserve is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Use {
-    /// Replies of a resume, or of a question beside polls.
+    /// The replies of a resume, or of a query during the copy.
     Question,
-    /// The reply of a look for idle partitions.
+    /// A topic lookup for idle partitions.
     Watch,
-    /// The reply of a list of topics for the same purpose.
+    /// A stream listing for idle partitions.
     List,
-    /// The reply of a look for partitions that do not poll.
+    /// A topic lookup for the lag of partitions that do not poll.
     Look,
 }
 
-/// The account.
+/// The loans and the queue of those that wait.
 #[derive(Debug, Default)]
 pub struct Reserve {
     lent: u64,
@@ -52,13 +51,13 @@ impl Reserve {
         self.lent
     }
 
-    /// How many wait.
+    /// How many loans wait.
     pub fn waiting(&self) -> usize {
         self.line.len()
     }
 
-    /// Whether `bytes` are lent now. Otherwise the feed stands in line, in the place it had if
-    /// it asked before, and [`Reserve::take_granted`] names it once they are.
+    /// Returns whether `bytes` are lent now. Otherwise the feed joins the queue or keeps its place,
+    /// and [`Reserve::take_granted`] names it once they are.
     pub fn borrow(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
         assert!(bytes <= SHARD_RESERVE, "G6: {bytes} bytes for {what:?} can never be lent");
         match self.loans.get(&(feed, what)) {
@@ -76,8 +75,8 @@ impl Reserve {
         false
     }
 
-    /// For what can be left out: true if `bytes` are lent now and were not before. Never waits,
-    /// nor passes those that do.
+    /// Borrows for an optional request. It never waits and never overtakes. Returns false if the
+    /// feed already has this loan.
     pub fn borrow_now(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
         let is_free = self.line.is_empty() && self.fits(bytes);
         if !is_free || self.loans.contains_key(&(feed, what)) {
@@ -87,7 +86,7 @@ impl Reserve {
         true
     }
 
-    /// Gives back what is lent, or leaves the line; nothing if neither.
+    /// Returns a loan or leaves the queue, if the feed has either.
     pub fn give_back(&mut self, feed: FeedId, what: Use) {
         let Some(loan) = self.loans.remove(&(feed, what)) else { return };
         match loan.place {
@@ -107,7 +106,7 @@ impl Reserve {
         self.serve();
     }
 
-    /// Feeds that waited and wait no longer.
+    /// The feeds whose loans were granted after a wait.
     pub fn take_granted(&mut self) -> std::vec::Drain<'_, FeedId> {
         self.granted.drain(..)
     }

@@ -1,18 +1,17 @@
 //! The state file's entry that follows from a rebuild, and what it means for the upstream offsets
 //! between the saved position and the new one.
 //!
-//! Every entry opens a new epoch, so it wins over whatever a file that comes back from a backup
-//! says, and claims no clean stop: the next start settles and compares before it sends. The
-//! mapping of offsets is kept only where the search confirmed it; else it begins with the
-//! earliest message that was compared, or, where the operator named the place, with nothing: what
-//! the destination holds below its end is then none of this copy's business.
+//! Every entry opens a new epoch, so it wins over a file restored from a backup. It claims no clean
+//! stop, so the next start settles and compares before it sends. The offset map is kept only if the
+//! search confirmed it. Otherwise it begins at the earliest compared message, or at the
+//! destination's end if the operator named the position.
 
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
 use crate::shard::mirror::ledger::forget_sole_message;
 use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
 
-/// Which feed, and who its topics are today.
+/// A feed and the current identities of its topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Upstream topic.
@@ -27,7 +26,7 @@ pub struct Identity {
     pub downstream_created_at: u64,
 }
 
-/// The entry of an operator's place.
+/// The entry for a position that the operator named.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Accepted {
     /// What to save.
@@ -38,7 +37,7 @@ pub struct Accepted {
     pub repeats: Option<Repeat>,
 }
 
-/// The entry of a place that was found; `None` when the saved one says the same already.
+/// The entry for a position that was found, or `None` if the saved entry already agrees.
 pub fn found(
     identity: &Identity,
     saved: Option<&FeedState>,
@@ -83,9 +82,9 @@ pub fn missing(
     expected.checked_sub(end).filter(|missing| *missing > 0)
 }
 
-/// The entry of the operator's word that the destination's end belongs to upstream offset
-/// `position`. What is skipped or repeated is measured from `agreed`, the upstream offset up to
-/// which both sides hold the same; without it from the saved position.
+/// The entry that maps the destination's end to upstream offset `position`, as the operator
+/// requests. Skips and repeats are measured from `agreed`, the upstream offset up to which both
+/// sides are equal, or else from the saved position.
 pub fn accepted(
     identity: &Identity,
     saved: Option<&FeedState>,

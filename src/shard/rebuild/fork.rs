@@ -1,12 +1,12 @@
-//! Where both sides agree last, if upstream lost the end of its log and wrote others there.
+//! Finds the last offset at which both sides agree, after upstream lost and rewrote its tail.
 //!
 //! ```text
 //! destination  a b c d e f │ x y z        copied before upstream lost them
 //! upstream     a b c d e f │ g h i j …    written since
 //! ```
 //!
-//! Up to the fork every message equals its counterpart, behind it none does. So it is looked for
-//! from the destination's end, in steps that double until a message is equal, then by halving.
+//! Every message before the fork equals its counterpart, and none after it does. The search goes
+//! back from the destination's end in doubling steps until a message is equal, and then bisects.
 
 /// The search, in destination offsets.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,8 +31,8 @@ impl Fork {
         Some(self.high - self.step.min(left.div_ceil(2)))
     }
 
-    /// What came of [`Fork::at`]; `None` if a side has that message no more. Retention takes the
-    /// oldest first, so the fork lies above it.
+    /// Takes the result of comparing [`Fork::at`], or `None` if a side no longer has that message.
+    /// Retention removes the oldest first, so the fork then lies above it.
     pub fn saw(&mut self, is_equal: Option<bool>) {
         let Some(at) = self.at() else { return };
         if is_equal == Some(false) {
@@ -49,8 +49,8 @@ impl Fork {
         self.high
     }
 
-    /// The first destination offset behind the newest message that both sides have; `None` if no
-    /// message right before it could be compared.
+    /// The destination offset after the newest common message, or `None` if the message before it
+    /// could not be compared.
     pub fn found(&self) -> Option<u64> {
         self.equal.map(|at| at + 1)
     }

@@ -1,4 +1,4 @@
-//! Where in the upstream log the destination's last messages stand.
+//! Finds the destination's last messages in the upstream log.
 //!
 //! ```text
 //! destination  … e f g h│              the tail: its last messages, up to 16
@@ -6,10 +6,9 @@
 //! upstream           │g h i j …        the log begins inside the tail: two are compared
 //! ```
 //!
-//! Upstream goes by once, message by message; kept are one number per message of the tail and at
-//! most two places. A message equal to the tail's last is a place if all messages before it in
-//! the tail match too, except those whose counterparts upstream no longer has: they would lie
-//! below the log's beginning, or in a hole of the log.
+//! Upstream is read once. The state is one number per message of the tail and at most two places. A
+//! message that equals the tail's last one is a place if all earlier messages of the tail match
+//! too, except those that would lie below the log's start or in a hole.
 
 use crate::batch::Fingerprint;
 
@@ -36,13 +35,13 @@ pub struct Stretch {
 }
 
 impl Stretch {
-    /// What the destination ends with says more than what is in the middle of the tail.
+    /// A match at the tail's end ranks above one in its middle.
     fn rank(&self, all: u64) -> (bool, u64, usize) {
         (self.index as u64 + 1 == all, self.len, self.index)
     }
 }
 
-/// Compares the tail with a log that goes by.
+/// Compares the tail with a log that is read in order.
 #[derive(Debug)]
 pub struct Matcher {
     tail: Vec<Fingerprint>,

@@ -1,4 +1,4 @@
-//! Reads a lost position back from the destination (M6, S2): a pure machine, polls out, replies
+//! Recovers a lost position from the destination. The search is pure: polls come out and replies go
 //! in.
 //!
 //! ```text
@@ -6,12 +6,11 @@
 //!                  └───────── accept ────────────┴─▶ where both sides agree last ─▶ verdict
 //! ```
 //!
-//! [`matching`] finds the place in what goes by, [`entry`] makes the state of it. A tail that
-//! stands nowhere upstream, and a place that the operator names, are measured by the [`fork`], if a
-//! saved mapping tells which messages belong together, and by what [`sift`] finds of the copy
-//! behind it. Memory is a reply of each side, and nothing that grows with the log. A reply that
-//! cannot be right (a log without the messages it counts, a jump) is asked for again on a new
-//! connection; a jump that stays is a hole.
+//! [`matching`] finds the destination's tail in the upstream log, and [`entry`] builds the state
+//! entry. If the tail is not upstream, or the operator names the position, a saved offset map lets
+//! [`fork`] find where the logs part and [`sift`] find the copied messages after that. Memory use
+//! is one reply per side. An implausible reply (a jump, or a log without the messages it counts) is
+//! requested again on a new connection. A jump that persists is a hole.
 
 pub mod entry;
 pub mod fork;
@@ -32,7 +31,7 @@ use crate::shard::pipeline::budget::LARGE_SLOT;
 
 /// Messages of the destination that are looked for upstream.
 pub const TAIL_MESSAGES: u64 = 16;
-/// Fewest equal messages that decide by themselves: below, the operator has to say so.
+/// With fewer equal messages than this, the operator must confirm the position.
 pub const COMPARE_LEAST: u64 = 4;
 /// Largest reply; a single message that is larger gets [`LARGEST_REPLY`].
 const REPLY_LIMIT: u64 = 8 * 1024 * 1024;
@@ -120,7 +119,7 @@ pub struct Search {
     tail: Vec<(u64, Fingerprint)>,
     upstream_end: u64,
     matcher: Matcher,
-    /// Which offsets belonged together when the partition was saved.
+    /// The offset map that was saved for the partition.
     map: Option<OffsetMap>,
     fork: Fork,
     sift: Sift,
@@ -155,7 +154,7 @@ enum Stage {
     Copy,
     /// Its counterpart.
     Original,
-    /// What a side holds behind the fork.
+    /// Reads one side's messages after the fork.
     Sift(Side),
 }
 
@@ -190,7 +189,7 @@ impl Search {
         let limit = if self.wide { LARGEST_REPLY } else { REPLY_LIMIT };
         let (from, count) = match self.stage {
             Stage::End | Stage::UpstreamEnd => (PollFrom::Last, 1),
-            // A log that begins above 0 must say so by itself.
+            // A second poll must confirm that a log begins above 0.
             Stage::Scan if self.cursor == 0 && self.jump.is_some() => (PollFrom::First, self.count),
             Stage::Tail | Stage::Scan | Stage::Sift(_) => {
                 (PollFrom::Offset(self.cursor), self.count)
@@ -360,7 +359,7 @@ impl Search {
         self.count = fitting.clamp(1, self.count.saturating_mul(2)).min(POLL_MOST);
     }
 
-    /// The destination's end stands nowhere upstream, or is the operator's business.
+    /// The destination's tail is not upstream, or the operator has named the position.
     fn find_fork(&mut self) -> Step {
         let first = self.map.as_ref().and_then(|map| map.pieces().first()).map(target);
         self.fork = first.map_or_else(Fork::default, |first| Fork::between(first, self.end));
@@ -389,7 +388,7 @@ impl Search {
         self.enter(Stage::Sift(side))
     }
 
-    /// Messages behind the fork. What a side has no more ends the search.
+    /// Takes messages after the fork. The search ends if a side no longer has them.
     fn sifted(&mut self, side: Side, polled: &Polled, records: &[Record]) -> Step {
         let from = self.cursor;
         let end = if side == Side::Upstream { self.upstream_end } else { self.end };
@@ -415,7 +414,7 @@ impl Search {
         if let Some(position) = self.accept {
             return Step::Done(Verdict::Accepted { end, position, agreed });
         }
-        // A batch behind a hole: going on before it would copy it twice.
+        // A batch was copied after a hole. Continuing before it would copy it twice.
         let has_later = self.matcher.nearest().is_some_and(|near| {
             near.offset >= *position && self.tail.get(near.index).is_some_and(|it| it.0 >= at)
         });
@@ -431,7 +430,7 @@ impl Search {
         self.map.as_ref()?.upstream(at)
     }
 
-    /// One message of either side. A log answers with a later one where it is gone.
+    /// Takes one message of either side. A log returns a later one if it is gone.
     fn one(&mut self, records: &[Record]) -> Step {
         let Some(message) = records.iter().flat_map(Record::messages).next() else {
             return self.again(format!("no message from offset {} on", self.cursor));
@@ -467,7 +466,7 @@ impl Search {
             ([place], Some(last)) => {
                 return Step::Done(Verdict::Found { end, place: *place, tail, last });
             }
-            // What the destination ends with says more than where both sides part.
+            // A match of the destination's last messages is better evidence than the fork.
             _ if self.matcher.nearest().is_some_and(|near| near.index as u64 + 1 == tail) => {
                 self.nowhere()
             }
@@ -506,7 +505,7 @@ impl Search {
     }
 }
 
-/// Where a partition ends, from a poll of its last message (M6).
+/// Where a partition ends, from a poll of its last message.
 pub fn end_of(polled: &Polled) -> Result<u64, RecordError> {
     polled.scan(Verify::FramingOnly).map(|records| end(polled, &records))
 }

@@ -1,4 +1,4 @@
-//! Why no position follows from what both sides show, in words, and what the operator can do.
+//! The reasons for which a rebuild finds no position, each with advice for the operator.
 
 use super::matching::{Place, Stretch};
 use super::{COMPARE_LEAST, Side};
@@ -38,7 +38,7 @@ pub enum Refusal {
         /// Messages that the destination alone has.
         surplus: u64,
     },
-    /// The copy went on among messages that are none of it.
+    /// The copy continued among foreign messages.
     #[error(
         "from offset {at} to its end at offset {end} the destination holds {met} messages of the \
          copy, those up to upstream offset {}, among {} others",
@@ -68,7 +68,7 @@ pub enum Refusal {
         /// The next one; there may be more.
         second: Place,
     },
-    /// One place, on too thin a ground.
+    /// One place, but with too few equal messages.
     #[error(
         "only {} messages can be compared, at least {COMPARE_LEAST} decide; they put the \
          destination, which ends at offset {end}, behind upstream offset {}",

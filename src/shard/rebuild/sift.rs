@@ -1,12 +1,12 @@
-//! What the destination holds of the copy behind the place where both sides part.
+//! Finds the copied messages that the destination holds after the fork.
 //!
 //! ```text
 //! destination  a b c │ X d e f Y Z        others wrote while the mirror ran
 //! upstream     a b c │ d e f g h …        the copy goes on with `g`
 //! ```
 //!
-//! The destination goes by once; each of its messages is the next one upstream, or none of the
-//! copy. Kept are the fingerprints of one reply of each side.
+//! The destination is read once. Each of its messages is either the next upstream message or a
+//! foreign one. Only the fingerprints of one reply per side are kept.
 
 use std::collections::VecDeque;
 
