@@ -22,7 +22,7 @@ use crate::cli::report;
 use crate::config::{self, CapturePlan, SystemSecrets};
 use crate::fanout::Failure;
 use crate::iggy_wire::{Reply, Request, TopicInfo, TopicOption};
-use crate::shard::pipeline::RoutingBenchmark;
+use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark;
 use crate::time::Millis;
 
 /// Arguments of `tidegate bench route`.

@@ -1,7 +1,6 @@
-//! The ack barrier of a shard and its retry policy, pure.
-//!
-//! [`lane`] turns acked positions into group-committed saves, [`policy`] says when to try again
-//! and when a failure is worth a status. I1: durable ≤ watermark ≤ acked, within an epoch.
+//! From an ack to a commit. The [`barrier`] tracks the batches of a routed feed and asserts I1, the
+//! [`lane`] turns acked positions into group-committed saves, and [`policy`] decides on retries.
 
+pub(crate) mod barrier;
 pub mod lane;
 pub mod policy;

@@ -1,6 +1,76 @@
-//! When to try again, and for how long a failure is nobody's business (C3, M13).
+//! When a failed operation is retried, and what a failing commit does to a source of each mode.
 
 use std::time::Duration;
+
+use crate::config::{DeliveryPlan, SourceMode};
+use crate::time::Millis;
+
+/// The policy for a failing `Source::commit`. Failed sends and saves are retried in every mode.
+///
+/// | mode | after a failure | `Degraded` |
+/// |---|---|---|
+/// | `Cdc` | retries for ever, with back-off | at the threshold, or after `degraded_after` |
+/// | `Polling` | retries at the next tick of `retry_interval` | after `degraded_after` |
+/// | `Opaque` | the source stops with the error | |
+#[derive(Debug)]
+pub(crate) struct CommitPolicy {
+    mode: SourceMode,
+    threshold: u32,
+    degraded_after: Duration,
+    backoff: Backoff,
+    failing: Option<Failing>,
+}
+
+/// A series of failed commits.
+#[derive(Debug)]
+struct Failing {
+    since: Millis,
+    /// `None`: the source has stopped.
+    retry_at: Option<Millis>,
+    error: String,
+}
+
+impl CommitPolicy {
+    pub fn new(mode: SourceMode, plan: &DeliveryPlan) -> CommitPolicy {
+        let (threshold, degraded_after) = (plan.commit_failure_threshold, plan.degraded_after);
+        let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
+        CommitPolicy { mode, threshold, degraded_after, backoff, failing: None }
+    }
+
+    pub fn may_commit(&self, now: Millis) -> bool {
+        self.failing.is_none() || self.retry_at().is_some_and(|at| at <= now)
+    }
+
+    pub fn retry_at(&self) -> Option<Millis> {
+        self.failing.as_ref()?.retry_at
+    }
+
+    /// Returns whether the commit is retried. If not, the source must stop.
+    pub fn handle_failure(&mut self, now: Millis, error: String, rng: &mut fastrand::Rng) -> bool {
+        let retry_at = match self.mode {
+            SourceMode::Cdc => Some(now + self.backoff.failed(rng)),
+            SourceMode::Polling { .. } => Some(now + self.backoff.first),
+            SourceMode::Opaque => None,
+        };
+        let since = self.failing.as_ref().map_or(now, |failing| failing.since);
+        self.failing = Some(Failing { since, retry_at, error });
+        retry_at.is_some()
+    }
+
+    /// A commit has succeeded, or an operator has restarted the source.
+    pub fn reset(&mut self) {
+        self.backoff.reset();
+        self.failing = None;
+    }
+
+    /// Since when commits fail and the last error, once the source counts as `Degraded`.
+    pub fn degraded(&self, now: Millis) -> Option<(Millis, &str)> {
+        let Failing { since, error, .. } = self.failing.as_ref()?;
+        let is_degraded =
+            self.backoff.failures >= self.threshold || now.since(*since) > self.degraded_after;
+        is_degraded.then_some((*since, error))
+    }
+}
 
 /// Exponential back-off with jitter between two bounds; any success resets it.
 #[derive(Clone, Debug)]

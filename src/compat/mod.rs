@@ -3,6 +3,7 @@
 //! Programs written against a release keep compiling through this module. Nothing else imports it,
 //! apart from one glob re-export in each module that lost an item.
 
+pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;
 mod routed;

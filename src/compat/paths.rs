@@ -53,7 +53,9 @@ pub mod shard_driver {
 }
 pub mod shard_driver_signals { pub use crate::shard::driver::signals::StopWaker as StopBell; }
 pub mod shard_mailbox { pub use crate::shard::mailbox::{Waker as Bell, ChannelSender as Post}; }
-pub mod shard_pipeline { pub use crate::shard::pipeline::RoutingBenchmark as Press; }
+pub mod shard_pipeline {
+    pub use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark as Press;
+}
 pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::Reservation as Holding; }
 pub mod shard_pipeline_conns { pub use crate::shard::pipeline::conns::ConnOptions as Wish; }
 pub mod shard_rebuild { pub use crate::shard::rebuild::ReadRequest as Ask; }

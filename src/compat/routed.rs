@@ -6,6 +6,15 @@ use crate::config::{CapturePlan, DeliveryPlan};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Router;
+use crate::ingest::postgres_cdc::source::{KIND, PostgresCdc};
+use crate::pg_wire::Lsn;
+use crate::shard::event::CaptureSpec;
+use crate::shard::pipeline::Pipeline;
+use crate::shard::routed::RoutedSpec;
+use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SlotStatus, SourceStatus};
+use crate::statefile::CaptureCounters;
+use crate::statefile::routed::{DeliveryCounters, RoutedState};
+use crate::time::Now;
 
 impl Producer {
     /// A producer for the destinations of a Postgres capture.
@@ -19,4 +28,65 @@ impl Router {
     pub fn new(plan: Arc<CapturePlan>, table: &mut Destinations) -> Router {
         Router::with_plan(DeliveryPlan::of(&plan), table)
     }
+}
+
+impl From<CaptureSpec> for RoutedSpec {
+    fn from(spec: CaptureSpec) -> RoutedSpec {
+        let CaptureSpec { id, plan, saved, carried, generation, accept_gap } = spec;
+        RoutedSpec {
+            id,
+            plan: DeliveryPlan::of(&plan),
+            saved: saved.clone().map(|saved| RoutedState::from(saved).delivery),
+            source: Box::new(PostgresCdc::new(id, plan, saved, accept_gap)),
+            carried: carried.into_iter().map(RoutedState::from).collect(),
+            generation,
+        }
+    }
+}
+
+impl Pipeline {
+    /// Every Postgres capture as status shows it.
+    pub fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
+        self.routed(now).into_iter().filter_map(RoutedSnapshot::into_capture).collect()
+    }
+}
+
+/// Converts between a capture's snapshot and a routed feed's, given the fields that the feed and
+/// the slot each have under the same name.
+macro_rules! convert_snapshots {
+    (feed: $($feed:ident)*; slot: $($slot:ident)*;) => {
+        impl RoutedSnapshot {
+            /// The released form, if the source reads a slot.
+            pub(crate) fn into_capture(self) -> Option<CaptureSnapshot> {
+                let slot = self.status.slot?;
+                let DeliveryCounters { messages, bytes, errors, resets } = self.counters;
+                let (transactions, gaps) = (slot.transactions, slot.gap_count);
+                let counters =
+                    CaptureCounters { messages, bytes, errors, resets, transactions, gaps };
+                Some(CaptureSnapshot { counters, $($feed: self.$feed,)* $($slot: slot.$slot,)* })
+            }
+        }
+
+        impl From<CaptureSnapshot> for RoutedSnapshot {
+            fn from(old: CaptureSnapshot) -> RoutedSnapshot {
+                let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } =
+                    old.counters;
+                let status = SourceStatus {
+                    kind: KIND,
+                    position: Lsn(old.position).to_string(),
+                    durable_position: Lsn(old.durable_position).to_string(),
+                    slot: Some(SlotStatus { transactions, gap_count: gaps, $($slot: old.$slot,)* }),
+                };
+                let counters = DeliveryCounters { messages, bytes, errors, resets };
+                RoutedSnapshot { status, counters, $($feed: old.$feed,)* }
+            }
+        }
+    };
+}
+
+convert_snapshots! {
+    feed: id source condition held_by pending_batches pending_bytes stages outlet destinations
+        last_error failures last_abandon_at epoch;
+    slot: slot database position position_rows durable_position received confirmed upstream_end
+        lag_bytes oldest_pending wal stream without_payload odd_values gaps;
 }

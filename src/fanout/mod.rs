@@ -24,6 +24,7 @@ pub mod partition;
 pub(crate) mod producer;
 pub(crate) mod queues;
 pub mod route;
+pub(crate) mod writer;
 
 pub use failure::Failure;
 

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use super::history::{end_of_log_read, fingerprint};
-use super::{Mode, Source};
 use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::SMALL_RECORD;
@@ -100,15 +99,6 @@ pub struct Reader {
     end: u64,
     heard_end: bool,
     not_ready_since: Option<Millis>,
-}
-
-impl Source for Reader {
-    fn mode(&self) -> Mode {
-        Mode::Polling { destructive: false }
-    }
-    fn position(&self) -> u64 {
-        self.cursor
-    }
 }
 
 impl Reader {

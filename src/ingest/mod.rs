@@ -1,19 +1,14 @@
-//! Where messages come from. One file per kind of source; each is a pure state machine over
-//! polls and their replies.
+//! Where messages come from. Every source is a pure state machine.
 //!
-//! [`iggy`] reads one partition of an Iggy topic; [`history`] tells a moved log from another one.
+//! A routed source implements the contract in [`source`] and requests I/O through [`io`]. The
+//! mirror reads with [`iggy`] instead, and detects a replaced log with [`history`].
 
 pub mod history;
 pub mod iggy;
+pub(crate) mod io;
+pub(crate) mod pg_io;
 pub mod postgres_cdc;
+pub(crate) mod random;
+pub(crate) mod source;
 
-pub use crate::config::SourceMode as Mode;
-
-/// The contract of a source towards the shard. Reading and committing are commands and events
-/// of the concrete machine; what every source owes is its mode and the position it resumes at.
-pub trait Source {
-    /// See [`Mode`].
-    fn mode(&self) -> Mode;
-    /// Next upstream position to read.
-    fn position(&self) -> u64;
-}
+pub use crate::compat::ingest::*;

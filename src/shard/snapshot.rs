@@ -10,7 +10,10 @@ pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
 pub use crate::ingest::postgres_cdc::StreamCounters;
 pub use crate::ingest::postgres_cdc::setup::Watch;
+pub(crate) use crate::ingest::postgres_cdc::source::SlotStatus;
+pub(crate) use crate::ingest::source::SourceStatus;
 pub use crate::statefile::LsnGap;
+use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 pub use crate::status::{Condition, Status};
 
@@ -52,6 +55,26 @@ pub struct Stages {
     pub send: Latency,
     /// One save of the position.
     pub save: Latency,
+}
+
+/// One routed feed at one moment. Fields mean the same as in [`CaptureSnapshot`].
+#[derive(Clone, Debug)]
+pub(crate) struct RoutedSnapshot {
+    pub id: FeedId,
+    pub source: SourceKey,
+    pub condition: Condition,
+    pub status: SourceStatus,
+    pub held_by: Option<TopicName>,
+    pub pending_batches: usize,
+    pub pending_bytes: u64,
+    pub counters: DeliveryCounters,
+    pub stages: Stages,
+    pub outlet: ProducerCounters,
+    pub destinations: Vec<DestinationSnapshot>,
+    pub last_error: Arc<str>,
+    pub failures: u32,
+    pub last_abandon_at: u64,
+    pub epoch: u64,
 }
 
 /// One capture at one moment. Positions are LSNs.

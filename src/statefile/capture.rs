@@ -10,7 +10,7 @@ use super::format::Fault;
 use crate::batch::{KnownTable, TopicName};
 
 /// One replication slot and where its copy stands.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct CaptureState {
     /// Slot name, the key of the entry.
     pub slot: String,

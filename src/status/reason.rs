@@ -188,6 +188,10 @@ reasons! {
     /// A9.
     NOT_DURABLE = Degraded "not_durable",
         "make the topic with durability = \"persisted\", or set require_durable = \"warn\"";
+    /// The source cannot tell upstream what is delivered.
+    COMMIT_FAILING = Degraded "commit_failing", "see the error; retried by itself";
+    /// The same for a source that cannot repeat a commit.
+    COMMIT_FAILED = Error "commit_failed", "correct what the error names, then restart the source";
     /// A capture cannot start for a reason that passes; the detail says which.
     CAPTURE_WAITING = Degraded "capture_waiting", "see the detail; retried by itself";
     /// A capture cannot start; the detail says why and what to do.

@@ -1,14 +1,16 @@
 //! Feeds are removed at random moments and added again, amid all other faults.
 //!
-//! A feed returns with the spec of its first start, so only the carried entry can tell it where to
-//! continue. A mirror feed keeps its id, because the simulated control thread addresses it by that.
-//! A capture gets a new one, as in the product, so that no event of its old sessions reaches it.
+//! A mirror feed returns with the spec of its first start, so only the carried entry can tell it
+//! where to continue. It keeps its id, because the simulated control thread addresses it by that.
+//! A capture is opened from its last saved entry under a new id, so that no event of its old
+//! sessions reaches it.
 
 use std::cell::Cell;
 
 use crate::batch::FeedId;
 use crate::shard::event::{CaptureSpec, Event, FeedSpec, FromControl};
 use crate::shard::pipeline::Pipeline;
+use crate::statefile::routed::Checkpoint;
 use crate::time::Now;
 
 use crate::sim::{run, seeds};
@@ -63,6 +65,10 @@ impl Remover {
         }
         let mut spec = self.captures.extract_if(.., |spec| spec.id == id).next()?;
         spec.id.0 += 1000;
+        spec.saved = shard.carried_routed(&spec.plan.key).iter().find_map(|entry| {
+            let Checkpoint::Slot(slot) = entry.checkpoint.clone() else { return None };
+            (slot.slot == spec.plan.slot).then(|| entry.delivery.clone().with_slot(*slot))
+        });
         REMOVED.set(Some([feeds, captures + 1]));
         Some(Event::Control(FromControl::AddCapture(Box::new(spec))))
     }

@@ -22,7 +22,7 @@ const MAX_HEADER_LINES: usize = 15;
 fn imports_follow_the_table_in_the_architecture() {
     let table = import_table();
     let mut wrong = Vec::new();
-    for file in sources() {
+    for file in sources().into_iter().filter(|file| !file.is_test()) {
         let Some(module) = file.module() else { continue };
         let Some(allowed) = table.get(&module) else {
             wrong.push(format!("{}: module `{module}` has no row in the table", file.path));

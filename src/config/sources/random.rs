@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// How many messages the generator produces, how large and how often.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RandomPlan {
     /// Time between two bursts; zero means as fast as the destination takes them.
     pub interval: Duration,

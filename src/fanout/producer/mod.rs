@@ -395,6 +395,11 @@ impl Producer {
         self.lanes.in_flight()
     }
 
+    /// `max_in_flight_batches` batches have a send outstanding.
+    pub(crate) fn is_window_full(&self) -> bool {
+        self.in_flight() >= self.plan.max_in_flight_batches as usize
+    }
+
     /// Requests outstanding.
     pub fn outstanding(&self) -> usize {
         self.lanes.outstanding() + self.wanted.values().filter(|wanted| wanted.asked).count()

@@ -6,14 +6,15 @@ use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::event::{ConnError, ConnId};
 use crate::shard::mirror::feed::Feed;
-use crate::shard::routed::Capture;
-use crate::statefile::SourceState;
+use crate::shard::routed::RoutedFeed;
+use crate::statefile::FeedState;
+use crate::statefile::routed::RoutedState;
 use crate::time::Millis;
 
 /// A feed of either kind.
 pub(crate) enum AnyFeed {
     Mirror(Box<Feed>),
-    Routed(Box<Capture>),
+    Routed(Box<RoutedFeed>),
 }
 
 impl AnyFeed {
@@ -42,28 +43,28 @@ impl AnyFeed {
     /// Releases what an ended feed still holds.
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
         if let AnyFeed::Routed(feed) = self {
-            feed.release_all(ctx);
+            feed.release(ctx);
         }
     }
 
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_conn_down(ctx, conn, cause),
-            AnyFeed::Routed(feed) => feed.connection_lost(ctx, cause),
+            AnyFeed::Routed(feed) => feed.handle_conn_down(ctx, cause),
         }
     }
 
     pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_large_slot(ctx),
-            AnyFeed::Routed(feed) => feed.granted(ctx),
+            AnyFeed::Routed(feed) => feed.handle_large_slot(ctx),
         }
     }
 
     pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_restart(ctx),
-            AnyFeed::Routed(feed) => feed.begin_again(ctx),
+            AnyFeed::Routed(feed) => feed.handle_restart(ctx),
         }
     }
 
@@ -71,17 +72,15 @@ impl AnyFeed {
     pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
         match self {
             AnyFeed::Mirror(feed) => feed.entry().map(|entry| entry.position),
-            AnyFeed::Routed(feed) => feed.started.then(|| feed.saving(now)),
+            AnyFeed::Routed(feed) => feed.begin_save(now),
         }
     }
 
     /// Adds the feed's entry to a state file, if the feed has a position yet.
-    pub fn write_entry(&self, state: &mut SourceState) {
+    pub fn write_entry(&mut self, mirrors: &mut Vec<FeedState>, routed: &mut Vec<RoutedState>) {
         match self {
-            AnyFeed::Mirror(feed) => state.feeds.extend(feed.entry().cloned()),
-            AnyFeed::Routed(feed) => {
-                state.captures.extend(feed.started.then(|| feed.entry.clone().consistent()));
-            }
+            AnyFeed::Mirror(feed) => mirrors.extend(feed.entry().cloned()),
+            AnyFeed::Routed(feed) => routed.extend(feed.entry()),
         }
     }
 
@@ -89,7 +88,7 @@ impl AnyFeed {
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>, position: u64) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_saved(position),
-            AnyFeed::Routed(feed) => feed.saved(ctx),
+            AnyFeed::Routed(feed) => feed.handle_saved(ctx),
         }
     }
 }
@@ -177,7 +176,7 @@ impl Feeds {
         Some(feed)
     }
 
-    pub fn routed(&self, id: FeedId) -> Option<&Capture> {
+    pub fn routed(&self, id: FeedId) -> Option<&RoutedFeed> {
         let AnyFeed::Routed(feed) = self.get(id)? else { return None };
         Some(feed)
     }

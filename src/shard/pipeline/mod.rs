@@ -26,20 +26,20 @@ use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::source::Source;
 use super::event::{
-    CaptureSpec, Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError,
-    Ticket, ToControl, Wake,
+    Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket,
+    ToControl, Wake,
 };
-use super::snapshot::{CaptureSnapshot, FeedSnapshot};
+use super::snapshot::{FeedSnapshot, RoutedSnapshot};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
+use crate::ingest::io::SourceEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
-pub use crate::shard::routed::RoutingBenchmark;
-use crate::shard::routed::{Capture, feed_of};
+use crate::shard::routed::{RoutedFeed, RoutedSpec};
 use crate::time::{Millis, Now};
 
 /// How many starved feeds retry when memory is freed. One ack makes room for a poll or two.
@@ -145,12 +145,11 @@ impl Pipeline {
         self.feeds.mirrors().filter_map(shown).collect()
     }
 
-    /// Every capture as status shows it.
-    pub fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
-        let shown = |capture: &Capture| {
-            let mut shown = capture.snapshot(now);
-            let source = self.sources.get(&capture.spec.plan.key);
-            if let Some(source) = source.filter(|_| !capture.has_stopped()) {
+    /// Every routed feed as status shows it.
+    pub(crate) fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
+        let shown = |feed: &RoutedFeed| {
+            let mut shown = feed.snapshot(now);
+            if let Some(source) = self.sources.get(&shown.source).filter(|_| !feed.has_stopped()) {
                 shown.condition = source.condition(shown.condition, now);
             }
             shown
@@ -186,14 +185,12 @@ impl Pipeline {
             }
             Event::ConnDown { conn, cause } => self.connection_down(now, conn, cause, out),
             Event::Replied { ticket, result } => self.replied(now, ticket, result, out),
-            Event::Pg { conn, event } => {
-                self.with_capture(now, feed_of(conn), out, |feed, ctx| {
-                    feed.postgres(ctx, conn, event)
-                });
-            }
-            Event::Spilled { feed, result } => {
-                self.with_capture(now, feed, out, |capture, ctx| capture.spilled(ctx, result));
-            }
+            Event::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
+                feed.handle_event(ctx, SourceEvent::Pg(conn, event));
+            }),
+            Event::Spilled { feed, result } => self.with_routed(now, feed, out, |feed, ctx| {
+                feed.handle_event(ctx, SourceEvent::Spilled(result));
+            }),
             Event::Persisted { source, generation, result } => {
                 self.persisted(now, &source, generation, result, out);
             }
@@ -207,10 +204,10 @@ impl Pipeline {
                 self.source(&plan, generation).carried = entries;
             }
             FromControl::AddFeed(spec) => self.add_feed(now, *spec, out),
-            FromControl::AddCapture(spec) => self.add_capture(now, *spec, out),
+            FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec)),
             FromControl::Abandon { feed, order, range } => {
-                self.with_capture(now, feed, out, |capture, ctx| {
-                    capture.abandon(ctx, order, range);
+                self.with_routed(now, feed, out, |feed, ctx| {
+                    feed.handle_abandon(ctx, order, range)
                 });
             }
             FromControl::DestinationReady { feed, result } => {
@@ -262,17 +259,17 @@ impl Pipeline {
         self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
-    fn add_capture(&mut self, now: Now, mut spec: CaptureSpec, out: &mut Vec<Command>) {
+    /// Runs a routed source from now on. After [`Pipeline::remove_feed`], `spec` must be built from
+    /// the state file as it is then.
+    pub(crate) fn add_routed(&mut self, now: Now, mut spec: RoutedSpec) {
         let (id, key) = (spec.id, spec.plan.key.clone());
-        // No interval beyond the lane's own pace: Postgres keeps its WAL until a position is saved.
-        self.sources
-            .entry(key.clone())
-            .and_modify(|it| it.reclaim_capture(&mut spec))
-            .or_insert_with(|| Source {
-                carried_captures: spec.carried.clone(),
-                ..Source::new(Duration::ZERO, spec.generation)
-            });
-        self.insert(now, id, key, out, |ctx| AnyFeed::Routed(Box::new(Capture::new(spec, ctx))));
+        // No interval beyond the lane's own pace, because upstream waits for each save.
+        let new = || Source::new(Duration::ZERO, spec.generation);
+        let source = self.sources.entry(key.clone()).or_insert_with(new);
+        source.carried_routed = std::mem::take(&mut spec.carried);
+        let create = |ctx: &mut Ctx<'_>| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx)));
+        // A new feed issues no command before its first turn.
+        self.insert(now, id, key, &mut Vec::new(), create);
     }
 
     fn insert(
@@ -322,7 +319,7 @@ impl Pipeline {
         // This also withdraws a request for the slot.
         out.push(Command::Control(ToControl::LargeSlotReleased { feed: id }));
         let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
-        self.sources.entry(source).and_modify(|source| source.carry(id, &feed));
+        self.sources.entry(source).and_modify(|source| source.carry(id, feed));
     }
 
     fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
@@ -360,12 +357,12 @@ impl Pipeline {
                 if result.is_ok() {
                     self.conns.proven(conn);
                 }
-                self.with_capture(now, waiter.feed, out, |capture, ctx| {
-                    capture.replied(ctx, conn, token, result);
+                self.with_routed(now, waiter.feed, out, |feed, ctx| {
+                    feed.handle_reply(ctx, conn, token, result);
                 });
             }
-            Purpose::Vet => self.with_capture(now, waiter.feed, out, |capture, ctx| {
-                capture.vetted(ctx, conn, result);
+            Purpose::Vet => self.with_routed(now, waiter.feed, out, |feed, ctx| {
+                feed.handle_probe(ctx, conn, result);
             }),
             Purpose::Roster | Purpose::UpstreamRoster => {
                 self.with_feed(now, waiter.feed, out, |feed, ctx| feed.handle_reply(ctx, to, None));
@@ -415,7 +412,7 @@ impl Pipeline {
         self.ready.extend(feeds.iter().copied());
         if let Some(problem) = source.problem.clone() {
             for feed in feeds {
-                self.with_capture(now, feed, out, |capture, _| capture.save_failed(&problem));
+                self.with_routed(now, feed, out, |feed, ctx| feed.handle_save_error(ctx, &problem));
             }
         }
         let Saved::Durable(positions) = saved else { return };
@@ -440,12 +437,12 @@ impl Pipeline {
     }
 
     /// [`Pipeline::deliver`] for an event that only a routed feed takes.
-    fn with_capture(
+    fn with_routed(
         &mut self,
         now: Now,
         id: FeedId,
         out: &mut Vec<Command>,
-        act: impl FnOnce(&mut Capture, &mut Ctx<'_>),
+        act: impl FnOnce(&mut RoutedFeed, &mut Ctx<'_>),
     ) {
         self.deliver(now, id, out, |feed, ctx| {
             if let AnyFeed::Routed(feed) = feed {
@@ -555,20 +552,24 @@ impl Pipeline {
 
 #[cfg(test)]
 impl Pipeline {
-    pub(super) fn capture(&self, id: FeedId) -> Option<&Capture> {
+    pub(crate) fn routed_feed(&self, id: FeedId) -> Option<&RoutedFeed> {
         self.feeds.routed(id)
     }
 
-    pub(super) fn capture_mut(&mut self, id: FeedId) -> Option<&mut Capture> {
+    pub(crate) fn routed_feed_mut(&mut self, id: FeedId) -> Option<&mut RoutedFeed> {
         let AnyFeed::Routed(feed) = &mut self.feeds.scheduled(id)?.feed else { return None };
         Some(feed)
     }
 
-    pub(super) fn budget(&self) -> &Budget {
+    pub(crate) fn carried_routed(&self, source: &str) -> &[crate::statefile::routed::RoutedState] {
+        &self.sources[source].carried_routed
+    }
+
+    pub(crate) fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    pub(super) fn lane_mut(&mut self, source: &str) -> Option<&mut crate::commit::lane::Lane> {
+    pub(crate) fn lane_mut(&mut self, source: &str) -> Option<&mut crate::commit::lane::Lane> {
         self.sources.get_mut(source).map(|source| &mut source.lane)
     }
 }

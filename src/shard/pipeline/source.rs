@@ -8,8 +8,9 @@ use super::context::Ctx;
 use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Lane;
-use crate::shard::event::{CaptureSpec, Command, FeedSpec, SaveError};
-use crate::statefile::{CaptureState, FeedState, SourceState, format};
+use crate::shard::event::{Command, FeedSpec, SaveError};
+use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::statefile::{FeedState, SourceState, format};
 use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
@@ -23,8 +24,8 @@ pub(crate) struct Source {
     pub acked_at: Option<Millis>,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
     pub carried: Vec<FeedState>,
-    /// The same for replication slots that the source used before.
-    pub carried_captures: Vec<CaptureState>,
+    /// The same for routed entries, such as a replication slot that the source used before.
+    pub carried_routed: Vec<RoutedState>,
 }
 
 impl Source {
@@ -35,7 +36,7 @@ impl Source {
             feeds: Vec::new(),
             acked_at: None,
             carried: Vec::new(),
-            carried_captures: Vec::new(),
+            carried_routed: Vec::new(),
         }
     }
 
@@ -65,32 +66,28 @@ impl Source {
         let position = |id: &FeedId| Some((*id, feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
         let positions = || self.feeds.iter().filter_map(position).collect();
         let Some(generation) = self.lane.start(now.mono, positions) else { return };
-        let mut state = SourceState {
-            source: key.clone(),
-            shard,
-            generation,
-            saved_at: now.wall.0,
-            ..empty_state()
-        };
-        for feed in self.feeds.iter().filter_map(|id| feeds.get(*id)) {
-            feed.write_entry(&mut state);
+        let (mut mirrors, mut routed) = (Vec::new(), Vec::new());
+        for id in &self.feeds {
+            if let Some(scheduled) = feeds.scheduled(*id) {
+                scheduled.feed.write_entry(&mut mirrors, &mut routed);
+            }
         }
-        state.feeds.extend_from_slice(&self.carried);
-        state.captures.extend_from_slice(&self.carried_captures);
-        out.push(Command::Persist {
-            source: key.clone(),
-            generation,
-            image: format::encode(&state),
+        mirrors.extend_from_slice(&self.carried);
+        routed.extend_from_slice(&self.carried_routed);
+        let slots = routed.into_iter().filter_map(|entry| match entry.checkpoint {
+            Checkpoint::Slot(slot) => Some(entry.delivery.with_slot(*slot)),
+            Checkpoint::Opaque(_) => None,
         });
+        let (source, saved_at, captures) = (key.clone(), now.wall.0, slots.collect());
+        let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
+        let image = format::encode(&state);
+        out.push(Command::Persist { source: key.clone(), generation, image });
     }
 
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.
-    pub fn carry(&mut self, id: FeedId, feed: &AnyFeed) {
+    pub fn carry(&mut self, id: FeedId, mut feed: AnyFeed) {
         self.feeds.retain(|other| *other != id);
-        let mut state = empty_state();
-        feed.write_entry(&mut state);
-        self.carried.append(&mut state.feeds);
-        self.carried_captures.append(&mut state.captures);
+        feed.write_entry(&mut self.carried, &mut self.carried_routed);
     }
 
     /// Stops carrying the entry of a partition that gets a feed. If the partition had a feed here
@@ -106,16 +103,6 @@ impl Source {
         }
     }
 
-    /// The same for the replication slot of a capture that was removed.
-    pub fn reclaim_capture(&mut self, spec: &mut CaptureSpec) {
-        let names = (&spec.plan.slot, &spec.plan.postgres.database);
-        for entry in self.carried_captures.extract_if(.., |it| (&it.slot, &it.database) == names) {
-            if spec.saved.as_ref().is_none_or(|saved| saved.sequence < entry.sequence) {
-                spec.saved = Some(entry);
-            }
-        }
-    }
-
     /// A feed's condition for status. A failing save takes precedence over the feed's own.
     pub fn condition(&self, own: Condition, now: Now) -> Condition {
         let Some(problem) = &self.problem else { return own };
@@ -125,9 +112,4 @@ impl Source {
         };
         Condition { since: own.since, ..crate::status::condition(reason, problem.to_string(), now) }
     }
-}
-
-fn empty_state() -> SourceState {
-    let (source, feeds, captures) = Default::default();
-    SourceState { source, shard: 0, generation: 0, saved_at: 0, feeds, captures }
 }

@@ -1,282 +1,436 @@
-//! One capture: a replication slot read in order, its rows sent to their destinations, its
-//! position moved when all of them are acked (P1, P2, A8, C2).
+//! The routed feed, which runs any [`Source`]: poll, route, admit, group, send, ack, persist,
+//! commit. Read [`RoutedFeed::turn`] first.
 //!
 //! ```text
-//! Dialling ─▶ SettingUp ─▶ Saving ─▶ Starting ─▶ Streaming ◀─ chunks, acks, saves, keepalives
-//!     ▲                                              │
-//!     └────────────────── Held ◀─────────────────────┘ the session ended
+//! Backoff ⇄ Running ─▶ Draining ─▶ Closing ─▶ Ended     an orderly stop
+//!           ⇅     └──▶ Failing ─────────────▶ Ended     an error that needs an operator
+//!         Paused
 //! ```
-//! [`session`] talks to Postgres, [`intake`] reads chunks, [`sink`] turns rows into batches,
-//! [`outflow`] sends them, [`LeaderCache`] finds the node that takes them, [`progress`] moves the
-//! position. What was read outlives a lost session: the next one goes on behind it.
+//! This file holds the life cycle. [`runner`] connects the source to the [`delivery`], which sends
+//! through the [`sender`]; [`memory`] bounds the buffers, and [`health`] derives the status.
 
-mod branch;
-mod give_up;
-mod halt;
-mod intake;
-mod items;
-mod outflow;
-mod press;
-mod progress;
-mod session;
-mod show;
-mod sink;
-mod tables;
+mod delivery;
+mod health;
+mod memory;
+mod runner;
+mod sender;
 #[cfg(test)]
 mod tests;
 
-use self::intake::Intake;
-pub use self::press::RoutingBenchmark;
-use self::progress::Progress;
-use self::session::Sessions;
-use self::sink::Sink;
-use super::cluster::leader_cache::LeaderCache;
+use std::sync::Arc;
+
+use self::delivery::Delivery;
+use self::health::Health;
+use self::runner::Runner;
+use super::admin_command::{Abandon, Refused};
 use super::cluster::rotation::Dialer;
-use super::pipeline::budget::Reservation;
+use super::event::{ConnError, ConnId, Failure, SaveError};
+use super::pipeline::context::Ctx;
+use super::snapshot::RoutedSnapshot;
 use crate::batch::FeedId;
-use crate::commit::policy::Backoff;
-use crate::ingest::postgres_cdc::setup::Setup;
-use crate::pg_wire::Lsn;
-use crate::shard::event::{CaptureSpec, Command, ConnError, ConnId, PgConnId, PgEvent, ToControl};
-use crate::shard::pipeline::context::Ctx;
-use crate::statefile::{CaptureState, LsnGap};
-use crate::status::reason::{self, Reason};
-use crate::status::{Condition, condition};
+use crate::commit::policy::{Backoff, CommitPolicy};
+use crate::config::DeliveryPlan;
+use crate::fanout::producer::Token;
+use crate::iggy_wire::Reply;
+use crate::ingest::io::SourceEvent;
+use crate::ingest::source::{Source, SourceError, Stop};
+use crate::statefile::routed::{DeliveryState, RoutedState};
+use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
 
-/// Where a capture stands.
+/// While a source drains a backlog, saves may be this many times its extra linger apart.
+const LINGERS_PER_SAVE: u32 = 4;
+
+/// A routed source as the control thread hands it to its shard.
+pub(crate) struct RoutedSpec {
+    /// Unique in this process, among feeds of both kinds.
+    pub id: FeedId,
+    pub plan: Arc<DeliveryPlan>,
+    pub source: Box<dyn Source>,
+    /// The feed's part of the newest saved entry, or `None` at the first start.
+    pub saved: Option<DeliveryState>,
+    /// Entries of earlier configurations of this source, which every save keeps.
+    pub carried: Vec<RoutedState>,
+    /// The highest generation in the source's files. Saves continue above it (I4).
+    pub generation: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Both sessions are being made.
-    Dialling,
-    /// Slot and publication are made or looked at.
-    SettingUp(Box<Setup>),
-    /// What was found is being saved; then the stream is started.
-    Saving { generation: u64 },
-    /// START_REPLICATION is out.
-    Starting,
-    /// Reading.
-    Streaming,
-    /// Tries again at this time.
-    Held { until: Millis },
-    /// Rests by the operator's word.
+    /// The source is started at this time.
+    Backoff {
+        until: Millis,
+    },
+    Running,
     Paused,
-    /// Draining: sends that are out are awaited until then.
-    Finishing { until: Millis },
-    /// Reading met an error for good: what was read before it is delivered, until then.
-    Failing { until: Millis },
-    /// The last save of an orderly stop.
-    Closing { generation: u64 },
-    /// Drained, or stopped by an error.
+    /// An orderly stop waits for the sends in flight, until this time.
+    Draining {
+        until: Millis,
+    },
+    /// The last save of an orderly stop is in progress.
+    Closing {
+        generation: u64,
+    },
+    /// The batches before a bad message are delivered, until this time.
+    Failing {
+        until: Millis,
+    },
     Ended,
 }
 
-/// A capture.
-pub(crate) struct Capture {
-    pub spec: CaptureSpec,
-    pub entry: CaptureState,
-    /// The entry says something: it was saved, or its start is resolved.
-    pub started: bool,
+/// One routed source on its shard.
+pub(crate) struct RoutedFeed {
+    id: FeedId,
     stage: Stage,
-    backoff: Backoff,
-    sessions: Sessions,
-    intake: Intake,
-    sink: Sink,
-    conns: Vec<ConnId>,
-    leaders: LeaderCache,
-    progress: Progress,
-    holding: Reservation,
-    condition: Condition,
-    last_error: String,
-    /// Why no connection to the destination cluster is up, as far as is known.
-    unreachable: Option<ConnError>,
-    /// Orders to be answered when their outcome is on disk.
-    given_up: Vec<give_up::GivenUp>,
-    passing: Option<give_up::Passing>,
+    runner: Runner,
+    policy: CommitPolicy,
+    /// The acked bytes when the last save began.
+    saved_bytes: u64,
 }
 
-impl Capture {
-    /// A capture that begins, with its connections to the destination cluster.
-    pub fn new(spec: CaptureSpec, ctx: &mut Ctx<'_>) -> Capture {
-        let plan = &spec.plan;
-        let started = spec.saved.is_some();
-        let entry = spec.saved.clone().unwrap_or_else(|| fresh_entry(&spec));
-        let backoff = || Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        let (source, cluster) = (plan.key.clone(), plan.to.clone());
-        let dialer = Dialer { feed: spec.id, source, cluster, backoff: backoff() };
-        let conns = (0..outflow::CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
-        let mut sink = Sink::new(plan, &entry.routed);
-        sink.outlet.start(ctx.now.mono);
-        Capture {
-            started,
-            stage: Stage::Dialling,
-            backoff: backoff(),
-            sessions: Sessions::new(spec.id),
-            intake: Intake::default(),
-            progress: Progress::new(&entry, ctx.now),
-            sink,
-            conns,
-            leaders: LeaderCache::new(dialer, outflow::CONNECTIONS),
-            holding: Reservation::default(),
-            condition: condition(reason::CONNECTING, String::new(), ctx.now),
-            last_error: String::new(),
-            unreachable: None,
-            given_up: Vec::new(),
-            passing: None,
-            entry,
-            spec,
+impl RoutedFeed {
+    pub fn new(spec: RoutedSpec, ctx: &mut Ctx<'_>) -> RoutedFeed {
+        let RoutedSpec { id, plan, source, saved, .. } = spec;
+        let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
+        let policy = CommitPolicy::new(source.mode(), &plan);
+        let (key, cluster) = (plan.key.clone(), plan.to.clone());
+        let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
+        let delivery = Delivery::new(ctx, plan, dialer, saved);
+        RoutedFeed {
+            id,
+            stage: Stage::Backoff { until: ctx.now.mono },
+            policy,
+            saved_bytes: delivery.state.counters.bytes,
+            runner: Runner::new(ctx.now, id, source, delivery, backoff),
         }
     }
 
-    /// Nothing more will happen.
+    /// Does whatever the stage allows now.
+    pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.answer_abandoned(ctx);
+        self.commit(ctx);
+        self.update_stage(ctx);
+        if self.stage == Stage::Running {
+            self.run(ctx, Runner::fill);
+        }
+        if !self.is_ended() {
+            self.runner.seal_if_due(ctx);
+            self.send(ctx);
+            self.runner.advance(ctx);
+            ctx.wake(self.runner.delivery.producer.wake_at());
+        }
+        let may_read = self.stage == Stage::Running;
+        self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
+        if !matches!(self.stage, Stage::Closing { .. }) {
+            self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
+        }
+        if let Stage::Backoff { until } | Stage::Draining { until } | Stage::Failing { until } =
+            self.stage
+        {
+            ctx.wake(Some(until));
+        }
+        self.pace_saves(ctx);
+    }
+
+    /// The feed is drained, or stopped by an error.
     pub fn is_ended(&self) -> bool {
-        matches!(self.stage, Stage::Ended)
+        self.stage == Stage::Ended
     }
 
-    /// Closes the sessions and returns all buffer memory before the feed is dropped.
-    pub fn release_all(&mut self, ctx: &mut Ctx<'_>) {
-        self.end_sessions(ctx);
-        ctx.budget.release(&mut self.holding);
-        ctx.budget.hold_slot(&mut self.holding, None);
-    }
-
-    /// Nothing more is read, unless it is begun again.
+    /// The source is not polled again unless an operator restarts it.
     pub fn has_stopped(&self) -> bool {
         matches!(self.stage, Stage::Failing { .. } | Stage::Ended)
     }
 
-    /// Takes a turn: does whatever the stage allows now.
-    pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
-        self.answer_orders(ctx);
-        let is_stopping = matches!(self.stage, Stage::Finishing { .. } | Stage::Closing { .. });
-        if let Stage::Failing { until } = self.stage {
-            self.failing(ctx, until);
-        } else if ctx.draining && !is_stopping {
-            self.finish(ctx);
-        } else if ctx.paused && !ctx.draining && !self.is_ended() {
-            self.rest(ctx);
-        }
-        match self.stage {
-            Stage::Held { until } if ctx.now.mono >= until => self.begin(ctx),
-            Stage::Held { until } => ctx.wake(Some(until)),
-            Stage::Paused if !ctx.paused => self.begin(ctx),
-            Stage::Dialling => self.dial(ctx),
-            Stage::SettingUp(_) => self.set_up_tick(ctx),
-            Stage::Saving { generation } if ctx.lane.reached(generation) => self.start_stream(ctx),
-            Stage::Finishing { until } => self.finishing(ctx, until),
-            Stage::Closing { generation } if ctx.lane.reached(generation) => self.closed(ctx),
-            _ => {}
-        }
-        self.flow(ctx);
-        self.pace_saves(ctx);
+    /// Ends the source's sessions and frees the buffers of an ended feed that is removed.
+    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.stop(ctx, Stop::Suspend);
+        self.runner.memory.release(ctx);
     }
 
-    /// Everything that goes on in every stage: sends, look-ups, positions, then more to read.
-    fn flow(&mut self, ctx: &mut Ctx<'_>) {
-        if self.is_ended() {
-            self.watch_wal(ctx);
-            return self.account(ctx);
+    pub fn handle_event(&mut self, ctx: &mut Ctx<'_>, event: SourceEvent) {
+        self.run(ctx, |runner, ctx| runner.handle_event(ctx, event));
+    }
+
+    pub fn handle_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        token: Token,
+        reply: Result<Reply, Failure>,
+    ) {
+        if matches!(token, Token::Send(_)) && reply.is_ok() {
+            self.runner.memory.record_ack(ctx.now.mono);
         }
-        self.read_on(ctx);
-        self.close_on_time(ctx);
-        self.send_on(ctx);
-        self.advance(ctx);
-        self.account(ctx);
-        self.grant(ctx);
-        self.tell(ctx);
-        let at = self.sink.outlet.wake_at();
-        ctx.wake(at);
-        self.watch_wal(ctx);
+        self.runner.delivery.handle_reply(ctx, conn, token, reply);
     }
 
-    /// News of one of the sessions with Postgres.
-    pub fn postgres(&mut self, ctx: &mut Ctx<'_>, conn: PgConnId, event: PgEvent) {
-        self.session_event(ctx, conn, event);
+    pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
+        self.runner.delivery.handle_probe(ctx, conn, reply);
     }
 
-    /// A connection to the destination cluster came up or went down.
-    pub fn connection_lost(&mut self, ctx: &mut Ctx<'_>, cause: &ConnError) {
-        let ours = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
-        if ours || self.has_stopped() {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnError) {
+        if !self.has_stopped() {
+            self.runner.delivery.handle_conn_down(ctx, cause);
+        }
+    }
+
+    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.memory.handle_slot(ctx, &self.runner.source.input());
+    }
+
+    /// Starts again from the acked position, also after an error.
+    pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.draining || matches!(self.stage, Stage::Draining { .. } | Stage::Closing { .. }) {
             return;
         }
-        self.error(cause.to_string());
-        self.progress.failed();
-        self.unreachable = self.any_up(ctx).is_none().then(|| cause.clone());
+        self.runner.rewind(ctx);
+        self.runner.stop(ctx, Stop::Suspend);
+        self.runner.backoff.reset();
+        self.policy.reset();
+        self.runner.report(reason::CONNECTING, String::new(), ctx.now);
+        self.start(ctx);
     }
 
-    /// Tries again from the start after a pause.
-    fn hold(&mut self, ctx: &mut Ctx<'_>, reason: Reason, detail: String) {
-        self.error(detail.clone());
-        self.progress.failed();
-        self.say(reason, detail, ctx.now);
-        self.end_sessions(ctx);
-        self.stage = Stage::Held { until: ctx.now.mono + self.backoff.failed(ctx.rng) };
+    pub fn handle_abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
+        let why = match (ctx.draining, self.has_stopped()) {
+            (true, _) => "the daemon is stopping",
+            (_, true) => "the source has stopped: mend what its status names first",
+            _ => return self.runner.abandon(ctx, command, range),
+        };
+        runner::answer(ctx, command, Err(Refused::Conflict(why.into())));
     }
 
-    /// The entry changed and nothing may go on before that is on disk.
-    fn save_first(&mut self, ctx: &mut Ctx<'_>) -> u64 {
-        self.entry.sequence += 1;
-        self.started = true;
-        ctx.lane.barrier()
+    /// A save begins. Returns the acked batch number, if the feed has an entry yet.
+    pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
+        let delivery = &mut self.runner.delivery;
+        self.saved_bytes = delivery.state.counters.bytes;
+        delivery.has_entry().then(|| delivery.barrier.begin_save(now))
     }
 
-    /// The entry changed: the next save carries it.
-    fn touch(&mut self, ctx: &mut Ctx<'_>) {
-        self.entry.sequence += 1;
-        ctx.lane.mark();
+    /// The feed's entry for the state file, if it has one yet.
+    pub fn entry(&mut self) -> Option<RoutedState> {
+        let Runner { delivery, source, .. } = &mut self.runner;
+        let entry =
+            || RoutedState { delivery: delivery.state.clone(), checkpoint: source.checkpoint() };
+        delivery.has_entry().then(entry)
     }
 
-    /// Records a gap.
-    fn missing(&mut self, ctx: &Ctx<'_>, first: Lsn, last: Lsn, why: String) {
-        let found_at = ctx.now.wall.0;
-        self.entry.record_gap(LsnGap { first: first.0, last: last.0, found_at, why });
+    /// The save that began last is on disk.
+    pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
+        if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
+            self.runner.stages.save.add(took);
+        }
+        self.commit(ctx);
     }
 
-    /// Something for the log.
-    fn note(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
-        let source = self.spec.plan.key.clone();
-        ctx.out.push(Command::Control(ToControl::Note { source, unusual, text }));
+    /// The save has failed. The lane retries it in every mode.
+    pub fn handle_save_error(&mut self, ctx: &Ctx<'_>, error: &SaveError) {
+        self.runner.delivery.barrier.end_save(ctx.now.mono, false);
+        self.runner.delivery.count_failure(error.to_string());
     }
 
-    fn error(&mut self, detail: impl Into<String>) {
-        self.entry.counters.errors += 1;
-        self.last_error = detail.into();
-    }
-
-    fn say(&mut self, reason: Reason, detail: impl Into<String>, now: Now) {
-        let fresh = condition(reason, detail.into(), now);
-        if (fresh.status, fresh.reason) == (self.condition.status, self.condition.reason) {
-            self.condition.detail = fresh.detail;
-        } else {
-            self.condition = fresh;
+    pub fn snapshot(&self, now: Now) -> RoutedSnapshot {
+        let Runner { source, delivery, .. } = &self.runner;
+        let Delivery { plan, producer, barrier, state, .. } = delivery;
+        let (unreachable, last_error) = (delivery.unreachable(), delivery.last_error());
+        let (policy, input) = (&self.policy, source.input());
+        let health = Health { plan, barrier, policy, producer, input, unreachable, last_error };
+        RoutedSnapshot {
+            id: self.id,
+            source: plan.key.clone(),
+            condition: health.condition(&self.runner.condition, now),
+            status: source.status(now.mono),
+            held_by: producer.pinned_by().cloned(),
+            pending_batches: barrier.pending(),
+            pending_bytes: producer.pending_bytes() as u64,
+            counters: state.counters,
+            stages: self.runner.stages.clone(),
+            outlet: producer.counters(),
+            destinations: producer.destinations(),
+            last_error: last_error.into(),
+            failures: barrier.failures(),
+            last_abandon_at: state.last_abandon_at,
+            epoch: state.epoch,
         }
     }
-}
 
-/// The feed whose session this is.
-pub(crate) fn feed_of(conn: PgConnId) -> FeedId {
-    Sessions::feed_of(conn)
-}
+    /// Runs a step that calls the source, and handles the source's error.
+    fn run(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        step: impl FnOnce(&mut Runner, &mut Ctx<'_>) -> Result<(), SourceError>,
+    ) {
+        if let Err(error) = step(&mut self.runner, ctx) {
+            self.handle_error(ctx, error);
+        }
+    }
 
-fn fresh_entry(spec: &CaptureSpec) -> CaptureState {
-    let plan = &spec.plan;
-    CaptureState {
-        slot: plan.slot.clone(),
-        database: plan.postgres.database.clone(),
-        decoder: plan.decoder.as_str().to_owned(),
-        publication: plan.publication.clone(),
-        epoch: 0,
-        sequence: 0,
-        system_id: 0,
-        timeline: 0,
-        end_lsn: 0,
-        unfinished: None,
-        clean_stop: false,
-        counters: Default::default(),
-        gaps: Vec::new(),
-        last_abandon_at: 0,
-        routed: Vec::new(),
-        tables: Vec::new(),
-        destinations: Default::default(),
+    fn enter(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.runner.is_idle = matches!(stage, Stage::Paused | Stage::Ended);
+    }
+
+    /// Follows the daemon's drain, the operator's pause, and the stage's own deadline.
+    fn update_stage(&mut self, ctx: &mut Ctx<'_>) {
+        match self.stage {
+            Stage::Closing { generation } if ctx.lane.reached(generation) => self.close(ctx),
+            Stage::Closing { .. } | Stage::Ended => {}
+            Stage::Failing { until } => self.finish_failing(ctx, until),
+            Stage::Draining { until } => self.finish_draining(ctx, until),
+            _ if ctx.draining => {
+                let until = ctx.now.mono + self.runner.delivery.plan.commit_stop_grace;
+                self.runner.report(reason::DRAINING, String::new(), ctx.now);
+                self.runner.stop(ctx, Stop::Drain);
+                self.enter(Stage::Draining { until });
+                self.finish_draining(ctx, until);
+            }
+            Stage::Paused if ctx.paused => {}
+            _ if ctx.paused => self.pause(ctx),
+            Stage::Backoff { until } if ctx.now.mono < until => {}
+            Stage::Backoff { .. } | Stage::Paused => self.start(ctx),
+            Stage::Running => {}
+        }
+    }
+
+    fn start(&mut self, ctx: &mut Ctx<'_>) {
+        self.enter(Stage::Running);
+        self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.start(cx)));
+    }
+
+    fn send(&mut self, ctx: &mut Ctx<'_>) {
+        let may_send = match self.stage {
+            Stage::Paused | Stage::Closing { .. } => false,
+            Stage::Failing { .. } => !ctx.paused,
+            _ => true,
+        };
+        self.runner.delivery.send(ctx, may_send);
+    }
+
+    /// Lets the source commit the durable checkpoint, and applies the policy of its mode.
+    fn commit(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(durable) = self.runner.delivery.barrier.uncommitted() else { return };
+        if self.policy.may_commit(ctx.now.mono) {
+            let Err(error) = self.runner.call(ctx, |source, cx| source.commit(cx, durable)) else {
+                self.policy.reset();
+                return self.runner.delivery.barrier.commit(durable);
+            };
+            if self.policy.handle_failure(ctx.now.mono, error.clone(), ctx.rng) {
+                self.runner.delivery.count_error(error);
+            } else {
+                self.handle_error(ctx, SourceError::Fatal(reason::COMMIT_FAILED, error));
+            }
+        }
+        ctx.wake(self.policy.retry_at());
+    }
+
+    /// Spaces saves out while the source drains a backlog, as long as a kill would repeat no more
+    /// than `max_in_flight_batches` full batches, counting those that are acked and not saved.
+    fn pace_saves(&self, ctx: &mut Ctx<'_>) {
+        let Delivery { plan, producer, state, .. } = &self.runner.delivery;
+        let unsaved = state.counters.bytes.saturating_sub(self.saved_bytes);
+        let most = u64::from(plan.max_in_flight_batches) * u64::from(plan.max_batch_bytes);
+        let may_wait = unsaved + (producer.pending_bytes() as u64) < most
+            && self.runner.condition.status == Status::Running;
+        let lingers = if may_wait { LINGERS_PER_SAVE } else { 0 };
+        ctx.lane.set_interval(self.runner.extra_linger() * lingers);
+    }
+
+    #[cold]
+    fn handle_error(&mut self, ctx: &mut Ctx<'_>, error: SourceError) {
+        let runner = &mut self.runner;
+        let is_bad_message = matches!(error, SourceError::BadMessage(..));
+        match error {
+            // The last checkpoint is taken and the source is about to be closed.
+            _ if matches!(self.stage, Stage::Closing { .. }) => {}
+            SourceError::Retry(reason, detail) => {
+                runner.delivery.count_failure(detail.clone());
+                runner.report(reason, detail, ctx.now);
+                runner.stop(ctx, Stop::Suspend);
+                let until = ctx.now.mono + runner.backoff.failed(ctx.rng);
+                self.enter(Stage::Backoff { until });
+            }
+            SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail) => {
+                runner.delivery.count_error(detail.clone());
+                runner.condition = condition(reason, detail, ctx.now);
+                runner.stop(ctx, Stop::Fail);
+                if !is_bad_message {
+                    return self.end(ctx);
+                }
+                // Without delivering the batches before it, each restart would repeat some.
+                runner.delivery.save(ctx);
+                let until = ctx.now.mono + runner.delivery.plan.commit_stop_grace;
+                self.enter(Stage::Failing { until });
+                self.finish_failing(ctx, until);
+            }
+        }
+    }
+
+    fn pause(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.report(reason::PAUSED, String::new(), ctx.now);
+        self.runner.stop(ctx, Stop::Suspend);
+        // The daemon has only one slot for an oversized message, so that one is read again later.
+        if self.runner.memory.holds_slot() {
+            self.runner.rewind(ctx);
+            self.runner.memory.release(ctx);
+        }
+        self.enter(Stage::Paused);
+    }
+
+    /// Completes begun batches in the first half of the remaining time, which leaves the second
+    /// half for their acks and the last save. Returns whether a reply is outstanding.
+    fn send_last(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
+        let now = ctx.now.mono;
+        let send_until = if ctx.paused { now } else { now + until.since(now) / 2 };
+        self.runner.delivery.producer.drain(send_until);
+        self.send(ctx);
+        self.runner.delivery.producer.outstanding() > 0
+    }
+
+    fn finish_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
+        if self.send_last(ctx, until) && ctx.now.mono < until {
+            return;
+        }
+        self.runner.advance(ctx);
+        let delivery = &mut self.runner.delivery;
+        if !delivery.has_entry() {
+            return self.close(ctx);
+        }
+        if delivery.producer.is_half_done() {
+            let text = "not every batch was finished: the next start repeats rows, under their ids";
+            delivery.log(ctx, true, text.to_owned());
+        }
+        delivery.state.clean_stop = delivery.producer.is_empty();
+        let generation = delivery.save_now(ctx);
+        self.enter(Stage::Closing { generation });
+    }
+
+    fn close(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.stop(ctx, Stop::Close);
+        self.runner.memory.release(ctx);
+        self.runner.report(reason::DRAINED, String::new(), ctx.now);
+        self.enter(Stage::Ended);
+    }
+
+    fn finish_failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
+        self.runner.advance(ctx);
+        let is_waiting = match (ctx.draining, ctx.paused) {
+            (true, _) => self.send_last(ctx, until),
+            (false, true) => self.runner.delivery.producer.outstanding() > 0,
+            (false, false) => !self.runner.delivery.producer.is_empty(),
+        };
+        if !is_waiting || ctx.now.mono >= until {
+            self.end(ctx);
+        }
+    }
+
+    /// Ends after an error and frees the buffers for other feeds.
+    fn end(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.rewind(ctx);
+        self.runner.memory.release(ctx);
+        self.enter(Stage::Ended);
+        if self.runner.delivery.has_entry() {
+            self.runner.delivery.save(ctx);
+        }
     }
 }

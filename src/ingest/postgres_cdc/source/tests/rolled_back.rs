@@ -1,4 +1,4 @@
-//! A streamed transaction with sub-transactions waits for the server's commit log (P8).
+//! A streamed transaction with sub-transactions waits for the server's commit log.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn aborted(xid: &str) -> PgEvent {
 }
 
 fn taken(world: &World) -> u64 {
-    world.capture(0).progress.messages_beyond(Lsn(0))
+    world.cdc(0).inner.progress.messages_beyond(Lsn(0))
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn no_row_goes_before_the_answer_and_the_question_outlives_its_session() {
     let mut world = committed();
     world.pass(61_000);
     assert_eq!((world.questions, taken(&world)), (1, 0));
-    let shown = world.capture(0).snapshot(Now { mono: world.now, ..Now::default() }).condition;
+    let shown = world.snapshot(0, Now { mono: world.now, ..Now::default() }).condition;
     assert!(shown.reason == "stalled" && shown.detail.contains("rolled back"), "{shown:?}");
     tell(&mut world, PgEvent::Down(PgConnError::Lost("reset".into())));
     world.pass(3_000);

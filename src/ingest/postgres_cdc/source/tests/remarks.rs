@@ -22,7 +22,7 @@ fn a_remark_of_set_up_is_made_once_and_again_when_it_is_news() {
         set(&mut world.db, timeout);
         world.lose(0);
         world.pass(60_000);
-        assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+        assert!(world.cdc(0).is_streaming(), "{}", world.reason(0));
         remarks(world)
     };
     assert_eq!(again(&mut world, "1000"), 1, "the same at every reconnect");

@@ -27,11 +27,10 @@ fn announce(world: &mut World, size: u32) {
 }
 
 #[test]
-fn a_large_row_passes_a_stuck_neighbour_by_the_slot_and_is_a_stall_without_it_g6() {
+fn a_large_row_passes_a_stuck_neighbour_by_the_slot_and_is_a_stall_without_it() {
     let mut world = crowded();
-    let shown = |world: &World| {
-        world.capture(1).snapshot(Now { mono: world.now, ..Now::default() }).condition
-    };
+    let shown =
+        |world: &World| world.snapshot(1, Now { mono: world.now, ..Now::default() }).condition;
     world.pass(61_000);
     assert!(shown(&world).reason == "stalled" && shown(&world).detail.contains("4194304 bytes"));
     world.tell(FromControl::LargeSlotGranted { feed: OTHER });
@@ -78,7 +77,8 @@ fn a_large_row_out_of_the_pool_leaves_the_one_in_the_slot_where_it_is() {
     world.chunks[0].clear();
     world.restart(0);
     world.pass(100);
-    let room = |world: &World| world.pipeline.budget().available(&world.capture(0).holding, true);
+    let room =
+        |world: &World| world.pipeline.budget().available(world.capture(0).reservation(), true);
     let before = room(&world);
     announce(&mut world, 300_100);
     world.bring(1, &[row(&vec![b'x'; 300_000])]);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_log_is_watched_while_a_capture_waits_for_an_operator_p11() {
+fn the_log_is_watched_while_a_capture_waits_for_an_operator() {
     for pause in [true, false] {
         let plan = plan("shop", "");
         let mut world = World::streaming(&plan);
@@ -14,7 +14,7 @@ fn the_log_is_watched_while_a_capture_waits_for_an_operator_p11() {
         world.pass(10_000);
         let shown = |world: &World, later: u64| {
             let now = Now { mono: Millis(world.now.0 + later), ..Now::default() };
-            world.capture(0).snapshot(now).wal.map(|wal| wal.wal_end.0)
+            world.snapshot(0, now).wal.map(|wal| wal.wal_end.0)
         };
         for end in [0xa000, 0xb000] {
             let logins = world.logins;

@@ -23,22 +23,25 @@ fn giving_up_a_transaction_of_lines_ends_with_it() {
     db.columns.retain(|_| true);
     let plan = plan("shop", "decoder = \"test_decoding\"\n");
     let mut world = World::new(db, std::slice::from_ref(&plan));
-    assert!(matches!(world.capture(0).stage, Stage::Streaming), "{}", world.reason(0));
+    assert!(world.cdc(0).is_streaming(), "{}", world.reason(0));
     // So long that the batch is closed in the middle of it, with no room for the rest.
     let final_lsn = Lsn(0x4000);
-    world.pipeline.capture_mut(FeedId(0)).expect("the capture").sink.given_up = Some(final_lsn);
-    world.pipeline.capture_mut(FeedId(0)).expect("the capture").passing =
-        Some(give_up::Passing { order: 1, final_lsn });
+    world.cdc_mut().inner.encoder.skipped = Some(final_lsn);
+    world.capture_mut().set_abandoning(1);
     world.bring(0, &lines(7, 0x4000, 3));
     let Some(Ok(words)) = world.answers.pop() else { panic!("{:?}", world.answers) };
     assert!(words.contains("0/4000"), "{words}");
     world.bring(0, &lines(8, 0x4100, 1));
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4100)), "the next one waits");
-    assert_eq!(world.capture(0).entry.end_lsn, 0x4000);
+    assert_eq!(
+        world.cdc(0).inner.progress.oldest_pending(),
+        Some(Lsn(0x4100)),
+        "the next one waits"
+    );
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x4000);
 }
 
 #[test]
-fn never_more_is_given_up_than_was_asked_c5() {
+fn never_more_is_given_up_than_was_asked() {
     let mut world = World::streaming(&plan("shop", ""));
     let commits: Vec<u64> = (0..50).map(|n| 0x3800 + n * 0x40).collect();
     world.bring(0, &transactions(&commits));
@@ -50,24 +53,35 @@ fn never_more_is_given_up_than_was_asked_c5() {
         };
         assert!(why.contains(&Lsn(last).to_string()), "{why}");
     }
-    assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
+    assert_eq!(
+        (world.cdc(0).inner.slot.entry.end_lsn, world.cdc(0).inner.slot.entry.gaps.len()),
+        (0x3000, 0)
+    );
     world.abandon(0, Some(last)).expect("an answer").expect("the end that was named");
-    assert_eq!(world.capture(0).entry.end_lsn, last);
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, last);
 }
 
 #[test]
-fn a_transaction_of_several_batches_is_given_up_without_those_behind_it_c5() {
+fn a_transaction_of_several_batches_is_given_up_without_those_behind_it() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[table(), begin(0x4000), row(b"a")]);
     world.pass(1_000);
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)), "one of its batches");
+    assert_eq!(
+        world.cdc(0).inner.progress.oldest_pending(),
+        Some(Lsn(0x4000)),
+        "one of its batches"
+    );
     let mut rest = vec![row(b"b"), commit(0x4000, 0x4020)];
     rest.extend([0x4100, 0x4200].into_iter().flat_map(transaction));
     world.bring(0, &rest);
     world.pass(1_000);
     world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
-    assert_eq!(world.capture(0).entry.end_lsn, 0x4020);
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4220)), "the others still wait");
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x4020);
+    assert_eq!(
+        world.cdc(0).inner.progress.oldest_pending(),
+        Some(Lsn(0x4220)),
+        "the others still wait"
+    );
 }
 
 #[test]
@@ -81,10 +95,10 @@ fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
     let answer = world.answers.pop().expect("an answer");
     assert!(matches!(answer, Err(crate::shard::admin_command::Refused::Conflict(_))), "{answer:?}");
     world.pass(60_000);
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "nothing was given up");
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x3000, "nothing was given up");
     world.bring(0, &transactions(&[0x3800, 0x4000, 0x4100]));
-    assert_eq!(world.capture(0).progress.read_until().end_lsn, Lsn(0x4120));
-    assert!(world.capture(0).progress.pending() > 0);
+    assert_eq!(world.cdc(0).inner.progress.read_until().end_lsn, Lsn(0x4120));
+    assert!(world.cdc(0).inner.progress.pending() > 0);
 }
 
 /// Has read the transaction at 0x4000, with a change that no message holds, and one behind it.
@@ -97,27 +111,30 @@ fn behind_a_change_too_large() -> World {
     world.run();
     world.bring(0, &[vec![commit(0x4000, 0x4020)], transaction(0x4100)].concat());
     world.pass(1_000);
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4000)));
+    assert_eq!(world.cdc(0).inner.progress.oldest_pending(), Some(Lsn(0x4000)));
     world
 }
 
 #[test]
-fn a_change_that_no_message_holds_is_given_up_with_its_transaction_alone_c5() {
+fn a_change_that_no_message_holds_is_given_up_with_its_transaction_alone() {
     let mut world = behind_a_change_too_large();
     world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
     let saved = &world.saved.as_ref().expect("a save").captures[0];
     let gap = saved.gaps.last().expect("a gap");
     assert_eq!((saved.end_lsn, gap.first, gap.last), (0x4020, 0x3000, 0x4020));
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x4120)));
+    assert_eq!(world.cdc(0).inner.progress.oldest_pending(), Some(Lsn(0x4120)));
 }
 
 #[test]
 fn a_restart_after_a_change_too_large_tries_it_again_and_gives_nothing_up() {
     let mut world = behind_a_change_too_large();
     world.restart(0);
-    assert!(matches!(world.capture(0).stage, Stage::Streaming));
-    assert_eq!(world.capture(0).oldest_pending(), None, "it has not been read again");
-    assert_eq!((world.capture(0).entry.end_lsn, world.capture(0).entry.gaps.len()), (0x3000, 0));
+    assert!(world.cdc(0).is_streaming());
+    assert_eq!(world.cdc(0).inner.progress.oldest_pending(), None, "it has not been read again");
+    assert_eq!(
+        (world.cdc(0).inner.slot.entry.end_lsn, world.cdc(0).inner.slot.entry.gaps.len()),
+        (0x3000, 0)
+    );
 }
 
 #[test]
@@ -125,13 +142,13 @@ fn what_follows_the_end_of_a_session_in_its_last_read_moves_nothing() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[transactions(&[0x3800]), vec![begin(0x4000), row(b"a")]].concat());
     assert_eq!(world.abandon(0, None), None, "its end is not read yet");
-    let capture = world.pipeline.capture_mut(FeedId(0)).expect("the capture");
-    capture.progress.confirm.as_mut().expect("a stream").server_stops(world.now);
+    let now = world.now;
+    world.cdc_mut().inner.progress.confirm.as_mut().expect("a stream").server_stops(now);
     world.now = Millis(world.now.0 + 20_000);
     world.bring(0, &[wire::keepalive(Lsn(0x4020), true), commit(0x4000, 0x4020)]);
     assert_eq!(world.reason(0), "upstream_stopping");
     world.pass(100);
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3000, "its rows come again");
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x3000, "its rows come again");
 }
 
 #[test]
@@ -147,14 +164,14 @@ fn a_piece_of_a_spill_file_that_comes_late_changes_nothing() {
 }
 
 #[test]
-fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it_c5() {
+fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
     let mut plan = CapturePlan::clone(&plan("shop", ""));
     plan.routing.default = plan.routing.bound.take();
     plan.routing.topic_column = Some("note".into());
     let mut world = World::streaming(&Arc::new(plan));
     let kept = vec![table(), begin(0x3800), row(b" "), commit(0x3800, 0x3820)];
     world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
-    assert_eq!(world.capture(0).oldest_pending(), Some(Lsn(0x3820)));
+    assert_eq!(world.cdc(0).inner.progress.oldest_pending(), Some(Lsn(0x3820)));
     assert!(matches!(world.abandon(0, Some(0x3820)), Some(Ok(_))));
-    assert_eq!(world.capture(0).entry.end_lsn, 0x3820);
+    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x3820);
 }

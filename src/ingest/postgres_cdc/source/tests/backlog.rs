@@ -16,17 +16,17 @@ fn bring_late(world: &mut World, first: i64, bytes: usize) {
 }
 
 #[test]
-fn late_rows_gather_only_while_no_queue_builds_up_p12() {
+fn late_rows_gather_only_while_no_queue_builds_up() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[table(), begin(0x3800)]);
     for (first, bytes, patience) in [(0, 10, 100), (300, 20_000, 0)] {
         bring_late(&mut world, first, bytes);
-        assert_eq!(world.capture(0).patience().as_millis(), patience);
+        assert_eq!(world.capture(0).extra_linger().as_millis(), patience);
     }
 }
 
 #[test]
-fn late_rows_share_a_save_until_as_much_is_at_stake_as_may_be_in_flight_g2() {
+fn late_rows_share_a_save_until_as_much_is_at_stake_as_may_be_in_flight() {
     let mut world = World::streaming(&plan("shop", ""));
     let saved_at = world.now.0;
     world.bring(0, &[table(), begin(0x3800)]);
@@ -39,7 +39,7 @@ fn late_rows_share_a_save_until_as_much_is_at_stake_as_may_be_in_flight_g2() {
     assert!(due_after(&mut world) <= 50, "nothing is late");
     bring_late(&mut world, 0, 10);
     assert_eq!(due_after(&mut world), 400);
-    world.pipeline.capture_mut(FeedId(0)).unwrap().entry.counters.bytes += 8 << 20;
+    world.capture_mut().state_mut().counters.bytes += 8 << 20;
     world.pass(50);
     world.bring(0, &[sent_late(300, 10)]);
     assert_eq!(world.saved.as_ref().unwrap().captures[0].counters.bytes, 8 << 20, "at once");

@@ -1,0 +1,173 @@
+//! The ack barrier of one routed feed: which batches are sealed, acked, durable and committed.
+//!
+//! Each of the four is a batch number below which the state holds for every batch. The barrier
+//! asserts I1, committed ≤ durable ≤ acked ≤ sealed, whenever one of them moves.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::time::Millis;
+
+/// Batches of one feed are numbered from 0 in the order in which they are sealed.
+pub(crate) type BatchId = u64;
+
+/// Proof that a checkpoint is on disk. Only a finished save constructs it, so a source cannot
+/// commit before the state is persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Durable(BatchId);
+
+impl Durable {
+    /// The checkpoint covers every batch below this one.
+    pub fn below(self) -> BatchId {
+        self.0
+    }
+}
+
+/// The barrier.
+#[derive(Debug, Default)]
+pub(crate) struct Barrier {
+    sealed: BatchId,
+    acked: BatchId,
+    durable: BatchId,
+    committed: BatchId,
+    /// Sealed batches that are not acked, each with its seal time if it has messages.
+    pending: VecDeque<(BatchId, Option<Millis>)>,
+    /// The save in progress: what it covers, and when it began.
+    saving: Option<(BatchId, Millis)>,
+    /// A save has finished since the last successful commit.
+    needs_commit: bool,
+    moved_at: Millis,
+    failures: u32,
+}
+
+impl Barrier {
+    pub fn new(now: Millis) -> Barrier {
+        Barrier { moved_at: now, ..Barrier::default() }
+    }
+
+    pub fn seal(&mut self, now: Millis, id: BatchId, has_messages: bool) {
+        assert!(id >= self.sealed, "I1: batch {id} is sealed twice: {self:?}");
+        // Time without pending work does not count as a stall.
+        if self.pending.is_empty() {
+            self.moved_at = now;
+        }
+        self.sealed = id + 1;
+        self.pending.push_back((id, has_messages.then_some(now)));
+    }
+
+    /// Passes the batches below `complete`, and reports how long each one with messages took.
+    /// Returns the new acked number if it moved.
+    pub fn ack(
+        &mut self,
+        now: Millis,
+        complete: BatchId,
+        mut took: impl FnMut(Duration),
+    ) -> Option<BatchId> {
+        let before = self.acked;
+        while let Some((id, sealed_at)) = self.pending.pop_front_if(|(id, _)| *id < complete) {
+            self.acked = id + 1;
+            sealed_at.into_iter().for_each(|at| took(now.since(at)));
+        }
+        self.check();
+        (self.acked != before).then_some(self.acked)
+    }
+
+    /// Forgets the batches that are not acked.
+    pub fn discard(&mut self) {
+        self.pending.clear();
+    }
+
+    /// A save of the acked position begins.
+    pub fn begin_save(&mut self, now: Millis) -> BatchId {
+        self.saving = Some((self.acked, now));
+        self.acked
+    }
+
+    /// The save has ended. Returns how long it took if it succeeded.
+    pub fn end_save(&mut self, now: Millis, is_durable: bool) -> Option<Duration> {
+        let (below, began_at) = self.saving.take().filter(|_| is_durable)?;
+        (self.durable, self.needs_commit) = (below, true);
+        self.check();
+        Some(now.since(began_at))
+    }
+
+    /// The durable checkpoint that the source has not committed yet.
+    pub fn uncommitted(&self) -> Option<Durable> {
+        self.needs_commit.then_some(Durable(self.durable))
+    }
+
+    pub fn commit(&mut self, durable: Durable) {
+        (self.committed, self.needs_commit) = (durable.below(), false);
+        self.check();
+    }
+
+    /// The position has moved, which ends a series of failures.
+    pub fn record_progress(&mut self, now: Millis) {
+        (self.moved_at, self.failures) = (now, 0);
+    }
+
+    /// Counts a failed send, save or reconnect, if a batch is waiting for it.
+    pub fn record_failure(&mut self) {
+        self.failures = self.failures.saturating_add(u32::from(!self.pending.is_empty()));
+    }
+
+    /// The number of sealed batches that are not acked.
+    pub fn pending(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    pub fn moved_at(&self) -> Millis {
+        self.moved_at
+    }
+
+    pub fn saving_since(&self) -> Option<Millis> {
+        self.saving.map(|(_, since)| since)
+    }
+
+    fn check(&self) {
+        let order = [self.committed, self.durable, self.acked, self.sealed];
+        assert!(order.is_sorted(), "I1: committed, durable, acked and sealed are {order:?}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Millis = Millis(0);
+
+    #[test]
+    fn a_commit_covers_what_was_acked_when_its_save_began() {
+        let mut barrier = Barrier::new(NOW);
+        (0..3).for_each(|id| barrier.seal(NOW, id, true));
+        assert_eq!(barrier.ack(NOW, 1, drop), Some(1));
+        barrier.begin_save(NOW);
+        assert_eq!(barrier.ack(NOW, 3, drop), Some(3));
+        assert_eq!(barrier.uncommitted(), None, "nothing is on disk yet");
+        barrier.end_save(NOW, true);
+        let durable = barrier.uncommitted().expect("a finished save");
+        assert_eq!(durable.below(), 1);
+        barrier.commit(durable);
+        assert_eq!(barrier.uncommitted(), None);
+    }
+
+    #[test]
+    fn a_failed_save_and_a_discarded_batch_move_nothing() {
+        let mut barrier = Barrier::new(NOW);
+        barrier.seal(NOW, 0, true);
+        barrier.discard();
+        assert_eq!(barrier.ack(NOW, 2, drop), None);
+        barrier.begin_save(NOW);
+        assert_eq!((barrier.end_save(NOW, false), barrier.uncommitted()), (None, None));
+    }
+
+    #[test]
+    #[should_panic(expected = "I1")]
+    fn a_commit_beyond_the_durable_position_panics() {
+        Barrier::new(NOW).commit(Durable(1));
+    }
+}

@@ -1,0 +1,22 @@
+//! The released `Source` trait, which only describes the mirror's reader.
+
+pub use crate::config::SourceMode as Mode;
+use crate::ingest::iggy::Reader;
+
+/// The mode of an upstream and the position at which reading continues.
+pub trait Source {
+    /// See [`Mode`].
+    fn mode(&self) -> Mode;
+    /// The next upstream position to read.
+    fn position(&self) -> u64;
+}
+
+impl Source for Reader {
+    fn mode(&self) -> Mode {
+        Mode::Polling { destructive: false }
+    }
+
+    fn position(&self) -> u64 {
+        self.cursor()
+    }
+}

@@ -1,0 +1,191 @@
+//! Appends a source's messages to the batch under construction: route, admit, write.
+//!
+//! A message is written straight into the record that will be sent. The usual path is inlined into
+//! the source's loop, and it neither copies nor allocates.
+
+use super::admission::Reason;
+use super::destinations::DestId;
+use super::group::Label;
+use super::producer::{Producer, Written};
+use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
+use crate::iggy_wire::assemble::{LeftOut, copy_of};
+use crate::iggy_wire::build::encode_header;
+
+/// One message of a source. Routing reads its [`Columns`].
+pub(crate) trait Message: Columns {
+    /// Why the source leaves a message out.
+    type Error;
+
+    /// The message id, which must be the same when the message is read again, and its origin time
+    /// in microseconds since the Unix epoch.
+    fn identity(&mut self) -> (u128, u64);
+
+    /// Appends the payload without the columns at the `stripped` positions.
+    fn write_payload(
+        &mut self,
+        out: &mut Vec<u8>,
+        stripped: &[usize],
+    ) -> Result<(), LeftOut<Self::Error>>;
+
+    /// Appends the encoded user headers.
+    fn write_headers(&mut self, _: &mut Vec<u8>) {}
+
+    /// The payload of the dead letter that replaces a message too large to send.
+    fn key(&self) -> Vec<u8> {
+        b"null".to_vec()
+    }
+
+    /// Names the message for an operator.
+    fn describe(&self) -> String;
+
+    /// Admission holds the message until an operator acts.
+    fn mark_held(&mut self) {}
+}
+
+/// The batch under construction, lent to a source.
+pub(crate) struct BatchWriter<'a> {
+    producer: &'a mut Producer,
+    yield_at: usize,
+    is_blocked: bool,
+}
+
+impl<'a> BatchWriter<'a> {
+    /// The source yields when the batch has `yield_at` bytes.
+    pub fn new(producer: &'a mut Producer, yield_at: usize, is_blocked: bool) -> BatchWriter<'a> {
+        BatchWriter { producer, yield_at, is_blocked }
+    }
+
+    /// The source must return from `poll`, so that the feed can seal the batch or check its memory.
+    #[inline]
+    pub fn should_yield(&self) -> bool {
+        self.producer.is_full() || self.producer.open_bytes() >= self.yield_at
+    }
+
+    /// The buffers are full, so the source must not start on new input. An ack brings a new turn.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// The route of a table, given each column's name and whether it is part of the key.
+    pub fn bind(
+        &mut self,
+        (schema, name): (&str, &str),
+        columns: &[(&str, bool)],
+    ) -> Result<BoundRoute, RouteError> {
+        self.producer.bind(schema, name, columns)
+    }
+
+    /// The route of messages that have neither a table nor columns.
+    pub fn bind_fixed(&mut self) -> BoundRoute {
+        self.bind(("", ""), &[]).expect("only a table that had columns can lose one")
+    }
+
+    /// For the routing columns that a source saves, its warnings, and the send window.
+    pub fn producer(&mut self) -> &mut Producer {
+        self.producer
+    }
+
+    /// Routes a message and writes it, unless admission drops it.
+    #[inline(always)]
+    pub fn append<M: Message>(&mut self, route: &BoundRoute, message: M) -> Result<(), M::Error> {
+        match self.producer.settled(route, &message) {
+            Some((dest, id)) => self.write(route, message, dest, KeyChoice::Partition(id), &[]),
+            None => self.append_slow(route, message),
+        }
+    }
+
+    /// Handles a message of `size` bytes that was too large to read, by the admission policy.
+    #[cold]
+    pub fn refuse(&mut self, route: &BoundRoute, mut message: impl Message, size: usize) {
+        if let Some((dest, choice, _)) = self.admit(route, &mut message) {
+            let written = self.producer.refuse(dest, choice, size);
+            self.handle_oversized(route, message, written);
+        }
+    }
+
+    /// Appends a message whose destination is new, refused or failing.
+    #[inline(never)]
+    fn append_slow<M: Message>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: M,
+    ) -> Result<(), M::Error> {
+        let Some((dest, choice, dead)) = self.admit(route, &mut message) else { return Ok(()) };
+        let headers = dead.map(|reason| self.producer.dead_letter_headers(route, &message, reason));
+        self.write(route, message, dest, choice, &headers.unwrap_or_default())
+    }
+
+    /// Where a message is written, with the reason if it is a dead letter. `None`: it is dropped.
+    fn admit(
+        &mut self,
+        route: &BoundRoute,
+        message: &mut impl Message,
+    ) -> Option<(DestId, KeyChoice, Option<Reason>)> {
+        Some(match self.producer.route(route, message) {
+            // An open circuit closes by itself, so no operator has to decide about the message.
+            Routed::Destination(dest, choice) | Routed::Held(dest, choice, Reason::CircuitOpen) => {
+                (dest, choice, None)
+            }
+            Routed::Held(dest, choice, _) => {
+                self.hold(dest, message);
+                (dest, choice, None)
+            }
+            Routed::Unmatched(dest) => {
+                self.hold(dest, message);
+                (dest, self.producer.any_partition(dest), None)
+            }
+            Routed::DeadLetter(dest, why) => (dest, self.producer.any_partition(dest), Some(why)),
+            Routed::Dropped(_) => return None,
+        })
+    }
+
+    fn hold(&mut self, dest: DestId, message: &mut impl Message) {
+        message.mark_held();
+        self.producer.name_kept(dest, || message.describe());
+    }
+
+    #[inline(always)] // keeps the decoded message in registers
+    fn write<M: Message>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: M,
+        dest: DestId,
+        choice: KeyChoice,
+        more_headers: &[u8],
+    ) -> Result<(), M::Error> {
+        let (id, origin_us) = message.identity();
+        let written = self.producer.add(
+            Label { dest, choice, id, origin_us },
+            #[inline(always)]
+            |out| {
+                message.write_payload(out, route.stripped())?;
+                let payload_end = out.len();
+                message.write_headers(out);
+                out.extend_from_slice(more_headers);
+                Ok(out.len() - payload_end)
+            },
+        )?;
+        if written != Written::Added {
+            self.handle_oversized(route, message, written);
+        }
+        Ok(())
+    }
+
+    /// Holds a message that fits no frame, or writes a dead letter that names it.
+    #[cold]
+    fn handle_oversized(&mut self, route: &BoundRoute, mut message: impl Message, how: Written) {
+        if let Written::Held(dest) = how {
+            self.hold(dest, &mut message);
+        }
+        if let Written::DeadLetter(dest, size) = how {
+            let (id, origin_us) = message.identity();
+            let label = Label { dest, choice: self.producer.any_partition(dest), id, origin_us };
+            let mut headers = Vec::new();
+            message.write_headers(&mut headers);
+            headers.extend(self.producer.dead_letter_headers(route, &message, Reason::TooLarge));
+            encode_header(&mut headers, "tidegate_size", &size.to_string());
+            // A key and a few hundred bytes of headers fit any frame.
+            let Ok(_) = self.producer.add(label, copy_of(&message.key(), &headers));
+        }
+    }
+}

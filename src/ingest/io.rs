@@ -1,0 +1,80 @@
+//! What a source may ask of its feed and of the driver, and the events that answer it.
+
+use std::time::Duration;
+
+use super::pg_io::{PgCommand, PgConnId, PgEvent};
+use super::postgres_cdc::Spill;
+use super::source::BatchId;
+use crate::fanout::writer::BatchWriter;
+use crate::status::reason::Reason;
+use crate::time::{Millis, Now};
+
+/// What the feed lends to its source for one call.
+pub(crate) struct SourceCtx<'a> {
+    pub now: Now,
+    pub rng: &'a mut fastrand::Rng,
+    /// The batch under construction.
+    pub batch: BatchWriter<'a>,
+    /// The source is paused or has failed, and waits for an operator.
+    pub is_idle: bool,
+    /// The feed carries these out in order when the call returns.
+    pub actions: &'a mut Vec<Action>,
+}
+
+impl SourceCtx<'_> {
+    pub fn request(&mut self, action: Action) {
+        self.actions.push(action);
+    }
+
+    pub fn info(&mut self, text: String) {
+        self.request(Action::Log { is_warning: false, text });
+    }
+
+    pub fn warn(&mut self, text: String) {
+        self.request(Action::Log { is_warning: true, text });
+    }
+}
+
+/// A request of a source.
+#[derive(Debug)]
+pub(crate) enum Action {
+    /// Work on a Postgres connection, answered by [`SourceEvent::Pg`].
+    Pg(PgConnId, PgCommand),
+    /// Work on a spill file, answered by [`SourceEvent::Spilled`].
+    Spill(Spill),
+    /// Run a turn at this time. Counts only in `poll` and `handle_timeout`, until the next turn.
+    Wake(Millis),
+    /// Show this reason and detail in status.
+    Report(Reason, String),
+    /// Write a line to the log.
+    Log { is_warning: bool, text: String },
+    /// Count an error that does not stop the source, and show it as the last one.
+    CountError(String),
+    /// The checkpoint has changed: include it in the next save.
+    Save,
+    /// Save the checkpoint at once, answered by [`SourceEvent::Saved`].
+    SaveNow,
+    /// The position has moved without a batch, which ends a series of failures.
+    Moved,
+    /// The position may move back from here on.
+    NewEpoch,
+    /// Discard every batch that is not acked. The source has rewound itself.
+    Discard,
+    /// Treat the batches up to and including this one as acked.
+    Abandon(BatchId),
+    /// The outcome of `Source::abandon`. A success is saved before the operator sees it.
+    Abandoned(Result<String, String>),
+}
+
+/// The answer to an [`Action`], or a credit.
+#[derive(Debug)]
+pub(crate) enum SourceEvent {
+    Pg(PgConnId, PgEvent),
+    /// The bytes that were read, which are none for other operations, or the error.
+    Spilled(Result<Vec<u8>, String>),
+    Saved,
+    /// The bytes of `Input::wanted` are reserved. The read may wait `linger` for more data.
+    Credit {
+        linger: Duration,
+    },
+}

@@ -1,0 +1,81 @@
+//! The routing benchmark: the reader, encoder and producer of a shard, from the server's bytes to
+//! sealed sends, without sessions, clock or disk.
+
+use std::sync::Arc;
+
+use super::encoder::RowEncoder;
+use super::reader::{ReadError, Reader, Signal};
+use crate::config::{CapturePlan, DeliveryPlan};
+use crate::fanout::Failure;
+use crate::fanout::producer::{Producer, ProducerRequest, Token};
+use crate::fanout::writer::BatchWriter;
+use crate::iggy_wire::Reply;
+use crate::ingest::source::SourceError::{BadMessage, Fatal, Retry};
+use crate::pg_wire::frame::Messages;
+use crate::time::Millis;
+
+/// Takes replication messages and yields requests.
+pub struct RoutingBenchmark {
+    reader: Reader,
+    encoder: RowEncoder,
+    producer: Producer,
+    rng: fastrand::Rng,
+}
+
+impl RoutingBenchmark {
+    /// For a plan whose values are read as text.
+    pub fn new(plan: &Arc<CapturePlan>) -> RoutingBenchmark {
+        let mut producer = Producer::with_plan(DeliveryPlan::of(plan));
+        producer.start(Millis(0));
+        let (reader, encoder) = (Reader::new(plan), RowEncoder::new(plan));
+        RoutingBenchmark { reader, encoder, producer, rng: fastrand::Rng::with_seed(1) }
+    }
+
+    /// Reads whole messages of the server and seals each full batch. Fails for a message that
+    /// violates the protocol, or a row that cannot be written.
+    pub fn read(&mut self, now: Millis, chunk: &[u8]) -> Result<(), String> {
+        let mut messages = Messages::new(chunk);
+        while messages.has_next() {
+            let mut batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
+            match self.reader.read(&mut batch, &mut self.encoder, &mut messages) {
+                Ok(Some(Signal::Spill(_))) => return Err("a transaction in pieces".to_owned()),
+                Ok(_) => {}
+                Err(ReadError::Stream(error)) => return Err(error.to_string()),
+                Err(ReadError::Row(Retry(_, why) | Fatal(_, why) | BadMessage(_, why))) => {
+                    return Err(why);
+                }
+            }
+            if self.producer.is_full() {
+                self.close(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Seals the batch under construction.
+    pub fn close(&mut self, now: Millis) {
+        if self.producer.open_messages() > 0 {
+            self.producer.close(now);
+        }
+    }
+
+    /// The next request, if one is due.
+    pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
+        self.producer.next(now)
+    }
+
+    /// Takes the reply to a request.
+    pub fn answer(&mut self, now: Millis, token: Token, answer: Result<Reply, Failure>) {
+        self.producer.answer(now, token, answer, &mut self.rng);
+    }
+
+    /// Nothing is queued or in flight.
+    pub fn is_empty(&self) -> bool {
+        self.producer.is_empty()
+    }
+
+    /// Messages that were acked.
+    pub fn acked(&self) -> u64 {
+        self.producer.counters().routed
+    }
+}

@@ -1,0 +1,330 @@
+//! Turns captured rows into messages of the batch under construction.
+//!
+//! The route of a table is computed once for each version of its relation and cached.
+
+use std::sync::Arc;
+
+use hashbrown::{HashMap, HashSet};
+
+use crate::batch::{Custody, KnownTable};
+use crate::config::{CapturePlan, Decoder, PartitionBy};
+use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::writer::{BatchWriter, Message};
+use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres_cdc::ids::RowIds;
+use crate::ingest::postgres_cdc::{
+    Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, Timelines,
+    TxHead,
+};
+use crate::ingest::source::SourceError;
+use crate::pg_wire::Lsn;
+use crate::pg_wire::pgoutput::Column;
+use crate::status::reason;
+
+/// Cached routes (I5). Beyond this number the cache is emptied.
+const MAX_ROUTES: usize = 65_536;
+
+/// Appends rows to a batch.
+pub(super) struct RowEncoder {
+    renderer: Renderer,
+    routes: HashMap<u32, Arc<BoundRoute>>,
+    /// The version and route of the last row's relation.
+    current: Option<(u32, Arc<BoundRoute>)>,
+    /// UPDATE or DELETE is captured.
+    needs_identity: bool,
+    partitions_by_identity: bool,
+    has_oids: bool,
+    /// A route was bound since this flag was cleared.
+    pub has_new_routes: bool,
+    /// Tables that had rows since this list was drained, if the decoder reports their OIDs.
+    pub new_tables: Vec<KnownTable>,
+    /// The rows of the transaction with this final LSN are skipped, because it is abandoned.
+    pub skipped: Option<Lsn>,
+    /// The transaction and number of the last row that was appended.
+    pub last: Option<(TxHead, u64)>,
+    /// Rows whose `payload_column` gave no payload.
+    pub without_payload: u64,
+    warned: HashSet<(NoPayload, Op)>,
+}
+
+/// The state that writing one message needs.
+struct Renderer {
+    envelope: Envelope,
+    ids: RowIds,
+    odd_values: u64,
+    has_held_row: bool,
+}
+
+impl Renderer {
+    fn new(options: EnvelopeOptions) -> Renderer {
+        let ids = RowIds::new(0, Timelines::only(0));
+        Renderer { envelope: Envelope::new(options), ids, odd_values: 0, has_held_row: false }
+    }
+}
+
+impl RowEncoder {
+    pub fn new(plan: &CapturePlan) -> RowEncoder {
+        RowEncoder {
+            renderer: Renderer::new(EnvelopeOptions {
+                form: plan.envelope.clone(),
+                include_metadata: plan.include_metadata,
+                numeric_as_string: plan.numeric_as_string,
+            }),
+            routes: HashMap::new(),
+            current: None,
+            needs_identity: plan.operations.update || plan.operations.delete,
+            partitions_by_identity: plan.routing.partition_by == PartitionBy::Identity,
+            has_oids: plan.decoder == Decoder::PgOutput,
+            has_new_routes: false,
+            new_tables: Vec::new(),
+            skipped: None,
+            last: None,
+            without_payload: 0,
+            warned: HashSet::new(),
+        }
+    }
+
+    pub fn set_ids(&mut self, ids: RowIds) {
+        self.renderer.ids = ids;
+    }
+
+    /// Values that were sent as the server's text, because they lack the form of their type.
+    pub fn odd_values(&self) -> u64 {
+        self.renderer.odd_values
+    }
+
+    /// Whether admission has held a row for an operator since the last call.
+    pub fn take_held(&mut self) -> bool {
+        std::mem::take(&mut self.renderer.has_held_row)
+    }
+
+    /// Appends a row. `unread`: the size of a row that was too large to read, which is refused.
+    #[inline(always)]
+    pub fn append(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+        unread: Option<u32>,
+    ) -> Result<(), SourceError> {
+        if self.skipped == Some(row.tx.final_lsn) {
+            return Ok(());
+        }
+        if self.current.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
+            self.switch_to(batch, row)?;
+        }
+        let Some((_, route)) = &self.current else { return Ok(()) };
+        let message = RowMessage { row, renderer: &mut self.renderer };
+        if let Some(size) = unread {
+            batch.refuse(route, message, size as usize);
+        } else if let Err(declined) = batch.append(route, message) {
+            self.handle_declined(batch, row, declined)?;
+        }
+        // A row that stops the source is not recorded here, so it is read again.
+        self.last = Some((row.tx, row.ordinal));
+        Ok(())
+    }
+
+    fn switch_to(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+    ) -> Result<(), SourceError> {
+        let route = match self.routes.get(&row.relation.version) {
+            Some(route) => route.clone(),
+            None => self.bind(batch, row.relation, row.tx.final_lsn)?,
+        };
+        self.current = Some((row.relation.version, route));
+        Ok(())
+    }
+
+    /// Computes the route of a relation version, whose first row was committed at `lsn`.
+    #[cold]
+    fn bind(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        relation: &Relation,
+        lsn: Lsn,
+    ) -> Result<Arc<BoundRoute>, SourceError> {
+        if self.routes.len() >= MAX_ROUTES {
+            self.routes.clear();
+        }
+        let columns: Vec<(&str, bool)> =
+            relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
+        let (schema, name) = relation.configured();
+        let route = batch.bind((schema, name), &columns).map(Arc::new).map_err(|error| {
+            SourceError::BadMessage(reason::ROUTING_COLUMN_MISSING, error.to_string())
+        })?;
+        if self.has_oids {
+            let (schema, name, custody) = (schema.into(), name.into(), Custody::Captured);
+            let table = KnownTable { oid: relation.oid, schema, name, since: lsn.0, custody };
+            self.new_tables.push(table);
+        }
+        self.routes.insert(relation.version, route.clone());
+        self.has_new_routes = true;
+        if !relation.can_identify() && self.needs_identity {
+            batch.producer().tell(format!(
+                "replica_identity: {} has no primary key or replica identity any more: its UPDATE \
+                 and DELETE fail in the application or do not say which row; give it a key, or \
+                 ALTER TABLE ... REPLICA IDENTITY FULL",
+                relation.table
+            ));
+        }
+        let is_full = relation.identity == b'f' && columns.iter().all(|(_, is_key)| *is_key);
+        if self.partitions_by_identity && is_full && columns.len() > 1 {
+            batch.producer().tell(format!(
+                "row_key: rows of {} are partitioned by all their columns, so one that changes \
+                 moves out of its order; if its primary key has fewer, restart the source",
+                relation.table
+            ));
+        }
+        Ok(route)
+    }
+
+    /// Counts a row without a payload, with one warning for each cause and operation.
+    #[cold]
+    fn handle_declined(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+        declined: Result<NoPayload, EnvelopeError>,
+    ) -> Result<(), SourceError> {
+        let why = declined
+            .map_err(|error| SourceError::BadMessage(reason::PAYLOAD_COLUMN, error.to_string()))?;
+        self.without_payload += 1;
+        if self.warned.insert((why, row.op)) {
+            batch.producer().tell(format!(
+                "without_payload: {} has no message, since {why}; further ones are only counted",
+                describe(row)
+            ));
+        }
+        Ok(())
+    }
+}
+
+#[cold]
+fn describe(row: &Row<'_, '_>) -> String {
+    let (number, op, table) = (row.ordinal + 1, row.op.as_str(), &row.relation.table);
+    let TxHead { xid, final_lsn, .. } = row.tx;
+    format!("row {number} ({op} in {table}) of transaction {xid}, committed at {final_lsn}")
+}
+
+/// A row as a message.
+struct RowMessage<'r, 's, 'a> {
+    row: &'r Row<'s, 'a>,
+    renderer: &'r mut Renderer,
+}
+
+impl Message for RowMessage<'_, '_, '_> {
+    /// Why the row has no payload, or the error that stops the source.
+    type Error = Result<NoPayload, EnvelopeError>;
+
+    #[inline(always)]
+    fn identity(&mut self) -> (u128, u64) {
+        let id = self.renderer.ids.id(self.row.tx.final_lsn, self.row.ordinal);
+        (id, u64::try_from(self.row.tx.commit_time_us).unwrap_or(0))
+    }
+
+    #[inline(always)]
+    fn write_payload(
+        &mut self,
+        out: &mut Vec<u8>,
+        stripped: &[usize],
+    ) -> Result<(), LeftOut<Self::Error>> {
+        match self.renderer.envelope.render(out, self.row, stripped) {
+            Ok(Rendered::Payload { odd_values }) => {
+                self.renderer.odd_values += u64::from(odd_values);
+                Ok(())
+            }
+            Ok(Rendered::TooLarge { least }) => Err(LeftOut::TooLarge(least)),
+            Ok(Rendered::Nothing(why)) => Err(LeftOut::Declined(Ok(why))),
+            Err(error) => Err(LeftOut::Declined(Err(error))),
+        }
+    }
+
+    #[inline(always)]
+    fn write_headers(&mut self, out: &mut Vec<u8>) {
+        self.renderer.envelope.headers(out, self.row);
+    }
+
+    fn key(&self) -> Vec<u8> {
+        self.renderer.envelope.key(self.row)
+    }
+
+    fn describe(&self) -> String {
+        describe(self.row)
+    }
+
+    fn mark_held(&mut self) {
+        self.renderer.has_held_row = true;
+    }
+}
+
+impl Columns for RowMessage<'_, '_, '_> {
+    #[inline]
+    fn text(&self, index: usize) -> Option<&[u8]> {
+        match self.row.column(index)? {
+            Column::Text(text) => Some(text),
+            Column::Null | Column::Unchanged | Column::Binary(_) => None,
+        }
+    }
+
+    /// Reads both in one pass over the row if both are text, which is the usual case.
+    #[inline(always)]
+    fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
+        if let ([Some(one), Some(other)], Some(new)) = (indexes, self.row.new) {
+            let texts = match one < other {
+                true => new.two_texts(one, other),
+                false => new.two_texts(other, one).map(|[first, last]| [last, first]),
+            };
+            if let Some([one, other]) = texts {
+                return [Some(one), Some(other)];
+            }
+        }
+        indexes.map(|index| index.and_then(|index| self.text(index)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Tables;
+    use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
+    use crate::pg_wire::pgoutput::{OldKind, TupleBuilder};
+
+    fn tuple(columns: &[Column<'_>]) -> TupleBuilder {
+        let mut tuple = TupleBuilder::new();
+        columns.iter().for_each(|column| tuple.column(*column).unwrap());
+        tuple
+    }
+
+    #[test]
+    fn two_columns_read_together_are_those_read_one_by_one() {
+        let mut relations = Relations::new(Tables::All, false);
+        let names = ["a", "b", "c", "d", "e"];
+        let drafts = names.iter().map(|name| ColumnDraft { name, type_oid: 25, key: false });
+        relations.define(7, "public", "t", b'f', drafts).unwrap();
+        let new = [
+            Column::Text(b"one"),
+            Column::Unchanged,
+            Column::Null,
+            Column::Binary(b"four"),
+            Column::Text(b"five"),
+        ];
+        let (new, old) = (tuple(&new), tuple(&[Column::Text(b"before"); 5]));
+        let form = crate::config::EnvelopePlan::Record;
+        let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
+        let mut renderer = Renderer::new(options);
+        let old = Some((OldKind::Full, old.tuple()));
+        for (new, old) in [(Some(new.tuple()), None), (Some(new.tuple()), old), (None, old)] {
+            let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };
+            let relation = relations.get(7).unwrap();
+            let row = Row { relation, op: Op::Update, new, old, tx, ordinal: 0 };
+            let row = RowMessage { row: &row, renderer: &mut renderer };
+            let indexes = || (0..7).map(Some).chain([None]);
+            for (one, other) in indexes().flat_map(|one| indexes().map(move |other| (one, other))) {
+                let alone = [one, other].map(|index| index.and_then(|index| row.text(index)));
+                assert_eq!(row.two_texts([one, other]), alone, "{one:?} {other:?}");
+            }
+        }
+    }
+}

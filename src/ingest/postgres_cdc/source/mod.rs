@@ -1,0 +1,551 @@
+//! [`PostgresCdc`], the [`Source`] for one logical replication slot.
+//!
+//! ```text
+//! Stopped ─▶ Dialling ─▶ SettingUp ─▶ Saving ─▶ Starting ─▶ Streaming ─▶ Draining
+//! ```
+//! This file follows the sessions from the connect to the open stream, which [`replication`] runs.
+//! Sealed batches outlive a lost session, and the next stream continues after them.
+
+pub(crate) mod benchmark;
+mod encoder;
+mod errors;
+mod progress;
+mod reader;
+mod replication;
+mod sessions;
+mod slot;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use self::encoder::RowEncoder;
+use self::errors::{StreamErrors, refused};
+use self::progress::Progress;
+use self::reader::{ReadError, Reader};
+use self::replication::Replication;
+use self::sessions::{Query, Sessions};
+use self::slot::Slot;
+use super::confirm::Confirm;
+use super::ids::RowIds;
+use super::setup::{Finding, Level, Missed, Session, Step, Watch, of_notice};
+use super::{Setup, SetupDone, StreamCounters};
+use crate::batch::FeedId;
+use crate::config::{CapturePlan, SourceMode};
+use crate::ingest::io::{Action, SourceCtx, SourceEvent};
+use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::ingest::source::{
+    BatchId, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop, Unsealed,
+};
+use crate::pg_wire::query::Rows;
+use crate::pg_wire::{Lsn, ServerError};
+use crate::sabotage::{self, Sabotage};
+use crate::statefile::routed::Checkpoint;
+use crate::statefile::{CaptureState, LsnGap};
+use crate::status::reason;
+use crate::time::Millis;
+
+/// The `kind` of this source.
+pub(crate) const KIND: &str = "postgres_cdc";
+
+type Outcome = Result<(), SourceError>;
+type Answer = Result<Vec<Rows>, ServerError>;
+
+/// The figures of a slot. Fields mean the same as in
+/// [`CaptureSnapshot`](crate::shard::snapshot::CaptureSnapshot).
+#[derive(Clone, Debug)]
+pub(crate) struct SlotStatus {
+    pub slot: Arc<str>,
+    pub database: Arc<str>,
+    pub position: u64,
+    pub position_rows: u64,
+    pub durable_position: u64,
+    pub received: u64,
+    pub confirmed: u64,
+    pub upstream_end: u64,
+    pub lag_bytes: u64,
+    pub oldest_pending: Option<u64>,
+    pub wal: Option<Watch>,
+    pub stream: StreamCounters,
+    pub without_payload: u64,
+    pub odd_values: u64,
+    pub gaps: Vec<LsnGap>,
+    /// Transactions delivered and gaps recorded since the first start.
+    pub transactions: u64,
+    pub gap_count: u64,
+}
+
+enum Phase {
+    Stopped,
+    Dialling,
+    SettingUp {
+        setup: Box<Setup>,
+        /// The acked position when set-up began.
+        from: Lsn,
+        /// When to call which method of `setup`, if no answer comes first.
+        timer: Option<(Millis, fn(&mut Setup) -> Step)>,
+    },
+    /// The result of set-up is saved before anything is read.
+    Saving,
+    /// START_REPLICATION is outstanding.
+    Starting,
+    Streaming,
+    /// Nothing is read, and status updates continue.
+    Draining,
+}
+
+/// Captures the changes of one database.
+pub(crate) struct PostgresCdc {
+    plan: Arc<CapturePlan>,
+    phase: Phase,
+    inner: Replication,
+    /// The result of the last set-up.
+    setup: Option<SetupDone>,
+    /// The findings of the last set-up, which a reconnect does not log again.
+    logged: Vec<Finding>,
+    /// The position at which the table names were last verified. Reading requires one.
+    names_checked_at: Option<Lsn>,
+}
+
+impl PostgresCdc {
+    /// `accept_gap`: continue after changes that the server no longer has, and record the gap.
+    pub fn new(
+        id: FeedId,
+        plan: Arc<CapturePlan>,
+        saved: Option<CaptureState>,
+        accept_gap: bool,
+    ) -> PostgresCdc {
+        let mut inner = Replication {
+            sessions: Sessions::new(id, plan.clone()),
+            slot: Slot::new(plan.clone(), saved, accept_gap),
+            progress: Progress::default(),
+            reader: Reader::new(&plan),
+            encoder: RowEncoder::new(&plan),
+            errors: StreamErrors::default(),
+            must_seal: false,
+        };
+        inner.progress.rewind(inner.slot.position());
+        let (setup, logged, names_checked_at) = Default::default();
+        PostgresCdc { plan, phase: Phase::Stopped, inner, setup, logged, names_checked_at }
+    }
+
+    fn is_streaming(&self) -> bool {
+        matches!(self.phase, Phase::Streaming)
+    }
+
+    /// Dials what is down, and begins set-up once both sessions are up.
+    fn dial(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
+        if !matches!(self.phase, Phase::Dialling) || !self.inner.sessions.dial(cx) {
+            return Ok(());
+        }
+        let mut options = self.inner.slot.setup_options();
+        options.binary = self.plan.binary && !self.inner.errors.needs_text;
+        let (setup, from) = (Box::new(Setup::new(options)), self.inner.slot.position().end_lsn);
+        self.phase = Phase::SettingUp { setup, from, timer: None };
+        cx.request(Action::Report(reason::SETTING_UP, String::new()));
+        self.set_up(cx, Setup::begin)
+    }
+
+    /// Gives set-up an input, and performs the step that it returns.
+    fn set_up(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        input: impl FnOnce(&mut Setup) -> Step,
+    ) -> Outcome {
+        let Phase::SettingUp { setup, from, timer } = &mut self.phase else { return Ok(()) };
+        *timer = None;
+        match input(setup) {
+            Step::Ask(query) => {
+                let session = match query.on {
+                    Session::Query => &mut self.inner.sessions.query,
+                    Session::Replication => &mut self.inner.sessions.replication,
+                };
+                session.query(cx, Query::Setup, query.sql);
+                *timer = query.within.map(|within| (cx.now.mono + within, Setup::overdue as _));
+            }
+            Step::Wait { after, why } => {
+                cx.request(Action::Report(reason::CAPTURE_WAITING, why));
+                *timer = Some((cx.now.mono + after, Setup::waited));
+            }
+            Step::Pending { why } => cx.request(Action::Report(reason::CAPTURE_WAITING, why)),
+            Step::Ready(done) => {
+                let from = *from;
+                return self.finish_setup(cx, *done, from);
+            }
+            Step::Refused(refusal) => return Err(refused(*refusal.0)),
+            // Only `tidegate check` ends this way.
+            Step::Checked(_) => {}
+        }
+        Ok(())
+    }
+
+    fn finish_setup(&mut self, cx: &mut SourceCtx<'_>, done: SetupDone, from: Lsn) -> Outcome {
+        let logged = std::mem::replace(&mut self.logged, done.notes.clone());
+        for note in done.notes.iter().filter(|note| !logged.contains(note)) {
+            let text = format!("{}: {note}", note.code);
+            cx.request(Action::Log { is_warning: note.level > Level::Info, text });
+        }
+        let Replication { slot, progress, encoder, .. } = &mut self.inner;
+        let had_new_tables = !encoder.new_tables.is_empty();
+        slot.add_tables(&mut encoder.new_tables);
+        let must_save = slot.reconcile(cx, progress, (&done, from))? || had_new_tables;
+        let mut system_id = done.system_id;
+        if sabotage::is(Sabotage::AckedResentAnew) && progress.pending() > 0 {
+            slot.discard(cx, progress);
+            system_id += 1;
+        }
+        encoder.set_ids(RowIds::new(system_id, done.timelines.clone()));
+        self.setup = Some(done);
+        self.phase = Phase::Saving;
+        match must_save {
+            true => cx.request(Action::SaveNow),
+            false => self.start_replication(cx),
+        }
+        Ok(())
+    }
+
+    fn start_replication(&mut self, cx: &mut SourceCtx<'_>) {
+        if let (Phase::Saving, Some(setup)) = (&self.phase, &self.setup) {
+            let sql = setup.start_sql.clone();
+            self.inner.sessions.replication.query(cx, Query::StartReplication, sql);
+            self.phase = Phase::Starting;
+        }
+    }
+
+    fn open_stream(&mut self, cx: &mut SourceCtx<'_>) {
+        let (Phase::Starting, Some(setup)) = (&self.phase, &self.setup) else { return };
+        let Replication { sessions, slot, progress, reader, .. } = &mut self.inner;
+        let position = progress.read_until();
+        reader.restart(cx, position, setup);
+        reader.stream.remember(&slot.entry.tables);
+        self.names_checked_at = Some(position.end_lsn);
+        // The lines of test_decoding would not reveal a rename that happened while nobody read.
+        if slot.reads_lines() && !slot.entry.tables.is_empty() {
+            self.names_checked_at = None;
+            sessions.monitor_now(cx.now.mono);
+        }
+        progress.open_stream(cx.now.mono, setup, slot.durable());
+        let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
+        sessions.replication.command(cx, PgCommand::Watch(silence));
+        self.phase = Phase::Streaming;
+        cx.request(Action::Report(reason::RUNNING, String::new()));
+        cx.info(format!("streaming from slot {:?} at {}", slot.entry.slot, position.end_lsn));
+    }
+
+    fn handle_pg(&mut self, cx: &mut SourceCtx<'_>, conn: PgConnId, event: PgEvent) -> Outcome {
+        let is_streaming = self.is_streaming();
+        let inner = &mut self.inner;
+        let (session, is_query) = inner.sessions.of(conn);
+        match event {
+            PgEvent::Down(cause) => {
+                session.handle_down();
+                return self.handle_down(cx, is_query, &cause);
+            }
+            _ if session.is_closed() => {}
+            PgEvent::Up(server) => {
+                session.handle_up(server);
+                if is_query {
+                    inner.progress.confirm.iter_mut().for_each(Confirm::server_runs);
+                    // Whatever ended the last session may also end an idle one.
+                    inner.sessions.monitor_now(cx.now.mono);
+                }
+                return self.dial(cx);
+            }
+            PgEvent::Answer(answer) => {
+                let Some(query) = session.answered() else { return Ok(()) };
+                let from = if is_query { Session::Query } else { Session::Replication };
+                return self.handle_answer(cx, query, from, answer);
+            }
+            PgEvent::CopyStarted => {
+                session.answered();
+                self.open_stream(cx);
+            }
+            PgEvent::Notice(notice) => {
+                cx.warn(format!("the server remarks: {notice}"));
+                return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
+            }
+            PgEvent::Chunk(chunk) => inner.reader.handle_chunk(chunk),
+            PgEvent::TooLarge { size } => inner.reader.handle_too_large(cx.now.mono, size),
+            PgEvent::Skipped { size, head } if is_streaming => {
+                let read =
+                    inner.reader.handle_skipped(&mut cx.batch, &mut inner.encoder, (&head, size));
+                let signal = read.map_err(|error| inner.fail(error))?;
+                return inner.handle_signal(cx, signal);
+            }
+            PgEvent::Skipped { .. } => {}
+            PgEvent::CopyEnded(Some(error)) => return Err(self.stream_error(&error)),
+            PgEvent::CopyEnded(None) => {
+                let detail = "the server ended the stream; it may be shutting down".to_owned();
+                return Err(SourceError::Retry(reason::UPSTREAM_ENDED_STREAM, detail));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_answer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: Query,
+        from: Session,
+        answer: Answer,
+    ) -> Outcome {
+        match query {
+            Query::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
+            Query::StartReplication => answer.map(drop).map_err(|error| self.stream_error(&error)),
+            Query::Slot => {
+                let slot = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
+                slot.iter().for_each(|slot| self.inner.progress.observe_wal_end(slot.wal_end));
+                self.inner.sessions.handle_slot(cx, slot);
+                Ok(())
+            }
+            _ if !self.is_streaming() => Ok(()),
+            Query::TableNames => self.check_names(cx, answer),
+            Query::CommitLog => {
+                let rows = answer.map_err(|error| {
+                    refused(Finding::of_error("asking what was rolled back", &error))
+                })?;
+                let result = self.inner.reader.handle_commit_log(&rows);
+                result.map_err(|error| self.inner.fail(ReadError::Stream(error)))
+            }
+        }
+    }
+
+    /// Stops the source if a captured table was renamed or has left the publication.
+    fn check_names(&mut self, cx: &mut SourceCtx<'_>, answer: Answer) -> Outcome {
+        // A table is locked by DDL, so the next query will do.
+        let is_locked = answer.as_ref().is_err_and(|error| error.code == "55P03");
+        if is_locked && self.names_checked_at.is_some() {
+            return Ok(());
+        }
+        let Replication { slot, progress, reader, encoder, .. } = &mut self.inner;
+        let mut read = |rows: Vec<Rows>| {
+            let mut holders = slot.new_holders(&rows, progress.wal_end())?;
+            if !holders.is_empty() {
+                encoder.new_tables.append(&mut holders);
+                slot.add_tables(&mut encoder.new_tables);
+                cx.request(Action::Save);
+                reader.stream.remember(&slot.entry.tables);
+            }
+            slot.names().missed(&rows)
+        };
+        let missed = answer.map_err(|error| error.to_string());
+        let missed = match missed.and_then(|rows| read(rows).map_err(|odd| odd.to_string())) {
+            Ok(missed) => missed,
+            Err(why) => {
+                let detail = format!("query_failed: asking what the tables are called: {why}");
+                if self.names_checked_at.is_none() {
+                    return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
+                }
+                cx.warn(detail);
+                return Ok(());
+            }
+        };
+        let position = slot.position().end_lsn;
+        let checked_at = self.names_checked_at.replace(position);
+        match missed {
+            Some(Missed::Unpublished(finding)) => Err(refused(finding)),
+            Some(Missed::Renamed { oid, was, now }) => {
+                let mut detail =
+                    format!("{was} was renamed to {now}, which `tables` does not name");
+                if let Some(first) = checked_at.filter(|first| *first < position) {
+                    detail += "; test_decoding does not tell that: copy by hand what was written \
+                               to it until now";
+                    slot.record_gap(cx, first, position, format!("rows of {now}, which was {was}"));
+                }
+                slot.dispute(oid);
+                Err(SourceError::Fatal(reason::TABLE_RENAMED, detail))
+            }
+            None => slot.check_dropped(),
+        }
+    }
+
+    fn handle_down(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        is_query: bool,
+        cause: &PgConnError,
+    ) -> Outcome {
+        let inner = &mut self.inner;
+        match (&self.phase, cause.server()) {
+            _ if *cause == PgConnError::Closed => return self.dial(cx),
+            // The stream continues without the query session.
+            (Phase::Streaming | Phase::Draining, error) if is_query => {
+                if inner.reader.awaits_commit_log() {
+                    cx.request(Action::CountError(cause.to_string()));
+                }
+                // A server that accepts the next session is not shutting down.
+                inner.sessions.monitor_soon(cx.now.mono);
+                if let (Some(confirm), Some(error)) = (&mut inner.progress.confirm, error)
+                    && matches!(error.code.as_str(), "57P01" | "57P02" | "57P03")
+                {
+                    confirm.server_stops(cx.now.mono);
+                }
+            }
+            (Phase::Stopped, _) if cx.is_idle => inner.sessions.handle_monitor_error(cx, cause),
+            (Phase::Stopped | Phase::Draining, _) => {}
+            (Phase::Streaming, Some(error)) => return Err(self.stream_error(error)),
+            _ => return Err(errors::disconnected(cause)),
+        }
+        Ok(())
+    }
+
+    fn stream_error(&mut self, error: &ServerError) -> SourceError {
+        self.inner.errors.of_server(&self.plan.slot, error, self.inner.progress.received())
+    }
+}
+
+impl Source for PostgresCdc {
+    fn mode(&self) -> SourceMode {
+        self.plan.mode()
+    }
+
+    fn start(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
+        self.inner.slot.load_routes(cx.batch.producer());
+        self.phase = Phase::Dialling;
+        self.dial(cx)
+    }
+
+    fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        if self.is_streaming() { self.inner.poll(cx) } else { Ok(Polled::Idle) }
+    }
+
+    fn handle_event(&mut self, cx: &mut SourceCtx<'_>, event: SourceEvent) -> Outcome {
+        match event {
+            SourceEvent::Pg(conn, event) => return self.handle_pg(cx, conn, event),
+            SourceEvent::Saved => self.start_replication(cx),
+            SourceEvent::Credit { linger } => {
+                let read = self.inner.reader.handle_credit(linger);
+                self.inner.sessions.replication.command(cx, read);
+            }
+            SourceEvent::Spilled(result) => {
+                // The stream that requested the operation may have ended since.
+                let result = if self.is_streaming() { result } else { Ok(Vec::new()) };
+                let replayed = self.inner.reader.handle_spilled(result.as_deref().unwrap_or(&[]));
+                result.map_err(|why| SourceError::Retry(reason::SPILL_FAILED, why))?;
+                replayed.map_err(|error| self.inner.fail(ReadError::Stream(error)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
+        // A save follows a turn, so it has the routing columns of every row that it covers.
+        if std::mem::take(&mut self.inner.encoder.has_new_routes) {
+            self.inner.slot.store_routes(cx.batch.producer());
+        }
+        match self.phase {
+            Phase::SettingUp { timer: Some((at, due)), .. } if at <= cx.now.mono => {
+                self.set_up(cx, due)?;
+            }
+            Phase::Streaming | Phase::Draining => self.inner.handle_timeout(cx)?,
+            _ => {}
+        }
+        if let Phase::SettingUp { timer: Some((at, _)), .. } = self.phase {
+            cx.request(Action::Wake(at));
+        }
+        if self.is_streaming() || cx.is_idle {
+            let slot = &self.inner.slot;
+            self.inner.sessions.monitor(cx, || slot.names().sql(&slot.entry.tables));
+        }
+        Ok(())
+    }
+
+    fn unsealed(&self) -> Unsealed {
+        let Replication { progress, reader, encoder, .. } = &self.inner;
+        let has_moved = encoder.last.is_some() || progress.has_unsealed();
+        Unsealed {
+            moves_position: has_moved && encoder.skipped.is_none(),
+            event_time: reader.stream.commit_time_us().map(|time| time.try_into().unwrap_or(0)),
+            linger: reader.linger(),
+        }
+    }
+
+    fn input(&self) -> Input {
+        self.inner.reader.input(self.is_streaming() && self.names_checked_at.is_some())
+    }
+
+    fn sealed(&mut self, id: BatchId, messages: u64) {
+        self.inner.progress.seal(id, self.inner.encoder.last.take(), messages);
+    }
+
+    fn acked(&mut self, below: BatchId) {
+        while let Some((end, transactions)) = self.inner.progress.pop_acked(below) {
+            self.inner.slot.entry.counters.transactions += transactions;
+            self.inner.slot.set_position(end);
+        }
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        self.inner.slot.add_tables(&mut self.inner.encoder.new_tables);
+        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()))
+    }
+
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) -> Result<(), String> {
+        self.inner.commit(cx);
+        Ok(())
+    }
+
+    fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
+        let inner = &mut self.inner;
+        inner.cancel_skipping(cx, "the source begins again from its saved position");
+        inner.encoder.last = None;
+        inner.progress.rewind(inner.slot.position());
+        if let Some(setup) = &self.setup {
+            inner.reader.restart(cx, inner.slot.position(), setup);
+        }
+    }
+
+    fn stop(&mut self, cx: &mut SourceCtx<'_>, why: Stop) {
+        let cause = match why {
+            Stop::Drain | Stop::Close => "the daemon is stopping",
+            Stop::Fail => "the source stopped",
+            Stop::Suspend => "the session with the database ended before the transaction's end",
+        };
+        self.inner.cancel_skipping(cx, cause);
+        match why {
+            Stop::Drain => return self.phase = Phase::Draining,
+            Stop::Close => self.inner.close(cx),
+            Stop::Suspend | Stop::Fail => {}
+        }
+        self.phase = Phase::Stopped;
+        self.inner.sessions.close(cx);
+        self.inner.reader.reset();
+        self.inner.progress.close_stream();
+    }
+
+    fn abandon(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        oldest: u64,
+        through: Option<u64>,
+    ) -> Result<(), String> {
+        self.inner.abandon(cx, Lsn(oldest), through.map(Lsn))
+    }
+
+    fn status(&self, now: Millis) -> SourceStatus {
+        let Replication { sessions, slot, progress, reader, encoder, .. } = &self.inner;
+        let entry = &slot.entry;
+        let figures = SlotStatus {
+            slot: entry.slot.as_str().into(),
+            database: entry.database.as_str().into(),
+            position: entry.end_lsn,
+            position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
+            durable_position: slot.durable().0,
+            received: progress.received().0,
+            confirmed: progress.confirmed().0,
+            upstream_end: progress.wal_end().0,
+            lag_bytes: progress.wal_end().0.saturating_sub(entry.end_lsn),
+            oldest_pending: progress.oldest_pending().map(|lsn| lsn.0),
+            wal: sessions.slot(now),
+            stream: reader.stream.counters(),
+            without_payload: encoder.without_payload,
+            odd_values: encoder.odd_values(),
+            gaps: entry.gaps.clone(),
+            transactions: entry.counters.transactions,
+            gap_count: entry.counters.gaps,
+        };
+        let (position, durable_position) =
+            (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
+        SourceStatus { kind: KIND, position, durable_position, slot: Some(figures) }
+    }
+}

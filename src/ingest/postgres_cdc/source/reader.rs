@@ -1,0 +1,314 @@
+//! Reads the replication stream: one read at a time, and the next only when the last is appended.
+//!
+//! A streamed transaction that waited in a spill file is read back piece by piece in the same way.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::encoder::RowEncoder;
+use crate::config::CapturePlan;
+use crate::fanout::writer::BatchWriter;
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::pg_io::PgCommand;
+use crate::ingest::postgres_cdc::backlog::Backlog;
+use crate::ingest::postgres_cdc::{
+    Item, Position, SetupDone, Spill, Stream, StreamError, StreamOptions,
+};
+use crate::ingest::source::{Input, MAX_INPUT, Oversized, Polled, SourceError};
+use crate::pg_wire::frame::Messages;
+use crate::pg_wire::query::Rows;
+use crate::pg_wire::{Lsn, replication};
+use crate::time::Millis;
+
+/// Bytes of an ordinary read. A larger message is announced first.
+const READ_BYTES: u32 = 256 * 1024;
+/// Bytes of uncommitted transactions that stay in memory before they are spilled.
+const SPOOL_MEMORY: usize = 1 << 20;
+/// The tag of CopyData.
+const COPY_DATA: u8 = b'd';
+/// The status detail while the commit log query is unanswered.
+const AWAITS_COMMIT_LOG: &str = "the database does not say which parts of a transaction were \
+                                 rolled back: see whether it takes and answers an ordinary session";
+
+/// An item of the stream that the source has to act on.
+pub(super) enum Signal {
+    /// `has_rows`: rows of the transaction are in the batch under construction.
+    Commit {
+        final_lsn: Lsn,
+        end_lsn: Lsn,
+        has_rows: bool,
+    },
+    Keepalive {
+        wal_end: Lsn,
+        reply_requested: bool,
+    },
+    Spill(Spill),
+    /// A row was too large to read.
+    Oversized,
+}
+
+/// Why reading cannot continue.
+pub(super) enum ReadError {
+    Stream(StreamError),
+    Row(SourceError),
+}
+
+/// What the reader has to do next.
+pub(super) enum Next {
+    /// Return this from `poll`.
+    Yield(Polled),
+    /// Run this commit log query on the query session, then call [`Reader::handle_commit_log`].
+    Query(String),
+    /// One item of a replayed transaction was handled.
+    Replayed(Option<Signal>),
+    /// Work through this chunk with [`Reader::read`], then return the rest by [`Reader::put_back`].
+    Chunk(Bytes),
+}
+
+/// The stream with its buffered input.
+pub(super) struct Reader {
+    pub stream: Stream,
+    backlog: Backlog,
+    /// Bytes that the read in progress may bring.
+    reading: Option<u64>,
+    chunk: Option<Bytes>,
+    oversized: Oversized,
+    /// Unfinished operations on spill files, and the bytes that they write.
+    spilling: (u32, u64),
+    /// A read of a spill file that waits for memory.
+    deferred: Option<Spill>,
+    /// Since when a transaction waits to learn which sub-transactions were rolled back.
+    commit_log_since: Option<Millis>,
+}
+
+impl Reader {
+    /// A reader that expects text values, until [`Reader::restart`] says otherwise.
+    pub fn new(plan: &CapturePlan) -> Reader {
+        let options = StreamOptions {
+            decoder: plan.decoder,
+            tables: plan.tables.clone(),
+            operations: plan.operations,
+            snake_case_columns: plan.snake_case_columns,
+            config_hash: 0,
+            binary: false,
+            facts: Vec::new(),
+            spool_memory: SPOOL_MEMORY,
+        };
+        Reader {
+            stream: Stream::new(options, Position::default()),
+            backlog: Backlog::default(),
+            reading: None,
+            chunk: None,
+            oversized: Oversized::None,
+            spilling: (0, 0),
+            deferred: None,
+            commit_log_since: None,
+        }
+    }
+
+    /// The session has ended, so nothing that was requested from it arrives.
+    pub fn reset(&mut self) {
+        (self.reading, self.chunk, self.deferred) = (None, None, None);
+        (self.oversized, self.commit_log_since) = (Oversized::None, None);
+    }
+
+    /// Continues at `position`, and drops the transactions that wait for their commit.
+    pub fn restart(&mut self, cx: &mut SourceCtx<'_>, position: Position, setup: &SetupDone) {
+        self.reset();
+        let facts = setup.facts.clone();
+        for xid in self.stream.restart(position, setup.config_hash, setup.binary, facts) {
+            self.spill(cx, Spill::Drop { xid });
+        }
+    }
+
+    pub fn input(&self, may_read: bool) -> Input {
+        let buffered = self.stream.spooled().0 + self.stream.returning().0;
+        let is_busy = self.reading.is_some() || self.chunk.is_some() || self.is_replay_waiting();
+        Input {
+            held: (self.chunk.as_ref().map_or(0, Bytes::len) + buffered) as u64 + self.spilling.1,
+            wanted: (may_read && !is_busy && !self.stream.has_more()).then(|| self.next_read()),
+            reading: self.reading,
+            oversized: self.oversized,
+            is_spilling: self.spilling.0 > 0,
+            blocked: self.commit_log_since.map(|since| (since, AWAITS_COMMIT_LOG)),
+        }
+    }
+
+    /// Extra linger while the rows are old anyway.
+    pub fn linger(&self) -> Duration {
+        self.stream.commit_time_us().map_or(Duration::ZERO, |time| self.backlog.patience(time))
+    }
+
+    /// Starts the read whose bytes the feed has reserved.
+    pub fn handle_credit(&mut self, patience: Duration) -> PgCommand {
+        self.reading = Some(self.next_read());
+        match u32::try_from(self.next_read()) {
+            Ok(0) | Err(_) => PgCommand::Skip,
+            Ok(largest) => PgCommand::Read { most: READ_BYTES, largest, patience },
+        }
+    }
+
+    /// Bytes of the next read; 0 if the next message fits no Iggy frame and is skipped.
+    fn next_read(&self) -> u64 {
+        match self.oversized {
+            Oversized::Announced { size, .. } if u64::from(size) > MAX_INPUT => 0,
+            Oversized::Announced { size, .. } => size.max(READ_BYTES).into(),
+            _ => READ_BYTES.into(),
+        }
+    }
+
+    pub fn handle_chunk(&mut self, chunk: Bytes) {
+        if self.oversized != Oversized::None {
+            self.oversized = Oversized::Received(chunk.len() as u64);
+        }
+        (self.reading, self.chunk) = (None, Some(chunk));
+    }
+
+    pub fn handle_too_large(&mut self, now: Millis, size: u32) {
+        (self.reading, self.oversized) = (None, Oversized::Announced { size, since: now });
+    }
+
+    /// Refuses a row of which only the `head` was read.
+    pub fn handle_skipped(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        encoder: &mut RowEncoder,
+        (head, size): (&[u8], u32),
+    ) -> Result<Option<Signal>, ReadError> {
+        (self.reading, self.oversized) = (None, Oversized::None);
+        encode(batch, encoder, self.stream.skipped(head, size).map_err(ReadError::Stream)?)
+    }
+
+    pub fn spill(&mut self, cx: &mut SourceCtx<'_>, op: Spill) {
+        self.spilling.0 += 1;
+        if let Spill::Append { bytes, .. } = &op {
+            self.spilling.1 += bytes.len() as u64;
+        }
+        cx.request(Action::Spill(op));
+    }
+
+    /// An operation on a spill file has ended, and has read `bytes` for the current stream.
+    pub fn handle_spilled(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
+        self.spilling = match self.spilling {
+            (0 | 1, _) => (0, 0),
+            (count, written) => (count - 1, written),
+        };
+        if bytes.is_empty() || !self.stream.has_more() {
+            Ok(())
+        } else {
+            self.stream.spilled(bytes)
+        }
+    }
+
+    pub fn awaits_commit_log(&self) -> bool {
+        self.commit_log_since.is_some()
+    }
+
+    pub fn handle_commit_log(&mut self, rows: &[Rows]) -> Result<(), StreamError> {
+        self.commit_log_since = None;
+        self.stream.answer(rows)
+    }
+
+    /// Continues a replay, which comes before the rest of the chunk, or else returns the chunk.
+    pub fn next(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        encoder: &mut RowEncoder,
+    ) -> Result<Next, ReadError> {
+        if self.deferred.is_some() {
+            // A message that is half replayed continues, because nothing else frees its memory.
+            let is_half_read = self.stream.returning().1 >= READ_BYTES as usize / 2;
+            let is_full = cx.batch.is_blocked() || cx.batch.producer().is_window_full();
+            if let Some(op) = self.deferred.take_if(|_| is_half_read || !is_full) {
+                self.spill(cx, op);
+            }
+        }
+        if !self.stream.has_more() {
+            let chunk = self.chunk.take_if(|_| !cx.batch.is_blocked());
+            if chunk.is_some() {
+                self.oversized = Oversized::None;
+            }
+            return Ok(chunk.map_or(Next::Yield(Polled::Idle), Next::Chunk));
+        }
+        if self.is_replay_waiting() {
+            return Ok(Next::Yield(Polled::Idle));
+        }
+        if let Some(sql) = self.stream.question() {
+            self.commit_log_since.get_or_insert(cx.now.mono);
+            return Ok(Next::Query(sql));
+        }
+        let Some(item) = self.stream.more().map_err(ReadError::Stream)? else {
+            let polled = if self.stream.has_more() { Polled::Idle } else { Polled::More };
+            return Ok(Next::Yield(polled));
+        };
+        Ok(Next::Replayed(match encode(&mut cx.batch, encoder, item)? {
+            Some(Signal::Spill(op @ Spill::Read { .. })) => {
+                self.deferred = Some(op);
+                None
+            }
+            signal => signal,
+        }))
+    }
+
+    /// Appends inserted rows until the batch says to yield, or handles one other message.
+    pub fn read(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        encoder: &mut RowEncoder,
+        messages: &mut Messages<'_>,
+    ) -> Result<Option<Signal>, ReadError> {
+        for (_, body) in messages.by_ref().filter(|(tag, _)| *tag == COPY_DATA) {
+            if let Some(at) = replication::sent_at(body) {
+                self.backlog.sent(at);
+            }
+            let Some(row) = self.stream.inserted(body) else {
+                return encode(
+                    batch,
+                    encoder,
+                    self.stream.message(body).map_err(ReadError::Stream)?,
+                );
+            };
+            encoder.append(batch, &row, None).map_err(ReadError::Row)?;
+            if batch.should_yield() {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Keeps the unread `rest` of a chunk.
+    pub fn put_back(&mut self, rest: Bytes) {
+        self.chunk = Some(rest).filter(|rest| !rest.is_empty());
+    }
+
+    fn is_replay_waiting(&self) -> bool {
+        self.spilling.0 > 0 || self.deferred.is_some()
+    }
+}
+
+/// Appends the item if it is a row, and returns it otherwise.
+#[inline(never)]
+fn encode(
+    batch: &mut BatchWriter<'_>,
+    encoder: &mut RowEncoder,
+    item: Item<'_, '_>,
+) -> Result<Option<Signal>, ReadError> {
+    Ok(match item {
+        Item::Row(row) => {
+            encoder.append(batch, &row, None).map(|()| None).map_err(ReadError::Row)?
+        }
+        Item::TooLarge { row, size } => {
+            encoder.append(batch, &row, Some(size)).map_err(ReadError::Row)?;
+            Some(Signal::Oversized)
+        }
+        Item::TransactionEnd { end_lsn, final_lsn, .. } => {
+            Some(Signal::Commit { final_lsn, end_lsn, has_rows: encoder.last.take().is_some() })
+        }
+        Item::Keepalive { wal_end, reply_requested } => {
+            Some(Signal::Keepalive { wal_end, reply_requested })
+        }
+        Item::Spill(op) => Some(Signal::Spill(op)),
+        Item::Nothing => None,
+    })
+}

@@ -1,0 +1,252 @@
+//! The open replication stream: appends its rows, follows its transactions, and sends the status
+//! updates that let the server release WAL.
+//!
+//! An abandon command never ends inside a transaction. If the end is not read yet, the remaining
+//! rows are skipped; the position stays until then, and a crash forgets the command.
+
+use bytes::Bytes;
+
+use super::encoder::RowEncoder;
+use super::errors::StreamErrors;
+use super::progress::{Abandonable, Progress};
+use super::reader::{Next, ReadError, Reader, Signal};
+use super::sessions::{Query, Sessions};
+use super::slot::Slot;
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::pg_io::PgCommand;
+use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
+use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
+use crate::ingest::postgres_cdc::{Position, StreamError};
+use crate::ingest::source::{Polled, SourceError};
+use crate::pg_wire::Lsn;
+use crate::pg_wire::frame::Messages;
+use crate::pg_wire::replication::{copy_done, status_update};
+use crate::sabotage::{self, Sabotage};
+use crate::status::reason;
+
+/// With this many batches pending, a transaction with a held row no longer gets its own batch.
+const MAX_SEPARATE_BATCHES: usize = 1024;
+
+/// The parts of the source that streaming works with.
+pub(super) struct Replication {
+    pub sessions: Sessions,
+    pub slot: Slot,
+    pub progress: Progress,
+    pub reader: Reader,
+    pub encoder: RowEncoder,
+    pub errors: StreamErrors,
+    /// The batch must end at the next opportunity.
+    pub must_seal: bool,
+}
+
+impl Replication {
+    /// Appends rows until the batch must be sealed or the input is used up.
+    pub fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        loop {
+            if std::mem::take(&mut self.must_seal) {
+                return Ok(Polled::Seal);
+            }
+            if cx.batch.should_yield() {
+                return Ok(Polled::More);
+            }
+            match self.reader.next(cx, &mut self.encoder).map_err(|error| self.fail(error))? {
+                Next::Yield(polled) => return Ok(polled),
+                Next::Query(sql) => {
+                    // A query session that is down is dialled again by the slot monitor.
+                    self.sessions.query.query_once(cx, Query::CommitLog, sql);
+                    return Ok(Polled::Idle);
+                }
+                Next::Replayed(signal) => self.handle_signal(cx, signal)?,
+                Next::Chunk(chunk) => self.read_chunk(cx, &chunk)?,
+            }
+        }
+    }
+
+    fn read_chunk(&mut self, cx: &mut SourceCtx<'_>, chunk: &Bytes) -> Result<(), SourceError> {
+        let mut messages = Messages::new(chunk);
+        while messages.has_next() {
+            match self.reader.read(&mut cx.batch, &mut self.encoder, &mut messages) {
+                Ok(None) => {}
+                Ok(signal) => self.handle_signal(cx, signal)?,
+                Err(error) => return Err(self.fail(error)),
+            }
+            if self.must_seal || cx.batch.should_yield() || self.reader.stream.has_more() {
+                self.reader.put_back(chunk.slice_ref(messages.rest()));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn handle_signal(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        signal: Option<Signal>,
+    ) -> Result<(), SourceError> {
+        match signal {
+            Some(Signal::Commit { final_lsn, end_lsn, has_rows }) => {
+                let spans = self.progress.handle_commit(end_lsn, has_rows);
+                if self.encoder.skipped.take_if(|skipped| final_lsn >= *skipped).is_some() {
+                    self.finish_skipping(cx, end_lsn);
+                }
+                // A transaction that spans batches or has a held row ends its batch, so that an
+                // operator can abandon it without the transactions after it.
+                let is_held = self.encoder.take_held();
+                self.must_seal = spans || is_held && self.progress.pending() < MAX_SEPARATE_BATCHES;
+            }
+            Some(Signal::Keepalive { wal_end, reply_requested }) => {
+                self.progress.observe_wal_end(wal_end);
+                let (now, is_between) = (cx.now.mono, self.is_between_transactions());
+                if let Some(confirm) = &mut self.progress.confirm {
+                    let verdict = confirm.keepalive(now, wal_end, reply_requested, is_between);
+                    self.apply(cx, verdict)?;
+                }
+            }
+            Some(Signal::Spill(op)) => self.reader.spill(cx, op),
+            // The transaction then spans batches, and so ends one too.
+            Some(Signal::Oversized) => self.must_seal = true,
+            None => {}
+        }
+        Ok(())
+    }
+
+    #[cold]
+    pub fn fail(&mut self, error: ReadError) -> SourceError {
+        match error {
+            ReadError::Row(error) => error,
+            ReadError::Stream(error) => {
+                if let StreamError::Renamed { oid, .. } = error {
+                    self.slot.add_tables(&mut self.encoder.new_tables);
+                    self.slot.dispute(oid);
+                }
+                self.errors.of_message(&error, self.progress.received())
+            }
+        }
+    }
+
+    /// Sends the status update that is due.
+    pub fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        let Some(verdict) = self.confirm().map(|confirm| confirm.tick(cx.now.mono)) else {
+            return Ok(());
+        };
+        self.apply(cx, verdict)?;
+        cx.actions.extend(self.confirm().map(|confirm| Action::Wake(confirm.wake_at())));
+        Ok(())
+    }
+
+    /// Lets the server release WAL up to the durable position.
+    pub fn commit(&mut self, cx: &mut SourceCtx<'_>) {
+        self.slot.mark_durable();
+        let durable = self.slot.durable();
+        match self.confirm().map(|confirm| confirm.durable(cx.now.mono, durable)) {
+            // The timeout at the end of this turn reaches the same verdict and closes the session.
+            None | Some(Verdict::CloseForShutdown { .. }) => {}
+            Some(verdict) => drop(self.apply(cx, verdict)),
+        }
+    }
+
+    /// Sends the final status update and ends the stream.
+    pub fn close(&mut self, cx: &mut SourceCtx<'_>) {
+        if self.progress.confirm.is_some() {
+            let flushed = self.slot.durable();
+            self.send_status(
+                cx,
+                Status { written: self.progress.received().max(flushed), flushed },
+            );
+            self.sessions.replication.command(cx, PgCommand::Write(copy_done().to_vec()));
+        }
+    }
+
+    /// Gives up batches up to the end of a transaction, and records them as a gap.
+    pub fn abandon(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        oldest: Lsn,
+        through: Option<Lsn>,
+    ) -> Result<(), String> {
+        match self.progress.abandonable(oldest, through)? {
+            Abandonable::Through(batch, end) => {
+                if sabotage::is(Sabotage::StaleWatermarkAfterAbandon) {
+                    while self.progress.pop_acked(batch + 1).is_some() {}
+                }
+                cx.request(Action::Abandon(batch));
+                self.record_abandoned(cx, end);
+            }
+            Abandonable::Unfinished(final_lsn) => {
+                self.progress.discard(self.slot.position());
+                self.encoder.skipped = Some(final_lsn);
+                cx.request(Action::Discard);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails the abandon command that waits for the end of its transaction, which is read again.
+    pub fn cancel_skipping(&mut self, cx: &mut SourceCtx<'_>, why: &str) {
+        if self.encoder.skipped.take().is_some() {
+            self.progress.rewind(self.slot.position());
+            cx.request(Action::Abandoned(Err(why.into())));
+        }
+    }
+
+    #[cold]
+    fn finish_skipping(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
+        self.progress.discard(Position::at(end));
+        self.record_abandoned(cx, end);
+        self.slot.set_position(Position::at(end));
+        cx.request(Action::Moved);
+    }
+
+    fn record_abandoned(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
+        let first = self.slot.position().end_lsn;
+        self.slot.record_gap(cx, first, end, "given up by the operator".into());
+        cx.request(Action::Abandoned(Ok(format!(
+            "gave up what was not acked of {first} to {end}"
+        ))));
+    }
+
+    fn is_between_transactions(&self) -> bool {
+        self.reader.stream.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
+    }
+
+    /// The status update machine of an open stream, told whether a transaction is half received.
+    fn confirm(&mut self) -> Option<&mut Confirm> {
+        let is_inside = !self.is_between_transactions();
+        let confirm = self.progress.confirm.as_mut()?;
+        confirm.set_inside(is_inside);
+        Some(confirm)
+    }
+
+    fn apply(&mut self, cx: &mut SourceCtx<'_>, verdict: Verdict) -> Result<(), SourceError> {
+        match verdict {
+            Verdict::Nothing => {}
+            Verdict::Send(status) => self.send_status(cx, status),
+            Verdict::Advance { to, status } => {
+                self.progress.skip_to(to);
+                let mut position = self.slot.position();
+                position.skip_to(to);
+                self.slot.set_position(position);
+                cx.actions.extend([Action::Save, Action::Moved]);
+                status.into_iter().for_each(|status| self.send_status(cx, status));
+            }
+            Verdict::CloseForShutdown { unconfirmed } => {
+                let detail = format!(
+                    "the server waits until changes behind {} are delivered ({unconfirmed} bytes \
+                     of log are read so far), which cannot be done now; the connection was closed \
+                     so that it can stop",
+                    self.slot.durable()
+                );
+                cx.warn(detail.clone());
+                return Err(SourceError::Retry(reason::UPSTREAM_STOPPING, detail));
+            }
+        }
+        Ok(())
+    }
+
+    fn send_status(&mut self, cx: &mut SourceCtx<'_>, Status { written, flushed }: Status) {
+        let now = i64::try_from(cx.now.wall.0).unwrap_or(i64::MAX) - POSTGRES_EPOCH_US;
+        let asks = self.progress.confirm.as_mut().is_some_and(|confirm| confirm.asks(cx.now.mono));
+        let frame = status_update(written, flushed, flushed, now, asks);
+        self.sessions.replication.command(cx, PgCommand::Write(frame));
+    }
+}

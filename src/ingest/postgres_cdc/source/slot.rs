@@ -1,0 +1,331 @@
+//! The saved state of the replication slot: its acked position, its WAL history and its tables.
+//!
+//! Set-up reconciles this state with the server after every connect. Tables that are renamed or
+//! leave the publication follow the rules of [`lineage`].
+
+use std::sync::Arc;
+
+use hashbrown::HashSet;
+
+use super::progress::Progress;
+use crate::batch::{Custody, KnownTable};
+use crate::config::{CapturePlan, Decoder};
+use crate::fanout::producer::Producer;
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::postgres_cdc::setup::{Finding, Names, Saved};
+use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
+use crate::ingest::source::SourceError;
+use crate::pg_wire::Lsn;
+use crate::pg_wire::query::Rows;
+use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
+use crate::status::reason;
+
+/// The source's checkpoint, as it is kept up to date.
+pub(super) struct Slot {
+    plan: Arc<CapturePlan>,
+    pub entry: CaptureState,
+    /// The entry has a position: it was saved before, or set-up has found the start.
+    has_position: bool,
+    /// The operator accepts missing changes, at the first set-up only.
+    accept_gap: bool,
+    /// The end LSN in the latest checkpoint, and in the one on disk.
+    saving: Lsn,
+    durable: Lsn,
+}
+
+impl Slot {
+    pub fn new(plan: Arc<CapturePlan>, saved: Option<CaptureState>, accept_gap: bool) -> Slot {
+        let has_position = saved.is_some();
+        let entry = saved.unwrap_or_else(|| CaptureState {
+            slot: plan.slot.clone(),
+            database: plan.postgres.database.clone(),
+            decoder: plan.decoder.as_str().to_owned(),
+            publication: plan.publication.clone(),
+            ..CaptureState::default()
+        });
+        let durable = Lsn(entry.end_lsn);
+        Slot { plan, entry, has_position, accept_gap, saving: durable, durable }
+    }
+
+    /// The acked position.
+    pub fn position(&self) -> Position {
+        let unfinished = self.entry.unfinished.map(|saved| {
+            let UnfinishedState { final_lsn, xid, ordinal, config_hash } = saved;
+            Unfinished { final_lsn: Lsn(final_lsn), xid, ordinal, config_hash }
+        });
+        Position { end_lsn: Lsn(self.entry.end_lsn), unfinished }
+    }
+
+    pub fn set_position(&mut self, position: Position) {
+        self.entry.end_lsn = position.end_lsn.0;
+        self.entry.unfinished = position.unfinished.map(|open| {
+            let Unfinished { final_lsn, xid, ordinal, config_hash } = open;
+            UnfinishedState { final_lsn: final_lsn.0, xid, ordinal, config_hash }
+        });
+    }
+
+    pub fn checkpoint(&mut self) -> CaptureState {
+        self.saving = Lsn(self.entry.end_lsn);
+        self.entry.clone().consistent()
+    }
+
+    /// The latest checkpoint is on disk.
+    pub fn mark_durable(&mut self) {
+        self.durable = self.saving;
+    }
+
+    pub fn durable(&self) -> Lsn {
+        self.durable
+    }
+
+    pub fn record_gap(&mut self, cx: &SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
+        self.entry.record_gap(LsnGap {
+            first: first.0,
+            last: last.0,
+            found_at: cx.now.wall.0,
+            why,
+        });
+    }
+
+    /// `test_decoding` names tables and does not report their OIDs.
+    pub fn reads_lines(&self) -> bool {
+        self.plan.decoder == Decoder::TestDecoding
+    }
+
+    pub fn setup_options(&self) -> SetupOptions {
+        let CaptureState { system_id, timeline, end_lsn, .. } = self.entry;
+        SetupOptions {
+            database: self.has_position.then(|| self.entry.database.clone()),
+            saved: self.has_position.then_some(Saved {
+                system_id,
+                timeline,
+                end_lsn: Lsn(end_lsn),
+            }),
+            accept_gap: self.accept_gap,
+            known: self.entry.tables.clone(),
+            known_by: Some(self.entry.publication.clone()),
+            ..SetupOptions::of(&self.plan)
+        }
+    }
+
+    /// Adopts the result of a set-up that began with the position `from`; acks may have moved it
+    /// since. Returns whether the entry must be saved before anything is read.
+    pub fn reconcile(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        progress: &mut Progress,
+        (done, from): (&SetupDone, Lsn),
+    ) -> Result<bool, SourceError> {
+        let is_new_epoch = self.has_position
+            && (self.entry.system_id != done.system_id
+                || done.start_at != from
+                || done.gap.is_some());
+        let is_reset = is_new_epoch || !self.has_position;
+        if !is_reset {
+            self.follow_timeline(cx, progress, done)?;
+        }
+        if let Some(gap) = &done.gap {
+            self.record_gap(cx, gap.first, gap.last, gap.why.clone());
+        }
+        let has_other_tables = self.review_tables(cx, done);
+        if is_new_epoch {
+            cx.request(Action::NewEpoch);
+        }
+        if is_reset {
+            self.set_position(Position::at(done.start_at));
+            self.discard(cx, progress);
+        }
+        self.warn_of_renumbering(cx);
+        let (entry, decoder) = (&mut self.entry, self.plan.decoder.as_str());
+        // A row count that another configuration made is not valid for this one.
+        entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);
+        let has_changed = is_reset
+            || has_other_tables
+            || entry.timeline != done.timeline
+            || entry.clean_stop
+            || entry.publication != self.plan.publication
+            || entry.decoder != decoder;
+        (entry.system_id, entry.timeline, entry.clean_stop) =
+            (done.system_id, done.timeline, false);
+        (entry.publication, entry.decoder) = (self.plan.publication.clone(), decoder.to_owned());
+        (self.has_position, self.accept_gap) = (true, false);
+        Ok(has_changed)
+    }
+
+    /// Drops the batches that are not acked, so that they are read again.
+    pub fn discard(&self, cx: &mut SourceCtx<'_>, progress: &mut Progress) {
+        progress.rewind(self.position());
+        cx.request(Action::Discard);
+    }
+
+    /// Discards what was read beyond the history that a promoted or restored server shares with
+    /// the previous one. Set-up judges only the saved position, not the batches in flight.
+    fn follow_timeline(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        progress: &mut Progress,
+        done: &SetupDone,
+    ) -> Result<(), SourceError> {
+        let (timeline, position) = (self.entry.timeline, self.position());
+        let end = done.timelines.end_of(timeline).unwrap_or(Lsn::INVALID).min(done.wal_end);
+        if position.end_lsn > end {
+            let detail = format!(
+                "the server's log has timeline {timeline} up to {end}, and acks moved the position \
+                 to {} while that was looked at; it is looked at again",
+                position.end_lsn
+            );
+            return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
+        }
+        // test_decoding identifies a commit by its end, which may be the end of the log.
+        let reach = Lsn(end.0.saturating_add(u64::from(self.reads_lines())));
+        if !position.lies_before(reach) {
+            self.entry.unfinished = None;
+        }
+        let read = progress.read_until();
+        if !read.lies_before(reach) {
+            let text = format!(
+                "timeline_left: timeline {timeline} was read up to {}, and the server now is on \
+                 timeline {} with the past of it up to {end}; what lies behind is read anew, and \
+                 up to {} messages were sent of transactions that are in no log any more",
+                read.end_lsn,
+                done.timeline,
+                progress.messages_beyond(end)
+            );
+            self.discard(cx, progress);
+            cx.request(Action::CountError(text.clone()));
+            cx.warn(text);
+        }
+        Ok(())
+    }
+
+    /// A message id contains the row's number within its transaction, and another publication may
+    /// send other rows of that transaction.
+    fn warn_of_renumbering(&self, cx: &mut SourceCtx<'_>) {
+        let (was, now) = (&self.entry.publication, &self.plan.publication);
+        let repeats = !self.entry.clean_stop || self.entry.unfinished.is_some();
+        if repeats && was != now && !self.reads_lines() {
+            cx.warn(format!(
+                "publication_changed: rows behind {} may have been sent by {was:?}, and {now:?} \
+                 numbers them anew; consumers must not drop repeats by id in a transaction \
+                 (header lsn) of which they had rows before this start",
+                Lsn(self.entry.end_lsn)
+            ));
+        }
+    }
+
+    /// Tells the router which routing columns the tables had before this start.
+    pub fn load_routes(&self, producer: &mut Producer) {
+        let tables = self.entry.routed.iter().cloned();
+        producer.remember(tables.map(|table| ((table.schema, table.name), table.columns)));
+    }
+
+    /// Copies the router's routing columns into the entry.
+    pub fn store_routes(&mut self, producer: &Producer) {
+        let tables = producer.routed().take(MAX_ROUTED).map(|((schema, name), columns)| {
+            RoutedTable { schema: schema.clone(), name: name.clone(), columns }
+        });
+        self.entry.routed = tables.collect();
+    }
+
+    /// Records tables that had rows, or that have taken a configured name.
+    pub fn add_tables(&mut self, tables: &mut Vec<KnownTable>) {
+        for table in tables.drain(..) {
+            lineage::meet(&mut self.entry.tables, &self.plan.tables, table);
+        }
+    }
+
+    /// Records the tables that set-up found, and releases those that the operator accepts to
+    /// miss. Returns whether anything changed.
+    fn review_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
+        let before = self.entry.tables.clone();
+        lineage::review(&mut self.entry.tables, &self.plan.tables, &done.facts, self.durable);
+        for was in &before {
+            let now = done.facts.iter().find(|fact| fact.oid == was.oid);
+            let renamed = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));
+            let is_left_out = match (was.custody, now) {
+                (Custody::Disputed, None) => self.release(was),
+                // The table has its name back, and its lines under the other name were not matched.
+                (Custody::Disputed, Some(_)) => renamed.is_none() && self.reads_lines(),
+                _ => false,
+            };
+            if is_left_out {
+                let why = format!("rows of what was {}.{}, under any name", was.schema, was.name);
+                self.record_gap(cx, done.start_at, done.wal_end, why);
+            }
+            if let (Custody::Captured | Custody::Disputed, Some(now)) = (was.custody, renamed) {
+                self.handle_rename(cx, was, &now.schema, &now.name);
+            }
+        }
+        before != self.entry.tables
+    }
+
+    /// Whether a disputed table is released: by `--accept-gap`, or by leaving the configuration.
+    fn release(&mut self, was: &KnownTable) -> bool {
+        match self.entry.tables.iter_mut().find(|table| *table == was) {
+            Some(table) if self.accept_gap => {
+                table.custody = Custody::Released;
+                true
+            }
+            kept => kept.is_none(),
+        }
+    }
+
+    /// A table is captured under a new name, and must keep the routing columns that it had.
+    fn handle_rename(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        was: &KnownTable,
+        schema: &str,
+        name: &str,
+    ) {
+        let producer = cx.batch.producer();
+        let had =
+            producer.routed().find(|(table, _)| (&table.0, &table.1) == (&was.schema, &was.name));
+        let has = had.map(|(_, columns)| ((schema.to_owned(), name.to_owned()), columns));
+        producer.remember(has);
+        self.store_routes(producer);
+        let text = format!("{}.{} is captured as {schema}.{name} now", was.schema, was.name);
+        match self.reads_lines() {
+            true => cx.warn(format!(
+                "{text}; test_decoding passed over what it read under that name before: unless the \
+                 daemon was stopped for the rename, copy those rows by hand"
+            )),
+            false => cx.info(text),
+        }
+    }
+
+    /// Marks a table whose new name is not configured.
+    pub fn dispute(&mut self, oid: u32) {
+        for table in &mut self.entry.tables {
+            if table.oid == oid && table.custody == Custody::Captured {
+                table.custody = Custody::Disputed;
+            }
+        }
+    }
+
+    pub fn names(&self) -> Names<'_> {
+        let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
+        Names { tables, decoder: *decoder, publication }
+    }
+
+    /// The tables that have taken a configured name since set-up.
+    pub fn new_holders(&self, rows: &[Rows], wal_end: Lsn) -> Result<Vec<KnownTable>, Finding> {
+        let known: HashSet<u32> = self.entry.tables.iter().map(|table| table.oid).collect();
+        let mut holders = Names::holders(rows, wal_end)?;
+        holders.retain(|holder| !known.contains(&holder.oid));
+        Ok(holders)
+    }
+
+    /// Stops for a disputed table that the name query no longer finds. The table is dropped, and
+    /// its lines may still arrive.
+    pub fn check_dropped(&self) -> Result<(), SourceError> {
+        let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
+        disputed.filter(|_| self.reads_lines()).map_or(
+            Ok(()),
+            |KnownTable { schema, name, .. }| {
+                let detail = format!("{schema}.{name} was renamed, and is dropped by now");
+                Err(SourceError::Fatal(reason::TABLE_RENAMED, detail))
+            },
+        )
+    }
+}

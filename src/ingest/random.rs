@@ -1,0 +1,186 @@
+//! `kind = "random"`: generated messages for one topic, to try a pipeline or to load it.
+//!
+//! Message number `n` is a function of `n` and a seed that is saved before the first message. A
+//! message that is repeated after a crash therefore has the same id and payload.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io::Write;
+
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_128;
+
+use super::io::{Action, SourceCtx, SourceEvent};
+use super::source::{
+    BatchId, CheckpointError, CheckpointFormat, Durable, Polled, Source, SourceError, SourceStatus,
+    Unsealed,
+};
+use crate::config::{RandomPlan, SourceMode};
+use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::writer::Message;
+use crate::iggy_wire::assemble::LeftOut;
+use crate::statefile::routed::Checkpoint;
+use crate::status::reason;
+use crate::time::Millis;
+
+const FORMAT: CheckpointFormat = CheckpointFormat { kind: "random", version: 1 };
+/// Messages of one poll. Dropped messages do not fill the batch, so bytes alone are no bound.
+const MAX_POLL: u32 = 1024;
+
+/// The checkpoint.
+#[derive(Clone, Copy, Default, Deserialize, Serialize)]
+struct State {
+    /// Drawn at the first start.
+    seed: Option<u64>,
+    /// Messages that are acked, over all starts.
+    count: u64,
+}
+
+/// The generator.
+#[derive(Default)]
+pub(crate) struct Random {
+    plan: RandomPlan,
+    state: State,
+    /// Set once the seed is on disk; nothing is generated before.
+    route: Option<BoundRoute>,
+    /// The number of the next message.
+    next: u64,
+    /// Messages left in the current burst, and when the next burst is due.
+    burst: (u32, Millis),
+    /// Sealed batches that are not acked, each with the count at its end.
+    sealed: VecDeque<(BatchId, u64)>,
+    /// The count in the latest checkpoint, and the one on disk.
+    saving: u64,
+    durable: u64,
+}
+
+impl Random {
+    pub fn new(plan: RandomPlan, saved: Option<&Checkpoint>) -> Result<Random, CheckpointError> {
+        let state: State = saved.map(|saved| FORMAT.decode(saved)).transpose()?.unwrap_or_default();
+        Ok(Random { plan, state, next: state.count, durable: state.count, ..Random::default() })
+    }
+}
+
+impl Source for Random {
+    fn mode(&self) -> SourceMode {
+        SourceMode::Polling { destructive: false }
+    }
+
+    fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        self.state.seed.get_or_insert_with(|| cx.rng.u64(..));
+        self.route = None;
+        cx.request(Action::SaveNow);
+        Ok(())
+    }
+
+    fn handle_event(&mut self, cx: &mut SourceCtx<'_>, _: SourceEvent) -> Result<(), SourceError> {
+        self.route = Some(cx.batch.bind_fixed());
+        cx.request(Action::Report(reason::RUNNING, String::new()));
+        Ok(())
+    }
+
+    fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        let (Some(route), Some(seed)) = (&self.route, self.state.seed) else {
+            return Ok(Polled::Idle);
+        };
+        let (left, due_at) = &mut self.burst;
+        for _ in 0..MAX_POLL {
+            if cx.batch.is_blocked() || self.plan.max_count.is_some_and(|max| self.next >= max) {
+                return Ok(Polled::Idle);
+            }
+            if cx.batch.should_yield() {
+                break;
+            }
+            if *left > 0 {
+                let id = uuid(seed, self.next);
+                let message = Generated { id, size: self.plan.payload_size, at: cx.now.wall.0 };
+                let Ok(()) = cx.batch.append(route, message);
+                (*left, self.next) = (*left - 1, self.next + 1);
+            } else if cx.now.mono >= *due_at {
+                (*left, *due_at) =
+                    (cx.rng.u32(self.plan.messages.clone()), cx.now.mono + self.plan.interval);
+            } else {
+                cx.request(Action::Wake(*due_at));
+                return Ok(Polled::Idle);
+            }
+        }
+        Ok(Polled::More)
+    }
+
+    fn unsealed(&self) -> Unsealed {
+        let sealed = self.sealed.back().map_or(self.state.count, |(_, count)| *count);
+        Unsealed { moves_position: self.next > sealed, ..Unsealed::default() }
+    }
+
+    fn sealed(&mut self, id: BatchId, _: u64) {
+        self.sealed.push_back((id, self.next));
+    }
+
+    fn acked(&mut self, below: BatchId) {
+        while let Some((_, count)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
+            self.state.count = count;
+        }
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        self.saving = self.state.count;
+        FORMAT.encode(&self.state, self.state.count.to_string())
+    }
+
+    fn commit(&mut self, _: &mut SourceCtx<'_>, _: Durable) -> Result<(), String> {
+        self.durable = self.saving;
+        Ok(())
+    }
+
+    fn rewind(&mut self, _: &mut SourceCtx<'_>) {
+        self.sealed.clear();
+        self.next = self.state.count;
+    }
+
+    fn status(&self, _: Millis) -> SourceStatus {
+        let (position, durable_position) = (self.state.count.to_string(), self.durable.to_string());
+        SourceStatus { kind: FORMAT.kind, position, durable_position, slot: None }
+    }
+}
+
+/// The id of message `number`, with the version and variant bits of a version 4 UUID.
+fn uuid(seed: u64, number: u64) -> u128 {
+    let hash = XxHash3_128::oneshot_with_seed(seed, &number.to_le_bytes());
+    hash & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62
+}
+
+/// One message, with `size` letters and digits of text.
+struct Generated {
+    id: u128,
+    size: u32,
+    at: u64,
+}
+
+impl Columns for Generated {
+    fn text(&self, _: usize) -> Option<&[u8]> {
+        None
+    }
+}
+
+impl Message for Generated {
+    type Error = Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (self.id, self.at)
+    }
+
+    fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
+        let hex = format!("{:032x}", self.id);
+        let id = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
+        // Writing to a vector cannot fail.
+        let _ = write!(out, r#"{{"id":"{id}","title":"Hello","name":"World","text":""#);
+        let mut rng = fastrand::Rng::with_seed(self.id as u64);
+        out.extend((0..self.size).map(|_| rng.alphanumeric() as u8));
+        out.extend_from_slice(br#""}"#);
+        Ok(())
+    }
+
+    fn describe(&self) -> String {
+        format!("generated message {:032x}", self.id)
+    }
+}

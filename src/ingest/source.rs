@@ -1,0 +1,215 @@
+//! The contract between a source and the routed feed that runs it.
+//!
+//! ```text
+//! start ─▶ poll ─▶ sealed ─▶ acked ─▶ checkpoint ─▶ (the lane saves) ─▶ commit
+//! ```
+//!
+//! The feed knows batch numbers and never sees a position. Each source keeps its own queue from
+//! batch number to position. A source does no I/O: it requests it through [`SourceCtx`].
+
+use std::any::Any;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::io::{SourceCtx, SourceEvent};
+use super::postgres_cdc::source::SlotStatus;
+pub(crate) use crate::commit::barrier::{BatchId, Durable};
+use crate::config::SourceMode;
+use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
+use crate::status::reason::Reason;
+use crate::time::Millis;
+
+/// The largest input that a source may request at once: one message that fills an Iggy frame.
+pub(crate) const MAX_INPUT: u64 = 64 * 1024 * 1024 + 64 * 1024;
+
+/// An upstream whose messages are routed to Iggy topics.
+pub(crate) trait Source: Any + Send {
+    /// Fixed by code. Selects the policy for a failing [`Source::commit`].
+    fn mode(&self) -> SourceMode;
+
+    /// Connects and continues after the last sealed batch. Called again after each stop.
+    fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError>;
+
+    /// Appends the messages that have arrived to `cx.batch`, until it says to yield.
+    fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError>;
+
+    /// The `messages` appended since the last call form batch `id`.
+    fn sealed(&mut self, id: BatchId, messages: u64);
+
+    /// Every batch below this one is delivered.
+    fn acked(&mut self, below: BatchId);
+
+    /// The state to restart from, which covers the acked batches and no others.
+    fn checkpoint(&mut self) -> Checkpoint;
+
+    /// A checkpoint is on disk, so upstream may forget its batches. Must be idempotent.
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) -> Result<(), String>;
+
+    /// Every batch that is not acked was discarded: the source goes back to the acked position.
+    fn rewind(&mut self, cx: &mut SourceCtx<'_>);
+
+    /// The source's position, for operators.
+    fn status(&self, now: Millis) -> SourceStatus;
+
+    /// Takes the result of an operation that was requested through `cx`.
+    fn handle_event(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: SourceEvent,
+    ) -> Result<(), SourceError>;
+
+    /// Runs timers and keepalives at the end of every turn, also under back-pressure and after a
+    /// stop.
+    fn handle_timeout(&mut self, _: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    /// The feed stops polling. The source ends its sessions, except for [`Stop::Drain`].
+    fn stop(&mut self, _: &mut SourceCtx<'_>, _: Stop) {}
+
+    /// What the source knows about the batch under construction.
+    fn unsealed(&self) -> Unsealed;
+
+    /// The memory that the source holds and needs, if it buffers input.
+    fn input(&self) -> Input {
+        Input::default()
+    }
+
+    /// Gives up undelivered batches on an operator's request, see
+    /// [`Abandon`](crate::shard::admin_command::Abandon). Returns why not, or reports the outcome
+    /// with [`Action::Abandoned`](super::io::Action::Abandoned).
+    fn abandon(&mut self, _: &mut SourceCtx<'_>, _: u64, _: Option<u64>) -> Result<(), String> {
+        Err("this kind of source cannot abandon a batch".into())
+    }
+}
+
+/// Why [`Source::poll`] returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Polled {
+    /// Nothing more can be appended now.
+    Idle,
+    /// The source yielded and may have more.
+    More,
+    /// As `More`, and the batch must end here.
+    Seal,
+}
+
+/// Why the feed stops a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The daemon is stopping. Sends finish and commits continue, then `Close` follows.
+    Drain,
+    /// The last checkpoint of an orderly stop is committed.
+    Close,
+    /// A pause, a restart or an error that is retried.
+    Suspend,
+    /// An error that needs an operator.
+    Fail,
+}
+
+/// Why a source cannot continue, with the reason and the detail that status shows.
+#[derive(Debug)]
+pub(crate) enum SourceError {
+    /// The feed starts the source again after a back-off. Sealed batches are still delivered.
+    Retry(Reason, String),
+    /// The source stops until an operator restarts it. Batches that are not acked are discarded.
+    Fatal(Reason, String),
+    /// As `Fatal`, because of one message. The batches before that message are delivered first.
+    BadMessage(Reason, String),
+}
+
+/// The batch under construction, as the source sees it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Unsealed {
+    /// Sealing it would move the position, even if it has no messages.
+    pub moves_position: bool,
+    /// When upstream created the newest message, in microseconds since the Unix epoch.
+    pub event_time: Option<u64>,
+    /// Extra linger that costs nothing, because the source is draining a backlog.
+    pub linger: Duration,
+}
+
+/// Input that is not in a batch yet. It counts against the shard's buffer budget.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Input {
+    /// Bytes in the source's buffers.
+    pub held: u64,
+    /// Bytes of the next read, once all earlier input is appended. The feed reserves them and
+    /// answers with [`SourceEvent::Credit`].
+    pub wanted: Option<u64>,
+    /// Bytes that the read in progress may bring.
+    pub reading: Option<u64>,
+    pub oversized: Oversized,
+    /// Buffers are being written to a spill file.
+    pub is_spilling: bool,
+    /// Since when the source has waited for upstream before it can append, and for what.
+    pub blocked: Option<(Millis, &'static str)>,
+}
+
+/// A message that is larger than an ordinary read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Oversized {
+    #[default]
+    None,
+    /// It is next, and not read yet.
+    Announced { size: u32, since: Millis },
+    /// It has arrived in a buffer of this many bytes, and is not appended yet.
+    Received(u64),
+}
+
+/// The part of a routed feed's status that its source supplies.
+#[derive(Clone, Debug)]
+pub(crate) struct SourceStatus {
+    /// The `kind` in the configuration.
+    pub kind: &'static str,
+    /// The acked position, as text.
+    pub position: String,
+    /// The position on disk, as text.
+    pub durable_position: String,
+    /// The figures of a replication slot, if the source reads one.
+    pub slot: Option<SlotStatus>,
+}
+
+/// Why a source cannot restart from a saved checkpoint.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum CheckpointError {
+    #[error("the saved checkpoint is of kind {seen:?}, expected {expected:?}")]
+    Kind { seen: String, expected: &'static str },
+    #[error(
+        "the saved checkpoint has version {seen}, expected {expected}; run the release of \
+         tidegate that wrote it"
+    )]
+    Version { seen: u16, expected: u16 },
+    #[error("the saved checkpoint cannot be decoded: {0}")]
+    Damaged(#[from] postcard::Error),
+}
+
+/// The name and layout version under which a kind of source saves its checkpoints.
+pub(crate) struct CheckpointFormat {
+    pub kind: &'static str,
+    pub version: u16,
+}
+
+impl CheckpointFormat {
+    /// Encodes `state`. `display` is the position that `tidegate state show` prints.
+    pub fn encode(&self, state: &impl Serialize, display: String) -> Checkpoint {
+        let bytes = postcard::to_allocvec(state).expect("a checkpoint is a plain value");
+        let (kind, version) = (self.kind.to_owned(), self.version);
+        Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })
+    }
+
+    /// Decodes a checkpoint of this kind and version, and refuses any other.
+    pub fn decode<T: DeserializeOwned>(&self, saved: &Checkpoint) -> Result<T, CheckpointError> {
+        let other = |seen: &str| CheckpointError::Kind { seen: seen.into(), expected: self.kind };
+        match saved {
+            Checkpoint::Slot(_) => Err(other(super::postgres_cdc::source::KIND)),
+            Checkpoint::Opaque(saved) if saved.kind != self.kind => Err(other(&saved.kind)),
+            Checkpoint::Opaque(saved) if saved.version != self.version => {
+                Err(CheckpointError::Version { seen: saved.version, expected: self.version })
+            }
+            Checkpoint::Opaque(saved) => Ok(postcard::from_bytes(&saved.bytes)?),
+        }
+    }
+}

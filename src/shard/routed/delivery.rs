@@ -1,0 +1,156 @@
+//! The destination side of a routed feed: it sends sealed batches, takes their replies, and keeps
+//! the counters and the condition that are saved or shown. It never calls the source.
+
+use std::sync::Arc;
+
+use super::sender::{self, Sender};
+use crate::commit::barrier::Barrier;
+use crate::config::DeliveryPlan;
+use crate::fanout::producer::{Notice, Producer, Token};
+use crate::iggy_wire::Reply;
+use crate::shard::cluster::rotation::Dialer;
+use crate::shard::event::{Command, ConnError, ConnId, Failure, ToControl};
+use crate::shard::pipeline::context::Ctx;
+use crate::statefile::routed::{DeliveryState, record_destination};
+
+/// Everything between a sealed batch and its ack.
+pub(super) struct Delivery {
+    pub plan: Arc<DeliveryPlan>,
+    pub producer: Producer,
+    pub barrier: Barrier,
+    pub state: DeliveryState,
+    sender: Sender,
+    /// The source has a position, so the feed has an entry in the state file.
+    has_entry: bool,
+    last_error: String,
+}
+
+impl Delivery {
+    pub fn new(
+        ctx: &mut Ctx<'_>,
+        plan: Arc<DeliveryPlan>,
+        dialer: Dialer,
+        saved: Option<DeliveryState>,
+    ) -> Delivery {
+        let mut producer = Producer::with_plan(plan.clone());
+        producer.start(ctx.now.mono);
+        Delivery {
+            plan,
+            producer,
+            barrier: Barrier::new(ctx.now.mono),
+            has_entry: saved.is_some(),
+            state: saved.unwrap_or_default(),
+            sender: Sender::new(ctx, dialer),
+            last_error: String::new(),
+        }
+    }
+
+    pub fn has_entry(&self) -> bool {
+        self.has_entry
+    }
+
+    pub fn last_error(&self) -> &str {
+        &self.last_error
+    }
+
+    pub fn unreachable(&self) -> Option<&ConnError> {
+        self.sender.unreachable()
+    }
+
+    /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.
+    pub fn send(&mut self, ctx: &mut Ctx<'_>, may_send: bool) {
+        self.producer.is_warm(ctx.now.mono);
+        self.log_notices(ctx);
+        self.sender.send(ctx, &mut self.producer, may_send && !ctx.lane.failing());
+    }
+
+    pub fn handle_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        token: Token,
+        reply: Result<Reply, Failure>,
+    ) {
+        if let Some(text) = self.sender.leaders.handle_reply(ctx, conn, token, &reply) {
+            self.log(ctx, false, text);
+        }
+        if sender::is_error(token, &reply) {
+            self.barrier.record_failure();
+            self.state.counters.errors += 1;
+        }
+        let before = self.producer.acked_so_far();
+        self.producer.answer(ctx.now.mono, token, reply.map_err(sender::send_failure), ctx.rng);
+        let (messages, bytes) = self.producer.acked_so_far();
+        self.state.counters.messages += messages - before.0;
+        self.state.counters.bytes += bytes - before.1;
+        let known = &mut self.state.destinations;
+        let record = |topic: &_, created_at| record_destination(known, topic, created_at);
+        if self.producer.compare_topics(ctx.now.mono, record) && self.has_entry {
+            self.save(ctx);
+        }
+        self.log_notices(ctx);
+    }
+
+    /// Takes the reply to the probe of a node that is not configured.
+    pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
+        let Some(node) = self.sender.leaders.handle_probe(ctx, conn, reply) else { return };
+        self.count_error(format!("{} {}", node.address, node.why));
+        self.log(ctx, true, format!("{} is left alone for a while: it {}", node.address, node.why));
+    }
+
+    pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
+        let closed_by_us = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
+        if !closed_by_us {
+            self.count_failure(cause.to_string());
+            self.sender.handle_conn_down(ctx, cause);
+        }
+    }
+
+    /// Drops the batch under construction and every batch that is not acked.
+    pub fn discard(&mut self, ctx: &Ctx<'_>) {
+        let last = self.producer.close(ctx.now.mono);
+        self.producer.abandon(ctx.now.mono, last);
+        self.barrier.discard();
+    }
+
+    /// The entry has changed: the lane's next save includes it.
+    pub fn save(&mut self, ctx: &mut Ctx<'_>) {
+        (self.state.sequence, self.has_entry) = (self.state.sequence + 1, true);
+        ctx.lane.mark();
+    }
+
+    /// Saves the entry at once. Returns the generation to wait for.
+    pub fn save_now(&mut self, ctx: &mut Ctx<'_>) -> u64 {
+        self.save(ctx);
+        ctx.lane.barrier()
+    }
+
+    pub fn count_error(&mut self, detail: String) {
+        self.state.counters.errors += 1;
+        self.last_error = detail;
+    }
+
+    /// Counts an error that also kept the barrier from moving.
+    pub fn count_failure(&mut self, detail: String) {
+        self.count_error(detail);
+        self.barrier.record_failure();
+    }
+
+    pub fn log(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
+        let source = self.plan.key.clone();
+        ctx.out.push(Command::Control(ToControl::Note { source, unusual, text }));
+    }
+
+    fn log_notices(&mut self, ctx: &mut Ctx<'_>) {
+        for notice in self.producer.take_notices() {
+            match notice {
+                Notice::Done(text) => self.log(ctx, false, text),
+                Notice::Remark(text) => self.log(ctx, true, text),
+                Notice::Unusual(text) => {
+                    self.last_error.clone_from(&text);
+                    self.log(ctx, true, text);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Derives the condition that status shows for a routed feed from the state of its parts.
+
+use std::time::Duration;
+
+use crate::commit::barrier::Barrier;
+use crate::commit::policy::CommitPolicy;
+use crate::config::DeliveryPlan;
+use crate::fanout::producer::Producer;
+use crate::ingest::source::{Input, Oversized};
+use crate::shard::event::ConnError;
+use crate::status::reason::{self, Reason};
+use crate::status::{Condition, Status, condition};
+use crate::time::{Millis, Now};
+
+/// The parts of a feed that can stall it.
+pub(super) struct Health<'a> {
+    pub plan: &'a DeliveryPlan,
+    pub barrier: &'a Barrier,
+    pub policy: &'a CommitPolicy,
+    pub producer: &'a Producer,
+    pub input: Input,
+    pub unreachable: Option<&'a ConnError>,
+    pub last_error: &'a str,
+}
+
+impl Health<'_> {
+    /// The condition that the feed `reported`, unless something has stalled it since.
+    pub fn condition(&self, reported: &Condition, now: Now) -> Condition {
+        let stall = match reported.status {
+            Status::Starting => self.slow_save(now.mono),
+            Status::Running => self
+                .slow_save(now.mono)
+                .or_else(|| self.slow_delivery(now.mono))
+                .or_else(|| self.slow_source(now.mono)),
+            _ => None,
+        };
+        let Some((since, reason, detail)) = stall else { return reported.clone() };
+        let micros = u64::try_from(now.mono.since(since).as_micros()).unwrap_or(0);
+        Condition { since: now.wall.0.saturating_sub(micros), ..condition(reason, detail, now) }
+    }
+
+    /// The time from `since` to `now`, if it exceeds `degraded_after`.
+    fn overdue(&self, since: Millis, now: Millis) -> Option<Duration> {
+        Some(now.since(since)).filter(|waited| *waited > self.plan.degraded_after)
+    }
+
+    fn slow_save(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+        let since = self.barrier.saving_since()?;
+        let seconds = self.overdue(since, now)?.as_secs();
+        let detail = format!("a save has not ended for {seconds} s, state_dir is waited for");
+        Some((since, reason::STALLED, detail))
+    }
+
+    fn slow_delivery(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+        let (since, failures) = (self.barrier.moved_at(), self.barrier.failures());
+        let is_waiting = !self.producer.is_empty();
+        let topic = self.producer.pinned_by().map(ToString::to_string).unwrap_or_default();
+        if let Some(cause) = self.unreachable.filter(|_| is_waiting) {
+            let detail = format!("{cause}; {topic} is waited for");
+            return Some((since, reason::DESTINATION_UNREACHABLE, detail));
+        }
+        if let Some(error) = self.producer.troubles(now).first() {
+            let colon = if error.detail.is_empty() { "" } else { ": " };
+            let detail = format!("{}: {}{colon}{}", error.topic, error.reason, error.detail);
+            return Some((since, reason::of_destination(error.reason), detail));
+        }
+        let detail = if failures >= self.plan.commit_failure_threshold {
+            let error = self.last_error;
+            format!("{failures} tries in a row moved nothing, {topic} is waited for: {error}")
+        } else {
+            let seconds = self.overdue(since, now)?.as_secs();
+            format!("nothing was acked for {seconds} s, {topic} is waited for")
+        };
+        is_waiting.then_some((since, reason::STALLED, detail))
+    }
+
+    fn slow_source(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+        if let Some((since, error)) = self.policy.degraded(now) {
+            return Some((since, reason::COMMIT_FAILING, error.to_owned()));
+        }
+        if let Some((since, detail)) = self.input.blocked
+            && self.overdue(since, now).is_some()
+        {
+            return Some((since, reason::STALLED, detail.to_owned()));
+        }
+        let (Oversized::Announced { size, since }, None) =
+            (self.input.oversized, self.input.reading)
+        else {
+            return None;
+        };
+        let since = since.max(self.barrier.moved_at());
+        let detail = format!(
+            "a change of {size} bytes waits for room in max_buffered_bytes, or for the slot for \
+             large messages: see which source holds its rows"
+        );
+        self.overdue(since, now).map(|_| (since, reason::STALLED, detail))
+    }
+}

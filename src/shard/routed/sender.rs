@@ -1,0 +1,121 @@
+//! The connections of a routed feed to its destination cluster, and which one takes a request.
+
+use crate::batch::FeedId;
+use crate::fanout::Failure as SendFailure;
+use crate::fanout::producer::{Producer, ProducerRequest, Token};
+use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::ingest::iggy::RESERVE_LEAST;
+use crate::shard::cluster::leader_cache::LeaderCache;
+use crate::shard::cluster::rotation::Dialer;
+use crate::shard::event::{ConnError, ConnId, Failure};
+use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter};
+use crate::shard::pipeline::context::Ctx;
+
+/// Connections to each node. The last one is for destinations that failed recently, so that a
+/// send that times out there does not close the connection of a healthy destination.
+const CONNECTIONS: usize = 5;
+
+/// Sends the producer's requests.
+pub(super) struct Sender {
+    feed: FeedId,
+    /// Connections to the configured addresses.
+    conns: Vec<ConnId>,
+    pub leaders: LeaderCache,
+    unreachable: Option<ConnError>,
+}
+
+impl Sender {
+    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer) -> Sender {
+        let conns = (0..CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
+        let feed = dialer.feed;
+        Sender { feed, conns, leaders: LeaderCache::new(dialer, CONNECTIONS), unreachable: None }
+    }
+
+    /// Why no connection is up, if that is known.
+    pub fn unreachable(&self) -> Option<&ConnError> {
+        self.unreachable.as_ref()
+    }
+
+    pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
+        self.unreachable = self.any_up(ctx).is_none().then(|| cause.clone());
+    }
+
+    /// Probes new nodes and, if `may_send`, makes every request that is due.
+    pub fn send(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, may_send: bool) {
+        self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
+        let Some(fallback) = self.any_up(ctx) else { return };
+        self.unreachable = None;
+        while may_send && let Some(next) = producer.next(ctx.now.mono) {
+            let (number, limit) = match next.token {
+                Token::Send(queue) => (queue.number(), RESERVE_LEAST),
+                Token::Ensure(dest) => (dest.0, TOPIC_REPLY),
+            };
+            let pick = |conns: &[ConnId]| pick(ctx, conns, number, next.suspect);
+            let conn =
+                self.leader(ctx, producer, &next).and_then(pick).or_else(|| pick(&self.conns));
+            let waiter =
+                Waiter { feed: self.feed, round: 0, purpose: Purpose::Capture(next.token) };
+            ctx.conns.request(conn.unwrap_or(fallback), next.request, limit, waiter, ctx.out);
+        }
+    }
+
+    /// The connections to the leader for a request. Topic lookups go to a configured address,
+    /// because only those are trusted for a topic's identity.
+    fn leader(
+        &self,
+        ctx: &Ctx<'_>,
+        producer: &Producer,
+        next: &ProducerRequest,
+    ) -> Option<&[ConnId]> {
+        let conns = self.leaders.conns(next.token)?;
+        let is_trusted = conns.iter().all(|conn| self.leaders.trusts(ctx, *conn));
+        let is_allowed = match (next.token, &next.request) {
+            (Token::Send(_), _) => is_trusted,
+            (_, Request::Topic { .. }) => false,
+            // Before any topic is known, a node cannot be probed.
+            _ => is_trusted || producer.identity(None).is_none(),
+        };
+        is_allowed.then_some(conns)
+    }
+
+    fn any_up(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
+        let leaders = self.leaders.all().filter(|conn| self.leaders.trusts(ctx, *conn));
+        self.conns.iter().copied().chain(leaders).find(|conn| ctx.conns.is_up(*conn))
+    }
+}
+
+/// The connection for the queue or destination with this number, or any other that is up.
+fn pick(ctx: &Ctx<'_>, conns: &[ConnId], number: u32, is_suspect: bool) -> Option<ConnId> {
+    let (last, plain) = conns.split_last()?;
+    let own = match is_suspect {
+        true => *last,
+        false => *plain.get(number as usize % plain.len().max(1))?,
+    };
+    let is_up = |conn: &ConnId| ctx.conns.is_up(*conn);
+    Some(own).filter(is_up).or_else(|| conns.iter().copied().find(is_up))
+}
+
+/// Whether a reply counts as an error of the feed.
+pub(super) fn is_error(token: Token, reply: &Result<Reply, Failure>) -> bool {
+    match (token, reply) {
+        // A lost connection is counted once, when it goes down.
+        (_, Ok(_) | Err(Failure::Lost)) => false,
+        // A missing topic, one that exists by now and a server without options are all answers.
+        (Token::Ensure(_), Err(Failure::Refused(code))) => {
+            let error = ServerError { code: *code };
+            !(error.is_not_found() || error.is_exists() || error.is_unsupported())
+        }
+        (_, Err(_)) => true,
+    }
+}
+
+/// The driver's failure in the producer's terms.
+pub(super) fn send_failure(failure: Failure) -> SendFailure {
+    match failure {
+        Failure::Refused(code) => SendFailure::Refused(code),
+        Failure::TimedOut => SendFailure::TimedOut,
+        Failure::Lost => SendFailure::Lost,
+        Failure::TooLarge { size } => SendFailure::Malformed(format!("a reply of {size} bytes")),
+        Failure::Malformed(why) => SendFailure::Malformed(why),
+    }
+}
