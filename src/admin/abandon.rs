@@ -1,4 +1,4 @@
-//! The body of `POST /sources/{key}/cdc/abandon-batch` (C5), read without mercy: what it asks for
+//! The body of `POST /sources/{key}/cdc/abandon-batch`, read without mercy: what it asks for
 //! loses data, so nothing in it is guessed.
 
 use serde::Deserialize;

@@ -1,7 +1,7 @@
-//! Where the control thread pins the latest snapshots and everybody else reads them.
+//! Holds the latest status: the control thread writes it, and requests read it.
 //!
-//! [`Board::publish`] derives a [`View`] and swaps it in; readers clone one `Arc` and render
-//! without holding anything. Derivation is the pure [`Deriver`], the board adds lock and clock.
+//! [`Board::update`] derives an [`Overview`] and swaps it in; a reader clones one `Arc` and renders
+//! without a lock. The pure [`Deriver`] does the derivation, and the board adds the lock and clock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -10,114 +10,80 @@ use super::STUCK_AFTER;
 use super::derive::Deriver;
 use super::ledger::{Change, Rates, Totals};
 use crate::batch::SourceKey;
-use crate::config::{CapturePlan, MirrorPlan, Partitions, Plan};
-use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::config::{Config, MirrorPlan, Partitions, RoutedPlan};
+use crate::shard::snapshot::{
+    FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
+};
 use crate::status::Condition;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// What does not change while the daemon runs.
 #[derive(Clone, Debug)]
-pub struct DaemonInfo {
-    /// Version of this program.
+pub(crate) struct Daemon {
     pub version: &'static str,
-    /// Process id.
     pub pid: u32,
     /// Start of the process, microseconds since the Unix epoch.
     pub started_at: u64,
     /// Shards 0 to `shards − 1` are expected to report.
     pub shards: u16,
-    /// Sources of the plan: mirrors, then captures, each in its order.
-    pub sources: Vec<SourceInfo>,
+    /// The mirrors, then the routed sources.
+    pub sources: Vec<ConfiguredSource>,
 }
 
-impl DaemonInfo {
-    /// Of this process, started now.
-    pub fn new(plan: &Plan, shards: u16) -> DaemonInfo {
-        let mirrors = plan.sources.iter().map(|mirror| SourceInfo::from(&**mirror));
-        let captures = plan.captures.iter().map(|capture| SourceInfo::from(&**capture));
-        DaemonInfo {
-            version: env!("CARGO_PKG_VERSION"),
-            pid: std::process::id(),
-            started_at: wall_clock().0,
-            shards,
-            sources: mirrors.chain(captures).collect(),
-        }
+impl Daemon {
+    /// Describes this process, started now.
+    pub fn new(config: &Config, shards: u16) -> Daemon {
+        let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource::from(&**plan));
+        let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from)).collect();
+        let (version, pid) = (env!("CARGO_PKG_VERSION"), std::process::id());
+        Daemon { version, pid, started_at: wall_clock().0, shards, sources }
     }
 }
 
-/// What the plan says of a source. Clusters are named by key, a database by role, host and name:
-/// passwords stay out of every report.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceInfo {
-    /// Key in `[sources.<key>]`.
+/// The `kind` of a mirror; every other kind is routed.
+pub(crate) const MIRROR: &str = "iggy";
+
+/// What the configuration says of a source. It holds no password.
+#[derive(Clone, Debug)]
+pub(crate) struct ConfiguredSource {
     pub key: SourceKey,
-    /// What reads it.
-    pub kind: SourceKind,
-    /// Key of the upstream cluster; of a capture, the server and database.
+    pub kind: &'static str,
+    /// The key of the upstream cluster, or role, host and name of a database, or empty.
     pub from: Arc<str>,
-    /// Destination cluster.
+    /// The key of the destination cluster.
     pub to: Arc<str>,
     /// `exactly_once` or `at_least_once`.
     pub guarantee: &'static str,
 }
 
-/// `kind`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SourceKind {
-    /// A mirror, made of feeds.
-    Iggy,
-    /// A capture.
-    PostgresCdc,
-}
-
-impl SourceKind {
-    /// The word of the configuration.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            SourceKind::Iggy => "iggy",
-            SourceKind::PostgresCdc => "postgres_cdc",
-        }
-    }
-}
-
-impl From<&MirrorPlan> for SourceInfo {
-    fn from(plan: &MirrorPlan) -> SourceInfo {
+impl From<&MirrorPlan> for ConfiguredSource {
+    fn from(plan: &MirrorPlan) -> ConfiguredSource {
         let guarantee = match plan.partitions {
             Partitions::Preserve => "exactly_once",
             Partitions::Balanced => "at_least_once",
         };
-        SourceInfo {
-            key: plan.key.clone(),
-            kind: SourceKind::Iggy,
-            from: plan.from.key.clone(),
-            to: plan.to.key.clone(),
-            guarantee,
-        }
+        let (key, from, to) = (plan.key.clone(), plan.from.key.clone(), plan.to.key.clone());
+        ConfiguredSource { key, kind: MIRROR, from, to, guarantee }
     }
 }
 
-/// A transaction that was sent and not yet confirmed is read again after a crash.
-impl From<&CapturePlan> for SourceInfo {
-    fn from(plan: &CapturePlan) -> SourceInfo {
-        SourceInfo {
-            key: plan.key.clone(),
-            kind: SourceKind::PostgresCdc,
-            from: plan.postgres.redacted().into(),
-            to: plan.to.key.clone(),
-            guarantee: "at_least_once",
-        }
+impl From<&RoutedPlan> for ConfiguredSource {
+    fn from(plan: &RoutedPlan) -> ConfiguredSource {
+        let from = plan.capture().map(|it| it.postgres.redacted()).unwrap_or_default().into();
+        let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
+        // After a crash, messages that were sent after the saved checkpoint are sent again.
+        ConfiguredSource { key, kind: plan.kind, from, to, guarantee: "at_least_once" }
     }
 }
 
-/// Everything a request may read, at one moment.
+/// Everything that a request may read, at one moment.
 #[derive(Clone, Debug)]
-pub struct View {
-    /// The daemon.
-    pub info: Arc<DaemonInfo>,
-    /// Expected shards by number.
+pub(crate) struct Overview {
+    pub info: Arc<Daemon>,
+    /// The expected shards, by number.
     pub shards: Vec<ShardView>,
-    /// Sources of the plan in its order, then any other that reported.
-    pub sources: Vec<SourceView>,
+    /// The configured sources in their order, then any other that reported.
+    pub sources: Vec<SourceOverview>,
 }
 
 /// A shard as seen from outside.
@@ -129,7 +95,7 @@ pub struct ShardView {
     pub latest: Option<ShardSnapshot>,
     /// How many feeds it runs.
     pub feeds: usize,
-    /// How many captures it runs.
+    /// How many routed sources it runs.
     pub captures: usize,
     /// When its loop was last seen to have turned.
     pub turned_at: Millis,
@@ -144,36 +110,33 @@ impl ShardView {
     }
 }
 
-/// A source with its feeds, or with its capture.
+/// A mirror with its feeds, or a routed source.
 #[derive(Clone, Debug)]
-pub struct SourceView {
-    /// From the plan.
-    pub info: SourceInfo,
-    /// The worst of its parts and findings.
+pub(crate) struct SourceOverview {
+    pub info: ConfiguredSource,
+    /// The worst condition among its feeds and findings.
     pub condition: Condition,
-    /// What `condition` is about: a partition, a topic, or empty for the source.
+    /// What `condition` is about: a partition, a topic, or empty for the whole source.
     pub subject: String,
-    /// Findings of the control thread.
     pub findings: Vec<SourceFinding>,
-    /// Feeds by topic and partition.
+    /// The feeds of a mirror, by topic and partition.
     pub feeds: Vec<FeedView>,
-    /// Its capture, once that reported; mirrors have none.
-    pub capture: Option<CaptureView>,
-    /// Counters that never fall while the process lives.
+    /// The feed of a routed source, once it has reported.
+    pub routed: Option<RoutedView>,
     pub totals: Totals,
-    /// Latest changes, oldest first.
+    /// The latest changes, oldest first.
     pub history: Vec<Change>,
 }
 
-impl SourceView {
-    /// Its counters are known. Before that a mirror would seem to begin at zero, and then to jump
-    /// by all that it ever copied.
-    pub fn has_reported(&self) -> bool {
-        !self.feeds.is_empty() || self.totals != Totals::default()
+impl SourceOverview {
+    /// The condition of each finding and feed.
+    pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        let findings = self.findings.iter().map(|finding| &finding.condition);
+        let feeds = self.feeds.iter().map(|feed| &feed.snapshot.condition);
+        findings.chain(feeds).chain(self.routed.iter().map(|feed| &feed.snapshot.condition))
     }
 
-    /// Messages that upstream has and the copy has not, over all feeds that know; `None` if none
-    /// does.
+    /// The lag summed over the mirror feeds that know theirs; `None` if none does.
     pub fn lag_messages(&self) -> Option<u64> {
         self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add)
     }
@@ -199,16 +162,14 @@ impl FeedView {
     }
 }
 
-/// A capture with what was derived from its snapshots.
+/// A routed feed, with the figures derived from its snapshots.
 #[derive(Clone, Debug)]
-pub struct CaptureView {
-    /// Where it runs.
+pub(crate) struct RoutedView {
     pub shard: u16,
-    /// Its latest snapshot, with counters that never fall while the process lives.
-    pub snapshot: CaptureSnapshot,
-    /// Over the last ten seconds.
+    /// Its counters never fall while the process lives.
+    pub snapshot: RoutedSnapshot,
     pub rates: Rates,
-    /// Since when the oldest position that waits has been the oldest, as far as was seen.
+    /// Since when batches have been pending without the position moving.
     pub waiting_since: Option<Now>,
 }
 
@@ -222,12 +183,12 @@ pub struct Board {
 #[derive(Debug)]
 struct State {
     deriver: Deriver,
-    view: Arc<View>,
+    view: Arc<Overview>,
 }
 
 impl Board {
     /// An empty board: every source is `Starting`, every shard has [`STUCK_AFTER`] to report.
-    pub fn new(info: DaemonInfo) -> Board {
+    pub(crate) fn of(info: Daemon) -> Board {
         let mut deriver = Deriver::new(info);
         let now = Now { mono: Millis(0), wall: wall_clock() };
         let view = Arc::new(deriver.derive(now, Vec::new(), Vec::new()));
@@ -236,14 +197,14 @@ impl Board {
 
     /// Replaces what readers see. `shards` holds the latest snapshot of every shard that has
     /// reported so far, also when it is the same as last time; `findings` all that stand.
-    pub fn publish(&self, shards: Vec<ShardSnapshot>, findings: Vec<SourceFinding>) {
+    pub(crate) fn update(&self, shards: Vec<ShardStatus>, findings: Vec<SourceFinding>) {
         let now = self.now();
         let mut state = self.lock();
         state.view = Arc::new(state.deriver.derive(now, shards, findings));
     }
 
     /// The latest view.
-    pub fn view(&self) -> Arc<View> {
+    pub(crate) fn overview(&self) -> Arc<Overview> {
         self.lock().view.clone()
     }
 
@@ -268,6 +229,7 @@ fn wall_clock() -> UnixMicros {
 mod tests {
     use super::super::fixture::{at, info, running, shard};
     use super::*;
+    use crate::admin::View;
 
     #[test]
     fn a_shard_that_never_reports_has_a_grace_and_no_more() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::board::{SourceView, View};
+use super::board::{Overview, SourceOverview};
 use super::report::{ConditionReport, SourceReport, TopicReport, source_report};
 use crate::batch::TopicName;
 use crate::shard::snapshot::DestinationSnapshot;
@@ -30,7 +30,7 @@ pub(super) struct ConnectorReport {
 #[serde(untagged)]
 pub(super) enum DestinationReport {
     Mirror(MirrorDestination),
-    Capture(CaptureDestination),
+    Routed(RoutedDestination),
 }
 
 /// The feeds that write to one topic, added up.
@@ -45,9 +45,9 @@ pub(super) struct MirrorDestination {
     last_error: String,
 }
 
-/// A destination that rows of a capture were routed to, refused ones included.
+/// A destination that a routed source has sent to or refused.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct CaptureDestination {
+pub(super) struct RoutedDestination {
     #[serde(flatten)]
     topic: TopicReport,
     state: &'static str,
@@ -67,29 +67,29 @@ pub(super) struct CaptureDestination {
 }
 
 /// Every source of the plan.
-pub(super) fn connectors(view: &View) -> Vec<ConnectorReport> {
+pub(super) fn connectors(view: &Overview) -> Vec<ConnectorReport> {
     view.sources.iter().map(connector_row).collect()
 }
 
 /// One source in full; `None` if there is none of that key.
-pub(super) fn connector(view: &View, key: &str) -> Option<SourceReport> {
+pub(super) fn connector(view: &Overview, key: &str) -> Option<SourceReport> {
     find(view, key).map(source_report)
 }
 
 /// Where one source writes to; `None` if there is no such source.
-pub(super) fn destinations(view: &View, key: &str) -> Option<Vec<DestinationReport>> {
+pub(super) fn destinations(view: &Overview, key: &str) -> Option<Vec<DestinationReport>> {
     find(view, key).map(destination_rows)
 }
 
-fn find<'v>(view: &'v View, key: &str) -> Option<&'v SourceView> {
+fn find<'v>(view: &'v Overview, key: &str) -> Option<&'v SourceOverview> {
     view.sources.iter().find(|source| &*source.info.key == key)
 }
 
-fn connector_row(source: &SourceView) -> ConnectorReport {
+fn connector_row(source: &SourceOverview) -> ConnectorReport {
     ConnectorReport {
         key: source.info.key.to_string(),
         r#type: "source",
-        kind: source.info.kind.as_str(),
+        kind: source.info.kind,
         to: source.info.to.to_string(),
         guarantee: source.info.guarantee,
         condition: (&source.condition).into(),
@@ -100,17 +100,17 @@ fn connector_row(source: &SourceView) -> ConnectorReport {
     }
 }
 
-fn destination_rows(source: &SourceView) -> Vec<DestinationReport> {
-    let captured = source.capture.iter().flat_map(|capture| &capture.snapshot.destinations);
-    let captured = captured.map(|shown| DestinationReport::Capture(shown.into()));
+fn destination_rows(source: &SourceOverview) -> Vec<DestinationReport> {
+    let routed = source.routed.iter().flat_map(|feed| &feed.snapshot.destinations);
+    let routed = routed.map(|shown| DestinationReport::Routed(shown.into()));
     let mirrored = mirror_rows(source).into_iter().map(DestinationReport::Mirror);
-    mirrored.chain(captured).collect()
+    mirrored.chain(routed).collect()
 }
 
-impl From<&DestinationSnapshot> for CaptureDestination {
-    fn from(shown: &DestinationSnapshot) -> CaptureDestination {
+impl From<&DestinationSnapshot> for RoutedDestination {
+    fn from(shown: &DestinationSnapshot) -> RoutedDestination {
         let counters = shown.counters;
-        CaptureDestination {
+        RoutedDestination {
             topic: (&shown.topic).into(),
             state: shown.state,
             breaker: shown.breaker,
@@ -131,7 +131,7 @@ impl From<&DestinationSnapshot> for CaptureDestination {
 }
 
 /// The feeds of a mirror, added up by their destination topic.
-fn mirror_rows(source: &SourceView) -> Vec<MirrorDestination> {
+fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
     let mut rows: BTreeMap<&TopicName, MirrorDestination> = BTreeMap::new();
     for feed in &source.feeds {
         let shown = &feed.snapshot;
@@ -156,7 +156,7 @@ fn mirror_rows(source: &SourceView) -> Vec<MirrorDestination> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::derive::Deriver;
+    use super::super::fixture::Deriver;
     use super::super::fixture::{at, capture, condition, info, info_of, running, shard};
     use super::*;
     use crate::status::Status;
@@ -165,7 +165,7 @@ mod tests {
     fn a_source_is_listed_with_the_topics_it_writes_to() {
         let mut deriver = Deriver::new(info(1, &["orders", "audit"]));
         let feeds = vec![running("orders", 0, 7), running("orders", 1, 5)];
-        let view = deriver.derive(at(1), vec![shard(0, 1, feeds)], Vec::new());
+        let view = Overview::from(&deriver.derive(at(1), vec![shard(0, 1, feeds)], Vec::new()));
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!((&rows[0]["key"], &rows[0]["messages"]), (&"orders".into(), &12.into()));
         assert_eq!((&rows[0]["destinations"], &rows[1]["destinations"]), (&1.into(), &0.into()));
@@ -181,7 +181,7 @@ mod tests {
         let mut deriver = Deriver::new(info_of(1, &[], &["shop"]));
         let mut snapshot = shard(0, 1, Vec::new());
         snapshot.captures = vec![capture("shop", condition(Status::Running, "", 1))];
-        let view = deriver.derive(at(1), vec![snapshot], Vec::new());
+        let view = Overview::from(&deriver.derive(at(1), vec![snapshot], Vec::new()));
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!(
             (&rows[0]["kind"], &rows[0]["type"]),

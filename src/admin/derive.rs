@@ -1,18 +1,19 @@
-//! Snapshots in, [`View`] out: the pure half of the board.
+//! Derives an [`Overview`] from the status of the shards: the pure half of the board.
 //!
-//! Owns the rules by which feeds and findings become one condition per source, and the memory
-//! that totals, rates and histories need. Nothing is dropped: a source that is not in the plan is
-//! shown behind those that are.
+//! It reduces the feeds and findings of a source to one condition, and keeps the memory that
+//! totals, rates and histories need. A source that is not configured is listed after the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::board::{
-    CaptureView, DaemonInfo, FeedView, ShardView, SourceInfo, SourceKind, SourceView, View,
+    ConfiguredSource, Daemon, FeedView, MIRROR, Overview, RoutedView, ShardView, SourceOverview,
 };
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{
+    FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
+};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
@@ -24,14 +25,13 @@ const SOURCE_HISTORY: usize = 32;
 /// Turns snapshots into views; remembers what a single snapshot cannot say.
 #[derive(Debug)]
 pub(super) struct Deriver {
-    info: Arc<DaemonInfo>,
+    info: Arc<Daemon>,
     shards: BTreeMap<u16, ShardMemory>,
     sources: HashMap<SourceKey, SourceMemory>,
     /// One entry per partition ever seen, small, so that a feed which comes back under another
     /// id goes on where its counters stood.
     feeds: HashMap<FeedKey, FeedMemory>,
-    /// One entry per capture of the plan.
-    captures: HashMap<SourceKey, CaptureMemory>,
+    routed: HashMap<SourceKey, RoutedMemory>,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ struct SourceMemory {
 }
 
 #[derive(Debug, Default)]
-struct CaptureMemory {
+struct RoutedMemory {
     high: Totals,
     rates: RateWindow,
     stream: StreamMemory,
@@ -65,38 +65,37 @@ struct FeedMemory {
 }
 
 impl Deriver {
-    pub(super) fn new(info: DaemonInfo) -> Deriver {
+    pub(super) fn new(info: Daemon) -> Deriver {
         Deriver {
             info: Arc::new(info),
             shards: BTreeMap::new(),
             sources: HashMap::new(),
             feeds: HashMap::new(),
-            captures: HashMap::new(),
+            routed: HashMap::new(),
         }
     }
 
     pub(super) fn derive(
         &mut self,
         now: Now,
-        snapshots: Vec<ShardSnapshot>,
+        statuses: Vec<ShardStatus>,
         findings: Vec<SourceFinding>,
-    ) -> View {
+    ) -> Overview {
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
-        for mut snapshot in snapshots {
+        for ShardStatus { shard: mut snapshot, routed } in statuses {
             let number = snapshot.shard;
             let feeds = std::mem::take(&mut snapshot.feeds);
-            let captures = std::mem::take(&mut snapshot.captures);
-            shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), captures.len()));
+            shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
             for feed in feeds {
                 let view = self.derive_feed(now, number, feed);
                 sources.entry(&view.snapshot.source.clone()).feeds.push(view);
             }
-            for capture in captures {
-                let view = self.derive_capture(now, number, capture);
+            for feed in routed {
+                let view = self.derive_routed(now, number, feed);
                 let source = sources.entry(&view.snapshot.source);
-                source.capture = Some(view);
+                source.routed = Some(view);
             }
         }
         for finding in findings {
@@ -106,7 +105,7 @@ impl Deriver {
         for source in &mut sources {
             self.derive_source(now, source);
         }
-        View { info: self.info.clone(), shards: shards.into_values().collect(), sources }
+        Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
     }
 
     fn silent_shard(&self, number: u16) -> ShardView {
@@ -155,26 +154,23 @@ impl Deriver {
         }
     }
 
-    fn derive_capture(
-        &mut self,
-        now: Now,
-        shard: u16,
-        mut snapshot: CaptureSnapshot,
-    ) -> CaptureView {
+    fn derive_routed(&mut self, now: Now, shard: u16, mut snapshot: RoutedSnapshot) -> RoutedView {
         let source = self.sources.entry(snapshot.source.clone()).or_insert_with(SourceMemory::new);
-        let capture = self.captures.entry(snapshot.source.clone()).or_default();
-        source.totals.grow(&mut capture.high, Totals::of_capture(&snapshot));
-        snapshot.stream = capture.stream.note(snapshot.stream);
+        let feed = self.routed.entry(snapshot.source.clone()).or_default();
+        source.totals.grow(&mut feed.high, Totals::of_routed(&snapshot));
+        if let Some(slot) = &mut snapshot.status.slot {
+            slot.stream = feed.stream.note(slot.stream);
+        }
         let counters = snapshot.counters;
-        CaptureView {
+        RoutedView {
             shard,
-            rates: capture.rates.sample(now.mono, counters.messages, counters.bytes),
-            waiting_since: capture.waiting.note(now, &snapshot),
+            rates: feed.rates.sample(now.mono, counters.messages, counters.bytes),
+            waiting_since: feed.waiting.note(now, &snapshot),
             snapshot,
         }
     }
 
-    fn derive_source(&mut self, now: Now, view: &mut SourceView) {
+    fn derive_source(&mut self, now: Now, view: &mut SourceOverview) {
         view.feeds.sort_by(|a, b| {
             let (a, b) = (&a.snapshot, &b.snapshot);
             a.upstream.cmp(&b.upstream).then(a.partition.cmp(&b.partition))
@@ -223,12 +219,12 @@ impl FeedMemory {
 
 /// Sources in the order of the plan; one that is not in it is added behind.
 struct SourceList {
-    list: Vec<SourceView>,
+    list: Vec<SourceOverview>,
     index: HashMap<SourceKey, usize>,
 }
 
 impl SourceList {
-    fn new(planned: &[SourceInfo]) -> SourceList {
+    fn new(planned: &[ConfiguredSource]) -> SourceList {
         let mut sources = SourceList { list: Vec::new(), index: HashMap::new() };
         for info in planned {
             sources.add(info.clone());
@@ -236,27 +232,27 @@ impl SourceList {
         sources
     }
 
-    fn add(&mut self, info: SourceInfo) -> usize {
+    fn add(&mut self, info: ConfiguredSource) -> usize {
         let place = self.list.len();
         self.index.insert(info.key.clone(), place);
-        self.list.push(SourceView {
-            condition: unheard(info.kind),
+        self.list.push(SourceOverview {
+            condition: not_reported(info.kind),
             info,
             subject: String::new(),
             findings: Vec::new(),
             feeds: Vec::new(),
-            capture: None,
+            routed: None,
             totals: Totals::default(),
             history: Vec::new(),
         });
         place
     }
 
-    fn entry(&mut self, key: &SourceKey) -> &mut SourceView {
+    fn entry(&mut self, key: &SourceKey) -> &mut SourceOverview {
         let place = self.index.get(key).copied().unwrap_or_else(|| {
-            self.add(SourceInfo {
+            self.add(ConfiguredSource {
                 key: key.clone(),
-                kind: SourceKind::Iggy,
+                kind: MIRROR,
                 from: "".into(),
                 to: "".into(),
                 guarantee: "at_least_once",
@@ -266,11 +262,11 @@ impl SourceList {
     }
 }
 
-/// Of a source that nothing is known of yet.
-fn unheard(kind: SourceKind) -> Condition {
+/// The condition of a source before its first report.
+fn not_reported(kind: &str) -> Condition {
     let detail = match kind {
-        SourceKind::Iggy => "no partition has been found yet",
-        SourceKind::PostgresCdc => "the capture has not reported yet",
+        MIRROR => "no partition has been found yet",
+        _ => "the capture has not reported yet",
     };
     Condition {
         status: Status::Starting,
@@ -283,7 +279,7 @@ fn unheard(kind: SourceKind) -> Condition {
 
 /// The condition that stands for a source, and what it is about. Among equals the one that has
 /// stood longest; a source is running only since its last part is.
-fn worst(source: &SourceView) -> Option<(Condition, String)> {
+fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
     let findings = source.findings.iter().map(|finding| {
         (&finding.condition, finding.topic.as_ref().map_or(String::new(), TopicName::to_string))
     });
@@ -291,13 +287,13 @@ fn worst(source: &SourceView) -> Option<(Condition, String)> {
         let FeedSnapshot { upstream, partition, condition, .. } = &feed.snapshot;
         (condition, format!("{upstream} partition {partition}"))
     });
-    let capture = source.capture.iter().map(|c| (&c.snapshot.condition, String::new()));
+    let routed = source.routed.iter().map(|c| (&c.snapshot.condition, String::new()));
     let rank = |condition: &Condition| {
         let running = condition.status == Status::Running;
         let age = if running { condition.since } else { u64::MAX - condition.since };
         (severity(condition.status), age)
     };
-    let (condition, subject) = findings.chain(feeds).chain(capture).max_by_key(|(c, _)| rank(c))?;
+    let (condition, subject) = findings.chain(feeds).chain(routed).max_by_key(|(c, _)| rank(c))?;
     let subject = if condition.status == Status::Running { String::new() } else { subject };
     Some((condition.clone(), subject))
 }
@@ -315,11 +311,13 @@ fn severity(status: Status) -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use super::super::fixture::Deriver;
     use super::super::fixture::{
         at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::ledger::Rates;
     use super::*;
+    use crate::admin::{SourceView, View};
 
     fn source_of(view: &View) -> &SourceView {
         view.sources.first().expect("one source is planned")

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::board::{DaemonInfo, SourceInfo, SourceKind, View};
 use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
+use super::{DaemonInfo, SourceInfo, SourceKind, View};
 use crate::batch::{FeedId, Gap, Repeat, TopicName};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{
@@ -220,5 +220,23 @@ pub(super) fn finding(source: &str, topic: Option<&str>, reason: &'static str) -
         source: source.into(),
         topic: topic.map(|topic| TopicName::new("orders", topic)),
         condition: condition(Status::Degraded, reason, 2),
+    }
+}
+
+/// The deriver between the released types, so that every test also covers their conversions.
+pub(super) struct Deriver(super::derive::Deriver);
+
+impl Deriver {
+    pub fn new(info: DaemonInfo) -> Deriver {
+        Deriver(super::derive::Deriver::new((&info).into()))
+    }
+
+    pub fn derive(
+        &mut self,
+        now: Now,
+        shards: Vec<ShardSnapshot>,
+        findings: Vec<SourceFinding>,
+    ) -> View {
+        (&self.0.derive(now, shards.into_iter().map(Into::into).collect(), findings)).into()
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, StreamCounters};
+use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, StreamCounters};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
@@ -76,19 +76,11 @@ impl Totals {
         }
     }
 
-    /// Nobody knows how many changes the gap of a capture held.
-    pub(super) fn of_capture(capture: &CaptureSnapshot) -> Totals {
-        let c = capture.counters;
-        Totals {
-            messages: c.messages,
-            bytes: c.bytes,
-            errors: c.errors,
-            resets: c.resets,
-            gaps: c.gaps,
-            gap_messages: 0,
-            sends: 0,
-            sent_records: 0,
-        }
+    /// `gap_messages` stays 0: the number of changes in a gap of a slot is unknown.
+    pub(super) fn of_routed(feed: &RoutedSnapshot) -> Totals {
+        let (c, gaps) = (feed.counters, feed.status.slot.as_ref().map_or(0, |slot| slot.gap_count));
+        let (messages, bytes, errors, resets) = (c.messages, c.bytes, c.errors, c.resets);
+        Totals { messages, bytes, errors, resets, gaps, ..Totals::default() }
     }
 
     fn zip(self, other: Totals, f: impl Fn(u64, u64) -> u64) -> Totals {
@@ -138,23 +130,25 @@ impl StreamMemory {
     }
 }
 
-/// Since when the oldest position of a capture has been the oldest.
+/// Since when a routed feed has had pending batches without its position moving.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// The position behind which everything waits, and the rows that are done beyond it: a
-    /// transaction of many batches has one end.
-    seen: Option<(u64, u64)>,
+    /// The position, and the acked rows of the transaction after it: a large transaction makes
+    /// progress without moving the position.
+    seen: Option<(String, u64)>,
     since: Now,
 }
 
 impl Waiting {
-    pub(super) fn note(&mut self, now: Now, capture: &CaptureSnapshot) -> Option<Now> {
-        let seen = capture.oldest_pending.map(|_| (capture.position, capture.position_rows));
+    pub(super) fn note(&mut self, now: Now, feed: &RoutedSnapshot) -> Option<Now> {
+        let slot = feed.status.slot.as_ref();
+        let waits = slot.map_or(feed.pending_batches > 0, |slot| slot.oldest_pending.is_some());
+        let rows = slot.map_or(0, |slot| slot.position_rows);
+        let seen = waits.then(|| (feed.status.position.clone(), rows));
         if seen != self.seen {
-            self.seen = seen;
-            self.since = now;
+            (self.seen, self.since) = (seen, now);
         }
-        seen.map(|_| self.since)
+        waits.then_some(self.since)
     }
 }
 
@@ -345,7 +339,7 @@ mod tests {
             (capture.position, capture.position_rows) = (position, rows);
             // What others take does not make it younger.
             capture.counters.messages = second;
-            let noted = waiting.note(at(second), &capture);
+            let noted = waiting.note(at(second), &capture.into());
             since.push(noted.map(|since| since.mono.0 / 1_000));
         }
         let expected = [None, Some(2), Some(2), Some(5), Some(5), Some(8), None, Some(11)];

@@ -1,4 +1,4 @@
-//! `/metrics`: a [`View`] in the Prometheus and OpenMetrics text formats.
+//! `/metrics`: an [`Overview`] in the Prometheus and OpenMetrics text formats.
 //!
 //! Labels are `source` or `connector_key`, `shard`, `status`, `reason` and `action` only, so the
 //! number of series follows the configuration and never the number of streams, topics or
@@ -9,19 +9,18 @@ use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, EncodeMetric,
-    NoLabelSet, prometheus_text, text,
+    DescriptorEncoder, EncodeGaugeValue, EncodeLabelSet, EncodeMetric, NoLabelSet, prometheus_text,
+    text,
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::board::{FeedView, ShardView, SourceKind, SourceView, View};
-use super::capture_metrics::encode_captures;
+use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
 use super::ledger::Totals;
 use super::process::ProcessUsage;
+use super::routed_metrics::encode_routed;
 use crate::shard::snapshot::ShardSnapshot;
 use crate::status::{Condition, Status};
 use crate::time::Now;
@@ -69,14 +68,14 @@ impl TextFormat {
 /// One scrape.
 #[derive(Debug)]
 pub struct Exposition {
-    view: Arc<View>,
+    view: Arc<Overview>,
     now: Now,
     process: ProcessUsage,
 }
 
 impl Exposition {
     /// Of this view at this moment.
-    pub fn new(view: Arc<View>, now: Now, process: ProcessUsage) -> Exposition {
+    pub(crate) fn of(view: Arc<Overview>, now: Now, process: ProcessUsage) -> Exposition {
         Exposition { view, now, process }
     }
 
@@ -98,7 +97,7 @@ impl Collector for Exposition {
         let mut out = Out { encoder };
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
-        encode_captures(&self.view, self.now, &mut out)?;
+        encode_routed(&self.view, self.now, &mut out)?;
         self.encode_shards(&mut out)?;
         self.encode_process(&mut out)
     }
@@ -126,8 +125,8 @@ impl Exposition {
         out.gauge("tidegate_conditions", help, reasons.into_iter())
     }
 
-    fn mirrors(&self) -> impl Iterator<Item = &SourceView> {
-        self.view.sources.iter().filter(|source| source.info.kind == SourceKind::Iggy)
+    fn mirrors(&self) -> impl Iterator<Item = &SourceOverview> {
+        self.view.sources.iter().filter(|source| source.info.kind == MIRROR)
     }
 
     fn encode_mirror(&self, out: &mut Out<'_>) -> fmt::Result {
@@ -158,7 +157,9 @@ impl Exposition {
             ("tidegate_mirror_sent_records", "Upstream records in those sends", |t| t.sent_records),
         ];
         for (name, help, of) in counters {
-            let known = self.mirrors().filter(|source| source.has_reported());
+            // Before its first report a mirror would seem to start at zero and then to jump.
+            let known =
+                self.mirrors().filter(|it| !it.feeds.is_empty() || it.totals != Totals::default());
             let rows = known.map(|source| (of_source(source), of(&source.totals)));
             out.counter(name, help, rows)?;
         }
@@ -177,19 +178,15 @@ impl Exposition {
             .map(|(label, shard)| ([("shard", label.as_str())], shard.loop_peak_us as f64 / 1e6));
         let help = "Longest turn of the shard's loop within the last minute";
         out.gauge("tidegate_shard_loop_max_seconds", help, peaks)?;
-        let value = |of: fn(&ShardSnapshot) -> u64| {
-            let row = move |(label, shard): &'_ (String, &ShardView)| {
-                (label.clone(), shard.latest.as_ref().map_or(0, of))
-            };
-            shards.iter().map(row).collect::<Vec<_>>()
+        let rows = |of: fn(&ShardSnapshot) -> u64| {
+            shards.iter().map(move |(n, it)| ([("shard", &**n)], it.latest.as_ref().map_or(0, of)))
         };
         let gauges: [Family<ShardSnapshot>; 2] = [
             ("tidegate_buffered_bytes", "Reserved buffer bytes", |s| s.buffered),
             ("tidegate_buffer_limit_bytes", "Bound on those", |s| s.buffer_limit),
         ];
         for (name, help, of) in gauges {
-            let rows = value(of);
-            out.gauge(name, help, rows.iter().map(|(s, v)| ([("shard", s.as_str())], *v)))?;
+            out.gauge(name, help, rows(of))?;
         }
         let counters: [Family<ShardSnapshot>; 3] = [
             ("tidegate_shard_loop_turns", "Turns of the shard's loop", |s| s.loop_turns),
@@ -197,8 +194,7 @@ impl Exposition {
             ("tidegate_state_save_failures", "Saves that failed", |s| s.save_failures),
         ];
         for (name, help, of) in counters {
-            let rows = value(of);
-            out.counter(name, help, rows.iter().map(|(s, v)| ([("shard", s.as_str())], *v)))?;
+            out.counter(name, help, rows(of))?;
         }
         Ok(())
     }
@@ -231,17 +227,14 @@ impl Exposition {
     }
 }
 
-fn of_source(source: &SourceView) -> [(&'static str, &str); 1] {
+fn of_source(source: &SourceOverview) -> [(&'static str, &str); 1] {
     [("source", &*source.info.key)]
 }
 
 /// How many feeds, captures and findings of a source stand with each reason that is not empty.
-fn reasons_of(source: &SourceView) -> Vec<([(&'static str, &str); 2], u64)> {
-    let findings = source.findings.iter().map(|finding| &finding.condition);
-    let feeds = source.feeds.iter().map(|feed| &feed.snapshot.condition);
-    let captures = source.capture.iter().map(|capture| &capture.snapshot.condition);
+fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> {
     let mut counts = std::collections::BTreeMap::new();
-    for Condition { reason, .. } in findings.chain(feeds).chain(captures) {
+    for Condition { reason, .. } in source.conditions() {
         if !reason.is_empty() {
             *counts.entry(*reason).or_insert(0_u64) += 1;
         }
@@ -256,40 +249,26 @@ pub(super) struct Out<'a> {
 }
 
 impl Out<'_> {
-    pub(super) fn gauge<S, V>(
+    pub(super) fn gauge<V: EncodeGaugeValue>(
         &mut self,
         name: &str,
         help: &str,
-        rows: impl Iterator<Item = (S, V)>,
-    ) -> fmt::Result
-    where
-        S: EncodeLabelSet,
-        V: EncodeGaugeValue,
-        ConstGauge<V>: EncodeMetric,
-    {
+        mut rows: impl Iterator<Item = (impl EncodeLabelSet, V)>,
+    ) -> fmt::Result {
         let mut family = self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (labels, value) in rows {
-            ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
-        }
-        Ok(())
+        rows.try_for_each(|(labels, value)| family.encode_family(&labels)?.encode_gauge(&value))
     }
 
-    pub(super) fn counter<S, V>(
+    pub(super) fn counter(
         &mut self,
         name: &str,
         help: &str,
-        rows: impl Iterator<Item = (S, V)>,
-    ) -> fmt::Result
-    where
-        S: EncodeLabelSet,
-        V: EncodeCounterValue,
-        ConstCounter<V>: EncodeMetric,
-    {
+        mut rows: impl Iterator<Item = (impl EncodeLabelSet, u64)>,
+    ) -> fmt::Result {
         let mut family = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for (labels, value) in rows {
-            ConstCounter::new(value).encode(family.encode_family(&labels)?)?;
-        }
-        Ok(())
+        rows.try_for_each(|(labels, value)| {
+            ConstCounter::new(value).encode(family.encode_family(&labels)?)
+        })
     }
 
     /// Rows of labels, sum, and how many lie in each bucket, named by its upper bound.
@@ -309,13 +288,8 @@ impl Out<'_> {
         Ok(())
     }
 
-    fn plain_gauge<V>(&mut self, name: &str, help: &str, value: V) -> fmt::Result
-    where
-        V: EncodeGaugeValue,
-        ConstGauge<V>: EncodeMetric,
-    {
-        let metric = self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        ConstGauge::new(value).encode(metric)
+    fn plain_gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) -> fmt::Result {
+        self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 }
 
@@ -323,9 +297,10 @@ impl Out<'_> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::derive::Deriver;
+    use super::super::fixture::Deriver;
     use super::super::fixture::{at, condition, feed, finding, info, running, scrape, shard};
     use super::*;
+    use crate::admin::View;
 
     fn busy_view(partitions: u32) -> View {
         let mut deriver = Deriver::new(info(2, &["orders", "idle"]));

@@ -1,37 +1,37 @@
 //! Status, health and metrics over HTTP, on a thread of its own.
 //!
 //! ```text
-//!   control thread ── publish(snapshots, findings) ──▶ Board ──▶ View ──▶ /livez    /readyz
-//!                                                        (one Arc swap)    /status   /metrics
+//!   control thread ── update ──▶ Board ──▶ Overview ──▶ /livez /readyz /status /metrics
+//!                                    (one Arc swap)
 //! ```
 //!
 //! Owns the listening socket, the derived figures (rates, totals, histories) and the renderings.
-//! Every request reads the latest [`View`] or posts an order to the control thread, so a slow or
-//! hostile client cannot reach a shard. Connections, request size and time are bounded (I5).
+//! Every request reads the latest [`board::Overview`] or sends a command to the control thread, so
+//! a slow or hostile client cannot reach a shard. Connections, request size and time are bounded.
 
 // Own thread: the admin listener, its clock and the look at /proc/self are its job.
 #![allow(clippy::disallowed_methods)]
 
 mod abandon;
-mod board;
-mod capture;
-mod capture_metrics;
+pub(crate) mod board;
 mod connectors;
 mod derive;
 mod ledger;
 mod metrics;
 mod process;
-mod report;
+pub(crate) mod report;
+mod routed_metrics;
+mod routed_report;
 mod routes;
 mod server;
 
-pub use board::{
-    Board, CaptureView, DaemonInfo, FeedView, ShardView, SourceInfo, SourceKind, SourceView, View,
-};
+pub use crate::compat::paths::admin::*;
+pub(crate) use board::Daemon;
+pub use board::{Board, FeedView, ShardView};
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
 pub use process::ProcessUsage;
-pub use report::{Liveness, Readiness, StatusReport, liveness, readiness, status_report};
+pub use report::{Liveness, Readiness, StatusReport};
 pub use server::{AdminServer, start};
 
 pub use crate::shard::snapshot::SourceFinding;
@@ -44,3 +44,6 @@ pub const STATUS_SCHEMA: &str = include_str!("../../docs/status.schema.json");
 
 #[cfg(test)]
 pub(crate) mod fixture;
+#[cfg(test)]
+#[path = "../../tests/support/schema.rs"]
+mod schema;

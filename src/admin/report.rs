@@ -1,4 +1,4 @@
-//! The renderings of a [`View`] as plain serialisable values: `/status`, `/readyz`, `/livez`.
+//! The renderings of an [`Overview`] as plain serialisable values: `/status`, `/readyz`, `/livez`.
 //!
 //! Pure functions of a view and a moment, so that the command line prints the same report the
 //! admin interface serves. Field names are a published interface: `docs/status.schema.json`
@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::board::{FeedView, ShardView, SourceKind, SourceView, View};
-use super::capture::CaptureReport;
+use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
 use super::ledger::{Change, Rates};
+use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::shard::snapshot::SourceFinding;
 use crate::status::{Condition, Status};
@@ -112,6 +112,8 @@ pub(super) struct SourceReport {
     history: Vec<ChangeReport>,
     feeds: Vec<FeedReport>,
     capture: Option<CaptureReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    routed: Option<RoutedReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -188,7 +190,7 @@ struct StuckReport {
 }
 
 /// The whole state of the daemon.
-pub fn status_report(view: &View, now: Now) -> StatusReport {
+pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
     StatusReport {
         daemon: DaemonReport {
             version: view.info.version,
@@ -205,7 +207,7 @@ pub fn status_report(view: &View, now: Now) -> StatusReport {
 }
 
 /// Whether every source does its work. What a stuck shard said last proves nothing.
-pub fn readiness(view: &View, now: Now) -> Readiness {
+pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
     let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono)).map(|shard| {
         let silence = now.mono.since(shard.turned_at);
         let condition = Condition {
@@ -228,7 +230,7 @@ pub fn readiness(view: &View, now: Now) -> Readiness {
 }
 
 /// Whether every shard's loop turns.
-pub fn liveness(view: &View, now: Now) -> Liveness {
+pub(crate) fn liveness(view: &Overview, now: Now) -> Liveness {
     let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono));
     let stuck_shards: Vec<StuckReport> = stuck
         .map(|shard| StuckReport {
@@ -258,14 +260,14 @@ fn shard_report(shard: &ShardView, now: Now) -> ShardReport {
     }
 }
 
-pub(super) fn source_report(source: &SourceView) -> SourceReport {
+pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
     let mut feeds_by_status: BTreeMap<&'static str, usize> = BTreeMap::new();
     for feed in &source.feeds {
         *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
     }
     SourceReport {
         key: source.info.key.to_string(),
-        kind: source.info.kind.as_str(),
+        kind: source.info.kind,
         from: source.info.from.to_string(),
         to: source.info.to.to_string(),
         guarantee: source.info.guarantee,
@@ -276,18 +278,26 @@ pub(super) fn source_report(source: &SourceView) -> SourceReport {
         findings: source.findings.iter().map(FindingReport::from).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
         feeds: source.feeds.iter().map(feed_report).collect(),
-        capture: source.capture.as_ref().map(CaptureReport::from),
+        capture: source.routed.as_ref().and_then(CaptureReport::of),
+        routed: source
+            .routed
+            .as_ref()
+            .filter(|it| it.snapshot.status.slot.is_none())
+            .map(Into::into),
     }
 }
 
-fn totals_report(source: &SourceView) -> TotalsReport {
+fn totals_report(source: &SourceOverview) -> TotalsReport {
     let feeds = source.feeds.iter().map(|feed| feed.rates);
-    let rates: Vec<Rates> = feeds.chain(source.capture.iter().map(|c| c.rates)).collect();
+    let rates: Vec<Rates> = feeds.chain(source.routed.iter().map(|c| c.rates)).collect();
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
-    let is_mirror = source.info.kind == SourceKind::Iggy;
+    let is_mirror = source.info.kind == MIRROR;
     TotalsReport {
         lag_messages: source.lag_messages(),
-        lag_bytes: source.capture.as_ref().map(|capture| capture.snapshot.lag_bytes),
+        lag_bytes: source
+            .routed
+            .as_ref()
+            .and_then(|it| Some(it.snapshot.status.slot.as_ref()?.lag_bytes)),
         messages: source.totals.messages,
         bytes: source.totals.bytes,
         messages_per_second: tenths(per_second(|rates| rates.messages_per_second)),
@@ -392,11 +402,13 @@ mod tests {
     use serde_json::Value;
 
     use super::super::STATUS_SCHEMA;
-    use super::super::derive::Deriver;
+    use super::super::fixture::Deriver;
     use super::super::fixture::{
         at, capture, condition, feed, finding, info, info_of, running, shard,
     };
+    use super::super::schema::violations;
     use super::*;
+    use crate::admin::{View, liveness, readiness, status_report};
 
     fn busy_view() -> View {
         let mut deriver = Deriver::new(info_of(2, &["orders", "idle"], &["shop", "late"]));
@@ -412,76 +424,6 @@ mod tests {
 
     fn status_json(view: &View, now: Now) -> Value {
         serde_json::to_value(status_report(view, now)).expect("a report is always JSON")
-    }
-
-    /// The part of JSON Schema that the published schema uses; any other keyword is an error, so
-    /// that nothing in it goes unchecked.
-    fn violations(root: &Value, schema: &Value, value: &Value, path: &str) -> Vec<String> {
-        let mut found = Vec::new();
-        for (keyword, rule) in schema.as_object().expect("a schema is an object") {
-            let ok = match keyword.as_str() {
-                "$schema" | "title" | "description" | "$defs" => true,
-                "$ref" => {
-                    let name = rule.as_str().and_then(|r| r.strip_prefix("#/$defs/"));
-                    let target = &root["$defs"][name.expect("a local reference")];
-                    found.extend(violations(root, target, value, path));
-                    target.is_object()
-                }
-                "type" => types(rule).iter().any(|kind| is(kind, value)),
-                "enum" => rule.as_array().is_some_and(|all| all.contains(value)),
-                "minimum" => value.as_f64().is_none_or(|number| Some(number) >= rule.as_f64()),
-                "format" => value.as_str().is_none_or(|text| text.ends_with('Z')),
-                "required" => types(rule).iter().all(|key| value.get(key).is_some()),
-                "anyOf" => rule.as_array().is_some_and(|all| {
-                    all.iter().any(|one| violations(root, one, value, path).is_empty())
-                }),
-                "items" => {
-                    for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-                        found.extend(violations(root, rule, item, &format!("{path}[{index}]")));
-                    }
-                    true
-                }
-                "properties" => {
-                    for (key, inner) in value.as_object().into_iter().flatten() {
-                        if let Some(rule) = rule.get(key) {
-                            found.extend(violations(root, rule, inner, &format!("{path}.{key}")));
-                        }
-                    }
-                    true
-                }
-                "additionalProperties" => {
-                    value.as_object().into_iter().flatten().all(|(key, v)| {
-                        let known = schema["properties"].get(key).is_some();
-                        known || rule.is_object() && violations(root, rule, v, path).is_empty()
-                    })
-                }
-                _ => false,
-            };
-            if !ok {
-                found.push(format!("{path}: {keyword} {rule} does not hold for {value}"));
-            }
-        }
-        found
-    }
-
-    fn types(rule: &Value) -> Vec<&str> {
-        match rule {
-            Value::String(one) => vec![one],
-            other => other.as_array().into_iter().flatten().filter_map(Value::as_str).collect(),
-        }
-    }
-
-    fn is(kind: &str, value: &Value) -> bool {
-        match kind {
-            "object" => value.is_object(),
-            "array" => value.is_array(),
-            "string" => value.is_string(),
-            "boolean" => value.is_boolean(),
-            "null" => value.is_null(),
-            "number" => value.is_number(),
-            "integer" => value.is_u64() || value.is_i64(),
-            _ => false,
-        }
     }
 
     #[test]

@@ -15,16 +15,17 @@ use axum::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
+use super::STATUS_SCHEMA;
 use super::abandon;
 use super::board::Board;
 use super::connectors::{connector, connectors, destinations};
 use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
-use super::{STATUS_SCHEMA, liveness, readiness, status_report};
+use super::report::{liveness, readiness, status_report};
 use crate::config::AdminToken;
 use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::mailbox::ChannelSender;
@@ -40,7 +41,7 @@ const PATHS: [&str; 8] = [
     "/connectors/{key}",
     "/connectors/{key}/destinations",
 ];
-/// Everything that can be ordered, by POST.
+/// The commands, which are sent by POST.
 const ORDERS: [&str; 4] = [
     "/sources/{key}/pause",
     "/sources/{key}/resume",
@@ -49,12 +50,12 @@ const ORDERS: [&str; 4] = [
 ];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
-/// How long an order may take until its caller hears that it is still under way.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time a caller is told that its command is still running.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the handlers share.
 #[derive(Clone)]
-pub(super) struct Desk {
+pub(super) struct Shared {
     pub board: Board,
     pub orders: ChannelSender<AdminRequest>,
     pub token: Option<AdminToken>,
@@ -63,8 +64,8 @@ pub(super) struct Desk {
 }
 
 /// All paths.
-pub(super) fn router(desk: Desk) -> Router {
-    let desk = Arc::new(desk);
+pub(super) fn router(shared: Shared) -> Router {
+    let shared = Arc::new(shared);
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
@@ -74,28 +75,28 @@ pub(super) fn router(desk: Desk) -> Router {
         .route("/connectors", get(all_connectors))
         .route("/connectors/{key}", get(one_connector))
         .route("/connectors/{key}/destinations", get(its_destinations))
-        .route("/sources/{key}/pause", post(pause))
-        .route("/sources/{key}/resume", post(resume))
-        .route("/sources/{key}/restart", post(restart))
+        .route("/sources/{key}/pause", plain_command(Action::Pause))
+        .route("/sources/{key}/resume", plain_command(Action::Resume))
+        .route("/sources/{key}/restart", plain_command(Action::Restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::from_fn_with_state(desk.clone(), authorise))
-        .with_state(desk)
+        .layer(middleware::from_fn_with_state(shared.clone(), authorise))
+        .with_state(shared)
 }
 
 /// Lets a request through, or says what it lacks.
-async fn authorise(State(desk): State<Arc<Desk>>, request: Request, next: Next) -> Response {
+async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path();
     // Nothing else takes an order: what is not offered there needs no token to be refused.
     let orders = !reads && path.starts_with("/sources/");
-    let is_open = if desk.is_exposed { reads && path == "/livez" } else { !orders };
+    let is_open = if shared.is_exposed { reads && path == "/livez" } else { !orders };
     if is_open {
         return next.run(request).await;
     }
-    let Some(token) = &desk.token else {
+    let Some(token) = &shared.token else {
         let text = "nothing can be changed here: set token in [admin] and restart".to_owned();
         return refusal(StatusCode::FORBIDDEN, text);
     };
@@ -111,44 +112,44 @@ async fn authorise(State(desk): State<Arc<Desk>>, request: Request, next: Next) 
     response
 }
 
-async fn livez(State(desk): State<Arc<Desk>>) -> Response {
-    let report = liveness(&desk.board.view(), desk.board.now());
+async fn livez(State(shared): State<Arc<Shared>>) -> Response {
+    let report = liveness(&shared.board.overview(), shared.board.now());
     json(if report.live { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
-async fn readyz(State(desk): State<Arc<Desk>>) -> Response {
-    let report = readiness(&desk.board.view(), desk.board.now());
+async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
+    let report = readiness(&shared.board.overview(), shared.board.now());
     json(if report.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
-async fn status(State(desk): State<Arc<Desk>>) -> Response {
-    json(StatusCode::OK, &status_report(&desk.board.view(), desk.board.now()))
+async fn status(State(shared): State<Arc<Shared>>) -> Response {
+    json(StatusCode::OK, &status_report(&shared.board.overview(), shared.board.now()))
 }
 
 async fn schema() -> Response {
     answer(StatusCode::OK, "application/schema+json", STATUS_SCHEMA.to_owned())
 }
 
-async fn metrics(State(desk): State<Arc<Desk>>, headers: HeaderMap) -> Response {
+async fn metrics(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let format = TextFormat::negotiate(accept);
-    let scrape = Exposition::new(desk.board.view(), desk.board.now(), ProcessUsage::read());
+    let scrape = Exposition::of(shared.board.overview(), shared.board.now(), ProcessUsage::read());
     match scrape.render(format) {
         Ok(body) => answer(StatusCode::OK, format.content_type(), body),
         Err(error) => refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }
 
-async fn all_connectors(State(desk): State<Arc<Desk>>) -> Response {
-    json(StatusCode::OK, &connectors(&desk.board.view()))
+async fn all_connectors(State(shared): State<Arc<Shared>>) -> Response {
+    json(StatusCode::OK, &connectors(&shared.board.overview()))
 }
 
-async fn one_connector(State(desk): State<Arc<Desk>>, Path(key): Path<String>) -> Response {
-    found(&key, connector(&desk.board.view(), &key))
+async fn one_connector(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
+    found(&key, connector(&shared.board.overview(), &key))
 }
 
-async fn its_destinations(State(desk): State<Arc<Desk>>, Path(key): Path<String>) -> Response {
-    found(&key, destinations(&desk.board.view(), &key))
+async fn its_destinations(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
+    found(&key, destinations(&shared.board.overview(), &key))
 }
 
 fn found(key: &str, report: Option<impl Serialize>) -> Response {
@@ -161,49 +162,29 @@ fn found(key: &str, report: Option<impl Serialize>) -> Response {
 /// What a caller sent, or why it did not get here.
 type Body = Result<Bytes, BytesRejection>;
 
-async fn pause(desk: State<Arc<Desk>>, key: Path<String>, body: Body) -> Response {
-    plain_order(desk, key, body, Action::Pause).await
-}
-
-async fn resume(desk: State<Arc<Desk>>, key: Path<String>, body: Body) -> Response {
-    plain_order(desk, key, body, Action::Resume).await
-}
-
-async fn restart(desk: State<Arc<Desk>>, key: Path<String>, body: Body) -> Response {
-    plain_order(desk, key, body, Action::Restart).await
-}
-
 async fn abandon_batch(
-    State(desk): State<Arc<Desk>>,
+    State(shared): State<Arc<Shared>>,
     Path(key): Path<String>,
     body: Body,
 ) -> Response {
-    let body = match body {
-        Ok(body) => body,
-        Err(rejection) => return unread(&rejection),
-    };
-    match abandon::read(&key, &body) {
-        Ok(range) => order(&desk, &key, Action::Abandon(range)).await,
-        Err(text) => refusal(StatusCode::BAD_REQUEST, text),
+    match body.map(|body| abandon::read(&key, &body)) {
+        Ok(Ok(range)) => command(&shared, &key, Action::Abandon(range)).await,
+        Ok(Err(text)) => refusal(StatusCode::BAD_REQUEST, text),
+        Err(rejection) => unread(&rejection),
     }
 }
 
-/// An order without particulars: a body would be a misunderstanding.
-async fn plain_order(
-    State(desk): State<Arc<Desk>>,
-    Path(key): Path<String>,
-    body: Body,
-    action: Action,
-) -> Response {
-    let body = match body {
-        Ok(body) => body,
-        Err(rejection) => return unread(&rejection),
-    };
-    if !body.is_empty() && body.as_ref() != b"{}" {
-        let text = "this takes no body; nothing was changed".to_owned();
-        return refusal(StatusCode::BAD_REQUEST, text);
-    }
-    order(&desk, &key, action).await
+/// A command without parameters; a body would be a misunderstanding.
+fn plain_command(action: Action) -> MethodRouter<Arc<Shared>> {
+    post(async move |State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body| {
+        match body {
+            Err(rejection) => unread(&rejection),
+            Ok(body) if body.is_empty() || body == "{}" => command(&shared, &key, action).await,
+            Ok(_) => {
+                refusal(StatusCode::BAD_REQUEST, "this takes no body; nothing was changed".into())
+            }
+        }
+    })
 }
 
 fn unread(rejection: &BytesRejection) -> Response {
@@ -211,14 +192,14 @@ fn unread(rejection: &BytesRejection) -> Response {
     refusal(rejection.status(), text)
 }
 
-async fn order(desk: &Desk, key: &str, action: Action) -> Response {
+async fn command(shared: &Shared, key: &str, action: Action) -> Response {
     let (reply, answered) = oneshot::channel::<Answer>();
     let reply = Box::new(move |answer| drop(reply.send(answer)));
-    if desk.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {
+    if shared.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {
         let text = "too many orders wait; nothing was changed, try again".to_owned();
         return refusal(StatusCode::SERVICE_UNAVAILABLE, text);
     }
-    match tokio::time::timeout(ORDER_TIMEOUT, answered).await {
+    match tokio::time::timeout(COMMAND_TIMEOUT, answered).await {
         Ok(Ok(Ok(done))) => json(StatusCode::OK, &Done { source: key, done }),
         Ok(Ok(Err(refused))) => {
             let status = match refused {

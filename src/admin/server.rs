@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::board::Board;
-use super::routes::{Desk, router};
+use super::routes::{Shared, router};
 use crate::config::{AdminPlan, Listen};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::mailbox::ChannelSender;
@@ -99,7 +99,7 @@ pub fn start(
     let bound = Bound::bind(&plan.listen).map_err(explain)?;
     let address = bound.address()?;
     let is_exposed = !address.is_local();
-    let desk = Desk { board, orders, token: plan.token.clone(), is_exposed };
+    let shared = Shared { board, orders, token: plan.token.clone(), is_exposed };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {
@@ -109,7 +109,7 @@ pub fn start(
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = move || {
         runtime.block_on(async move {
-            tokio::spawn(accept_all(listener, router(desk)));
+            tokio::spawn(accept_all(listener, router(shared)));
             // Ends when the sender is dropped; the runtime then drops every connection.
             let _ = stopped.await;
         });

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::config::{ClusterPlan, Credentials, Plan};
+use crate::config::{ClusterPlan, Config, Credentials};
 use crate::iggy_wire::session::Outgoing;
 use crate::loopback::{Acked, Arrival, InProcessBroker, Tally};
 use crate::shard::driver::files::lock_path;
@@ -57,7 +57,10 @@ pub struct Report {
 
 impl NullSink {
     /// `None` without the argument, an error where it must not be used.
-    pub fn admit(args: &NullSinkArgs, plan: &Plan) -> Result<Option<NullSink>, String> {
+    pub(crate) fn for_config(
+        args: &NullSinkArgs,
+        plan: &Config,
+    ) -> Result<Option<NullSink>, String> {
         let Some(file) = &args.bench_null_sink else { return Ok(None) };
         may_lose(plan).map_err(|why| {
             format!(
@@ -160,14 +163,14 @@ impl Broker for InProcessBroker {
 }
 
 /// Checks that the plan's data may be discarded; the error says why not.
-fn may_lose(plan: &Plan) -> Result<(), String> {
-    if let Some(source) = plan.sources.first() {
+fn may_lose(plan: &Config) -> Result<(), String> {
+    if let Some(source) = plan.mirrors.first() {
         return Err(format!("source {:?} is a mirror, and only captures are measured", source.key));
     }
-    if plan.captures.is_empty() {
+    if plan.captures().next().is_none() {
         return Err("there is no capture to measure".to_owned());
     }
-    if let Some(capture) = plan.captures.iter().find(|capture| !capture.slot.starts_with(SLOTS)) {
+    if let Some(capture) = plan.captures().find(|capture| !capture.slot.starts_with(SLOTS)) {
         let (key, slot) = (&capture.key, &capture.slot);
         return Err(format!(
             "slot {slot:?} of source {key:?} is not named {SLOTS}…, its changes may be wanted"

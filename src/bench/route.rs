@@ -19,7 +19,7 @@ use super::procfs;
 use super::rows::Rows;
 use crate::cli::Exit;
 use crate::cli::report;
-use crate::config::{self, CapturePlan, SystemSecrets};
+use crate::config::{CapturePlan, Config, SystemSecrets};
 use crate::fanout::Failure;
 use crate::iggy_wire::{Reply, Request, TopicInfo, TopicOption};
 use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark;
@@ -238,9 +238,9 @@ fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
         Rows::topic(0),
         names.join(", "),
     );
-    let plan = config::parse(&text, Path::new("bench").to_string_lossy().as_ref(), &SystemSecrets);
+    let plan = Config::parse(&text, Path::new("bench").to_string_lossy().as_ref(), &SystemSecrets);
     let plan = plan.map_err(|error| BenchError::Refused(error.to_string()))?;
-    plan.captures.first().cloned().ok_or_else(|| BenchError::Refused("no capture".to_owned()))
+    plan.captures().next().cloned().ok_or_else(|| BenchError::Refused("no capture".to_owned()))
 }
 
 #[cfg(test)]

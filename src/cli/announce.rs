@@ -1,18 +1,20 @@
-//! Says in the log what changed in the status of feeds, captures and sources: one line a change,
-//! with what was seen and what to do. Repeats are held back by the log itself (T4).
+//! Logs each change in the status of a feed or source, with what was seen and what to do. The log
+//! itself limits repeated lines.
 
 use std::collections::HashMap;
 
 use crate::batch::FeedId;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{
+    FeedSnapshot, RoutedSnapshot, ShardStatus, SlotStatus, SourceFinding,
+};
 use crate::status::{Condition, Status};
 
-/// Remembers what was said last.
+/// Remembers what was logged last.
 #[derive(Debug)]
 pub struct Announcer {
     started_at: u64,
-    /// Captures are among them: the ids of a process are all different.
+    /// Mirror and routed feeds; their ids do not overlap.
     feeds: HashMap<FeedId, (Status, &'static str)>,
     findings: Vec<(String, Status, &'static str)>,
     gaps: HashMap<FeedId, u64>,
@@ -28,18 +30,18 @@ impl Announcer {
     }
 
     /// Logs what differs from the last call.
-    pub fn announce(&mut self, snapshots: &[ShardSnapshot], findings: &[SourceFinding]) {
-        for feed in snapshots.iter().flat_map(|snapshot| &snapshot.feeds) {
+    pub(crate) fn log_changes(&mut self, shards: &[ShardStatus], findings: &[SourceFinding]) {
+        for feed in shards.iter().flat_map(|status| &status.shard.feeds) {
             let now = (feed.condition.status, feed.condition.reason);
             if self.feeds.insert(feed.id, now) != Some(now) {
                 let topic = feed.upstream.to_string();
-                say(&feed.source, &topic, Some(feed.partition), &feed.condition);
+                log_condition(&feed.source, &topic, Some(feed.partition), &feed.condition);
             }
             self.announce_gaps(feed);
             self.announce_epoch(feed);
         }
-        for capture in snapshots.iter().flat_map(|snapshot| &snapshot.captures) {
-            self.announce_capture(capture);
+        for feed in shards.iter().flat_map(|status| &status.routed) {
+            self.announce_routed(feed);
         }
         let mut seen = Vec::new();
         for finding in findings {
@@ -47,7 +49,7 @@ impl Announcer {
             let key = format!("{} {topic}", finding.source);
             let now = (key, finding.condition.status, finding.condition.reason);
             if !self.findings.contains(&now) {
-                say(&finding.source, &topic, None, &finding.condition);
+                log_condition(&finding.source, &topic, None, &finding.condition);
             }
             seen.push(now);
         }
@@ -66,26 +68,27 @@ impl Announcer {
         }
     }
 
-    fn announce_capture(&mut self, capture: &CaptureSnapshot) {
-        let now = (capture.condition.status, capture.condition.reason);
-        if self.feeds.insert(capture.id, now) != Some(now) {
-            say(&capture.source, "", None, &capture.condition);
+    fn announce_routed(&mut self, feed: &RoutedSnapshot) {
+        let now = (feed.condition.status, feed.condition.reason);
+        if self.feeds.insert(feed.id, now) != Some(now) {
+            log_condition(&feed.source, "", None, &feed.condition);
         }
-        let gaps = &capture.gaps;
-        let fresh = gaps.iter().filter(|gap| gap.found_at >= self.started_at).count();
-        let news = self.news(capture.id, capture.counters.gaps, fresh);
-        for gap in gaps.iter().skip(gaps.len().saturating_sub(news)) {
-            tracing::warn!(
-                source = %capture.source, slot = %capture.slot, first = %Lsn(gap.first),
-                last = %Lsn(gap.last), bytes = gap.last.saturating_sub(gap.first), why = gap.why,
-                "gap: changes of this part of the log are not captured"
-            );
+        let slot = feed.status.slot.as_ref();
+        if let Some(SlotStatus { slot, gaps, gap_count, .. }) = slot {
+            let fresh = gaps.iter().filter(|gap| gap.found_at >= self.started_at).count();
+            let news = self.news(feed.id, *gap_count, fresh);
+            for gap in gaps.iter().skip(gaps.len().saturating_sub(news)) {
+                tracing::warn!(
+                    source = %feed.source, %slot, first = %Lsn(gap.first), last = %Lsn(gap.last),
+                    bytes = gap.last.saturating_sub(gap.first), why = gap.why,
+                    "gap: changes of this part of the log are not captured"
+                );
+            }
         }
-        let known = self.epochs.insert(capture.id, capture.epoch);
-        if known.is_some_and(|known| known < capture.epoch) {
+        if self.epochs.insert(feed.id, feed.epoch).is_some_and(|known| known < feed.epoch) {
             tracing::warn!(
-                source = %capture.source, slot = %capture.slot, epoch = capture.epoch,
-                position_now = %Lsn(capture.position), why = %capture.last_error,
+                source = %feed.source, slot = slot.map(|slot| tracing::field::display(&slot.slot)),
+                epoch = feed.epoch, position_now = %feed.status.position, why = %feed.last_error,
                 "new epoch: the capture went on from another position"
             );
         }
@@ -113,7 +116,7 @@ impl Announcer {
     }
 }
 
-fn say(source: &str, topic: &str, partition: Option<u32>, condition: &Condition) {
+fn log_condition(source: &str, topic: &str, partition: Option<u32>, condition: &Condition) {
     let Condition { status, reason, detail, advice, .. } = condition;
     let status = status.as_str();
     match condition.status {
@@ -137,7 +140,7 @@ mod tests {
 
     use super::*;
     use crate::admin::fixture::{START, capture, condition, shard};
-    use crate::statefile::LsnGap;
+    use crate::shard::snapshot::{CaptureSnapshot, LsnGap};
 
     #[derive(Clone, Default)]
     struct Page(Arc<Mutex<Vec<u8>>>);

@@ -12,8 +12,10 @@ use serde_json::{Value, json};
 use super::report::{self, Class, Finding, exit_of};
 use super::statedir::{self, StateDirError};
 use super::{Exit, check_online, route};
-use crate::config::{self, CapturePlan, ConfigError, OnCorruptState, Partitions, Plan};
-use crate::control;
+use crate::batch::FeedId;
+use crate::config::{CapturePlan, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan};
+use crate::control::{self, saved::routed_start};
+use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 
 /// Arguments of `tidegate check`.
@@ -32,7 +34,7 @@ pub struct CheckArgs {
 
 /// Checks and reports.
 pub fn run(args: &CheckArgs) -> Exit {
-    let plan = match config::load(&args.config) {
+    let plan = match Config::load(&args.config) {
         Ok(plan) => plan,
         Err(errors) if args.json => {
             let findings = errors.findings().iter().map(report::config_json).collect();
@@ -42,12 +44,12 @@ pub fn run(args: &CheckArgs) -> Exit {
         Err(errors) => return report::fail_config(false, &errors),
     };
     let dir = &plan.daemon.state_dir;
-    let files = statedir::read_files(dir);
+    let files = statedir::read(dir);
     let holder = statedir::holder(dir);
     let mut findings = offline(&plan, &files, holder);
     if !args.offline {
         let files = files.unwrap_or_default();
-        findings.extend(check_online::findings(&plan, &files, holder.is_some()));
+        findings.extend(check_online::check(&plan, &files, holder.is_some()));
     }
     findings.sort_by_key(|finding| finding.class);
     let exit = exit_of(&findings);
@@ -80,14 +82,14 @@ fn report_json(args: &CheckArgs, findings: Vec<Value>, notes: Vec<Value>) -> Val
 
 /// What the plan, this machine and the state directory say.
 fn offline(
-    plan: &Plan,
-    files: &Result<Vec<FoundFile>, StateDirError>,
+    plan: &Config,
+    files: &Result<StateFiles, StateDirError>,
     holder: Option<u32>,
 ) -> Vec<Finding> {
     let mut findings = plan_notes(plan);
     findings.extend(plan.warnings.iter().map(warning));
-    findings.extend(plan.captures.iter().flat_map(|capture| connection_warnings(capture)));
-    findings.extend(route::test_findings(plan));
+    findings.extend(plan.captures().flat_map(|capture| connection_warnings(capture)));
+    findings.extend(route::check_assertions(plan));
     if let Err(error) = control::plan_shards(plan, files.as_deref().unwrap_or_default()) {
         // Says what to do by itself.
         let note = Finding::note("daemon", error.to_string());
@@ -104,15 +106,16 @@ fn offline(
                 findings.push(state_finding(&error));
             }
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
+            findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
         }
         Err(error) => findings.push(state_finding(error)),
     }
     findings
 }
 
-fn plan_notes(plan: &Plan) -> Vec<Finding> {
+fn plan_notes(plan: &Config) -> Vec<Finding> {
     let mut notes = Vec::new();
-    for source in &plan.sources {
+    for source in &plan.mirrors {
         if source.partitions == Partitions::Balanced {
             notes.push(Finding::note(
                 format!("sources.{}.partitions", source.key),
@@ -123,8 +126,8 @@ fn plan_notes(plan: &Plan) -> Vec<Finding> {
     }
     for (key, cluster) in &plan.clusters {
         let is_mirrored =
-            plan.sources.iter().any(|s| s.from.key == cluster.key || s.to.key == cluster.key);
-        if !is_mirrored && !plan.captures.iter().any(|capture| capture.to.key == cluster.key) {
+            plan.mirrors.iter().any(|s| s.from.key == cluster.key || s.to.key == cluster.key);
+        if !is_mirrored && !plan.routed.iter().any(|it| it.delivery.to.key == cluster.key) {
             notes.push(Finding::note(format!("clusters.{key}"), "used by no source"));
         }
     }
@@ -155,11 +158,19 @@ fn state_finding(error: &StateDirError) -> Finding {
     Finding { class: Class::State, ..Finding::note("daemon.state_dir", error.to_string()) }
 }
 
-fn file_finding(plan: &Plan, file: &FoundFile) -> Option<Finding> {
-    let mirror = plan.sources.iter().find(|source| source.key == file.source);
-    let capture = plan.captures.iter().find(|source| source.key == file.source);
-    let policy = mirror.map(|source| source.on_corrupt_state);
-    let policy = policy.or(capture.map(|source| source.on_corrupt_state));
+/// A checkpoint that its source refuses. An unusable file is reported by [`file_finding`].
+fn checkpoint_finding(plan: &RoutedPlan, files: &StateFiles) -> Option<Finding> {
+    let (class, seen) = match routed_start(plan, files).ok()?.open(FeedId(0), plan, false) {
+        Err(why) => (Class::State, why),
+        Ok((_, why)) => {
+            (Class::Note, format!("{}; a start discards it (on_corrupt_state = \"reset\")", why?))
+        }
+    };
+    Some(Finding { class, ..Finding::note(format!("sources.{}", plan.delivery.key), seen) })
+}
+
+fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
+    let policy = plan.sources().find(|(key, _)| **key == file.source).map(|(_, policy)| policy);
     let seen = match (&file.state, policy) {
         (Err(error), Some(OnCorruptState::Fail)) => {
             let note = Finding::note(file.file.clone(), error.to_string());

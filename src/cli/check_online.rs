@@ -2,30 +2,32 @@
 //!
 //! [`survey`] asks every cluster of every source the questions a daemon would ask at its start,
 //! and nothing that changes anything, and has [`database`] do the same with every captured
-//! database; [`judge`] and [`capture`] compare the answers with the plan and the saved positions,
+//! database; [`judge`] and [`routed`] compare the answers with the plan and the saved positions,
 //! without I/O; [`alias`] finds clusters that are one server under two names.
 
 mod alias;
-mod capture;
 mod database;
 mod judge;
+mod routed;
 mod survey;
 
 use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
-use crate::config::{CapturePlan, MirrorPlan, OnCorruptState, Plan};
-use crate::control::saved::{CaptureStart, capture_start};
+pub use crate::compat::paths::cli_check_online::*;
+use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
+use crate::control::saved::routed_start;
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::inspect::{FoundFile, newest_feeds};
-use crate::statefile::{CaptureState, FeedState};
+use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::statefile::{CaptureState, FeedState, StateFiles};
 
 /// What the clusters of the plan say. `files`: the state files; `running`: a daemon holds them.
-pub fn findings(plan: &Plan, files: &[FoundFile], running: bool) -> Vec<Finding> {
+pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Finding> {
     let mirrors: Vec<Option<Vec<FeedState>>> =
-        plan.sources.iter().map(|source| saved_of(&source.key, source, files)).collect();
-    // What a running daemon saves and confirms while we ask does not fit together for us.
-    let position = |capture| if running { None } else { saved_capture(capture, files) };
-    let captures = plan.captures.iter().map(|capture| position(capture)).collect();
+        plan.mirrors.iter().map(|source| saved_of(&source.key, source, files)).collect();
+    // A running daemon moves the position during the check, so the saved one would not match.
+    let captures = plan.routed.iter().filter(|source| source.capture().is_some());
+    let captures = captures.map(|it| saved_slot(it, files).filter(|_| !running)).collect();
     let saved = SavedPositions { mirrors: mirrors.clone(), captures };
     let surveyed = Runtimes::new(IoDriver::Epoll)
         .build()
@@ -43,12 +45,11 @@ pub fn findings(plan: &Plan, files: &[FoundFile], running: bool) -> Vec<Finding>
         }
     };
     let mut findings = judge::clusters(&survey);
-    for (source, saved) in plan.sources.iter().zip(&mirrors) {
+    for (source, saved) in plan.mirrors.iter().zip(&mirrors) {
         judge::source(source, &survey, saved.as_deref(), running, &mut findings);
     }
-    for plan in &plan.captures {
-        let database = survey.database(&plan.key);
-        findings.extend(capture::findings(plan, database, &survey, running));
+    for source in &plan.routed {
+        findings.extend(routed::findings(source, &survey, running));
     }
     findings.extend(judge::buffers(plan, &survey, files));
     findings.extend(alias::findings(plan, &survey));
@@ -65,10 +66,10 @@ fn saved_of(key: &str, source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<F
     Some(newest_feeds(ours().filter_map(|file| file.state.as_ref().ok())))
 }
 
-/// Where a capture would go on; `None` too when it would not start, which is found without us.
-fn saved_capture(plan: &CapturePlan, files: &[FoundFile]) -> Option<CaptureState> {
-    match capture_start(plan, files) {
-        CaptureStart::Ready(saved) => saved.entry,
-        CaptureStart::Broken(_) => None,
-    }
+/// The entry that a capture would continue from. `None` also if it would not start, which the
+/// offline check reports.
+fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<CaptureState> {
+    let RoutedState { delivery, checkpoint } = routed_start(plan, files).ok()?.entry?;
+    let Checkpoint::Slot(slot) = checkpoint else { return None };
+    Some(delivery.with_slot(*slot))
 }

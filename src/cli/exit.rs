@@ -1,4 +1,4 @@
-//! Exit codes (O1).
+//! Exit codes.
 
 use std::process::ExitCode;
 

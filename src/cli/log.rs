@@ -1,4 +1,4 @@
-//! Logs on standard error (T4): text on a terminal, JSON elsewhere, repeats held back.
+//! Logs on standard error: text on a terminal, JSON elsewhere, repeats held back.
 //!
 //! A line is told from another by its place in the code, its message and the fields that say
 //! what it is about ([`SUBJECTS`]); figures belong in other fields. Of equal lines, [`BURST`] are

@@ -25,7 +25,7 @@ use clap::{Parser, Subcommand};
 pub use exit::Exit;
 
 pub use crate::compat::paths::cli::*;
-use crate::config::{self, LogFormat};
+use crate::config::{self, Config, LogFormat};
 
 /// Moves messages into Apache Iggy: mirrors topics of other clusters, captures Postgres changes.
 #[derive(Debug, Parser)]
@@ -79,11 +79,11 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn dispatch(arguments: Arguments) -> ExitCode {
     let level = arguments.log_level.as_deref();
     match arguments.command {
-        Command::Run(args) => match config::load(&args.config) {
+        Command::Run(args) => match Config::load(&args.config) {
             Ok(plan) => {
                 let level = level.unwrap_or(&plan.daemon.log_level);
                 match log::init(plan.daemon.log_format, level) {
-                    Ok(()) => run::run(&plan, &args).into(),
+                    Ok(()) => run::serve(&plan, &args).into(),
                     Err(error) => report::fail(false, Exit::Usage, &error).into(),
                 }
             }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use super::Exit;
 use super::report::{self, Class, Finding};
 use crate::batch::TopicName;
-use crate::config::{self, CapturePlan, Plan, TableName};
+pub use crate::compat::paths::cli_route::*;
+use crate::config::{CapturePlan, Config, TableName};
 use crate::fanout::explain::{Explanation, explain};
 
 /// Subcommands of `tidegate route`.
@@ -53,7 +54,7 @@ impl RouteCommand {
 /// Runs it.
 pub fn run(command: &RouteCommand) -> Exit {
     let RouteCommand::Explain(args) = command;
-    let plan = match config::load_without_credentials(&args.config) {
+    let plan = match Config::load_without_credentials(&args.config) {
         Ok(plan) => plan,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
@@ -86,9 +87,9 @@ pub fn run(command: &RouteCommand) -> Exit {
 }
 
 /// What the routing tests of the configuration find, for `tidegate check`.
-pub fn test_findings(plan: &Plan) -> Vec<Finding> {
+pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for capture in &plan.captures {
+    for capture in plan.captures() {
         for test in &capture.tests {
             let seen = match explain(capture, &test.table, &test.row, &test.key) {
                 Err(error) => error,
@@ -109,18 +110,25 @@ pub fn test_findings(plan: &Plan) -> Vec<Finding> {
     findings
 }
 
-fn find<'p>(plan: &'p Plan, source: &str) -> Result<&'p Arc<CapturePlan>, String> {
-    if let Some(capture) = plan.captures.iter().find(|capture| &*capture.key == source) {
+fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p Arc<CapturePlan>, String> {
+    if let Some(capture) = plan.captures().find(|capture| &*capture.key == source) {
         return Ok(capture);
     }
-    let known: Vec<&str> = plan.captures.iter().map(|capture| &*capture.key).collect();
+    let known: Vec<&str> = plan.captures().map(|capture| &*capture.key).collect();
     let known = if known.is_empty() {
         "the configuration has none".to_owned()
     } else {
         format!("known are {}", known.join(", "))
     };
-    if plan.sources.iter().any(|mirror| &*mirror.key == source) {
+    if plan.mirrors.iter().any(|mirror| &*mirror.key == source) {
         return Err(format!("source {source:?} is a mirror: its messages keep their topics"));
+    }
+    if let Some(other) = plan.routed.iter().find(|it| &*it.delivery.key == source) {
+        let kind = other.kind;
+        return Err(format!(
+            "source {source:?} is of kind {kind:?} and has no tables; expected a source of kind \
+             postgres_cdc: {known}"
+        ));
     }
     Err(format!("no source {source:?} of kind postgres_cdc; {known}"))
 }

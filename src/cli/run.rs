@@ -8,18 +8,19 @@ use super::Exit;
 use super::announce::Announcer;
 use super::report;
 use super::statedir::{StateDir, StateDirError};
-use crate::admin::{self, AdminServer, Board, DaemonInfo};
+use crate::admin::{self, AdminServer, Board, Daemon};
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
-use crate::config::{ConfigError, Plan};
-use crate::control::{self, Ended, RunOptions, RunOutcome};
+pub use crate::compat::paths::cli_run::*;
+use crate::config::{Config, ConfigError};
+use crate::control::{self, ControlOptions, Ended};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
 use crate::shard::mailbox::{ChannelSender, mailbox};
 
-/// Orders of operators that wait for the control thread, at most.
-const ORDERS_WAITING: usize = 64;
+/// The most admin commands that may wait for the control thread.
+const MAX_PENDING_COMMANDS: usize = 64;
 
 /// Arguments of `tidegate run`.
 #[derive(Debug, Args)]
@@ -38,19 +39,19 @@ pub struct RunArgs {
 
 /// Runs every source until stopped. Logging is set up, the plan is validated; nothing else has
 /// happened.
-pub fn run(plan: &Plan, args: &RunArgs) -> Exit {
+pub(crate) fn serve(plan: &Config, args: &RunArgs) -> Exit {
     match perform(plan, args) {
         Ok(outcome) => ended(&outcome),
         Err((exit, why)) => report::fail(false, exit, &why),
     }
 }
 
-fn perform(plan: &Plan, args: &RunArgs) -> Result<RunOutcome, (Exit, String)> {
+fn perform(plan: &Config, args: &RunArgs) -> Result<Ended, (Exit, String)> {
     if !plan.daemon.core_dumps {
         limits::refuse_core_dumps().map_err(usage)?;
     }
     limits::keep_free_memory();
-    if plan.sources.is_empty() {
+    if plan.mirrors.is_empty() {
         limits::forgo_huge_pages();
     }
     // Before anything opens files and sockets of its own.
@@ -58,46 +59,46 @@ fn perform(plan: &Plan, args: &RunArgs) -> Result<RunOutcome, (Exit, String)> {
     let runtimes = Runtimes::from_environment().map_err(usage)?;
     let unusable = |error: StateDirError| (Exit::State, error.to_string());
     let state_dir = StateDir::open(&plan.daemon.state_dir).map_err(unusable)?;
-    let found = state_dir.files().map_err(unusable)?;
+    let found = state_dir.read().map_err(unusable)?;
     let faults = FileFaults::from_env().map_err(usage)?;
-    let null_sink = NullSink::admit(&args.null_sink, plan).map_err(usage)?;
+    let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
     let cpus = control::plan_shards(plan, &found).map_err(usage)?;
     let shards = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-    let info = DaemonInfo::new(plan, shards);
+    let info = Daemon::new(plan, shards);
     let mut announcer = Announcer::new(info.started_at);
-    let board = Board::new(info);
-    let waiting = mailbox(ORDERS_WAITING);
-    let (post, inbox, heard) = waiting.map_err(|error| usage(format!("sockets: {error}")))?;
-    let admin = admin_of(plan, &board, post).map_err(usage)?;
+    let board = Board::of(info);
+    let waiting = mailbox(MAX_PENDING_COMMANDS);
+    let (sender, inbox, signal) = waiting.map_err(|error| usage(format!("sockets: {error}")))?;
+    let admin = admin_of(plan, &board, sender).map_err(usage)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         shards,
-        sources = plan.sources.len() + plan.captures.len(),
+        sources = plan.sources().count(),
         state_dir = %plan.daemon.state_dir.display(),
         open_files,
         "started"
     );
     warn(&plan.warnings);
     let progress = null_sink.clone();
-    let options = RunOptions {
+    let options = ControlOptions {
         cpus,
         runtimes,
         faults,
         stop: vec![stop],
         publish: Box::new(move |snapshots, findings| {
-            announcer.announce(&snapshots, &findings);
-            board.publish(snapshots, findings);
+            announcer.log_changes(&snapshots, &findings);
+            board.update(snapshots, findings);
             progress.iter().for_each(NullSink::show);
         }),
-        orders: Some((inbox, heard)),
+        commands: Some((inbox, signal)),
         accept_gap: args.accept_gap,
-        inside: null_sink.as_ref().map(NullSink::maker),
+        in_process: null_sink.as_ref().map(NullSink::maker),
     };
-    let outcome = control::run(plan, found, options);
+    let outcome = control::run(plan, &found, options);
     drop(admin);
     drop(state_dir);
-    let outcome = outcome.map_err(usage)?;
+    let (outcome, _) = outcome.map_err(usage)?;
     if let Some(sink) = null_sink {
         sink.finish().map_err(|why| (Exit::Findings, why))?;
     }
@@ -115,7 +116,7 @@ fn warn(warnings: &[ConfigError]) {
 }
 
 fn admin_of(
-    plan: &Plan,
+    plan: &Config,
     board: &Board,
     orders: ChannelSender<AdminRequest>,
 ) -> Result<Option<AdminServer>, String> {
@@ -125,8 +126,8 @@ fn admin_of(
     Ok(Some(server))
 }
 
-fn ended(outcome: &RunOutcome) -> Exit {
-    match &outcome.ended {
+fn ended(outcome: &Ended) -> Exit {
+    match outcome {
         Ended::Drained => {
             tracing::info!("stopped in order: positions are saved");
             Exit::Ok

@@ -6,15 +6,15 @@
 //! clusters, and then its user.
 #![allow(clippy::disallowed_methods)] // an operator's command, no shard runs
 
-mod capture;
 mod forget;
 pub mod rebuild;
+mod routed;
 
 use std::io::{self, BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
 
 use self::forget::{Removed, Selection};
@@ -22,8 +22,10 @@ use super::Exit;
 use super::report::{self, table, utc};
 use super::statedir::{self, StateDir};
 use crate::batch::TopicName;
-use crate::config::{self, Plan};
+use crate::config::{self, Config};
+use crate::shard::driver::clock::wall;
 use crate::shard::driver::files;
+use crate::statefile::StateFiles;
 use crate::statefile::inspect::{
     FeedReport, FileReport, FoundFile, SourceReport, TopicReport, report as merge,
 };
@@ -114,18 +116,35 @@ impl From<statedir::StateDirError> for Stop {
     }
 }
 
-fn load(path: &Path) -> Result<Plan, Stop> {
-    config::load_without_credentials(path).map_err(Stop::Config)
+fn load(path: &Path) -> Result<Config, Stop> {
+    Config::load_without_credentials(path).map_err(Stop::Config)
+}
+
+/// What `state show --json` prints.
+#[derive(Serialize)]
+struct Shown {
+    sources: Vec<ShownSource>,
+}
+
+#[derive(Serialize)]
+struct ShownSource {
+    #[serde(flatten)]
+    entries: SourceReport,
+    checkpoints: Vec<routed::CheckpointReport>,
 }
 
 fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
-    let mut files = statedir::read_files(&plan.daemon.state_dir)?;
+    let mut files = statedir::read(&plan.daemon.state_dir)?;
     if let Some(source) = &args.source {
         check_source(&plan, &files, source)?;
-        files.retain(|file| *file.source == **source);
+        files = files.of(source);
     }
-    let merged = merge(&files);
+    let sources = merge(&files).sources.into_iter().map(|entries| ShownSource {
+        checkpoints: routed::checkpoints(&files, &entries.source),
+        entries,
+    });
+    let merged = Shown { sources: sources.collect() };
     if args.json {
         let text = serde_json::to_string(&merged)
             .map_err(|error| Stop::Other(Exit::State, error.to_string()))?;
@@ -133,7 +152,7 @@ fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     } else if merged.sources.is_empty() {
         report::out(&format!("no saved positions in {}", plan.daemon.state_dir.display()));
     } else {
-        let texts: Vec<String> = merged.sources.iter().map(source_text).collect();
+        let texts: Vec<String> = merged.sources.iter().map(|it| source_text(it, &files)).collect();
         report::out(texts.join("\n").trim_end());
     }
     let broken = files.iter().any(|file| file.state.is_err());
@@ -141,9 +160,8 @@ fn show(args: &ShowArgs) -> Result<Exit, Stop> {
 }
 
 /// A source is known from the configuration or from its files.
-fn check_source(plan: &Plan, files: &[FoundFile], source: &str) -> Result<(), Stop> {
-    let mut known: Vec<&str> = plan.sources.iter().map(|source| &*source.key).collect();
-    known.extend(plan.captures.iter().map(|capture| &*capture.key));
+fn check_source(plan: &Config, files: &[FoundFile], source: &str) -> Result<(), Stop> {
+    let mut known: Vec<&str> = plan.sources().map(|(key, _)| &**key).collect();
     known.extend(files.iter().map(|file| &*file.source));
     known.sort_unstable();
     known.dedup();
@@ -154,7 +172,8 @@ fn check_source(plan: &Plan, files: &[FoundFile], source: &str) -> Result<(), St
     Err(Stop::Other(Exit::Usage, message))
 }
 
-fn source_text(source: &SourceReport) -> String {
+fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
+    let ShownSource { entries: source, checkpoints } = shown;
     let mut text = format!("{}\n", source.source);
     for file in &source.files {
         let line = match (&file.error, file.generation, file.saved_at_us) {
@@ -164,17 +183,13 @@ fn source_text(source: &SourceReport) -> String {
                 file.file,
                 generation.unwrap_or_default(),
                 utc(saved_at.unwrap_or_default()),
-                content(file),
+                content(file, files.opaque(&source.source, file.shard).len()),
             ),
         };
         text.push_str(&line);
     }
-    if !source.captures.is_empty() {
-        text.push_str(&capture::text(&source.captures));
-    }
-    if source.feeds.is_empty() {
-        return text;
-    }
+    text.push_str(&routed::slots_text(&source.captures));
+    text.push_str(&routed::checkpoints_text(checkpoints));
     let head = [
         "partition",
         "position",
@@ -187,23 +202,31 @@ fn source_text(source: &SourceReport) -> String {
         "stop",
         "topic",
     ];
-    let rows: Vec<Vec<String>> = source.feeds.iter().map(feed_row).collect();
-    for line in table(&head, &rows).lines() {
-        text.push_str(&format!("  {line}\n"));
-    }
+    text.push_str(&indented_table(&head, source.feeds.iter().map(feed_row)));
     for feed in &source.feeds {
         text.push_str(&feed_details(feed));
     }
     text
 }
 
-fn content(file: &FileReport) -> String {
-    let slots = if file.captures == 1 { "slot" } else { "slots" };
-    match (file.feeds, file.captures) {
-        (feeds, 0) => format!("{feeds} partitions"),
-        (0, captures) => format!("{captures} replication {slots}"),
-        (feeds, captures) => format!("{feeds} partitions, {captures} replication {slots}"),
+fn content(file: &FileReport, checkpoints: usize) -> String {
+    let count = |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let has_others = file.captures + checkpoints > 0;
+    let parts = [
+        (file.feeds > 0 || !has_others).then(|| format!("{} partitions", file.feeds)),
+        (file.captures > 0).then(|| count(file.captures, "replication slot")),
+        (checkpoints > 0).then(|| count(checkpoints, "checkpoint")),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// A table below the name of its source.
+fn indented_table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let rows: Vec<Vec<String>> = rows.collect();
+    if rows.is_empty() {
+        return String::new();
     }
+    table(head, &rows).lines().map(|line| format!("  {line}\n")).collect()
 }
 
 fn feed_row(feed: &FeedReport) -> Vec<String> {
@@ -258,9 +281,9 @@ fn feed_details(feed: &FeedReport) -> String {
 fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
     let dir = StateDir::open(&plan.daemon.state_dir)?;
-    let mut files = dir.files()?;
+    let files = dir.read()?;
     check_source(&plan, &files, &args.source)?;
-    files.retain(|file| *file.source == *args.source);
+    let files = files.of(&args.source);
     if let Some(topic) = &args.topic {
         let selection = Selection { topic, partition: args.partition };
         return reset_some(args, &dir, &files, selection);
@@ -285,15 +308,17 @@ fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
         for (from, to) in &moved {
             report::out(&format!("{from} is now {to}"));
         }
-        report::out(&format!("{}: {}", args.source, next_start(&files)));
+        report::out(&format!("{}: {}", args.source, next_start(&files, &args.source)));
     }
     Ok(Exit::Ok)
 }
 
 /// What a source does at its next start without the positions in `files`.
-fn next_start(files: &[FoundFile]) -> &'static str {
-    let states = files.iter().filter_map(|file| file.state.as_ref().ok());
-    if states.into_iter().any(|state| !state.captures.is_empty()) {
+fn next_start(files: &StateFiles, source: &str) -> &'static str {
+    if !files.newest_opaque(source).is_empty() {
+        return "the next start begins as the first one did; its messages may be sent again";
+    }
+    if files.usable().any(|state| !state.captures.is_empty()) {
         return "the next start begins where the replication slot was confirmed, or makes a new \
                 slot and begins there; changes before that never arrive";
     }
@@ -305,11 +330,11 @@ fn next_start(files: &[FoundFile]) -> &'static str {
 fn reset_some(
     args: &ResetArgs,
     dir: &StateDir,
-    files: &[FoundFile],
+    files: &StateFiles,
     selection: Selection<'_>,
 ) -> Result<Exit, Stop> {
     let state_stop = |message| Stop::Other(Exit::State, message);
-    let rewrite = forget::plan(files, selection, now_us()).map_err(state_stop)?;
+    let rewrite = forget::plan(files, selection, wall().0).map_err(state_stop)?;
     if rewrite.removed.is_empty() {
         return Err(Stop::Other(Exit::Usage, nothing_matches(args, files, selection)));
     }
@@ -321,7 +346,7 @@ fn reset_some(
         let question = format!("Forget the positions of {what} of {source:?}?");
         confirm(&question, &names, stdin.is_terminal(), &mut stdin.lock())?;
     }
-    forget::write(dir.path(), &rewrite.states).map_err(state_stop)?;
+    forget::write(dir.path(), files, &rewrite.states).map_err(state_stop)?;
     if args.json {
         let removed: Vec<_> = rewrite.removed.iter().map(removed_json).collect();
         report::out(&json!({"source": args.source, "removed": removed}).to_string());
@@ -401,18 +426,13 @@ fn confirm(
 /// Gives the files a name that no start reads.
 fn set_aside(files: &[FoundFile]) -> Result<Vec<(String, String)>, (String, io::Error)> {
     // Microseconds: a second reset within a second finds a name that is free.
-    let stamp = now_us();
+    let stamp = wall().0;
     let aside = |file: &FoundFile| {
         let to = files::set_aside(Path::new(&file.file), stamp);
         to.map(|to| (file.file.clone(), to.display().to_string()))
             .map_err(|error| (file.file.clone(), error))
     };
     files.iter().map(aside).collect()
-}
-
-fn now_us() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

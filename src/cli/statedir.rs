@@ -1,4 +1,4 @@
-//! The state directory as commands see it: held by one daemon at a time (S4), or only read.
+//! The state directory as commands see it: held by one daemon at a time, or only read.
 //!
 //! ```text
 //! <state_dir>/lock                     flock, 0600, the holder's process id
@@ -13,9 +13,11 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+pub use crate::compat::paths::cli_statedir::*;
 pub use crate::shard::driver::files::holder;
 use crate::shard::driver::files::{self, DirLock, LockError};
-use crate::statefile::inspect::{FoundFile, StateError};
+use crate::statefile::StateFiles;
+use crate::statefile::inspect::StateError;
 use crate::statefile::store::MODE;
 
 /// A state directory held by this process until dropped.
@@ -71,8 +73,8 @@ impl StateDir {
     }
 
     /// Every state file in it. What was read is on disk for good, so it may be relied on.
-    pub fn files(&self) -> Result<Vec<FoundFile>, StateDirError> {
-        let found = read_files(&self.path)?;
+    pub(crate) fn read(&self) -> Result<StateFiles, StateDirError> {
+        let found = read(&self.path)?;
         let failed = |why| StateDirError::Io { step: "syncing", path: self.path.clone(), why };
         files::settle(&self.path, &found).map_err(failed)?;
         Ok(found)
@@ -81,9 +83,9 @@ impl StateDir {
 
 /// Every state file of a directory, by name, whoever holds it. Each is the old or the new
 /// version of itself, even while a daemon saves.
-pub fn read_files(dir: &Path) -> Result<Vec<FoundFile>, StateDirError> {
+pub(crate) fn read(dir: &Path) -> Result<StateFiles, StateDirError> {
     check_directory(dir)?;
-    Ok(files::read_all(dir)?)
+    Ok(files::read_state_files(dir)?)
 }
 
 /// Whether this user can make files in the directory: makes one and removes it.

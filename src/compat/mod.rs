@@ -3,7 +3,13 @@
 //! Programs written against a release keep compiling through this module. Nothing else imports it,
 //! apart from one glob re-export in each module that lost an item.
 
+mod admin;
+mod cli;
+mod config;
+mod control;
 pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;
 mod routed;
+mod shard;
+mod state;

@@ -3,6 +3,8 @@
 //! Each module here is named after the module that lost the items, which re-exports it with a glob.
 #![allow(missing_docs, reason = "the items carry their own documentation")]
 
+pub mod admin { pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
+    SourceView, View, liveness, readiness, status_report}; }
 pub mod cli {
     pub mod bench { pub use crate::bench::{BenchCommand, capture, hop, postgres, relay, route, run,
         saves}; }
@@ -10,6 +12,13 @@ pub mod cli {
     pub mod null_sink { pub use crate::bench::null_sink::{NullSink, NullSinkArgs, Report, SLOTS}; }
     pub mod scratch { pub use crate::bench::scratch::{Scratch, free_port}; }
 }
+pub mod cli_check_online { pub use crate::compat::cli::findings; }
+pub mod cli_route { pub use crate::compat::cli::test_findings; }
+pub mod cli_run { pub use crate::compat::cli::run; }
+pub mod cli_statedir { pub use crate::compat::state::read_files; }
+pub mod config { pub use crate::compat::config::{load, load_without_credentials, parse,
+    parse_without_credentials}; }
+pub mod config_plan { pub use crate::compat::config::Plan; }
 pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
 pub mod fanout {
     pub mod lanes { pub use crate::fanout::queues::{Acked, QueueId as LaneId, QueueOptions as
@@ -36,23 +45,26 @@ pub mod shard {
         address_of}; }
     pub mod order { pub use crate::shard::admin_command::{Abandon, Action, Answer, AdminRequest as
         Ask, Refused}; }
-    pub mod placement { pub use crate::control::placement::{first_capture, first_topics, fullest,
-        place}; }
+    pub mod placement { pub use crate::{compat::control::{first_capture, first_topics},
+        control::placement::{fullest, place}}; }
     pub mod provision {
         pub use crate::{shard::event::RequestError as Trouble, status::condition};
         pub use crate::control::provision::{NewFeed, Next, Notice, Output,
         Provisioner, Side, options}; }
     pub mod reason { pub use crate::status::reason::*; }
-    pub mod saved { pub use crate::control::saved::{CaptureStart, SavedCapture, SavedSource,
-        SourceStart, capture_start, known_feeds, source_start}; }
+    pub mod saved { pub use crate::{control::saved::SavedSource, compat::control::{CaptureStart,
+        SavedCapture, SourceStart, capture_start, known_feeds, source_start}}; }
 }
 pub mod shard_driver {
-    pub mod control { pub use crate::control::{Ended, Publish, RunOptions, RunOutcome, STOP_TIMEOUT,
-        StartError, plan_shards, run}; }
+    pub mod control { pub use crate::{control::{Ended, STOP_TIMEOUT, StartError},
+        compat::control::{Publish, RunOptions, RunOutcome, plan_shards, run}}; }
     pub mod inside { pub use crate::shard::driver::in_process::{Broker, MakeBroker}; }
 }
+pub mod shard_driver_files { pub use crate::compat::state::read_all; }
+pub mod shard_driver_shard { pub use crate::compat::shard::spawn; }
 pub mod shard_driver_signals { pub use crate::shard::driver::signals::StopWaker as StopBell; }
-pub mod shard_mailbox { pub use crate::shard::mailbox::{Waker as Bell, ChannelSender as Post}; }
+pub mod shard_mailbox { pub use crate::{compat::shard::{FromShard, Signed, ToShard},
+    shard::mailbox::{Waker as Bell, ChannelSender as Post}}; }
 pub mod shard_pipeline {
     pub use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark as Press;
 }
@@ -60,3 +72,4 @@ pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::Reservat
 pub mod shard_pipeline_conns { pub use crate::shard::pipeline::conns::ConnOptions as Wish; }
 pub mod shard_rebuild { pub use crate::shard::rebuild::ReadRequest as Ask; }
 pub mod shard_snapshot { pub use crate::shard::snapshot::ProducerCounters as OutletCounters; }
+pub mod statefile_format { pub use crate::compat::state::decode; }

@@ -6,7 +6,7 @@ use crate::config::{CapturePlan, DeliveryPlan};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Router;
-use crate::ingest::postgres_cdc::source::{KIND, PostgresCdc};
+use crate::ingest::postgres_cdc::source::PostgresCdc;
 use crate::pg_wire::Lsn;
 use crate::shard::event::CaptureSpec;
 use crate::shard::pipeline::Pipeline;
@@ -72,7 +72,6 @@ macro_rules! convert_snapshots {
                 let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } =
                     old.counters;
                 let status = SourceStatus {
-                    kind: KIND,
                     position: Lsn(old.position).to_string(),
                     durable_position: Lsn(old.durable_position).to_string(),
                     slot: Some(SlotStatus { transactions, gap_count: gaps, $($slot: old.$slot,)* }),

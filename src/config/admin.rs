@@ -93,13 +93,12 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
 }
 
 fn read_listen(section: &Section<'_>) -> Option<Listen> {
-    let Some(text) = section.text("listen") else {
-        if !section.has("listen") {
-            let advice = "add listen, or remove [admin] to run without it";
-            section.fail("listen", words("the key is missing", LISTEN_EXPECTED, advice));
-        }
-        return None;
-    };
+    section.require(
+        "listen",
+        LISTEN_EXPECTED,
+        "add listen, or remove [admin] to run without it",
+    )?;
+    let text = section.text("listen")?;
     let seen = format!("{:?}", short(&text.shown));
     if let Some(path) = text.value.strip_prefix("unix:") {
         if path.starts_with('/') && path.len() <= LONGEST_SOCKET_PATH && !path.contains('\0') {

@@ -1,4 +1,4 @@
-//! How `max_buffered_bytes` is split (G6): the only home of this arithmetic. Pure; used when the
+//! How `max_buffered_bytes` is split: the only home of this arithmetic. Pure; used when the
 //! file is read (with the least the plan can need), at start, by the shards, and when a feed is
 //! added while running.
 //!

@@ -26,55 +26,55 @@ pub struct CapturePlan {
     pub tables: Tables,
     /// Output plugin.
     pub decoder: Decoder,
-    /// Ask for transactions that are still in progress (P8). Default false.
+    /// Ask for transactions that are still in progress. Default false.
     pub streaming: bool,
     /// Ask for binary values where every type has a codec. Default false.
     pub binary: bool,
-    /// What a message's payload is (P4).
+    /// What a message's payload is.
     pub envelope: EnvelopePlan,
     /// Put table, operation and times into the payload of `envelope = "record"`. Default true.
     pub include_metadata: bool,
     /// Column names in snake case. Default false.
     pub snake_case_columns: bool,
-    /// `numeric_as = "string"`: numeric values as JSON strings (P5). Default false.
+    /// `numeric_as = "string"`: numeric values as JSON strings. Default false.
     pub numeric_as_string: bool,
     /// Which kinds of change become messages.
     pub operations: Operations,
-    /// Create streams and topics that are missing (A5). Default true.
+    /// Create streams and topics that are missing. Default true.
     pub auto_create: bool,
-    /// Failures in a row until `Degraded` (C3). Default 16.
+    /// Failures in a row until `Degraded`. Default 16.
     pub commit_failure_threshold: u32,
-    /// How long a stop waits for the commit in flight (C4). Default 30 s, at most
+    /// How long a stop waits for the commit in flight. Default 30 s, at most
     /// `drain_timeout`.
     pub commit_stop_grace: Duration,
-    /// Pending work that has not moved for this long is `Degraded` (C3). Default 60 s.
+    /// Pending work that has not moved for this long is `Degraded`. Default 60 s.
     pub degraded_after: Duration,
     /// First wait after a failure, doubled up to `max_retry_interval`. Default 1 s.
     pub retry_interval: Duration,
-    /// Longest wait (C3). Default 30 s.
+    /// Longest wait. Default 30 s.
     pub max_retry_interval: Duration,
-    /// Batches with a send outstanding (C2). Default 8.
+    /// Batches with a send outstanding. Default 8.
     pub max_in_flight_batches: u32,
     /// Bound on one batch, bytes. Default 1 MiB.
     pub max_batch_bytes: u32,
     /// Which message goes where.
     pub routing: RoutingPlan,
-    /// What to do about destinations that may forget what they acked (A9).
+    /// What to do about destinations that may forget what they acked.
     pub require_durable: RequireDurable,
-    /// The state file cannot be read (S2).
+    /// The state file cannot be read.
     pub on_corrupt_state: OnCorruptState,
-    /// `[[sources.<key>.tests]]` (R9).
+    /// `[[sources.<key>.tests]]`.
     pub tests: Vec<RouteTest>,
 }
 
 impl CapturePlan {
-    /// How its position moves (C1); decided by the kind of source, never by a key.
+    /// How its position moves; decided by the kind of source, never by a key.
     pub fn mode(&self) -> SourceMode {
         SourceMode::Cdc
     }
 }
 
-/// How an upstream forgets what was read (C1). Computed by code from the kind of source, never by
+/// How an upstream forgets what was read. Computed by code from the kind of source, never by
 /// configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceMode {
@@ -90,7 +90,7 @@ pub enum SourceMode {
 }
 
 impl SourceMode {
-    /// `on_admission_failure` where the file does not say it (A4): what upstream forgets once it
+    /// `on_admission_failure` where the file does not say it: what upstream forgets once it
     /// is told must not be dropped.
     pub fn usual_admission_failure(self) -> OnAdmissionFailure {
         match self {

@@ -83,7 +83,7 @@ pub(super) fn canonical_address(address: &str) -> String {
 const SETTLE_SINGLE: Duration = Duration::from_secs(2);
 const SETTLE_SEVERAL: Duration = Duration::from_secs(10);
 
-/// How long a request of a lost connection may still be appended (M6).
+/// How long a request of a lost connection may still be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settle {
     /// As far as the configuration tells. Default 2 s for one address, 10 s for several.

@@ -1,5 +1,5 @@
-//! What only shows when all sources are seen together: loops (M12) and two feeds onto one
-//! destination partition (M3).
+//! What only shows when all sources are seen together: loops and two feeds onto one
+//! destination partition.
 //!
 //! Topics are nodes, `include` entries are edges. Clusters that share an address are one
 //! cluster. Entries are added in the order of the file; one that closes a circle of any length
@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use super::clusters::{Clusters, canonical_address};
 use super::reader::{Document, Words, words};
-use super::sources::{Capture, Edge, Sources};
+use super::sources::iggy::Edge;
+use super::sources::{Routed, SourcePlan, Sources};
 use crate::batch::TopicName;
 
 /// A topic of a cluster; clusters are numbered by identity, not by key.
@@ -39,37 +40,38 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
         written.insert(to, index);
         graph.add(from, to, index);
     }
-    for capture in &mut sources.captures {
-        for to in capture.plan.routing.literals() {
-            let plan = &capture.plan;
-            if let Some(first) = written.get(&(identity(&plan.to.key), &to)) {
-                let said = into_a_mirror(doc, &to, &edges[*first]);
-                doc.fail(capture.at, capture.path.clone(), said);
+    for Routed { plan, path, at } in &mut sources.routed {
+        let delivery = Arc::make_mut(&mut plan.delivery);
+        let cluster = identity(&delivery.to.key);
+        for to in delivery.routing.literals() {
+            if let Some(first) = written.get(&(cluster, &to)) {
+                doc.fail(*at, path.clone(), into_a_mirror(doc, &to, &edges[*first]));
             }
         }
-        let cluster = identity(&capture.plan.to.key);
         let mirrored = written.keys().filter(|(at, _)| *at == cluster);
-        let mirrored: Vec<TopicName> = mirrored.map(|(_, topic)| (*topic).clone()).collect();
-        Arc::make_mut(&mut capture.plan).routing.admission.mirrored = mirrored;
+        delivery.routing.admission.mirrored = mirrored.map(|(_, topic)| (*topic).clone()).collect();
+        if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
+            Arc::make_mut(capture).routing = delivery.routing.clone();
+        }
     }
-    shared_slots(doc, &sources.captures);
+    shared_slots(doc, &sources.routed);
 }
 
 /// Two readers of one slot take each other's changes.
-fn shared_slots(doc: &Document<'_>, captures: &[Capture]) {
-    for (index, capture) in captures.iter().enumerate() {
-        let is_same = |other: &&Capture| {
-            other.plan.slot == capture.plan.slot
-                && other.plan.postgres.same_server(&capture.plan.postgres)
-        };
-        let Some(first) = captures.iter().take(index).find(is_same) else { continue };
+fn shared_slots(doc: &Document<'_>, routed: &[Routed]) {
+    let captures = routed.iter().filter_map(|source| Some((source, source.plan.capture()?)));
+    for (index, (source, capture)) in captures.clone().enumerate() {
+        let first = captures.clone().take(index).find(|(_, other)| {
+            other.slot == capture.slot && other.postgres.same_server(&capture.postgres)
+        });
+        let Some((first, _)) = first else { continue };
         let line = doc.line_of(first.at);
         let said = words(
-            format!("slot {:?} is read by {} on line {line}", capture.plan.slot, first.path),
+            format!("slot {:?} is read by {} on line {line}", capture.slot, first.path),
             "a slot for each source: two readers take each other's changes",
             "give one of them another slot",
         );
-        doc.fail(capture.at, capture.path.clone(), said);
+        doc.fail(source.at, source.path.clone(), said);
     }
 }
 

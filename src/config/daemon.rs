@@ -93,11 +93,8 @@ fn read_log_level(section: &Section<'_>) -> Option<String> {
 
 fn read_state_dir(section: &Section<'_>) -> Option<PathBuf> {
     let expected = "the directory for position files, such as \"/var/lib/tidegate\"";
-    if !section.has("state_dir") {
-        let advice = "add state_dir; create the directory for tidegate's user alone, mode 0700";
-        section.fail("state_dir", words("the key is missing", expected, advice));
-        return None;
-    }
+    let advice = "add state_dir; create the directory for tidegate's user alone, mode 0700";
+    section.require("state_dir", expected, advice)?;
     let text = section.text("state_dir")?;
     if text.value.trim().is_empty() || text.value.contains('\0') {
         section.fail("state_dir", words("not a path", expected, "name a directory"));

@@ -9,7 +9,8 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::error::{ConfigError, ConfigErrors, Position};
-use super::plan::Plan;
+use super::plan::Config;
+use super::reader::Document;
 use super::secret::{SecretError, Secrets};
 use crate::secret::Secret;
 
@@ -17,17 +18,27 @@ use crate::secret::Secret;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemSecrets;
 
-/// Reads and validates a file with [`SystemSecrets`].
-pub fn load(path: &Path) -> Result<Plan, ConfigErrors> {
-    let name = path.display().to_string();
-    super::parse(read_config(path)?.expose(), &name, &SystemSecrets)
+impl Config {
+    /// Reads and validates a file with [`SystemSecrets`].
+    pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
+        read_file(path, true, |_| true)
+    }
+
+    /// Like [`Config::load`], but passwords and tokens stay unread: an operator who inspects state
+    /// files needs no access to the secrets.
+    pub fn load_without_credentials(path: &Path) -> Result<Config, ConfigErrors> {
+        read_file(path, false, |_| true)
+    }
 }
 
-/// Like [`load`], but passwords and tokens stay unread: an operator who looks at state files
-/// needs no right to the secrets.
-pub fn load_without_credentials(path: &Path) -> Result<Plan, ConfigErrors> {
-    let name = path.display().to_string();
-    super::parse_without_credentials(read_config(path)?.expose(), &name, &SystemSecrets)
+/// Like [`super::read`], for the file at `path`.
+pub(crate) fn read_file(
+    path: &Path,
+    credentials: bool,
+    is_available: fn(&str) -> bool,
+) -> Result<Config, ConfigErrors> {
+    let (text, name) = (read_config(path)?, path.display().to_string());
+    super::read(&Document::new(text.expose(), &name, &SystemSecrets, credentials), is_available)
 }
 
 impl Secrets for SystemSecrets {

@@ -1,24 +1,19 @@
-//! Configuration: TOML text → tables with positions → validated [`Plan`].
+//! Configuration: TOML text → tables with positions → validated [`Config`].
 //!
-//! [`parse`] is pure; [`load()`] is the only part that opens files. Every finding carries file,
-//! line, column, key, what was seen, what was expected and what to do (O1), and all findings of
-//! a file are collected before any is reported. Unknown keys are refused. `${env:X}` and
-//! `${file:/path}` stand for values kept elsewhere; an expanded value never appears in a finding,
-//! only the reference as written.
+//! [`Config::parse`] is pure; only [`Config::load`] opens files. Every error carries file, line,
+//! column, key, what was seen, what was expected and what to do, and all errors of a file are
+//! reported together. Unknown keys are refused. `${env:X}` and `${file:/path}` stand for values
+//! kept elsewhere; an error shows the reference as written, never the expanded value.
 //!
 //! * `reader` typed reads from a table, `value` durations and sizes, `secret` references
-//! * `daemon`, `admin`, `clusters`, `sources` one file per table, `capture*` for the sources of
-//!   Postgres; `crossing` what only shows across sources (loops, two feeds onto one partition)
+//! * `daemon`, `admin`, `clusters`, `sources`, `routing` one module per table
+//! * `crossing` checks across sources (loops, two writers of one partition)
 //! * [`postgres`] connection strings and password files of Postgres
-//! * [`budget`] the arithmetic of `max_buffered_bytes` (G6)
+//! * [`budget`] the arithmetic of `max_buffered_bytes`
 
 mod admin;
 pub mod budget;
-mod capture;
-mod capture_admission;
 pub mod capture_plan;
-mod capture_reach;
-mod capture_routing;
 mod clusters;
 mod crossing;
 mod daemon;
@@ -29,6 +24,7 @@ pub mod postgres;
 mod reader;
 mod route_assertions;
 mod routed;
+mod routing;
 pub mod routing_plan;
 mod secret;
 mod sources;
@@ -36,40 +32,41 @@ mod value;
 
 use toml::de::DeTable;
 
-use reader::{Document, Words, words};
+use reader::{Words, words};
 
+pub(crate) use load::read_file;
+pub(crate) use reader::Document;
+pub(crate) use routed::{DeliveryPlan, RoutedPlan};
+pub(crate) use sources::SourcePlan;
+pub(crate) use sources::random::RandomPlan;
+
+pub use crate::compat::paths::config::*;
 pub use admin::{AdminToken, Listen};
 pub use capture_plan::*;
 pub use clusters::{Settle, same_address};
 pub use daemon::check_log_level;
 pub use error::{ConfigError, ConfigErrors, Position};
-pub use load::{SystemSecrets, load, load_without_credentials};
+pub use load::SystemSecrets;
 pub use plan::*;
 pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode};
-pub(crate) use routed::DeliveryPlan;
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
-#[allow(unused_imports)]
-pub(crate) use sources::random::RandomPlan;
 
 /// Top-level tables.
 const TABLES: &[&str] = &["daemon", "admin", "clusters", "sources"];
 
-/// Reads a configuration. `file_name` appears in findings only.
-pub fn parse(text: &str, file_name: &str, secrets: &dyn Secrets) -> Result<Plan, ConfigErrors> {
-    read(&Document::new(text, file_name, secrets, true))
+impl Config {
+    /// Reads a configuration. `file_name` appears in errors only.
+    pub fn parse(text: &str, file_name: &str, secrets: &dyn Secrets) -> Result<Self, ConfigErrors> {
+        read(&Document::new(text, file_name, secrets, true), |_| true)
+    }
 }
 
-/// Like [`parse`], but leaves passwords and tokens unread: for commands that only look at files.
-pub fn parse_without_credentials(
-    text: &str,
-    file_name: &str,
-    secrets: &dyn Secrets,
-) -> Result<Plan, ConfigErrors> {
-    read(&Document::new(text, file_name, secrets, false))
-}
-
-fn read(doc: &Document<'_>) -> Result<Plan, ConfigErrors> {
+/// Reads a document whose sources may be of the kinds for which `is_available` is true.
+pub(crate) fn read(
+    doc: &Document<'_>,
+    is_available: fn(&str) -> bool,
+) -> Result<Config, ConfigErrors> {
     // Only the message of a syntax error is used: its display form quotes the source line, which
     // may hold a password.
     let (root, syntax) = DeTable::parse_recoverable(doc.text());
@@ -85,18 +82,18 @@ fn read(doc: &Document<'_>) -> Result<Plan, ConfigErrors> {
     let admin = admin::read_admin(&root);
     let clusters = clusters::read(&root);
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
-    let mut sources = sources::read(&root, &clusters, drain_timeout);
+    let mut sources = sources::read(&root, &clusters, drain_timeout, is_available);
     crossing::check(doc, &clusters, &mut sources);
     if let Some(daemon) = &daemon {
-        check_budget(&root, daemon, sources.edges.len() + sources.captures.len());
+        check_budget(&root, daemon, sources.edges.len() + sources.routed.len());
     }
     match daemon {
-        Some(daemon) if !doc.has_findings() => Ok(Plan {
+        Some(daemon) if !doc.has_findings() => Ok(Config {
             daemon,
             admin,
             clusters: clusters.plans(),
-            sources: sources.plans,
-            captures: sources.captures.into_iter().map(|capture| capture.plan).collect(),
+            mirrors: sources.mirrors,
+            routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
             warnings: doc.take_warnings(),
         }),
         _ => Err(doc.take_errors()),
@@ -137,13 +134,15 @@ mod tests {
             .iter()
             .chain(admin::ADMIN_KEYS)
             .chain(clusters::KEYS)
-            .chain(sources::KEYS)
-            .chain(sources::INCLUDE_KEYS)
-            .chain(capture::KEYS)
-            .chain(capture_routing::ROUTING_KEYS)
-            .chain(capture_admission::ADMISSION_KEYS)
-            .chain(capture_admission::BREAKER_KEYS)
-            .chain(capture_admission::TOPIC_KEYS)
+            .chain(sources::iggy::KEYS)
+            .chain(sources::iggy::INCLUDE_KEYS)
+            .chain(sources::delivery::KEYS)
+            .chain(sources::postgres_cdc::KEYS)
+            .chain(sources::random::KEYS)
+            .chain(routing::ROUTING_KEYS)
+            .chain(routing::admission::ADMISSION_KEYS)
+            .chain(routing::admission::BREAKER_KEYS)
+            .chain(routing::admission::TOPIC_KEYS)
             .chain(route_assertions::TEST_KEYS)
             .chain(route_assertions::EXPECT_KEYS);
         for key in keys {

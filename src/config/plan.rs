@@ -11,41 +11,55 @@ use super::admin::{AdminToken, Listen};
 use super::capture_plan::CapturePlan;
 use super::clusters::Settle;
 use super::error::ConfigError;
+use super::routed::RoutedPlan;
 use crate::batch::{SourceKey, TopicName};
+pub use crate::compat::paths::config_plan::*;
 use crate::secret::Secret;
 
 /// Everything one daemon does.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    /// `[daemon]`.
+pub(crate) struct Config {
     pub daemon: DaemonPlan,
-    /// `[admin]`; absent: no admin interface.
+    /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
-    /// `[clusters.<key>]`.
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
-    /// `[sources.<key>]` of `kind = "iggy"`, in key order.
-    pub sources: Vec<Arc<MirrorPlan>>,
-    /// `[sources.<key>]` of `kind = "postgres_cdc"`, in key order. No key is in both.
-    pub captures: Vec<Arc<CapturePlan>>,
-    /// What is not wrong but cannot be meant, with place and advice.
+    /// The sources of `kind = "iggy"`, in key order.
+    pub mirrors: Vec<Arc<MirrorPlan>>,
+    /// The sources of every other kind, in key order.
+    pub routed: Vec<RoutedPlan>,
+    /// Settings that are valid but probably not intended.
     pub warnings: Vec<ConfigError>,
+}
+
+impl Config {
+    /// The key and the `on_corrupt_state` of every source.
+    pub fn sources(&self) -> impl Iterator<Item = (&SourceKey, OnCorruptState)> {
+        let mirrors = self.mirrors.iter().map(|plan| (&plan.key, plan.on_corrupt_state));
+        let routed = self.routed.iter().map(|plan| &plan.delivery);
+        mirrors.chain(routed.map(|plan| (&plan.key, plan.on_corrupt_state)))
+    }
+
+    /// The routed sources that read a replication slot.
+    pub fn captures(&self) -> impl Iterator<Item = &Arc<CapturePlan>> {
+        self.routed.iter().filter_map(RoutedPlan::capture)
+    }
 }
 
 /// `[daemon]`.
 #[derive(Clone, Debug)]
 pub struct DaemonPlan {
-    /// Directory of the state files, locked by one daemon (S4).
+    /// Directory of the state files, locked by one daemon.
     pub state_dir: PathBuf,
     /// How many shards.
     pub shards: Shards,
-    /// Bound on buffered upstream data of the whole daemon, bytes (G6). Default 128 MiB.
+    /// Bound on buffered upstream data of the whole daemon, bytes. Default 128 MiB.
     pub max_buffered_bytes: u64,
-    /// Bound on an orderly stop (C4). Default 30 s.
+    /// Bound on an orderly stop. Default 30 s.
     pub drain_timeout: Duration,
     /// The kernel may write this process's memory to a core dump, and its user may trace it.
     /// Default no: it holds passwords and rows.
     pub core_dumps: bool,
-    /// Text or JSON logs; `None` decides by terminal (T4).
+    /// Text or JSON logs; `None` decides by terminal.
     pub log_format: Option<LogFormat>,
     /// Filter in `tracing` syntax, default `info`.
     pub log_level: String,
@@ -89,11 +103,11 @@ pub struct ClusterPlan {
     pub credentials: Credentials,
     /// Bound on dial and login. Default 5 s.
     pub connect_timeout: Duration,
-    /// Bound on one request (M13). Default 10 s.
+    /// Bound on one request. Default 10 s.
     pub request_timeout: Duration,
-    /// How long a request of a lost connection may still be appended (M6).
+    /// How long a request of a lost connection may still be appended.
     pub settle: Settle,
-    /// Accept a server other than 0.9.x (M14).
+    /// Accept a server other than 0.9.x.
     pub allow_untested_server: bool,
 }
 
@@ -133,43 +147,43 @@ pub struct MirrorPlan {
     pub to: Arc<ClusterPlan>,
     /// Topics to mirror.
     pub topics: Vec<TopicPlan>,
-    /// Where partitions without a saved position start (M4).
+    /// Where partitions without a saved position start.
     pub initial_offset: InitialOffset,
-    /// Partition mapping (M3).
+    /// Partition mapping.
     pub partitions: Partitions,
-    /// Create what is missing downstream (M8).
+    /// Create what is missing downstream.
     pub auto_create: bool,
-    /// First wait after a failure, doubled up to `max_retry_interval` (M13). Default 1 s.
+    /// First wait after a failure, doubled up to `max_retry_interval`. Default 1 s.
     pub retry_interval: Duration,
-    /// Longest wait (M13). Default 60 s.
+    /// Longest wait. Default 60 s.
     pub max_retry_interval: Duration,
-    /// How long an empty or shorter log may be a passing state (M5). Default 60 s.
+    /// How long an empty or shorter log may be a passing state. Default 60 s.
     pub reset_grace: Duration,
-    /// Least time between two saves (C2). Default 1 s.
+    /// Least time between two saves. Default 1 s.
     pub state_interval: Duration,
-    /// How often the topics are read again for new partitions (M3). Default 5 s.
+    /// How often the topics are read again for new partitions. Default 5 s.
     pub discovery_interval: Duration,
-    /// Pending work that has not moved for this long is `Degraded` (C3). Default 60 s.
+    /// Pending work that has not moved for this long is `Degraded`. Default 60 s.
     pub degraded_after: Duration,
-    /// Failures in a row until `Degraded` (C3). Default 16.
+    /// Failures in a row until `Degraded`. Default 16.
     pub commit_failure_threshold: u32,
-    /// Check every message's checksum on the way (M2). Default true.
+    /// Check every message's checksum on the way. Default true.
     pub verify_checksums: bool,
-    /// Bound on one poll reply asked for, bytes. Default 8 MiB, at most 60 MiB (M16).
+    /// Bound on one poll reply asked for, bytes. Default 8 MiB, at most 60 MiB.
     pub max_batch_bytes: u32,
-    /// Retention removed our offset (M5).
+    /// Retention removed our offset.
     pub on_offset_expired: OnOffsetExpired,
-    /// The upstream log is another one (M5).
+    /// The upstream log is another one.
     pub on_history_changed: OnHistoryChanged,
-    /// The destination was wiped or replaced (M6).
+    /// The destination was wiped or replaced.
     pub on_destination_lost: OnDestinationLost,
-    /// The destination has messages and we have no state (M6).
+    /// The destination has messages and we have no state.
     pub on_nonempty_destination: OnNonemptyDestination,
-    /// The upstream topic does not exist (M8).
+    /// The upstream topic does not exist.
     pub on_missing_upstream: OnMissingUpstream,
-    /// The destination never takes a record (M15).
+    /// The destination never takes a record.
     pub on_bad_record: OnBadRecord,
-    /// The state file cannot be read (S2).
+    /// The state file cannot be read.
     pub on_corrupt_state: OnCorruptState,
 }
 

@@ -19,7 +19,7 @@ use super::value;
 use crate::secret::Secret;
 
 /// The file being read, and what is wrong with it so far.
-pub(super) struct Document<'d> {
+pub(crate) struct Document<'d> {
     text: &'d str,
     file: &'d str,
     secrets: &'d dyn Secrets,
@@ -81,7 +81,7 @@ impl<'d> Document<'d> {
         self.text
     }
 
-    pub fn root<'t>(&'t self, table: &'t DeTable<'t>) -> Section<'t> {
+    pub(super) fn root<'t>(&'t self, table: &'t DeTable<'t>) -> Section<'t> {
         Section { doc: self, table, path: String::new(), at: 0 }
     }
 
@@ -103,12 +103,12 @@ impl<'d> Document<'d> {
         self.fail(at, key, said);
     }
 
-    pub fn fail(&self, at: usize, key: String, said: Words) {
+    pub(super) fn fail(&self, at: usize, key: String, said: Words) {
         self.findings.borrow_mut().push(self.finding(at, key, said));
     }
 
     /// Not wrong, but hardly meant: the plan is made all the same.
-    pub fn warn(&self, at: usize, key: String, said: Words) {
+    pub(super) fn warn(&self, at: usize, key: String, said: Words) {
         self.warnings.borrow_mut().push(self.finding(at, key, said));
     }
 
@@ -188,6 +188,14 @@ impl<'t> Section<'t> {
     /// Finding at the table itself.
     pub fn fail_here(&self, said: Words) {
         self.doc.fail(self.at, self.path.clone(), said);
+    }
+
+    /// `None`, with an error, if `key` is absent.
+    pub fn require(&self, key: &str, expected: &str, advice: &str) -> Option<()> {
+        if !self.has(key) {
+            self.fail(key, words("the key is missing", expected, advice));
+        }
+        self.has(key).then_some(())
     }
 
     /// Refuses every key that is neither `known` nor announced for `later`.
@@ -381,6 +389,28 @@ impl<'t> Section<'t> {
             self.fail(key, words(describe(value.get_ref()), expected, "choose one in that range"));
         }
         number
+    }
+
+    /// A whole number from 1 to `max`.
+    pub fn count(&self, key: &str, max: u32) -> Option<u32> {
+        self.number(key, 1..=u64::from(max))?.try_into().ok()
+    }
+
+    /// An array of whole numbers, none of them negative.
+    pub fn numbers(&self, key: &str, expected: &str, advice: &str) -> Option<Vec<u64>> {
+        let value = self.table.get(key)?.get_ref();
+        let number = |item: &DeValue<'_>| {
+            let number = item.as_integer().and_then(whole);
+            if number.is_none() {
+                self.wrong_type(key, item, expected, advice);
+            }
+            number
+        };
+        let Some(items) = value.as_array() else {
+            self.wrong_type(key, value, expected, advice);
+            return None;
+        };
+        items.iter().map(|item| number(item.get_ref())).collect()
     }
 
     pub fn is_text(&self, key: &str) -> bool {

@@ -1,8 +1,8 @@
-//! `[[sources.<key>.tests]]`: rows and what must become of them (R9). `tidegate check` runs them.
+//! `[[sources.<key>.tests]]`: rows and what must become of them. `tidegate check` runs them.
 
-use super::capture::parse_table;
 use super::capture_plan::{Expectation, RouteTest};
 use super::reader::{Section, words};
+use super::sources::postgres_cdc::parse_table;
 
 pub(super) const TEST_KEYS: &[&str] = &["table", "row", "key", "expect"];
 pub(super) const EXPECT_KEYS: &[&str] = &["stream", "topic", "partition", "verdict", "reason"];
@@ -24,17 +24,11 @@ fn read_test(section: &Section<'_>) -> Option<RouteTest> {
         ("row", "the row as JSON text"),
         ("expect", "a table with stream and topic, or verdict"),
     ] {
-        if !section.has(key) {
-            section.fail(key, words("the key is missing", expected, format!("add {key}")));
-        }
+        section.require(key, expected, &format!("add {key}"));
     }
-    let table = section.text("table").and_then(|text| match parse_table(&text) {
-        Ok(table) => Some(table),
-        Err(said) => {
-            section.fail("table", said);
-            None
-        }
-    });
+    let table = section.text("table");
+    let table =
+        table.and_then(|text| parse_table(&text).map_err(|it| section.fail("table", it)).ok());
     let row = section.text("row").and_then(|text| {
         let parsed = serde_json::from_str::<serde_json::Value>(&text.value);
         if parsed.as_ref().is_ok_and(serde_json::Value::is_object) {

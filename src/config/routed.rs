@@ -6,7 +6,25 @@ use std::time::Duration;
 use super::capture_plan::{CapturePlan, RequireDurable};
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::routing_plan::RoutingPlan;
+use super::sources::SourcePlan;
 use crate::batch::SourceKey;
+
+/// A source that the routed feed runs: every kind but the mirror.
+#[derive(Clone, Debug)]
+pub(crate) struct RoutedPlan {
+    /// The value of `kind`.
+    pub kind: &'static str,
+    pub delivery: Arc<DeliveryPlan>,
+    pub source: SourcePlan,
+}
+
+impl RoutedPlan {
+    /// The settings of a source that reads a replication slot.
+    pub fn capture(&self) -> Option<&Arc<CapturePlan>> {
+        let SourcePlan::PostgresCdc(capture) = &self.source else { return None };
+        Some(capture)
+    }
+}
 
 /// How the messages of a routed source reach Iggy, whatever kind of source produces them.
 #[derive(Clone, Debug)]

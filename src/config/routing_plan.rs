@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::capture_plan::TableName;
 use crate::batch::TopicName;
 
-/// Where the messages of a source go (R2, R3, R5). Either `bound`, or at least one of the
+/// Where the messages of a source go. Either `bound`, or at least one of the
 /// columns, `by_table` and `default`; a column is never without `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutingPlan {
@@ -28,15 +28,15 @@ pub struct RoutingPlan {
     pub partition_by: PartitionBy,
     /// Tables with a destination of their own, in the order of the file.
     pub by_table: Vec<(TableName, TopicName)>,
-    /// How missing topics are created (A5).
+    /// How missing topics are created.
     pub topic_defaults: TopicDefaults,
     /// Which destinations are admitted.
     pub admission: AdmissionPlan,
-    /// When a failing destination is left alone (A6).
+    /// When a failing destination is left alone.
     pub breaker: BreakerPlan,
-    /// A message has no destination (R6).
+    /// A message has no destination.
     pub on_missing_destination: OnMissingDestination,
-    /// Bound on the creation of known destinations at start (A5). Default 60 s.
+    /// Bound on the creation of known destinations at start. Default 60 s.
     pub startup_prewarm_deadline: Duration,
 }
 
@@ -93,19 +93,19 @@ pub struct AdmissionPlan {
     pub mode: AdmissionMode,
     /// Its entries; empty in mode `open`.
     pub entries: Vec<DestinationPattern>,
-    /// Most live destinations, whatever the mode (A3). Default 256.
+    /// Most live destinations, whatever the mode. Default 256.
     pub max_destinations: u32,
-    /// Most sends outstanding at once (A8). Default 16.
+    /// Most sends outstanding at once. Default 16.
     pub max_concurrent_destinations: u32,
     /// What happens to a message whose destination is not admitted.
     pub on_failure: OnAdmissionFailure,
     /// The operator wrote `on_admission_failure`: only then do `drop` and `dead_letter` cover
-    /// `circuit_open` and `cap` as well (A4).
+    /// `circuit_open` and `cap` as well.
     pub written_by_operator: bool,
     /// Where `dead_letter` sends; it is never refused itself.
     pub dead_letter: Option<TopicName>,
     /// Topics of this cluster that mirrors of the same file write to: refused whatever the mode,
-    /// a message from elsewhere would end the mirror (M6).
+    /// a message from elsewhere would end the mirror.
     pub mirrored: Vec<TopicName>,
 }
 
@@ -199,7 +199,7 @@ impl AdmissionPlan {
 
 impl RoutingPlan {
     /// Every destination that the file names in full and admission lets through, each once: those
-    /// can be made before the first row (A5).
+    /// can be made before the first row.
     pub fn literals(&self) -> Vec<TopicName> {
         let allowed: &[DestinationPattern] = match self.admission.mode {
             AdmissionMode::Allowlist => &self.admission.entries,

@@ -1,8 +1,8 @@
-//! Whether the shards still have room for the feeds that run (G6).
+//! Checks that `max_buffered_bytes` still suffices for the feeds that run.
 //!
-//! The partitions known at start are checked before it. Those that appear later are mirrored all
-//! the same, each with its share: what no longer fits is said, in the log and as a finding of
-//! every source concerned, until a restart with other figures.
+//! The partitions known at start are checked before it. A partition that appears later is mirrored
+//! in any case. If its buffer share does not fit, that is logged and reported as a finding of every
+//! source on its shard, until a restart with other settings.
 
 use std::collections::BTreeMap;
 
@@ -15,45 +15,45 @@ use crate::time::Now;
 /// Feeds per shard, against the bound.
 pub(crate) struct CapacityCheck {
     given: u64,
-    shards: Vec<ShardRoom>,
+    shards: Vec<ShardLoad>,
 }
 
 #[derive(Default)]
-struct ShardRoom {
+struct ShardLoad {
     feeds: u32,
-    /// Sources with feeds here, and when that first was too much.
+    /// The sources with feeds here, each with the time when the shard was first overloaded.
     sources: BTreeMap<SourceKey, Option<Now>>,
 }
 
 impl CapacityCheck {
     /// `given`: `max_buffered_bytes`.
     pub(crate) fn new(given: u64, shards: usize) -> CapacityCheck {
-        CapacityCheck { given, shards: (0..shards).map(|_| ShardRoom::default()).collect() }
+        CapacityCheck { given, shards: (0..shards).map(|_| ShardLoad::default()).collect() }
     }
 
     /// One more feed of `source` on `shard`.
     pub(crate) fn add(&mut self, shard: u16, source: &SourceKey, now: Now) {
-        let Some(room) = self.shards.get_mut(usize::from(shard)) else { return };
-        room.feeds += 1;
-        room.sources.entry(source.clone()).or_default();
-        let feeds = room.feeds;
+        let Some(load) = self.shards.get_mut(usize::from(shard)) else { return };
+        load.feeds += 1;
+        load.sources.entry(source.clone()).or_default();
+        let feeds = load.feeds;
         let Some(short) = self.short(feeds) else { return };
-        if let Some(room) = self.shards.get_mut(usize::from(shard)) {
-            if room.sources.values().all(Option::is_none) {
+        if let Some(load) = self.shards.get_mut(usize::from(shard)) {
+            if load.sources.values().all(Option::is_none) {
                 tracing::warn!(shard, feeds, %short, "more feeds than max_buffered_bytes is for");
             }
-            room.sources.values_mut().for_each(|since| *since = since.or(Some(now)));
+            load.sources.values_mut().for_each(|since| *since = since.or(Some(now)));
         }
     }
 
-    /// What is too much, for every source concerned: its fullest shard speaks.
+    /// One finding for each source on an overloaded shard, with the figures of its fullest shard.
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
         let mut findings = BTreeMap::new();
-        let mut by_feeds: Vec<&ShardRoom> = self.shards.iter().collect();
-        by_feeds.sort_by_key(|room| room.feeds);
-        for room in by_feeds {
-            let Some(short) = self.short(room.feeds) else { continue };
-            for (source, since) in &room.sources {
+        let mut by_feeds: Vec<&ShardLoad> = self.shards.iter().collect();
+        by_feeds.sort_by_key(|load| load.feeds);
+        for load in by_feeds {
+            let Some(short) = self.short(load.feeds) else { continue };
+            for (source, since) in &load.sources {
                 let Some(since) = since else { continue };
                 let condition = condition(reason::BUFFERS_SHORT, short.to_string(), *since);
                 let finding = SourceFinding { source: source.clone(), topic: None, condition };

@@ -1,143 +1,176 @@
-//! What operators ask of running sources, carried out (T2).
+//! Carries out admin commands: pause, resume, restart and abandon-batch.
 //!
-//! A pause is on disk before the shards hear of it, so that a crash in between cannot forget it.
+//! A pause is on disk before the shards are told, so that a crash in between cannot lose it.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use super::Control;
-use super::captures::Desk;
-use crate::batch::SourceKey;
-use crate::control::pauses::Pauses;
-use crate::shard::admin_command::{Action, Answer, Refused};
+use super::pauses::Pauses;
+use super::{Control, FeedHome, RoutedSource};
+use crate::batch::{FeedId, SourceKey};
+use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::event::FromControl;
-use crate::shard::mailbox::ToShard;
-use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{Condition, Status, condition, reason};
+use crate::time::Now;
 
-/// Sources that rest, each with what is odd about its pause.
-pub(super) type Resting = BTreeMap<SourceKey, Option<Condition>>;
+/// The most abandon-batch commands that may wait for a shard's answer.
+const MAX_PENDING: usize = 64;
 
-impl Control {
-    /// A source that was paused before this start rests from the beginning. So does one of which
-    /// that cannot be seen: going on would overrule the operator, resting only waits for him.
-    pub(super) fn recall_pause(&self, source: &SourceKey) {
-        let pauses = self.pauses();
-        match pauses.is_paused(source) {
-            Ok(false) => {}
-            Ok(true) => {
-                tracing::info!(%source, "paused since before this start");
-                self.tell_pause(source, true, None);
-            }
-            Err(error) => {
-                let marker = pauses.marker(source);
-                let detail = format!("{}: {error}", marker.display());
-                tracing::warn!(%source, detail, "cannot see whether it is paused, so it rests");
-                let condition = condition(reason::PAUSE_UNKNOWN, detail, self.clock.now());
-                self.tell_pause(source, true, Some(condition));
-            }
-        }
-    }
+type Reply = Box<dyn FnOnce(Answer) + Send>;
 
-    /// What is odd about pauses, and those that not every shard has heard of.
-    pub(super) fn pause_findings(&self, snapshots: &[ShardSnapshot]) -> Vec<SourceFinding> {
-        let now = self.clock.now();
-        let resting = self.resting.borrow();
-        let finding = |(source, odd): (&SourceKey, &Option<Condition>)| {
-            let fresh = || condition(reason::PAUSED, String::new(), now);
-            let condition = odd.clone().or_else(|| still_runs(source, snapshots).then(fresh))?;
-            Some(SourceFinding { source: source.clone(), topic: None, condition })
-        };
-        resting.iter().filter_map(finding).collect()
-    }
+/// The state that admin commands leave behind.
+#[derive(Default)]
+pub(super) struct AdminCommands {
+    /// The paused sources; with a condition if the pause marker could not be read.
+    paused: RefCell<BTreeMap<SourceKey, Option<Condition>>>,
+    /// Callers that wait for a shard's answer, by command number.
+    pending: RefCell<BTreeMap<u64, Reply>>,
+    last_number: Cell<u64>,
+}
 
-    fn pauses(&self) -> Pauses<'_> {
-        Pauses::new(self.state_dir.path(), &self.faults)
-    }
-
-    fn tell_pause(&self, source: &SourceKey, paused: bool, odd: Option<Condition>) {
-        match paused {
-            true => drop(self.resting.borrow_mut().insert(source.clone(), odd)),
-            false => drop(self.resting.borrow_mut().remove(source)),
-        }
-        let letter = || FromControl::Pause { source: source.clone(), paused };
-        self.to_all(|| ToShard::Control(letter()));
-        for mirror in self.sources.borrow().iter().filter(|mirror| mirror.plan.key == *source) {
-            mirror.rest(self.clock.now(), paused);
-        }
-        self.changed();
-    }
-
-    /// Why the source does not run and no order can change that: its state cannot be read.
-    fn unreadable(&self, key: &SourceKey) -> Option<String> {
-        let sources = self.sources.borrow();
-        let mirrors = sources.iter().filter(|source| source.plan.key == *key);
-        let captures = self.captures.borrow();
-        let captures = captures.iter().filter(|desk| desk.key == *key);
-        let mut findings = mirrors.flat_map(|source| source.findings());
-        let finding = findings
-            .find(|finding| finding.condition.reason == reason::STATE_UNREADABLE.code)
-            .or_else(|| captures.filter_map(Desk::finding).next())?;
-        let Condition { detail, advice, .. } = finding.condition;
-        Some(format!("its state cannot be read: {detail}; {advice}"))
-    }
-
-    /// Carries out what an operator asks (T2).
-    pub(super) fn order(
-        &self,
-        key: &SourceKey,
-        action: Action,
-        reply: Box<dyn FnOnce(Answer) + Send>,
-    ) {
-        let is_mirror = self.sources.borrow().iter().any(|source| source.plan.key == *key);
-        if !is_mirror && !self.captures.borrow().iter().any(|desk| desk.key == *key) {
+impl AdminCommands {
+    pub fn handle(&self, control: &Control, request: AdminRequest) {
+        let AdminRequest { source: key, action, reply } = request;
+        let is_mirror = control.mirrors.borrow().iter().any(|source| source.plan.key == key);
+        if !is_mirror && !control.routed.borrow().contains_key(&key) {
             return reply(Err(Refused::Unknown(key.to_string())));
         }
-        if self.draining.get() {
+        if control.is_draining() {
             return reply(Err(Refused::Conflict("the daemon is stopping".into())));
         }
         tracing::info!(source = %key, %action, "ordered");
         match action {
-            Action::Pause => reply(self.set_paused(key, true)),
-            Action::Resume => reply(self.set_paused(key, false)),
-            Action::Restart => reply(self.restart(key)),
-            Action::Abandon(range) => self.abandon(key, range, reply),
+            Action::Pause => reply(self.set_paused(control, &key, true)),
+            Action::Resume => reply(self.set_paused(control, &key, false)),
+            Action::Restart => reply(restart(control, &key)),
+            Action::Abandon(range) => match self.abandon_target(control, &key) {
+                Ok((feed, FeedHome { shard, .. })) => {
+                    let order = self.last_number.get() + 1;
+                    self.last_number.set(order);
+                    self.pending.borrow_mut().insert(order, reply);
+                    control.send(shard, FromControl::Abandon { feed, order, range });
+                }
+                Err(refused) => reply(Err(refused)),
+            },
         }
     }
 
-    fn restart(&self, key: &SourceKey) -> Answer {
-        if let Some(why) = self.unreadable(key) {
-            let why = format!("{why}; it is read when the daemon starts, so restart that then");
-            return Err(Refused::Conflict(why));
+    /// Passes a shard's answer to the caller of command `number`.
+    pub fn handle_answer(&self, number: u64, answer: Answer) {
+        if let Some(reply) = self.pending.borrow_mut().remove(&number) {
+            reply(answer);
         }
-        self.to_all(|| ToShard::Control(FromControl::Restart { source: key.clone() }));
-        for source in self.sources.borrow().iter().filter(|source| source.plan.key == *key) {
-            source.begin_again(self.clock.now());
-        }
-        self.changed.notify();
-        Ok("restarting from the saved positions".into())
     }
 
-    fn set_paused(&self, key: &SourceKey, paused: bool) -> Answer {
-        let set = self.pauses().set_paused(key, paused);
-        set.map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
-        self.tell_pause(key, paused, None);
-        // Whoever asks next is told so.
-        self.show();
-        Ok(match (paused, self.unreadable(key)) {
+    /// Pauses a source that was paused before this start. A source whose marker cannot be read is
+    /// paused too: running it might overrule the operator, and a pause only delays it.
+    pub fn restore_pause(&self, control: &Control, source: &SourceKey) {
+        let pauses = Pauses::new(control.state_dir.path(), &control.faults);
+        match pauses.is_paused(source) {
+            Ok(false) => {}
+            Ok(true) => {
+                tracing::info!(%source, "paused since before this start");
+                self.apply_pause(control, source, true, None);
+            }
+            Err(error) => {
+                let detail = format!("{}: {error}", pauses.marker(source).display());
+                tracing::warn!(%source, detail, "cannot see whether it is paused, so it rests");
+                let condition = condition(reason::PAUSE_UNKNOWN, detail, control.clock.now());
+                self.apply_pause(control, source, true, Some(condition));
+            }
+        }
+    }
+
+    /// Findings for unreadable pause markers, and for pauses that some shard does not show yet.
+    pub fn pause_findings(&self, shards: &[ShardStatus], now: Now) -> Vec<SourceFinding> {
+        let finding = |(source, unknown): (&SourceKey, &Option<Condition>)| {
+            let paused = || condition(reason::PAUSED, String::new(), now);
+            let condition = unknown.clone().or_else(|| is_running(source, shards).then(paused))?;
+            Some(SourceFinding { source: source.clone(), topic: None, condition })
+        };
+        self.paused.borrow().iter().filter_map(finding).collect()
+    }
+
+    fn set_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
+        Pauses::new(control.state_dir.path(), &control.faults)
+            .set_paused(key, paused)
+            .map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
+        self.apply_pause(control, key, paused, None);
+        // A status request that follows the reply must show the change.
+        control.publish();
+        Ok(match (paused, unreadable_state(control, key)) {
             (true, _) => "paused, also after a restart".into(),
             (false, None) => "resumed".into(),
             (false, Some(why)) => format!("resumed, but it does not run: {why}"),
         })
     }
+
+    fn apply_pause(
+        &self,
+        control: &Control,
+        key: &SourceKey,
+        paused: bool,
+        why: Option<Condition>,
+    ) {
+        match paused {
+            true => self.paused.borrow_mut().insert(key.clone(), why),
+            false => self.paused.borrow_mut().remove(key),
+        };
+        control.broadcast(|| FromControl::Pause { source: key.clone(), paused });
+        for mirror in control.mirrors.borrow().iter().filter(|mirror| mirror.plan.key == *key) {
+            mirror.rest(control.clock.now(), paused);
+        }
+        control.changed();
+    }
+
+    /// The feed that an abandon-batch command goes to.
+    fn abandon_target(&self, control: &Control, key: &str) -> Result<(FeedId, FeedHome), Refused> {
+        let unsuited = |what: &str| {
+            Refused::Unsuited(format!(
+                "source {key:?} is {what}; only a capture can abandon a batch"
+            ))
+        };
+        let routed = control.routed.borrow();
+        let RoutedSource { plan, feed } = routed.get(key).ok_or_else(|| unsuited("a mirror"))?;
+        if plan.capture().is_none() {
+            return Err(unsuited(&format!("of kind {:?}", plan.kind)));
+        }
+        let target = feed.as_ref().ok().and_then(|feed| Some((*feed, control.home(*feed)?)));
+        let target = target.ok_or_else(|| Refused::Conflict("its state cannot be read".into()))?;
+        if self.pending.borrow().len() >= MAX_PENDING {
+            return Err(Refused::Conflict("too many orders wait".into()));
+        }
+        Ok(target)
+    }
 }
 
-/// Some part of the source was running when its shard last told.
-fn still_runs(source: &SourceKey, snapshots: &[ShardSnapshot]) -> bool {
-    snapshots.iter().any(|snapshot| {
-        let feeds = snapshot.feeds.iter().map(|feed| (&feed.source, &feed.condition));
-        let captures =
-            snapshot.captures.iter().map(|capture| (&capture.source, &capture.condition));
-        let mut parts = feeds.chain(captures);
-        parts.any(|(key, condition)| key == source && condition.status == Status::Running)
+fn restart(control: &Control, key: &SourceKey) -> Answer {
+    if let Some(why) = unreadable_state(control, key) {
+        let why = format!("{why}; it is read when the daemon starts, so restart that then");
+        return Err(Refused::Conflict(why));
+    }
+    control.broadcast(|| FromControl::Restart { source: key.clone() });
+    for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
+        source.begin_again(control.clock.now());
+    }
+    Ok("restarting from the saved positions".into())
+}
+
+/// The reason, if the source did not start because of its state. No command can change that.
+fn unreadable_state(control: &Control, key: &SourceKey) -> Option<String> {
+    let finding = control.source_findings().into_iter().find(|finding| {
+        finding.source == *key && finding.condition.reason == reason::STATE_UNREADABLE.code
+    })?;
+    let Condition { detail, advice, .. } = finding.condition;
+    Some(format!("its state cannot be read: {detail}; {advice}"))
+}
+
+/// Whether some feed of the source was running at its shard's last report.
+fn is_running(source: &SourceKey, shards: &[ShardStatus]) -> bool {
+    shards.iter().any(|status| {
+        let mirrors = status.shard.feeds.iter().map(|feed| (&feed.source, &feed.condition));
+        let mut feeds = mirrors.chain(status.routed.iter().map(|it| (&it.source, &it.condition)));
+        feeds.any(|(key, condition)| key == source && condition.status == Status::Running)
     })
 }

@@ -1,29 +1,29 @@
-//! What is said of addresses that a cluster advertises and that lead to another one (M12, M14).
+//! Reports addresses that a cluster advertises and that lead to another cluster.
 //!
-//! A feed that meets one goes on with the configured addresses; here it becomes one finding per
-//! source, and a warning when it is new.
+//! A feed that meets such an address continues with the configured ones. This module turns the
+//! addresses into one finding per source, and logs a warning when they change.
 
 use std::collections::BTreeMap;
 
 use crate::batch::SourceKey;
-use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{condition, reason};
 use crate::time::Now;
 
 /// Addresses named in a finding.
 const NAMED: usize = 3;
 
-/// The findings that stand.
+/// The current findings.
 #[derive(Default)]
 pub(crate) struct ForeignNodes {
     by_source: BTreeMap<SourceKey, SourceFinding>,
 }
 
 impl ForeignNodes {
-    /// Takes what every shard said last.
-    pub(crate) fn see(&mut self, shards: &[ShardSnapshot], now: Now) {
+    /// The findings that follow from the latest status of every shard.
+    pub(crate) fn update(&mut self, shards: &[ShardStatus], now: Now) -> Vec<SourceFinding> {
         let mut seen: BTreeMap<&SourceKey, BTreeMap<&str, &str>> = BTreeMap::new();
-        for feed in shards.iter().flat_map(|shard| &shard.feeds) {
+        for feed in shards.iter().flat_map(|status| &status.shard.feeds) {
             for node in &feed.foreign_nodes {
                 seen.entry(&feed.source).or_default().insert(&node.address, &node.why);
             }
@@ -47,10 +47,6 @@ impl ForeignNodes {
                 }
             }
         }
-    }
-
-    /// One per source concerned.
-    pub(crate) fn findings(&self) -> Vec<SourceFinding> {
         self.by_source.values().cloned().collect()
     }
 }

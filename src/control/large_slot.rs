@@ -1,5 +1,5 @@
-//! The daemon-wide slot for one oversized message (G6): one feed at a time, first come, first
-//! served. Lives on the control thread; shards ask and are granted by letter.
+//! The daemon-wide slot for one oversized message: one feed at a time, first come, first served.
+//! It lives on the control thread; shards request and receive it by message.
 
 use std::collections::VecDeque;
 

@@ -1,47 +1,48 @@
 //! The control thread: starts and stops the shards, and owns what they must not share.
 //!
 //! ```text
-//! stop bell ─┐                        ┌─▶ shard letters: AddFeed, Drain, …
-//! letters ───┼─▶ control thread ──────┤
-//! answers ───┘   (epoll, never blocks)└─▶ publish: snapshots and findings
+//! stop signal ────┐                         ┌─▶ shard commands: AddFeed, AddRouted, Drain, …
+//! shard messages ─┼─▶ control thread ───────┤
+//! admin commands ─┘   (epoll, never blocks) └─▶ published snapshots and findings
 //! ```
-//! One task per source runs its provisioner ([`provisioning`]). Order of an end: drain all
-//! shards, at most `drain_timeout`; stop them, at most [`STOP_TIMEOUT`]; report. A shard that
-//! fails takes the daemon down in the same order: a broken invariant is not to be outlived.
+//! Each mirror has a task that runs its provisioner ([`provisioning`]); a routed source is opened
+//! once and handed to its shard. A stop drains all shards for at most `drain_timeout`, then waits
+//! at most [`STOP_TIMEOUT`] for their threads. A failed shard stops the daemon in the same way,
+//! because it means that an invariant is broken.
+
+#![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
 mod capacity;
-mod captures;
 mod commands;
 mod foreign_nodes;
 pub(crate) mod large_slot;
-mod outcome;
 mod pauses;
 pub(crate) mod placement;
 pub(crate) mod provision;
 mod provisioning;
-mod publish;
+mod publisher;
 pub(crate) mod saved;
-mod shard_handle;
-
-pub use self::outcome::{Ended, RunOutcome};
+mod shards;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::capacity::CapacityCheck;
+use self::commands::AdminCommands;
+use self::large_slot::LargeSlot;
+use self::placement::{first_routed, first_topics, fullest, place};
+use self::provision::NewFeed;
+use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
+use self::saved::{SavedSource, known_feeds, mirror_start, routed_start};
+use self::shards::ShardSet;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::{self, BudgetShort};
-use crate::config::{Plan, Shards};
-use crate::control::capacity::CapacityCheck;
-use crate::control::foreign_nodes::ForeignNodes;
-use crate::control::large_slot::LargeSlot;
-use crate::control::placement::{first_topics, fullest, place};
-use crate::control::provision::NewFeed;
-use crate::control::saved::{SavedSource, SourceStart, known_feeds, source_start};
-use crate::control::shard_handle::ShardHandle as Shard;
+use crate::config::{Config, RoutedPlan, Shards};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::clock::{Clock, wall};
 use crate::shard::driver::files::{FileFaults, StateDir, set_aside};
@@ -49,73 +50,80 @@ use crate::shard::driver::in_process::MakeBroker;
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::driver::shard::{self, ShardStart};
 use crate::shard::driver::signals::StopWaker;
+use crate::shard::driver::spills;
 use crate::shard::driver::wake::{Listener, listen};
 use crate::shard::event::{FromControl, ToControl};
-use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, Signed, ToShard, mailbox};
+use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
 use crate::shard::pin::{PinError, allowed_cpus, choose_cpus};
-use crate::shard::pipeline::{Pipeline, PipelineConfig};
-use crate::shard::snapshot::{FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::shard::snapshot::{FeedSnapshot, ShardStatus, SourceFinding};
+use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 use crate::status::{condition, reason};
 use crate::time::UnixMicros;
 
-/// Letters on their way to one shard; more wait on the control thread.
-const TO_SHARD: usize = 1024;
-/// Letters on their way to the control thread.
+/// Capacity of the mailbox that all shards write to.
 const FROM_SHARDS: usize = 8192;
-/// Time between two looks at what is due.
+/// The longest sleep of the main loop.
 const TICK: Duration = Duration::from_millis(250);
-/// The same while letters wait for room.
-const RETRY_POST: Duration = Duration::from_millis(10);
-/// Time between two publications while no condition changes.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
-/// Least time between two: a start changes the conditions of every feed, one after the other.
-const NEWS_GAP: Duration = Duration::from_millis(100);
+/// The sleep while a shard's mailbox is full.
+const RETRY_SEND: Duration = Duration::from_millis(10);
 /// How long shards have to end after they drained.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gets the latest snapshot of every shard that reported, and all findings that stand: twice a
-/// second, and soon after a condition changed.
-pub type Publish = Box<dyn FnMut(Vec<ShardSnapshot>, Vec<SourceFinding>)>;
-
-/// What a run needs besides the plan.
-pub struct RunOptions {
-    /// One CPU per shard, see [`plan_shards`].
+/// What a run needs besides the configuration.
+pub(crate) struct ControlOptions {
+    /// One CPU per shard; see [`plan_shards`].
     pub cpus: Vec<u16>,
-    /// Makes the shards' runtimes.
     pub runtimes: Runtimes,
     /// Injected file errors, none in production.
     pub faults: FileFaults,
-    /// Any of these asks for an orderly stop.
+    /// Any of these requests an orderly stop.
     pub stop: Vec<StopWaker>,
-    /// Where status goes.
-    pub publish: Publish,
-    /// What operators ask, and the bell that announces it.
-    pub orders: Option<(Inbox<AdminRequest>, UnixStream)>,
-    /// Captures go on behind changes that are gone, and record that.
+    pub publish: publisher::Publish,
+    /// Commands of the admin interface, and the socket that signals them.
+    pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
+    /// A capture continues after changes that the database no longer has, and records a gap.
     pub accept_gap: bool,
-    /// Takes the place of every cluster; for benchmarks of captures.
-    pub inside: Option<MakeBroker>,
+    /// Replaces every cluster with a broker in the shard's thread, for benchmarks.
+    pub in_process: Option<MakeBroker>,
+}
+
+/// How a run ended.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// Everything that was read is acked and saved, or was dropped by policy.
+    Drained,
+    /// `drain_timeout` passed; what was in flight is copied again after the next start.
+    TimedOut {
+        /// Shards that had not drained.
+        shards: Vec<u16>,
+    },
+    /// A shard ended by itself; the daemon drained the others.
+    ShardFailed {
+        /// Its number.
+        shard: u16,
+        /// Its error.
+        why: String,
+    },
 }
 
 /// Why the daemon does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// CPUs.
+    /// The CPUs for the shards are not available.
     #[error(transparent)]
     Pin(#[from] PinError),
-    /// G6.
+    /// `max_buffered_bytes` is too small.
     #[error(transparent)]
     Buffers(#[from] BudgetShort),
-    /// Threads, sockets.
-    #[error("cannot start: {0}{hint}", hint = what_is_short(.0))]
+    /// A thread or socket cannot be created.
+    #[error("cannot start: {0}{hint}", hint = limit_hint(.0))]
     Io(#[from] io::Error),
 }
 
-/// The kernel's words for a thread or socket that it refuses name no limit.
-fn what_is_short(error: &io::Error) -> &'static str {
+/// Names the limit behind a refused thread or socket, which the kernel's error text does not.
+fn limit_hint(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::ENOMEM) => {
             "; memory or threads are short: see ulimit -v, ulimit -u and the container's limits"
@@ -125,20 +133,17 @@ fn what_is_short(error: &io::Error) -> &'static str {
     }
 }
 
-/// One CPU per shard of this plan. The affinity mask and the buffer bound decide how many, the
-/// partitions in the state files `found` whether the bound suffices.
-pub fn plan_shards(plan: &Plan, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
-    shards_on(choose_cpus(plan.daemon.shards, &allowed_cpus()?)?, plan, found)
-}
-
-fn shards_on(mut cpus: Vec<u16>, plan: &Plan, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
+/// One CPU per shard. The affinity mask and `max_buffered_bytes` decide the number of shards; the
+/// buffers must suffice for the partitions in the state files `found`.
+pub(crate) fn plan_shards(plan: &Config, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
+    let mut cpus = choose_cpus(plan.daemon.shards, &allowed_cpus()?)?;
     let total = plan.daemon.max_buffered_bytes;
     let feeds = known_feeds(plan, found);
     let on_fullest = |shards| fullest(feeds.iter().copied(), shards);
     if plan.daemon.shards == Shards::Auto {
         let allowed = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-        let batches = plan.sources.iter().map(|source| source.max_batch_bytes);
-        let batches = batches.chain(plan.captures.iter().map(|capture| capture.max_batch_bytes));
+        let batches = plan.mirrors.iter().map(|source| source.max_batch_bytes);
+        let batches = batches.chain(plan.routed.iter().map(|it| it.delivery.max_batch_bytes));
         let batch = batches.max().unwrap_or(0);
         let shards = budget::auto_shards(total, allowed, u64::from(batch), on_fullest);
         cpus.truncate(usize::from(shards));
@@ -148,46 +153,62 @@ fn shards_on(mut cpus: Vec<u16>, plan: &Plan, found: &[FoundFile]) -> Result<Vec
     Ok(cpus)
 }
 
-/// Runs the daemon on the calling thread until it is asked to stop or a shard fails. `found`: the
-/// state files of a directory that this process has locked.
-pub fn run(
-    plan: &Plan,
-    found: Vec<FoundFile>,
-    options: RunOptions,
-) -> Result<RunOutcome, StartError> {
+/// Runs the daemon on the calling thread until it is asked to stop or a shard fails. `files` come
+/// from a directory that this process has locked. Also returns the last status of every shard.
+pub(crate) fn run(
+    config: &Config,
+    files: &StateFiles,
+    options: ControlOptions,
+) -> Result<(Ended, Vec<ShardStatus>), StartError> {
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
-        let RunOptions { cpus, runtimes, faults, stop, publish, orders, accept_gap, inside } =
-            options;
-        let (post, inbox, heard) = mailbox::<Signed>(FROM_SHARDS)?;
+        let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
         let resolver = ResolverThread::start()?;
-        let state_dir = Arc::new(StateDir::new(plan.daemon.state_dir.clone()));
-        let seed =
-            Seed { plan, cpus, runtimes, faults, resolver, state_dir, post, accept_gap, inside };
-        let control = Control::new(seed, publish)?;
+        let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
+        let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
+        let capacity = CapacityCheck::new(config.daemon.max_buffered_bytes, options.cpus.len());
+        let control = Rc::new(Control {
+            clock: Clock::start(),
+            state_dir,
+            faults: options.faults,
+            resolver: Resolver::new(resolver)?,
+            shards,
+            mirrors: RefCell::default(),
+            routed: RefCell::default(),
+            feeds: RefCell::default(),
+            commands: AdminCommands::default(),
+            large_slot: RefCell::default(),
+            capacity: RefCell::new(capacity),
+            publisher: RefCell::new(Publisher::new(options.publish)),
+            draining: Cell::new(false),
+            stopping: Cell::new(false),
+            failed: RefCell::default(),
+            wake: Notify::default(),
+        });
         let receiver = control.clone();
-        monoio::spawn(listen(heard, inbox, move |(shard, letter)| {
-            receiver.letter(shard, letter);
+        monoio::spawn(listen(signal, inbox, move |(shard, message)| {
+            receiver.handle_message(shard, message);
             true
         }));
-        for bell in stop {
-            monoio::spawn(await_stop(control.clone(), bell));
+        for waker in options.stop {
+            monoio::spawn(await_stop(control.clone(), waker));
         }
-        control.start_sources(plan, &found);
-        control.start_captures(plan, &found);
-        if let Some((inbox, heard)) = orders {
-            let receiver = control.clone();
-            monoio::spawn(listen(heard, inbox, move |AdminRequest { source, action, reply }| {
-                receiver.order(&source, action, reply);
+        control.start_mirrors(config, files);
+        control.start_routed(config, files, options.accept_gap);
+        if let Some((inbox, signal)) = options.commands {
+            let control = control.clone();
+            monoio::spawn(listen(signal, inbox, move |request| {
+                control.commands.handle(&control, request);
                 true
             }));
         }
-        Ok(control.watch().await)
+        let ended = control.main_loop(config.daemon.drain_timeout).await;
+        Ok((ended, control.shards.statuses()))
     })
 }
 
-async fn await_stop(control: Rc<Control>, bell: StopWaker) {
-    if let Ok(mut listener) = Listener::new(bell)
+async fn await_stop(control: Rc<Control>, waker: StopWaker) {
+    if let Ok(mut listener) = Listener::new(waker)
         && listener.heard().await
     {
         tracing::info!("asked to stop");
@@ -195,86 +216,43 @@ async fn await_stop(control: Rc<Control>, bell: StopWaker) {
     }
 }
 
-/// What shards and control thread are made of.
-struct Seed<'a> {
-    plan: &'a Plan,
-    cpus: Vec<u16>,
-    runtimes: Runtimes,
-    faults: FileFaults,
-    resolver: ResolverThread,
-    state_dir: Arc<StateDir>,
-    post: ChannelSender<Signed>,
-    accept_gap: bool,
-    inside: Option<MakeBroker>,
-}
-
-impl Seed<'_> {
-    fn start_shards(&self) -> io::Result<Vec<Shard>> {
-        let count = u64::try_from(self.cpus.len().max(1)).unwrap_or(u64::MAX);
-        let mut shards = Vec::new();
-        for (number, cpu) in (0..).zip(&self.cpus) {
-            let (to_shard, inbox, heard) = mailbox(TO_SHARD)?;
-            let start = ShardStart {
-                shard: number,
-                cpu: Some(*cpu),
-                runtimes: self.runtimes.clone(),
-                clusters: self.plan.clusters.clone(),
-                state_dir: self.state_dir.clone(),
-                faults: self.faults.clone(),
-                resolver: self.resolver.clone(),
-                inside: self.inside.clone(),
-                inbox: (inbox, heard),
-                post: self.post.clone(),
-            };
-            let config = PipelineConfig {
-                shard: number,
-                buffer_limit: self.plan.daemon.max_buffered_bytes / count,
-                seed: fastrand::u64(..),
-            };
-            // Not joined: the thread's last letter says that it is done.
-            drop(shard::spawn(start, move || Pipeline::new(config))?);
-            shards.push(Shard::new(to_shard));
-        }
-        Ok(shards)
-    }
-}
-
 /// State of the control thread, shared by its tasks.
-pub(super) struct Control {
-    pub(super) clock: Clock,
-    pub(super) state_dir: Arc<StateDir>,
-    pub(super) faults: FileFaults,
-    pub(super) resolver: Rc<Resolver>,
-    shards: RefCell<Vec<Shard>>,
-    sources: RefCell<Vec<Rc<provisioning::Source>>>,
-    captures: RefCell<Vec<captures::Desk>>,
-    abandoning: RefCell<captures::Abandoning>,
-    resting: RefCell<commands::Resting>,
+struct Control {
+    clock: Clock,
+    state_dir: Arc<StateDir>,
+    faults: FileFaults,
+    resolver: Rc<Resolver>,
+    shards: ShardSet,
+    mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
+    routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
+    /// Indexed by feed id.
     feeds: RefCell<Vec<FeedHome>>,
+    commands: AdminCommands,
     large_slot: RefCell<LargeSlot>,
-    room: RefCell<CapacityCheck>,
-    foreign: RefCell<ForeignNodes>,
-    publish: RefCell<Publish>,
-    published_at: Cell<Option<Instant>>,
-    /// A condition changed since then.
-    has_news: Cell<bool>,
+    capacity: RefCell<CapacityCheck>,
+    publisher: RefCell<Publisher>,
     draining: Cell<bool>,
     stopping: Cell<bool>,
+    /// The first shard that failed, and its error.
     failed: RefCell<Option<(u16, String)>>,
-    changed: Notify,
-    drain_timeout: Duration,
-    accept_gap: bool,
+    /// Wakes the main loop.
+    wake: Notify,
 }
 
-/// Where a feed came from and where it runs; its id is its index.
+/// A routed source, and its feed or the finding that keeps it from starting.
+struct RoutedSource {
+    plan: RoutedPlan,
+    feed: Result<FeedId, SourceFinding>,
+}
+
+/// The shard that runs a feed, and the mirror topic that it belongs to, if any.
 #[derive(Clone, Copy)]
 struct FeedHome {
-    /// `None`: a capture.
     mirror: Option<MirrorTopic>,
     shard: u16,
 }
 
-/// A topic of a mirror, both by index.
+/// The index of a mirror, and of one of its topics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct MirrorTopic {
     source: usize,
@@ -282,63 +260,47 @@ struct MirrorTopic {
 }
 
 impl Control {
-    fn new(seed: Seed<'_>, publish: Publish) -> io::Result<Rc<Control>> {
-        let shards = seed.start_shards()?;
-        let room = CapacityCheck::new(seed.plan.daemon.max_buffered_bytes, shards.len());
-        Ok(Rc::new(Control {
-            clock: Clock::start(),
-            drain_timeout: seed.plan.daemon.drain_timeout,
-            accept_gap: seed.accept_gap,
-            state_dir: seed.state_dir,
-            faults: seed.faults,
-            resolver: Resolver::new(seed.resolver)?,
-            shards: RefCell::new(shards),
-            sources: RefCell::default(),
-            captures: RefCell::default(),
-            abandoning: RefCell::default(),
-            resting: RefCell::default(),
-            feeds: RefCell::default(),
-            large_slot: RefCell::default(),
-            room: RefCell::new(room),
-            foreign: RefCell::default(),
-            publish: RefCell::new(publish),
-            published_at: Cell::default(),
-            has_news: Cell::default(),
-            draining: Cell::new(false),
-            stopping: Cell::new(false),
-            failed: RefCell::default(),
-            changed: Notify::default(),
-        }))
-    }
-
-    fn start_sources(self: &Rc<Self>, plan: &Plan, found: &[FoundFile]) {
-        let shards = self.shard_count();
-        for (index, (mirror, first_topic)) in
-            plan.sources.iter().zip(first_topics(plan)).enumerate()
-        {
-            let start = source_start(mirror, first_topic, found, shards, wall());
-            let source = Rc::new(provisioning::Source::new(mirror.clone(), index, first_topic));
-            self.sources.borrow_mut().push(source.clone());
-            self.recall_pause(&mirror.key);
-            let saved = match start {
-                SourceStart::Ready(saved) => {
-                    self.set_aside(&mirror.key, &saved.set_aside).map(|()| saved)
-                }
-                SourceStart::Broken(why) => Err(why),
-            };
+    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles) {
+        let mirrors = config.mirrors.iter().zip(first_topics(config));
+        for (index, (plan, first_topic)) in mirrors.enumerate() {
+            let source = Rc::new(provisioning::Source::new(plan.clone(), index, first_topic));
+            self.mirrors.borrow_mut().push(source.clone());
+            self.commands.restore_pause(self, &plan.key);
+            let saved = mirror_start(plan, first_topic, files, self.shards.count(), wall())
+                .and_then(|saved| self.set_aside(&plan.key, &saved.set_aside).map(|()| saved));
             match saved {
-                Ok(saved) => {
-                    monoio::spawn(provisioning::run(self.clone(), source, saved));
-                }
-                Err(why) => {
-                    let now = self.clock.now();
-                    let condition = condition(reason::STATE_UNREADABLE, why, now);
-                    let key = mirror.key.clone();
-                    let finding = SourceFinding { source: key, topic: None, condition };
-                    source.set_findings(vec![finding]);
-                }
+                Ok(saved) => drop(monoio::spawn(provisioning::run(self.clone(), source, saved))),
+                Err(why) => source.set_findings(vec![self.unreadable(&plan.key, why)]),
             }
         }
+    }
+
+    fn start_routed(&self, config: &Config, files: &StateFiles, accept_gap: bool) {
+        if let Err(error) = spills::remove_all(self.state_dir.path()) {
+            tracing::warn!(%error, "spill files of an earlier run cannot be removed");
+        }
+        for (number, plan) in (first_routed(config)..).zip(&config.routed) {
+            let (key, shard) = (&plan.delivery.key, place(number, 0, self.shards.count()));
+            self.commands.restore_pause(self, key);
+            let feed = routed_start(plan, files).and_then(|saved| {
+                self.set_aside(key, &saved.set_aside)?;
+                let (spec, refused) = saved.open(self.next_feed_id(), plan, accept_gap)?;
+                if let Some(why) = refused {
+                    let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
+                    tracing::warn!(source = %key, why, "{text}");
+                }
+                let id = self.register_feed(key, FeedHome { mirror: None, shard });
+                self.shards.send(shard, ShardCommand::AddRouted(Box::new(spec)));
+                Ok(id)
+            });
+            let feed = feed.map_err(|why| self.unreadable(key, why));
+            self.routed.borrow_mut().insert(key.clone(), RoutedSource { plan: plan.clone(), feed });
+        }
+    }
+
+    fn unreadable(&self, source: &SourceKey, why: String) -> SourceFinding {
+        let condition = condition(reason::STATE_UNREADABLE, why, self.clock.now());
+        SourceFinding { source: source.clone(), topic: None, condition }
     }
 
     fn set_aside(&self, source: &SourceKey, files: &[String]) -> Result<(), String> {
@@ -354,70 +316,95 @@ impl Control {
         Ok(())
     }
 
-    /// Lives until every shard has ended or the time for it is over.
-    async fn watch(self: Rc<Self>) -> RunOutcome {
+    /// Runs until every shard has ended, or until the time limits of a stop have passed.
+    async fn main_loop(&self, drain_timeout: Duration) -> Ended {
         let mut deadline: Option<Instant> = None;
+        // Once the drain is over: the shards that had not drained by then.
         let mut late: Option<Vec<u16>> = None;
         loop {
-            let outbox = self.post_letters();
+            let has_backlog = self.shards.flush();
             let now = Instant::now();
-            self.show_if_due(now);
+            if self.publisher.borrow_mut().poll_due(now) {
+                self.publish();
+            }
             if self.draining.get() && late.is_none() {
-                let until = *deadline.get_or_insert(now + self.drain_timeout);
-                let waiting = self.not_drained();
+                let until = *deadline.get_or_insert(now + drain_timeout);
+                let waiting = self.shards.not_drained();
                 if waiting.is_empty() || now >= until {
                     late = Some(waiting);
                     deadline = Some(now + STOP_TIMEOUT);
                     self.stopping.set(true);
-                    self.to_all(|| ToShard::Stop);
+                    self.shards.broadcast(|| ShardCommand::Stop);
                     continue;
                 }
             }
-            let all_ended = self.shards.borrow().iter().all(|shard| shard.ended);
-            if let Some(late) = &late
-                && (all_ended || deadline.is_some_and(|deadline| now >= deadline))
-            {
-                self.show();
-                return self.outcome(late.clone());
+            let is_over = self.shards.have_ended() || deadline.is_some_and(|at| now >= at);
+            if let Some(late) = late.take_if(|_| is_over) {
+                self.publish();
+                self.shards.log_final_positions();
+                return match self.failed.take() {
+                    Some((shard, why)) => Ended::ShardFailed { shard, why },
+                    None if late.is_empty() => Ended::Drained,
+                    None => Ended::TimedOut { shards: late },
+                };
             }
-            let nap = match (outbox, self.has_news.get()) {
-                (true, _) => RETRY_POST,
-                (false, true) => NEWS_GAP,
+            let sleep = match (has_backlog, self.publisher.borrow().has_changes()) {
+                (true, _) => RETRY_SEND,
+                (false, true) => MIN_PUBLISH_INTERVAL,
                 (false, false) => TICK,
             };
-            let left = deadline.map_or(nap, |deadline| deadline.saturating_duration_since(now));
-            self.changed.wait(nap.min(left.max(Duration::from_millis(1)))).await;
+            let left = deadline.map_or(sleep, |deadline| deadline.saturating_duration_since(now));
+            self.wake.wait(sleep.min(left.max(Duration::from_millis(1)))).await;
         }
     }
 
-    /// Asks every shard to drain; once.
-    pub(super) fn drain(&self) {
+    /// The findings about each source that arise when it is started or provisioned.
+    fn source_findings(&self) -> Vec<SourceFinding> {
+        let (mirrors, routed) = (self.mirrors.borrow(), self.routed.borrow());
+        let routed = routed.values().filter_map(|source| source.feed.clone().err());
+        mirrors.iter().flat_map(|source| source.findings()).chain(routed).collect()
+    }
+
+    fn publish(&self) {
+        let (statuses, now) = (self.shards.statuses(), self.clock.now());
+        let mut findings = self.source_findings();
+        findings.extend(self.commands.pause_findings(&statuses, now));
+        findings.extend(self.capacity.borrow().findings());
+        self.publisher.borrow_mut().publish(statuses, findings, now);
+    }
+
+    /// Asks every shard to drain. Later calls do nothing.
+    fn drain(&self) {
         if self.draining.replace(true) {
             return;
         }
-        self.to_all(|| ToShard::Control(FromControl::Drain));
-        for source in self.sources.borrow().iter() {
-            source.poke();
-        }
-        self.changed.notify();
+        self.broadcast(|| FromControl::Drain);
+        self.mirrors.borrow().iter().for_each(|source| source.poke());
     }
 
-    pub(super) fn is_draining(&self) -> bool {
+    fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
-    pub(super) fn shard_count(&self) -> u16 {
-        u16::try_from(self.shards.borrow().len()).unwrap_or(u16::MAX)
+    /// A condition has changed, so the next publication is due early.
+    fn changed(&self) {
+        self.publisher.borrow_mut().mark_changed();
+        self.wake.notify();
     }
 
-    /// A condition has changed.
-    pub(super) fn changed(&self) {
-        self.has_news.set(true);
-        self.changed.notify();
+    fn next_feed_id(&self) -> FeedId {
+        FeedId(self.feeds.borrow().len().try_into().expect("memory ends long before 2^32 feeds"))
     }
 
-    /// Hands the shards what their files of the source must keep, before any of its feeds.
-    pub(super) fn carry(&self, source: &provisioning::Source, saved: &SavedSource) {
+    fn register_feed(&self, source: &SourceKey, home: FeedHome) -> FeedId {
+        let id = self.next_feed_id();
+        self.feeds.borrow_mut().push(home);
+        self.capacity.borrow_mut().add(home.shard, source, self.clock.now());
+        id
+    }
+
+    /// Sends each shard the entries that its file of this mirror must keep, before any feed starts.
+    fn carry(&self, source: &provisioning::Source, saved: &SavedSource) {
         for (shard, entries) in &saved.carried {
             let (plan, entries) = (source.plan.clone(), entries.clone());
             let generation = saved.generation;
@@ -426,44 +413,39 @@ impl Control {
     }
 
     /// Hands a new feed to its shard.
-    pub(super) fn add_feed(&self, source: &provisioning::Source, feed: NewFeed, generation: u64) {
-        let mut feeds = self.feeds.borrow_mut();
-        let Ok(id) = u32::try_from(feeds.len()) else { return };
-        let shard = place(source.first_topic + feed.topic, feed.partition, self.shard_count());
+    fn add_feed(&self, source: &provisioning::Source, feed: NewFeed, generation: u64) {
+        let shard = place(source.first_topic + feed.topic, feed.partition, self.shards.count());
         let mirror = Some(MirrorTopic { source: source.index, topic: feed.topic });
-        feeds.push(FeedHome { mirror, shard });
-        self.room.borrow_mut().add(shard, &source.plan.key, self.clock.now());
-        let spec = feed.spec(FeedId(id), source.plan.clone(), generation);
+        let id = self.register_feed(&source.plan.key, FeedHome { mirror, shard });
+        let spec = feed.spec(id, source.plan.clone(), generation);
         self.send(shard, FromControl::AddFeed(Box::new(spec)));
     }
 
     /// Answers a feed that asked for its destination.
-    pub(super) fn destination_ready(&self, feed: FeedId, result: Result<u64, String>) {
+    fn destination_ready(&self, feed: FeedId, result: Result<u64, String>) {
         if let Some(FeedHome { shard, .. }) = self.home(feed) {
             self.send(shard, FromControl::DestinationReady { feed, result });
         }
     }
 
-    /// Has every feed of a topic let go of its destination.
-    pub(super) fn release_destination(&self, source: &provisioning::Source, topic: usize) {
+    /// Makes every feed of a topic release its destination.
+    fn release_destination(&self, source: &provisioning::Source, topic: usize) {
         self.to_feeds(source, topic, |feed| FromControl::ReleaseDestination { feed });
     }
 
-    /// Has every feed of a topic look at its destination before it sends again.
-    pub(super) fn look_again(&self, source: &provisioning::Source, topic: usize, created_at: u64) {
+    /// Makes every feed of a topic check its destination before it sends again.
+    fn look_again(&self, source: &provisioning::Source, topic: usize, created_at: u64) {
         self.to_feeds(source, topic, |feed| FromControl::LookAgain { feed, created_at });
     }
 
     /// Index of the topic and partition of the feeds of a source that have copied something.
-    pub(super) fn copied(&self, source: &provisioning::Source) -> Vec<(usize, u32)> {
-        let shards = self.shards.borrow();
-        let feeds = shards.iter().filter_map(|shard| shard.snapshot.as_ref());
-        let feeds = feeds.flat_map(|snapshot| &snapshot.feeds);
+    fn copied(&self, source: &provisioning::Source) -> Vec<(usize, u32)> {
         let copied = |feed: &FeedSnapshot| {
             let home = self.home(feed.id)?.mirror.filter(|home| home.source == source.index)?;
             (feed.counters.messages > 0).then_some((home.topic, feed.partition))
         };
-        feeds.filter_map(copied).collect()
+        let statuses = self.shards.statuses();
+        statuses.iter().flat_map(|status| &status.shard.feeds).filter_map(copied).collect()
     }
 
     fn to_feeds(
@@ -486,104 +468,77 @@ impl Control {
         self.feeds.borrow().get(index).copied()
     }
 
-    fn mirror_of(&self, feed: FeedId) -> Option<MirrorTopic> {
-        self.home(feed)?.mirror
+    /// The mirror that a feed belongs to, and the index of its topic.
+    fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provisioning::Source>, usize)> {
+        let MirrorTopic { source, topic } = self.home(feed)?.mirror?;
+        Some((self.mirrors.borrow().get(source)?.clone(), topic))
     }
 
-    fn letter(&self, number: u16, letter: FromShard) {
-        match letter {
-            FromShard::Snapshot(snapshot) => {
-                let mut changed = false;
-                self.with_shard(number, |shard| changed = shard.take_snapshot(*snapshot));
-                if changed {
+    fn handle_message(&self, shard: u16, message: ShardMessage) {
+        match message {
+            ShardMessage::Status(status) => {
+                if self.shards.handle_status(shard, *status) {
                     self.changed();
                 }
-                return;
             }
-            FromShard::Control(ToControl::Drained) => {
-                self.with_shard(number, |shard| shard.drained = true);
-            }
-            FromShard::Control(ToControl::EnsureDestination { feed }) => {
-                if let Some(MirrorTopic { source, topic }) = self.mirror_of(feed)
-                    && let Some(source) = self.sources.borrow().get(source)
-                {
+            ShardMessage::Pipeline(message) => self.handle_pipeline_message(shard, message),
+            ShardMessage::Ended(result) => self.handle_ended(shard, result),
+        }
+    }
+
+    fn handle_pipeline_message(&self, shard: u16, message: ToControl) {
+        match message {
+            ToControl::Drained => self.shards.mark_drained(shard),
+            ToControl::EnsureDestination { feed } => {
+                if let Some((source, topic)) = self.mirror_of(feed) {
                     source.ensure(self.clock.now(), topic, feed);
                 }
             }
-            FromShard::Control(ToControl::DestinationReleased { feed, began_in }) => {
-                if let Some(MirrorTopic { source, topic }) = self.mirror_of(feed)
-                    && let Some(source) = self.sources.borrow().get(source)
-                {
+            ToControl::DestinationReleased { feed, began_in } => {
+                if let Some((source, topic)) = self.mirror_of(feed) {
                     source.released(self.clock.now(), topic, feed, began_in);
                 }
             }
-            FromShard::Control(ToControl::LargeSlotWanted { feed }) => {
-                let next = self.large_slot.borrow_mut().wanted(number, feed);
-                self.grant(next);
+            ToControl::LargeSlotWanted { feed } => {
+                self.grant_large_slot(self.large_slot.borrow_mut().wanted(shard, feed));
             }
-            FromShard::Control(ToControl::LargeSlotReleased { feed }) => {
-                let next = self.large_slot.borrow_mut().released(number, feed);
-                self.grant(next);
+            ToControl::LargeSlotReleased { feed } => {
+                self.grant_large_slot(self.large_slot.borrow_mut().released(shard, feed));
             }
-            FromShard::Control(ToControl::Note { source, unusual, text }) => {
-                match unusual {
-                    true => tracing::warn!(%source, "{text}"),
-                    false => tracing::info!(%source, "{text}"),
-                }
-                return;
-            }
-            FromShard::Control(ToControl::Abandoned { order, answer }) => {
-                self.abandoned(order, answer);
-            }
-            FromShard::Ended(result) => self.ended(number, result),
+            ToControl::Note { source, unusual: true, text } => tracing::warn!(%source, "{text}"),
+            ToControl::Note { source, unusual: false, text } => tracing::info!(%source, "{text}"),
+            ToControl::Abandoned { order, answer } => self.commands.handle_answer(order, answer),
         }
-        self.changed.notify();
+        self.wake.notify();
     }
 
-    fn ended(&self, number: u16, result: Result<(), String>) {
-        self.with_shard(number, |shard| (shard.ended, shard.drained) = (true, true));
-        let next = self.large_slot.borrow_mut().shard_ended(number);
-        self.grant(next);
+    fn handle_ended(&self, shard: u16, result: Result<(), String>) {
+        self.shards.mark_ended(shard);
+        self.grant_large_slot(self.large_slot.borrow_mut().shard_ended(shard));
+        self.wake.notify();
         let why = match result {
             Ok(()) if self.stopping.get() => return,
             Ok(()) => "ended without being asked to".to_owned(),
             Err(why) => why,
         };
-        tracing::error!(shard = number, why, "shard failed; draining the others");
-        self.failed.borrow_mut().get_or_insert((number, why));
+        tracing::error!(shard, why, "shard failed; draining the others");
+        self.failed.borrow_mut().get_or_insert((shard, why));
         self.drain();
     }
 
-    fn grant(&self, next: Option<(u16, FeedId)>) {
+    fn grant_large_slot(&self, next: Option<(u16, FeedId)>) {
         if let Some((shard, feed)) = next {
             self.send(shard, FromControl::LargeSlotGranted { feed });
         }
     }
 
-    fn send(&self, number: u16, message: FromControl) {
-        self.with_shard(number, |shard| shard.send(ToShard::Control(message)));
-        self.changed.notify();
+    fn send(&self, shard: u16, message: FromControl) {
+        self.shards.send(shard, ShardCommand::Pipeline(message));
+        self.wake.notify();
     }
 
-    fn to_all(&self, letter: impl Fn() -> ToShard) {
-        self.shards.borrow_mut().iter_mut().for_each(|shard| shard.send(letter()));
-    }
-
-    fn with_shard(&self, number: u16, f: impl FnOnce(&mut Shard)) {
-        if let Some(shard) = self.shards.borrow_mut().get_mut(usize::from(number)) {
-            f(shard);
-        }
-    }
-
-    /// Tries what did not fit before; true if something still does not.
-    fn post_letters(&self) -> bool {
-        let mut shards = self.shards.borrow_mut();
-        shards.iter_mut().for_each(Shard::post_letters);
-        shards.iter().any(|shard| !shard.outbox.is_empty())
-    }
-
-    fn not_drained(&self) -> Vec<u16> {
-        let shards = self.shards.borrow();
-        (0..).zip(shards.iter()).filter(|(_, shard)| !shard.drained).map(|(n, _)| n).collect()
+    fn broadcast(&self, message: impl Fn() -> FromControl) {
+        self.shards.broadcast(|| ShardCommand::Pipeline(message()));
+        self.wake.notify();
     }
 }

@@ -1,16 +1,15 @@
-//! Which sources rest by the operator's word: one marker file each, so that a pause survives
-//! restarts (T2).
+//! The marker files that make a pause survive restarts, one for each paused source.
 //!
 //! ```text
-//! <state_dir>/<source>.paused    0600, empty; its time of change says since when
+//! <state_dir>/<source>.paused    0600, empty; its modification time is the start of the pause
 //! ```
-//! Whatever stands at that name is a pause: a file, or a link to nowhere. A marker is there and
-//! durable, or it is not there: a step that fails takes the steps before it back.
+//! Any directory entry of that name counts, even a dangling link. A marker is either durable or
+//! absent: a step that fails undoes the steps before it.
 //!
-//! The control thread owns the markers and syncs them itself. A sick disk keeps it that long, and
-//! with it provisioning, status and the first look at SIGTERM; the shards copy on. An operator
-//! asked for it and waits for the answer, it is two small syncs, and a thread of its own would
-//! let a resume overtake the pause before it.
+//! The control thread syncs the markers itself. A slow disk therefore delays provisioning, status
+//! and the handling of SIGTERM, while the shards continue. That is accepted: an operator waits for
+//! the answer, it takes two small syncs, and a separate thread would let a resume overtake the
+//! pause before it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -33,7 +32,7 @@ impl<'a> Pauses<'a> {
         Pauses { dir, faults }
     }
 
-    /// True if the source rests. An error says neither: the caller must not take it for "no".
+    /// Whether the source is paused. The caller must not take an error for "no".
     pub fn is_paused(self, source: &str) -> io::Result<bool> {
         let marker = self.marker(source);
         self.fault("mark_look", &marker)?;
@@ -94,7 +93,7 @@ impl<'a> Pauses<'a> {
         self.fault(step, path)?;
         match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path) {
             Ok(file) => file.sync_all(),
-            // A marker of another making that points nowhere; the name itself is what counts.
+            // A dangling link made by someone else; only the directory entry counts.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         }

@@ -9,22 +9,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::Plan;
+use crate::config::Config;
 
-/// Number of the first topic of each source, in the order of `plan.sources`.
-pub fn first_topics(plan: &Plan) -> Vec<usize> {
-    let mut next = 0;
-    let number = |source: &std::sync::Arc<crate::config::MirrorPlan>| {
-        let first = next;
-        next += source.topics.len();
-        first
-    };
-    plan.sources.iter().map(number).collect()
+/// The number of each mirror's first topic, in the order of `config.mirrors`.
+pub(crate) fn first_topics(config: &Config) -> Vec<usize> {
+    let counts = config.mirrors.iter().map(|mirror| mirror.topics.len());
+    counts.scan(0, |next, count| Some(std::mem::replace(next, *next + count))).collect()
 }
 
-/// Number of the first capture: they count as topics of one partition behind all mirrors.
-pub fn first_capture(plan: &Plan) -> usize {
-    plan.sources.iter().map(|source| source.topics.len()).sum()
+/// The number of the first routed source. Each counts as a topic of one partition, after the
+/// topics of all mirrors.
+pub(crate) fn first_routed(config: &Config) -> usize {
+    config.mirrors.iter().map(|mirror| mirror.topics.len()).sum()
 }
 
 /// Shard of partition `partition` of topic number `topic`, below `shards`.

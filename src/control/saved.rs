@@ -1,33 +1,24 @@
-//! What the state files mean for a start: where every feed stood, and which files have to be
-//! written anew because feeds run on another shard than before (S4).
+//! Turns the state files into the starting point of each source. Pure: the caller reads and writes.
 //!
-//! A shard's save replaces its file with the feeds it runs and the entries it carries for others.
-//! A feed that moved would be in no file at all between the save of its old shard and the first
-//! one of its new shard; so moved feeds are written to their new shard's file before any shard
-//! starts. Entries of topics that are not in the plan stay in the file they were found in.
-//! Pure: the caller reads and writes.
+//! A shard's save replaces its file with the feeds that it runs and the entries that it carries.
+//! A mirror feed that moved to another shard would be in no file between the next save of its old
+//! shard and the first save of its new one. So moved feeds are written to their new shard's file
+//! before they start. Entries of topics that are not configured stay in the file that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::batch::SourceKey;
-use crate::config::{CapturePlan, MirrorPlan, OnCorruptState, Plan};
+use super::placement::{first_routed, first_topics, place};
+use crate::batch::{FeedId, SourceKey};
+use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
+use crate::ingest;
 use crate::sabotage::{self, Sabotage};
-use crate::statefile::inspect::{FoundFile, newest_captures, newest_feeds};
-use crate::statefile::{CaptureState, FeedState, SourceState};
+use crate::shard::routed::RoutedSpec;
+use crate::statefile::inspect::{FoundFile, StateError, newest_captures, newest_feeds};
+use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::statefile::{FeedState, OpaqueState, SourceState, StateFiles};
 use crate::time::UnixMicros;
 
-use super::placement::{first_capture, first_topics, place};
-
-/// How a source starts.
-#[derive(Debug, PartialEq)]
-pub enum SourceStart {
-    /// With what is known of it, possibly nothing.
-    Ready(SavedSource),
-    /// Not at all: a file cannot be read and policy says to stop (S2).
-    Broken(String),
-}
-
-/// Everything saved of one source.
+/// Everything saved of one mirror.
 #[derive(Debug, Default, PartialEq)]
 pub struct SavedSource {
     /// Newest entry of every feed.
@@ -42,30 +33,22 @@ pub struct SavedSource {
     pub set_aside: Vec<String>,
 }
 
-/// Looks at the files of the source `plan`, whose first topic has number `first_topic`.
-pub fn source_start(
+/// Reads the files of the mirror `plan`, whose first topic has the number `first_topic`. An error
+/// says why the mirror cannot start.
+pub(crate) fn mirror_start(
     plan: &MirrorPlan,
     first_topic: usize,
-    found: &[FoundFile],
+    found: &StateFiles,
     shards: u16,
     now: UnixMicros,
-) -> SourceStart {
+) -> Result<SavedSource, String> {
+    let found = found.of(&plan.key);
+    refuse_routed_entries(&found)?;
+    let files: Vec<&SourceState> = found.usable().collect();
     let mut saved = SavedSource::default();
-    let mut files = Vec::new();
-    for file in found.iter().filter(|file| file.source == plan.key) {
-        match (&file.state, plan.on_corrupt_state) {
-            (Ok(state), _) if !state.captures.is_empty() => {
-                return SourceStart::Broken(format!(
-                    "state file {} holds positions of a Postgres capture and source {:?} is a \
-                     mirror: give the mirror another name, or run `tidegate state reset`",
-                    file.file, plan.key
-                ));
-            }
-            (Ok(state), _) => files.push(state),
-            (Err(_), OnCorruptState::Fail) if sabotage::is(Sabotage::ResetOnCorruptState) => {}
-            (Err(error), OnCorruptState::Fail) => return SourceStart::Broken(error.to_string()),
-            (Err(_), OnCorruptState::Reset) => saved.set_aside.push(file.file.clone()),
-        }
+    if plan.on_corrupt_state != OnCorruptState::Fail || !sabotage::is(Sabotage::ResetOnCorruptState)
+    {
+        saved.set_aside = to_set_aside(&found, plan.on_corrupt_state)?;
     }
     saved.feeds = newest_feeds(files.iter().copied());
     saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
@@ -75,7 +58,7 @@ pub fn source_start(
         };
         match plan.topics.iter().position(is_it) {
             Some(topic) => Some(place(first_topic + topic, feed.partition, shards)),
-            // A file beyond the shards is written by nobody and keeps what it holds.
+            // The file of a shard that no longer exists is never written and keeps its entries.
             None => {
                 let mut running = files.iter().filter(|file| file.shard < shards);
                 running.find(|file| file.feeds.contains(feed)).map(|file| file.shard)
@@ -87,11 +70,11 @@ pub fn source_start(
             files.iter().any(|file| file.shard == shard && file.feeds.contains(feed))
         })
     };
-    let mut homeless: Vec<u16> =
+    let mut receiving: Vec<u16> =
         saved.feeds.iter().filter(|feed| !is_home(feed)).filter_map(home).collect();
-    homeless.sort_unstable();
-    homeless.dedup();
-    if !homeless.is_empty() {
+    receiving.sort_unstable();
+    receiving.dedup();
+    if !receiving.is_empty() {
         saved.generation += 1;
     }
     let mut carried: BTreeMap<u16, Vec<FeedState>> = BTreeMap::new();
@@ -100,7 +83,7 @@ pub fn source_start(
             carried.entry(shard).or_default().push(feed.clone());
         }
     }
-    let moved = homeless.into_iter().map(|shard| SourceState {
+    let moved = receiving.into_iter().map(|shard| SourceState {
         source: SourceKey::clone(&plan.key),
         shard,
         generation: saved.generation,
@@ -110,11 +93,28 @@ pub fn source_start(
     });
     saved.moved = moved.collect();
     saved.carried = carried.into_iter().collect();
-    SourceStart::Ready(saved)
+    Ok(saved)
 }
 
-/// What is written for a shard that feeds move to. A kill may come before the next such file, so
-/// the feeds that leave it stay in it until its first own save.
+/// A mirror's saves would drop the entries of a routed source that had its key before.
+fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
+    for file in found.iter() {
+        let other = match (&file.state, found.opaque(&file.source, file.shard)) {
+            (Ok(state), _) if !state.captures.is_empty() => "a Postgres capture".to_owned(),
+            (_, [entry, ..]) => format!("a source of kind {:?}", entry.checkpoint.kind),
+            _ => continue,
+        };
+        return Err(format!(
+            "state file {} holds positions of {other} and source {:?} is a mirror: give the \
+             mirror another name, or run `tidegate state reset`",
+            file.file, file.source
+        ));
+    }
+    Ok(())
+}
+
+/// The entries to write for a shard that feeds move to. The process may be killed before the next
+/// shard's file is written, so the feeds that leave this shard stay in it until its own first save.
 fn kept(
     feeds: &[FeedState],
     files: &[&SourceState],
@@ -126,56 +126,85 @@ fn kept(
     feeds.iter().filter(|feed| home(feed) == Some(shard) || leaves(feed)).cloned().collect()
 }
 
-/// How a capture starts.
-#[derive(Debug, PartialEq)]
-pub enum CaptureStart {
-    /// With what is known of it, possibly nothing.
-    Ready(Box<SavedCapture>),
-    /// Not at all: a file cannot be read and policy says to stop (S2).
-    Broken(String),
+/// The paths of the unusable files among `found`, or the first one's error if `policy` is to fail.
+fn to_set_aside(found: &[FoundFile], policy: OnCorruptState) -> Result<Vec<String>, String> {
+    let unusable = found.iter().filter_map(|file| Some((&file.file, file.state.as_ref().err()?)));
+    let judge = |(path, error): (&String, &StateError)| match policy {
+        OnCorruptState::Fail => Err(error.to_string()),
+        OnCorruptState::Reset => Ok(path.clone()),
+    };
+    unusable.map(judge).collect()
 }
 
-/// Everything saved of one capture. It runs on one shard alone: a file of another shard that
-/// holds its slot is never written again and loses against every later save.
-#[derive(Debug, Default, PartialEq)]
-pub struct SavedCapture {
-    /// Newest entry of its slot.
-    pub entry: Option<CaptureState>,
-    /// Newest entries of other slots.
-    pub carried: Vec<CaptureState>,
-    /// Highest generation of its files (I4).
+/// Everything saved of one routed source. It runs on one shard; the file of any other shard is
+/// never written again, and its entry loses against every later save.
+#[derive(Debug)]
+pub(crate) struct SavedRouted {
+    /// The newest entry of its replication slot, or of its kind if it has no slot.
+    pub entry: Option<RoutedState>,
+    /// The newest entries of other slots and kinds, which its saves keep.
+    pub carried: Vec<RoutedState>,
+    /// The highest generation of its files (I4).
     pub generation: u64,
-    /// Unreadable files to set aside before it starts.
+    /// Unusable files to set aside before it starts.
     pub set_aside: Vec<String>,
 }
 
-/// Looks at the files of a capture.
-pub fn capture_start(plan: &CapturePlan, found: &[FoundFile]) -> CaptureStart {
-    let mut saved = SavedCapture::default();
-    let mut files = Vec::new();
-    for file in found.iter().filter(|file| file.source == plan.key) {
-        match (&file.state, plan.on_corrupt_state) {
-            (Ok(state), _) => files.push(state),
-            (Err(error), OnCorruptState::Fail) => return CaptureStart::Broken(error.to_string()),
-            (Err(_), OnCorruptState::Reset) => saved.set_aside.push(file.file.clone()),
-        }
+/// Reads the files of a routed source. An error says why it cannot start.
+pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<SavedRouted, String> {
+    let key = &plan.delivery.key;
+    let found = found.of(key);
+    let slots = newest_captures(found.usable()).into_iter().map(RoutedState::from);
+    let opaque = found.newest_opaque(key).into_iter().map(|(_, entry)| {
+        let OpaqueState { delivery, checkpoint } = entry.clone();
+        RoutedState { delivery, checkpoint: Checkpoint::Opaque(checkpoint) }
+    });
+    let (mut own, carried): (Vec<_>, _) =
+        slots.chain(opaque).partition(|entry| match &entry.checkpoint {
+            Checkpoint::Slot(saved) => plan.capture().is_some_and(|it| it.slot == saved.slot),
+            Checkpoint::Opaque(saved) => saved.kind == plan.kind,
+        });
+    Ok(SavedRouted {
+        entry: own.pop(),
+        carried,
+        generation: found.usable().map(|file| file.generation).max().unwrap_or(0),
+        set_aside: to_set_aside(&found, plan.delivery.on_corrupt_state)?,
+    })
+}
+
+impl SavedRouted {
+    /// Opens the source at its checkpoint. If the source refuses the checkpoint, that is the error,
+    /// unless `on_corrupt_state = "reset"`: then it starts anew, and the refusal is returned too.
+    pub fn open(
+        self,
+        id: FeedId,
+        plan: &RoutedPlan,
+        accept_gap: bool,
+    ) -> Result<(RoutedSpec, Option<String>), String> {
+        let SavedRouted { entry, carried, generation, .. } = self;
+        let (mut saved, checkpoint) = entry.map(|it| (it.delivery, it.checkpoint)).unzip();
+        let open = |checkpoint| {
+            ingest::open(id, &plan.source, checkpoint, accept_gap).map_err(|it| it.to_string())
+        };
+        let (source, refused) = match (open(checkpoint.as_ref()), &mut saved) {
+            (Err(why), Some(saved)) if plan.delivery.on_corrupt_state == OnCorruptState::Reset => {
+                // In a new epoch the fresh entry wins over the refused one in any other file.
+                saved.epoch = saved.epoch.saturating_add(1);
+                saved.counters.resets = saved.counters.resets.saturating_add(1);
+                (open(None)?, Some(why))
+            }
+            (opened, _) => (opened?, None),
+        };
+        let plan = plan.delivery.clone();
+        Ok((RoutedSpec { id, plan, source, saved, carried, generation }, refused))
     }
-    saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
-    for entry in newest_captures(files.iter().copied()) {
-        if entry.slot == plan.slot {
-            saved.entry = Some(entry);
-        } else {
-            saved.carried.push(entry);
-        }
-    }
-    CaptureStart::Ready(Box::new(saved))
 }
 
 /// The feeds a plan is known to need before any cluster is asked, as topic number and partition:
 /// those with a saved position, and one of every other topic.
-pub fn known_feeds(plan: &Plan, found: &[FoundFile]) -> BTreeSet<(usize, u32)> {
+pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize, u32)> {
     let mut feeds = BTreeSet::new();
-    for (source, first_topic) in plan.sources.iter().zip(first_topics(plan)) {
+    for (source, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
         let files = found.iter().filter(|file| file.source == source.key);
         let saved = newest_feeds(files.filter_map(|file| file.state.as_ref().ok()));
         for (index, topic) in source.topics.iter().enumerate() {
@@ -189,8 +218,7 @@ pub fn known_feeds(plan: &Plan, found: &[FoundFile]) -> BTreeSet<(usize, u32)> {
             }
         }
     }
-    let captures = first_capture(plan)..;
-    feeds.extend(captures.zip(&plan.captures).map(|(number, _)| (number, 0)));
+    feeds.extend((first_routed(plan)..).take(plan.routed.len()).map(|number| (number, 0)));
     feeds
 }
 
@@ -199,8 +227,8 @@ mod tests {
     use super::*;
     use crate::batch::{DeltaPiece, TopicName};
     use crate::config::TopicPlan;
-    use crate::statefile::Counters;
-    use crate::statefile::inspect::StateError;
+    use crate::shard::saved::{SourceStart, source_start};
+    use crate::statefile::{CaptureState, Counters};
 
     fn plan(policy: OnCorruptState) -> MirrorPlan {
         let mut plan = crate::control::provision::sample_plan(&["a"]);
@@ -274,12 +302,12 @@ mod tests {
         let mut other = crate::control::provision::sample_plan(&["x", "y"]);
         other.key = "before".into();
         let sources = vec![std::sync::Arc::new(other), source(&["b", "a"])];
-        let plan = Plan {
+        let plan = Config {
             daemon,
             admin: None,
             clusters: Default::default(),
-            sources,
-            captures: Vec::new(),
+            mirrors: sources,
+            routed: Vec::new(),
             warnings: Vec::new(),
         };
         let known: Vec<_> = known_feeds(&plan, &found).into_iter().collect();
@@ -390,5 +418,63 @@ mod tests {
         let [moved] = &saved.moved[..] else { panic!("{:?}", saved.moved) };
         assert_eq!((moved.shard, &moved.feeds[..]), (1, &[entry(1, 5), gone][..]));
         assert_eq!(saved.carried, [(1, moved.feeds.clone())]);
+    }
+
+    fn routed_plan(keys: &str) -> RoutedPlan {
+        let text = format!(
+            "[daemon]\nstate_dir = \"/s\"\n[clusters.a]\naddress = \"h:1\"\ntoken = \"t\"\n\
+             [sources.orders]\nto = \"a\"\nstream = \"s\"\ntopic = \"t\"\n{keys}"
+        );
+        let config = Config::parse(&text, "t.toml", &crate::config::SystemSecrets);
+        config.unwrap().routed.remove(0)
+    }
+
+    fn checkpoint(kind: &str, sequence: u64) -> RoutedState {
+        use crate::statefile::routed::{DeliveryState, OpaqueCheckpoint};
+        let (kind, bytes, display) = (kind.to_owned(), vec![0xff; 3], String::new());
+        RoutedState {
+            delivery: DeliveryState { epoch: 4, sequence, ..DeliveryState::default() },
+            checkpoint: Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display }),
+        }
+    }
+
+    /// One file for each list of entries, as several shard counts leave them.
+    fn routed_files(shards: &[&[RoutedState]]) -> StateFiles {
+        let mut files = StateFiles::default();
+        for (shard, entries) in (0..).zip(shards) {
+            let FoundFile { file, state, .. } = file(shard, 7 + u64::from(shard), Vec::new());
+            let image = crate::statefile::StateFile::new(state.unwrap(), entries.to_vec()).encode();
+            files.add("orders", shard, file, Ok(&image));
+        }
+        files
+    }
+
+    #[test]
+    fn a_routed_source_takes_the_newest_entry_of_its_kind_and_carries_the_others() {
+        let (random, other) = (checkpoint("random", 9), checkpoint("file", 2));
+        let found = routed_files(&[
+            &[random.clone(), checkpoint("file", 1)],
+            &[checkpoint("random", 8), other.clone()],
+        ]);
+        let saved = routed_start(&routed_plan("kind = \"random\""), &found).unwrap();
+        assert_eq!((saved.entry, saved.generation), (Some(random.clone()), 8));
+        assert_eq!(saved.carried, std::slice::from_ref(&other));
+
+        let capture = "kind = \"postgres_cdc\"\nconnection = \"host=h user=u\"\ntables = \"*\"";
+        let saved = routed_start(&routed_plan(capture), &found).unwrap();
+        assert_eq!((saved.entry, saved.carried), (None, vec![other, random]));
+    }
+
+    #[test]
+    fn a_damaged_checkpoint_is_discarded_only_by_policy_and_then_in_a_new_epoch() {
+        let found = routed_files(&[&[checkpoint("random", 9)]]);
+        let open = |policy: &str| {
+            let plan = routed_plan(&format!("kind = \"random\"\non_corrupt_state = {policy:?}"));
+            routed_start(&plan, &found).unwrap().open(FeedId(0), &plan, false)
+        };
+        assert!(open("fail").is_err_and(|why| why.contains("cannot be decoded")));
+        let (spec, refused) = open("reset").unwrap();
+        assert!(refused.is_some());
+        assert_eq!(spec.saved.map(|it| (it.epoch, it.counters.resets)), Some((5, 1)));
     }
 }

@@ -11,4 +11,32 @@ pub mod postgres_cdc;
 pub(crate) mod random;
 pub(crate) mod source;
 
+use self::postgres_cdc::source::PostgresCdc;
+use self::source::CheckpointError;
+use crate::batch::FeedId;
 pub use crate::compat::ingest::*;
+use crate::config::SourcePlan;
+use crate::statefile::routed::Checkpoint;
+
+/// Creates the source that `plan` describes, positioned at its `saved` checkpoint.
+pub(crate) fn open(
+    id: FeedId,
+    plan: &SourcePlan,
+    saved: Option<&Checkpoint>,
+    accept_gap: bool,
+) -> Result<Box<dyn source::Source>, CheckpointError> {
+    Ok(match plan {
+        SourcePlan::PostgresCdc(plan) => {
+            let saved = match saved {
+                None => None,
+                Some(Checkpoint::Slot(slot)) => Some((**slot).clone()),
+                Some(Checkpoint::Opaque(other)) => {
+                    let (seen, expected) = (other.kind.clone(), postgres_cdc::source::KIND);
+                    return Err(CheckpointError::Kind { seen, expected });
+                }
+            };
+            Box::new(PostgresCdc::new(id, plan.clone(), saved, accept_gap))
+        }
+        SourcePlan::Random(plan) => Box::new(random::Random::new(plan.clone(), saved)?),
+    })
+}

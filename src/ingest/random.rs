@@ -139,7 +139,7 @@ impl Source for Random {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.state.count.to_string(), self.durable.to_string());
-        SourceStatus { kind: FORMAT.kind, position, durable_position, slot: None }
+        SourceStatus { position, durable_position, slot: None }
     }
 }
 

@@ -162,8 +162,6 @@ pub(crate) enum Oversized {
 /// The part of a routed feed's status that its source supplies.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceStatus {
-    /// The `kind` in the configuration.
-    pub kind: &'static str,
     /// The acked position, as text.
     pub position: String,
     /// The position on disk, as text.

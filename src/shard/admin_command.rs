@@ -1,27 +1,27 @@
-//! What an operator asks of a running source (T2), and how the answer finds its way back.
+//! Commands of an operator to a running source, and their answers.
 //!
 //! ```text
-//! admin thread ── Ask ──▶ control thread ── letters ──▶ shards
-//!              ◀─ reply ─┘
+//! admin thread ── AdminRequest ──▶ control thread ── ShardCommand ──▶ shards
+//!              ◀───── reply ──────┘
 //! ```
 //!
-//! A refused order has changed nothing.
+//! A refused command has changed nothing.
 
 use std::fmt;
 
 use crate::batch::SourceKey;
 use crate::pg_wire::Lsn;
 
-/// What is asked.
+/// An admin command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Stop reading and sending once what is outstanding has ended; survives restarts.
     Pause,
-    /// Go on where it stood.
+    /// Continue after a pause.
     Resume,
     /// Begin again from the saved positions, stopped feeds included.
     Restart,
-    /// Give up what a capture cannot deliver (C5).
+    /// Abandon what a capture cannot deliver.
     Abandon(Abandon),
 }
 
@@ -41,17 +41,17 @@ impl fmt::Display for Action {
     }
 }
 
-/// The range to give up, in log positions of the upstream. Data loss by the operator's word.
+/// The range to abandon, in log positions of the upstream. The operator accepts its loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abandon {
     /// The stuck position the operator saw; refused when another one is stuck by now.
     pub oldest: u64,
-    /// Give up everything up to the end of the transaction that holds this position; `None`:
+    /// Abandon everything up to the end of the transaction that holds this position; `None`:
     /// everything read so far.
     pub through: Option<u64>,
 }
 
-/// Why an order was not carried out.
+/// Why a command was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// No such source in the configuration.
@@ -71,11 +71,11 @@ pub enum Refused {
 /// What was done, in words, or why not.
 pub type Answer = Result<String, Refused>;
 
-/// One order on its way, with the way back.
+/// One command, with the callback for its answer.
 pub struct AdminRequest {
     /// Which source.
     pub source: SourceKey,
-    /// What.
+    /// The command.
     pub action: Action,
     /// Called once with the answer; a caller that went away does not matter.
     pub reply: Box<dyn FnOnce(Answer) + Send>,

@@ -13,31 +13,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::event::{FromControl, ToControl};
-use super::snapshot::ShardSnapshot;
+use super::routed::RoutedSpec;
+use super::snapshot::ShardStatus;
 pub use crate::compat::paths::shard_mailbox::*;
 
-/// Messages the control thread writes to a shard.
-#[derive(Debug)]
-pub enum ToShard {
-    /// For the pipeline.
-    Control(FromControl),
+/// What the control thread sends to a shard.
+pub(crate) enum ShardCommand {
+    Pipeline(FromControl),
+    /// Run this routed source from now on.
+    AddRouted(Box<RoutedSpec>),
     /// Close every connection and end the thread.
     Stop,
 }
 
-/// Messages a shard writes to the control thread.
-#[derive(Debug)]
-pub enum FromShard {
-    /// From the pipeline.
-    Control(ToControl),
-    /// What the shard looks like now; dropped when the queue is full.
-    Snapshot(Box<ShardSnapshot>),
-    /// The thread ended; with a message if it failed.
+/// What a shard sends to the control thread.
+pub(crate) enum ShardMessage {
+    Pipeline(ToControl),
+    /// Dropped when the mailbox is full.
+    Status(Box<ShardStatus>),
+    /// The thread has ended, with the error if it failed.
     Ended(Result<(), String>),
 }
-
-/// A message and the shard it came from.
-pub type Signed = (u16, FromShard);
 
 /// The sending end; clones send to the same mailbox.
 #[derive(Debug)]

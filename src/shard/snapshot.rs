@@ -17,6 +17,14 @@ use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 pub use crate::status::{Condition, Status};
 
+/// One shard at one moment, with every kind of feed.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardStatus {
+    /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
+    pub shard: ShardSnapshot,
+    pub routed: Vec<RoutedSnapshot>,
+}
+
 /// One shard at one moment.
 #[derive(Clone, Debug)]
 pub struct ShardSnapshot {

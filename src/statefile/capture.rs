@@ -28,7 +28,7 @@ pub struct CaptureState {
     pub system_id: u64,
     /// Timeline on which `end_lsn` was read.
     pub timeline: u32,
-    /// End of the last complete transaction of which every row is acked (P2).
+    /// End of the last complete transaction of which every row is acked.
     pub end_lsn: u64,
     /// How much of the transaction behind it is acked already.
     pub unfinished: Option<UnfinishedState>,
@@ -38,16 +38,16 @@ pub struct CaptureState {
     pub counters: CaptureCounters,
     /// Latest gap records, oldest first, at most [`MAX_GAPS`].
     pub gaps: Vec<LsnGap>,
-    /// When a batch was last abandoned (C5), microseconds since the Unix epoch; 0 for never.
+    /// When a batch was last abandoned, microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
     /// Routing columns that tables had, at most [`MAX_ROUTED`] tables: one that is gone later
-    /// stops the capture, also after a restart (P6).
+    /// stops the capture, also after a restart.
     pub routed: Vec<RoutedTable>,
-    /// Tables that were captured, by their numbers: none is missed when it is renamed (P6). Empty
+    /// Tables that were captured, by their numbers: none is missed when it is renamed. Empty
     /// in files older than version 4.
     pub tables: Vec<KnownTable>,
     /// When each destination topic was created, microseconds since the Unix epoch, of at most
-    /// [`MAX_DESTINATIONS`]: one that is made anew is noticed, also after a restart (S5). Empty in
+    /// [`MAX_DESTINATIONS`]: one that is made anew is noticed, also after a restart. Empty in
     /// files older than version 5.
     pub destinations: BTreeMap<TopicName, u64>,
 }

@@ -11,27 +11,29 @@
 //!   │ zeros up to the next multiple of 4096, which is the length of the file               │
 //!   └──────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! Little endian. Refuses (S2) whatever is not exactly what one [`encode`] made; never repairs.
+//! Little endian. Refuses whatever is not exactly what one [`encode`] made; never repairs.
 
 use std::collections::HashSet;
 use std::fmt;
 
-use rkyv::rancor;
 use rkyv::util::AlignedVec;
+use rkyv::{from_bytes, rancor};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-use super::archive::{
-    ArchivedBody, ArchivedBodyV1, ArchivedBodyV2, ArchivedBodyV3, ArchivedBodyV4, Body,
-};
+use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6};
 use super::inspect::{is_source_key, parse_file_name};
-use super::{FeedState, MAX_GAPS, SourceState, capture};
+use super::routed::OpaqueCheckpoint;
+use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, SourceState, StateFile, capture};
+pub use crate::compat::paths::statefile_format::*;
 
 /// Length of a file is a multiple of this: O_DIRECT works in whole blocks.
 pub const BLOCK: usize = 4096;
 /// Bytes before the body.
 pub const HEADER_LEN: usize = 64;
-/// The version this program writes. It reads this one and all before it.
+/// The version of a file that holds only mirror partitions and replication slots.
 pub const VERSION: u32 = 5;
+/// The newest version that this program reads and writes; it adds opaque checkpoints.
+pub(crate) const LATEST: u32 = 6;
 /// The oldest version it reads: mirrors alone.
 pub const OLDEST_VERSION: u32 = 1;
 /// First bytes of a file. Not text, and a newline that text tools would change.
@@ -80,7 +82,7 @@ pub enum Fault {
     NewerVersion {
         /// Version seen.
         seen: u32,
-        /// [`VERSION`].
+        /// The newest version that the reader knows.
         known: u32,
     },
     /// The header was changed after it was written.
@@ -132,28 +134,38 @@ pub enum Fault {
     },
 }
 
-/// The bytes of a state file, a multiple of [`BLOCK`] long.
+/// The bytes of a state file without opaque entries, a multiple of [`BLOCK`] long.
 ///
 /// # Panics
 /// If `state` contradicts itself: a file that no start would read must not replace a good one.
 pub fn encode(state: &SourceState) -> Vec<u8> {
-    if let Err(fault) = check(state) {
+    encode_entries(state, &[])
+}
+
+/// Like [`encode`]. The file has format 6 only if there are `opaque` entries, so that a release
+/// which reads format 5 can still open the files of mirrors and captures.
+pub(super) fn encode_entries(state: &SourceState, opaque: &[OpaqueState]) -> Vec<u8> {
+    if let Err(fault) = check(state, opaque) {
         panic!("inconsistent state of source {:?} is not saved: {fault}", state.source);
     }
-    let body = rkyv::to_bytes::<rancor::Error>(&Body::from(state))
-        .expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
+    let (version, body) = match opaque {
+        [] => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(state))),
+        _ => (LATEST, rkyv::to_bytes(&BodyV6::new(state, opaque))),
+    };
+    let body =
+        body.expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
     let mut image = Vec::with_capacity((HEADER_LEN + body.len()).next_multiple_of(BLOCK));
-    image.extend_from_slice(&header(VERSION, state.generation, &body));
+    image.extend_from_slice(&header(version, state.generation, &body));
     image.extend_from_slice(&body);
     image.resize(image.len().next_multiple_of(BLOCK), 0);
     image
 }
 
-/// The state in `bytes`. `file` names the file in errors; when its last part is a state file's
-/// name, source and shard must be those of the name.
-pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
-    decode_unnamed(bytes)
-        .and_then(|state| check_name(&state, file).map(|()| state))
+/// Decodes a file of format `known` or older. `file` names the file in errors; when its last part
+/// is a state file's name, source and shard must be those of the name.
+pub(crate) fn decode_up_to(known: u32, bytes: &[u8], file: &str) -> Result<StateFile, FormatError> {
+    decode_unnamed(bytes, known)
+        .and_then(|read| check_name(&read.state, file).map(|()| read))
         .map_err(|fault| FormatError { file: file.to_owned(), fault })
 }
 
@@ -213,8 +225,8 @@ struct Header {
     body_sum: u128,
 }
 
-fn decode_unnamed(bytes: &[u8]) -> Result<SourceState, Fault> {
-    let header = read_header(bytes)?;
+fn decode_unnamed(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
+    let header = read_header(bytes, known)?;
     let (body, padding) = bytes[HEADER_LEN..].split_at(header.body_len);
     let seen = XxHash3_128::oneshot(body);
     if seen != header.body_sum {
@@ -224,12 +236,15 @@ fn decode_unnamed(bytes: &[u8]) -> Result<SourceState, Fault> {
         let offset = (HEADER_LEN + header.body_len + at) as u64;
         return Err(Fault::BadPadding { offset, seen: padding[at] });
     }
-    let state = read_body(body, &header)?;
-    check(&state)?;
-    Ok(state)
+    let read = read_body(body, &header)?;
+    check(&read.state, &read.opaque)?;
+    if header.version == LATEST && read.opaque.is_empty() {
+        inconsistent("format 6".to_owned(), "no checkpoint".to_owned(), "at least one")?;
+    }
+    Ok(read)
 }
 
-fn read_header(bytes: &[u8]) -> Result<Header, Fault> {
+fn read_header(bytes: &[u8], known: u32) -> Result<Header, Fault> {
     if bytes.is_empty() {
         return Err(Fault::Empty);
     }
@@ -248,8 +263,8 @@ fn read_header(bytes: &[u8]) -> Result<Header, Fault> {
         return Err(Fault::HeaderChecksum { seen, expected });
     }
     let version = u32::from_le_bytes(field(header, 8));
-    if version > VERSION {
-        return Err(Fault::NewerVersion { seen: version, known: VERSION });
+    if version > known {
+        return Err(Fault::NewerVersion { seen: version, known });
     }
     if version < OLDEST_VERSION {
         let (seen, expected) = (u64::from(version), u64::from(OLDEST_VERSION));
@@ -280,7 +295,7 @@ fn read_header(bytes: &[u8]) -> Result<Header, Fault> {
 }
 
 /// Validated where it lies; copied only when the caller's buffer does not suit the archive.
-fn read_body(body: &[u8], header: &Header) -> Result<SourceState, Fault> {
+fn read_body(body: &[u8], header: &Header) -> Result<StateFile, Fault> {
     let copy: AlignedVec;
     let aligned = if body.as_ptr().addr().is_multiple_of(AlignedVec::<16>::ALIGNMENT) {
         body
@@ -290,34 +305,20 @@ fn read_body(body: &[u8], header: &Header) -> Result<SourceState, Fault> {
         copy = aligned;
         &copy
     };
-    let bad = |error: rancor::Error| Fault::BadBody(error.to_string());
-    let generation = header.generation;
-    Ok(match header.version {
-        1 => {
-            let archived = rkyv::access::<ArchivedBodyV1, rancor::Error>(aligned).map_err(bad)?;
-            archived.to_state(generation)
-        }
-        2 => {
-            let archived = rkyv::access::<ArchivedBodyV2, rancor::Error>(aligned).map_err(bad)?;
-            archived.to_state(generation)
-        }
-        3 => {
-            let archived = rkyv::access::<ArchivedBodyV3, rancor::Error>(aligned).map_err(bad)?;
-            archived.to_state(generation)
-        }
-        4 => {
-            let archived = rkyv::access::<ArchivedBodyV4, rancor::Error>(aligned).map_err(bad)?;
-            archived.to_state(generation)
-        }
-        _ => {
-            let archived = rkyv::access::<ArchivedBody, rancor::Error>(aligned).map_err(bad)?;
-            archived.to_state(generation)
-        }
-    })
+    let body = match header.version {
+        1 => from_bytes::<BodyV1, _>(aligned).map(BodyV6::from),
+        2 => from_bytes::<BodyV2, _>(aligned).map(BodyV6::from),
+        3 => from_bytes::<BodyV3, _>(aligned).map(BodyV6::from),
+        4 => from_bytes::<BodyV4, _>(aligned).map(BodyV6::from),
+        5 => from_bytes::<Body, _>(aligned).map(BodyV6::from),
+        _ => from_bytes::<BodyV6, _>(aligned),
+    };
+    let body = body.map_err(|error: rancor::Error| Fault::BadBody(error.to_string()))?;
+    Ok(body.load(header.generation))
 }
 
-/// What the archive's types cannot say.
-fn check(state: &SourceState) -> Result<(), Fault> {
+/// Checks the constraints that the archive's types cannot express.
+fn check(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
     if !is_source_key(&state.source) {
         let seen = format!("key {:?}", state.source);
         return inconsistent("source".to_owned(), seen, "one or more of a-z, 0-9, _, -");
@@ -336,6 +337,24 @@ fn check(state: &SourceState) -> Result<(), Fault> {
             let place = format!("slot {:?}", entry.slot);
             return inconsistent(place, "a second entry".to_owned(), "one entry per slot");
         }
+    }
+    let mut kinds = HashSet::new();
+    for OpaqueState { delivery, checkpoint } in opaque {
+        let OpaqueCheckpoint { kind, bytes, display, .. } = checkpoint;
+        let (seen, expected) = if !is_source_key(kind) || kind.len() > 64 {
+            ("that name".to_owned(), "1 to 64 of a-z, 0-9, _, -")
+        } else if !kinds.insert(kind) {
+            ("a second entry".to_owned(), "one entry per kind")
+        } else if bytes.len() > 1 << 20 {
+            (format!("{} bytes", bytes.len()), "at most 1 MiB")
+        } else if display.len() > 1024 {
+            (format!("a position text of {} bytes", display.len()), "at most 1024 bytes")
+        } else if delivery.destinations.len() > MAX_DESTINATIONS {
+            (format!("{} destinations", delivery.destinations.len()), "at most 4096")
+        } else {
+            continue;
+        };
+        return inconsistent(format!("checkpoint of kind {kind:?}"), seen, expected);
     }
     Ok(())
 }
@@ -412,8 +431,8 @@ fn u64_at(header: &[u8; HEADER_LEN], at: usize) -> u64 {
     u64::from_le_bytes(field(header, at))
 }
 
-// The words of `check_feed`.
-const _: () = assert!(MAX_GAPS == 256);
+// The error texts above name these limits.
+const _: () = assert!(MAX_GAPS == 256 && MAX_DESTINATIONS == 4096);
 
 struct Hex<'a>(&'a [u8]);
 
@@ -425,7 +444,6 @@ impl fmt::Display for Hex<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::archive::{BodyV1, BodyV2};
     use super::super::samples::{
         any_state, fourth_state, full_capture, full_feed, full_state, mirror_state, second_state,
         third_state,

@@ -2,8 +2,8 @@
 //! `tidegate state show`.
 //!
 //! After a change of shard count a feed has entries in several files; the greatest
-//! (epoch, sequence) wins (S1). A file that cannot be used is part of the picture, never left
-//! out: whoever starts on less than all files would start some feed afresh (S2).
+//! (epoch, sequence) wins. A file that cannot be used is part of the picture, never left
+//! out: whoever starts on less than all files would start some feed afresh.
 
 mod capture;
 
@@ -71,35 +71,40 @@ pub fn is_source_key(key: &str) -> bool {
 }
 
 /// The newest entry of every feed in the files of one source, in order of name and partition.
-///
-/// Of two entries with the same version the one that does not claim a clean stop wins: settling
-/// once too often costs seconds. After that the later file wins.
 pub fn newest_feeds<'a>(files: impl IntoIterator<Item = &'a SourceState>) -> Vec<FeedState> {
-    winners(files).into_values().map(|(_, feed)| feed.clone()).collect()
+    winners(files).into_iter().map(|(_, feed)| feed.clone()).collect()
 }
-
-type FeedKey<'a> = (&'a TopicName, &'a TopicName, u32);
 
 fn winners<'a>(
     files: impl IntoIterator<Item = &'a SourceState>,
-) -> BTreeMap<FeedKey<'a>, (&'a SourceState, &'a FeedState)> {
-    let mut newest: BTreeMap<_, (&SourceState, &FeedState)> = BTreeMap::new();
+) -> Vec<(&'a SourceState, &'a FeedState)> {
+    let describe = |feed: &'a FeedState| {
+        ((&feed.upstream, &feed.downstream, feed.partition), feed.version(), feed.clean_stop)
+    };
+    newest(files, |file| &file.feeds, describe)
+}
+
+/// The newest of the `entries` for each key, in key order, with the file that holds it. `describe`
+/// gives an entry's key, its (epoch, sequence), and whether it claims a clean stop.
+///
+/// Of two entries with the same version the one without a clean stop wins, because an unnecessary
+/// settle only costs seconds. After that the later file wins.
+pub(super) fn newest<'a, E, K: Ord>(
+    files: impl IntoIterator<Item = &'a SourceState>,
+    entries: impl Fn(&'a SourceState) -> &'a [E],
+    describe: impl Fn(&'a E) -> (K, (u64, u64), bool),
+) -> Vec<(&'a SourceState, &'a E)> {
+    let mut newest = BTreeMap::new();
     for file in files {
-        for feed in &file.feeds {
-            let key = (&feed.upstream, &feed.downstream, feed.partition);
-            match newest.get(&key) {
-                Some((held_in, held)) if rank(held_in, held) >= rank(file, feed) => {}
-                _ => {
-                    newest.insert(key, (file, feed));
-                }
+        for entry in entries(file) {
+            let (key, version, clean_stop) = describe(entry);
+            let rank = (version, !clean_stop, file.saved_at, file.shard);
+            if newest.get(&key).is_none_or(|(held, _)| *held < rank) {
+                newest.insert(key, (rank, (file, entry)));
             }
         }
     }
-    newest
-}
-
-fn rank(file: &SourceState, feed: &FeedState) -> impl Ord + use<> {
-    (feed.version(), !feed.clean_stop, file.saved_at, file.shard)
+    newest.into_values().map(|(_, winner)| winner).collect()
 }
 
 /// What `tidegate state show` prints; `--json` is this type.
@@ -271,10 +276,10 @@ pub fn report(files: &[FoundFile]) -> Report {
         SourceReport {
             source: source.to_owned(),
             captures: capture::winners(usable.clone())
-                .into_values()
+                .into_iter()
                 .map(|(file, entry)| capture::report(file, entry))
                 .collect(),
-            feeds: winners(usable).into_values().map(|(f, feed)| feed_report(f, feed)).collect(),
+            feeds: winners(usable).into_iter().map(|(f, feed)| feed_report(f, feed)).collect(),
             files: files.iter().map(|file| file_report(file)).collect(),
         }
     });

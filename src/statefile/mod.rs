@@ -1,4 +1,4 @@
-//! Positions on disk: one file per source and shard, replaced whole by every save (S1–S5).
+//! Positions on disk: one file per source and shard, replaced whole by every save.
 //!
 //! [`mod@format`] is the bytes, [`store`] the steps of a safe write as a pure machine over file
 //! operations, [`inspect`] what `tidegate state` shows. Nothing here opens a file: the driver
@@ -6,6 +6,7 @@
 
 mod archive;
 mod capture;
+mod files;
 pub mod format;
 pub mod inspect;
 #[cfg(any(test, feature = "sabotage"))]
@@ -21,8 +22,9 @@ pub use capture::{
     CaptureCounters, CaptureState, LsnGap, MAX_DESTINATIONS, MAX_ROUTED, MAX_WHY, RoutedTable,
     UnfinishedState,
 };
+pub(crate) use files::{OpaqueState, StateFile, StateFiles};
 
-/// All that one shard knows of one source; the content of one state file.
+/// The mirror partitions and replication slots in one state file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SourceState {
     /// Key in `[sources.<key>]`.
@@ -71,7 +73,7 @@ pub struct FeedState {
     pub gaps: Vec<Gap>,
     /// Latest repeat records, oldest first, at most [`MAX_GAPS`].
     pub repeats: Vec<Repeat>,
-    /// How many partitions the upstream topic had when this source first started it (M4); `None`
+    /// How many partitions the upstream topic had when this source first started it; `None`
     /// in files older than version 3.
     pub first_count: Option<u32>,
 }

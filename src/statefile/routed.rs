@@ -29,7 +29,7 @@ pub(crate) struct DeliveryState {
 }
 
 /// Counters of a routed source since its first start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct DeliveryCounters {
     /// Messages that their destinations acked.
     pub messages: u64,

@@ -7,7 +7,7 @@
 //!     └─────────────┘ refused                      └─▶ (close, unlink) ─▶ Failed
 //! ```
 //! Each save makes a new file (O_EXCL): a temp file left by a crash is removed, never read nor
-//! written into. A failed sync ends its save for good; no file is ever synced twice (S3), because
+//! written into. A failed sync ends its save for good; no file is ever synced twice, because
 //! the kernel may forget the lost pages and call the second sync good. Until the rename the old
 //! file is untouched. Performs nothing: the driver does, and reports each result.
 
@@ -37,7 +37,7 @@ pub enum SaveError {
         /// File.
         path: String,
     },
-    /// Anything else; a failed fsync fails its save for good (S3).
+    /// Anything else; a failed fsync fails its save for good.
     #[error("{step} of {path} failed: {why}")]
     Io {
         /// Step of the save.

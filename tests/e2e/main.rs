@@ -8,6 +8,7 @@ mod demo;
 mod fault;
 mod harness;
 mod mirror;
+mod random;
 mod rebuild;
 mod route;
 #[path = "../support/mod.rs"]

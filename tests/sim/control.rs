@@ -6,14 +6,14 @@ use std::sync::Arc;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{ClusterPlan, MirrorPlan, Plan};
 use crate::control::large_slot::LargeSlot;
-use crate::control::placement::{first_capture, first_topics, place};
 use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side};
-use crate::control::saved::{
-    CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
-};
 use crate::iggy_wire::Request;
 use crate::shard::event::{
     CaptureSpec, ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl,
+};
+use crate::shard::placement::{first_capture, first_topics, place};
+use crate::shard::saved::{
+    CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
 };
 use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::inspect::FoundFile;

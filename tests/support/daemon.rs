@@ -371,20 +371,34 @@ impl Daemon {
 
     /// One request by hand: status code and body.
     pub fn ask(&self, method: &str, path: &str) -> io::Result<(u16, String)> {
-        self.ask_with(method, path, "")
+        self.ask_with(method, path, "", "")
     }
 
     /// The same as somebody who may change things.
     pub fn order(&self, path: &str) -> io::Result<(u16, String)> {
-        self.ask_with("POST", path, &format!("Authorization: Bearer {ADMIN_TOKEN}\r\n"))
+        self.post(path, "")
     }
 
-    fn ask_with(&self, method: &str, path: &str, headers: &str) -> io::Result<(u16, String)> {
+    /// An order with a body.
+    pub fn post(&self, path: &str, body: &str) -> io::Result<(u16, String)> {
+        let length = body.len();
+        let headers =
+            format!("Authorization: Bearer {ADMIN_TOKEN}\r\nContent-Length: {length}\r\n");
+        self.ask_with("POST", path, &headers, body)
+    }
+
+    fn ask_with(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &str,
+    ) -> io::Result<(u16, String)> {
         let mut socket = TcpStream::connect_timeout(&self.admin, ANSWER_LIMIT)?;
         socket.set_read_timeout(Some(ANSWER_LIMIT))?;
         let host = self.admin;
         write!(socket, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{headers}")?;
-        write!(socket, "Connection: close\r\n\r\n")?;
+        write!(socket, "Connection: close\r\n\r\n{body}")?;
         let mut answer = String::new();
         socket.read_to_string(&mut answer)?;
         let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;

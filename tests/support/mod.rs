@@ -18,6 +18,7 @@ mod port;
 mod postgres;
 mod preload;
 mod proxy;
+pub mod schema;
 pub mod stage;
 mod writer;
 

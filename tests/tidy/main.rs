@@ -291,7 +291,7 @@ fn the_documents_name_every_reason_and_every_metric() {
     }
     assert!(refusals > 30, "only {refusals} refusals found: the scan is broken");
     let metrics = words(&read(Path::new("docs/status.md")));
-    let names: Vec<String> = ["src/admin/metrics.rs", "src/admin/capture_metrics.rs"]
+    let names: Vec<String> = ["src/admin/metrics.rs", "src/admin/routed_metrics.rs"]
         .iter()
         .map(|path| Source::read(Path::new(path)))
         .flat_map(|source| {

@@ -1,6 +1,6 @@
 //! Two clusters of the configuration that are one server: reached by two names or addresses, so
 //! that the configuration alone cannot tell. Copies that go in a circle would go round for ever
-//! (M12).
+//!.
 //!
 //! Servers that were never told who they are all introduce themselves alike, and a restored
 //! backup keeps its creation times; so both must agree, and a stream must be shared.
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::survey::{Answers, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
-use crate::config::Plan;
+use crate::config::Config;
 
 /// A topic of a server, whatever the configuration calls the server.
 type Node<'a> = (&'a str, &'a TopicName);
@@ -26,7 +26,7 @@ struct Edge<'a> {
 }
 
 /// What follows from clusters that are one server.
-pub(super) fn findings(plan: &Plan, survey: &Survey) -> Vec<Finding> {
+pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
     let names = first_names(survey);
     let mut findings: Vec<Finding> = names
         .iter()
@@ -90,12 +90,12 @@ fn is_same(one: &Answers, other: &Answers) -> bool {
             && one.streams.iter().any(|(name, at)| other.streams.get(name) == Some(at)))
 }
 
-fn edges<'a>(plan: &'a Plan, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<Edge<'a>> {
+fn edges<'a>(plan: &'a Config, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<Edge<'a>> {
     let name = |key: &'a Arc<str>| names.get(key).map_or(&**key, |first| &**first);
     let shared: BTreeSet<&str> =
         names.iter().filter(|(key, first)| key != first).map(|(_, first)| &**first).collect();
     let mut edges = Vec::new();
-    for source in &plan.sources {
+    for source in &plan.mirrors {
         let (from, to) = (name(&source.from.key), name(&source.to.key));
         for topic in &source.topics {
             edges.push(Edge {

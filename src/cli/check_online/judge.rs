@@ -5,8 +5,8 @@ use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
 use crate::config::budget;
 use crate::config::{
-    MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
-    Partitions, Plan, TopicPlan,
+    Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
+    OnNonemptyDestination, Partitions, TopicPlan,
 };
 use crate::control::placement::fullest;
 use crate::control::plan_shards;
@@ -230,7 +230,7 @@ impl<'a> Judge<'a> {
         self.upstream_log(&logs);
     }
 
-    /// Whether the log of each partition still holds what was copied (M5).
+    /// Whether the log of each partition still holds what was copied.
     fn upstream_log(&mut self, logs: &[(&FeedState, Log)]) {
         let short = logs.iter().find_map(|(feed, log)| {
             (log.end < feed.position).then_some((feed.partition, log.end, feed.position))
@@ -438,10 +438,10 @@ pub(super) fn refused(subject: String, cluster: &str, error: ServerError, verb: 
     }
 }
 
-/// Whether the buffers suffice for the partitions there are (G6).
-pub(super) fn buffers(plan: &Plan, survey: &Survey, files: &[FoundFile]) -> Option<Finding> {
+/// Whether the buffers suffice for the partitions there are.
+pub(super) fn buffers(plan: &Config, survey: &Survey, files: &[FoundFile]) -> Option<Finding> {
     let topics =
-        plan.sources.iter().flat_map(|source| source.topics.iter().map(move |t| (source, t)));
+        plan.mirrors.iter().flat_map(|source| source.topics.iter().map(move |t| (source, t)));
     let feeds = topics.enumerate().flat_map(|(number, (source, topic))| {
         let info = survey.topic(&source.from.key, &topic.upstream);
         (0..info.map_or(0, |info| info.partitions_count)).map(move |p| (number, p))

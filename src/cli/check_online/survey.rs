@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::database::{self, Database};
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{ClusterPlan, Partitions, Plan};
+use crate::config::{ClusterPlan, Config, Partitions};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::driver::link::Link;
@@ -84,7 +84,7 @@ struct Questions {
 
 impl Survey {
     /// Asks all clusters and databases at once; to be run inside a runtime.
-    pub(super) async fn take(plan: &Plan, saved: SavedPositions) -> io::Result<Survey> {
+    pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Survey> {
         let resolver = Resolver::new(ResolverThread::start()?)?;
         let mut asked = Vec::new();
         for (key, questions) in questions(plan, &saved.mirrors) {
@@ -93,7 +93,7 @@ impl Survey {
             asked.push((key, monoio::spawn(asking)));
         }
         let mut databases = Vec::new();
-        for (capture, saved) in plan.captures.iter().zip(saved.captures) {
+        for (capture, saved) in plan.captures().zip(saved.captures) {
             let asking = database::ask(capture.clone(), saved, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
@@ -142,9 +142,9 @@ pub(super) fn log_at(feed: &FeedState) -> LogAt {
     (feed.upstream.clone(), feed.partition, feed.last.map(|last| last.offset))
 }
 
-fn questions(plan: &Plan, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
+fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
     let mut all: BTreeMap<Arc<str>, Questions> = BTreeMap::new();
-    for (source, saved) in plan.sources.iter().zip(saved) {
+    for (source, saved) in plan.mirrors.iter().zip(saved) {
         for topic in &source.topics {
             let up = all.entry(source.from.key.clone()).or_default();
             up.topics.insert(topic.upstream.clone());
@@ -157,9 +157,9 @@ fn questions(plan: &Plan, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>
             down.topics.insert(topic.downstream.clone());
         }
     }
-    for capture in &plan.captures {
-        let down = all.entry(capture.to.key.clone()).or_default();
-        down.topics.extend(capture.routing.literals());
+    for source in &plan.routed {
+        let down = all.entry(source.delivery.to.key.clone()).or_default();
+        down.topics.extend(source.delivery.routing.literals());
     }
     all
 }

@@ -10,9 +10,8 @@ use std::path::Path;
 use crate::batch::TopicName;
 use crate::shard::driver::files::{self, FileFaults};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::statefile::format::encode;
 use crate::statefile::inspect::FoundFile;
-use crate::statefile::{FeedState, SourceState};
+use crate::statefile::{FeedState, SourceState, StateFiles};
 
 /// Which entries are to go.
 #[derive(Clone, Copy, Debug)]
@@ -97,8 +96,9 @@ pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<R
     Ok(rewrite)
 }
 
-/// Writes the files. The caller holds the directory's lock.
-pub fn write(dir: &Path, states: &[SourceState]) -> Result<(), String> {
+/// Writes `states`, with the opaque entries that `found` has in the same files. The caller holds
+/// the directory's lock.
+pub fn write(dir: &Path, found: &StateFiles, states: &[SourceState]) -> Result<(), String> {
     let dir = files::StateDir::new(dir);
     let faults = FileFaults::default();
     // A handful of small files: the driver that every kernel has is fast enough.
@@ -106,7 +106,7 @@ pub fn write(dir: &Path, states: &[SourceState]) -> Result<(), String> {
         Runtimes::new(IoDriver::Epoll).build().map_err(|error| error.to_string())?;
     runtime.block_on(async {
         for state in states {
-            let save = dir.begin(&state.source, state.shard, encode(state));
+            let save = dir.begin(&state.source, state.shard, found.rewrite(state));
             files::save(&dir, save, &faults).await.map_err(|error| {
                 format!("{error}; run the same command again before the daemon is started")
             })?;

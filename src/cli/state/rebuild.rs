@@ -26,16 +26,17 @@ use self::look::Wanted;
 use self::outcome::Outcome;
 use self::tail::Tail;
 use super::forget::{self, Selection};
-use super::{Stop, confirm, now_us, report, set_aside};
+use super::{Stop, confirm, report, set_aside};
 use crate::batch::SourceKey;
 use crate::cli::Exit;
 use crate::cli::statedir::StateDir;
-use crate::config::{self, MirrorPlan, OnNonemptyDestination, Partitions, Plan};
+use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions};
 use crate::control::placement::{first_topics, place};
 use crate::control::plan_shards;
+use crate::shard::driver::clock::wall;
 use crate::statefile::format::{Fault, FormatError};
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
-use crate::statefile::{FeedState, SourceState};
+use crate::statefile::{FeedState, SourceState, StateFiles};
 
 /// Arguments of `tidegate state rebuild`.
 #[derive(Debug, Args)]
@@ -66,24 +67,24 @@ pub struct RebuildArgs {
 
 /// Runs the command.
 pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
-    let plan = config::load(&args.config).map_err(Stop::Config)?;
+    let plan = Config::load(&args.config).map_err(Stop::Config)?;
     let (index, source) = source_of(&plan, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
     let dir = StateDir::open(&plan.daemon.state_dir)?;
-    let all = dir.files()?;
+    let all = dir.read()?;
     // A plan that cannot start is no reason not to rebuild: a start moves entries by itself.
     let shards = plan_shards(&plan, &all).map_or(1, |cpus| cpus.len());
     let shards = u16::try_from(shards).unwrap_or(u16::MAX);
-    let files: Vec<FoundFile> = all.into_iter().filter(|f| f.source == source.key).collect();
+    let files = all.of(&source.key);
     check_files(&files, args)?;
     let selection = args.topic.as_deref();
     let selection = selection.map(|topic| Selection { topic, partition: args.partition });
-    let saved = newest_feeds(files.iter().filter_map(|file| file.state.as_ref().ok()));
+    let saved = newest_feeds(files.usable());
     let wanted = Wanted { source, selection, accept, saved: &saved, quiet: args.json };
     let looked = look::look(wanted).map_err(peer)?;
 
-    let now = now_us();
+    let now = wall().0;
     let mut outcomes = Vec::new();
     for looked in looked {
         let Some(topic) = source.topics.get(looked.topic) else { continue };
@@ -104,17 +105,24 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     conclude(args, source, &dir, &files, &outcomes, &states)
 }
 
-fn source_of<'a>(plan: &'a Plan, args: &RebuildArgs) -> Result<(usize, &'a MirrorPlan), Stop> {
+fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a MirrorPlan), Stop> {
     let usage = |message| Err(Stop::Other(Exit::Usage, message));
-    let found = plan.sources.iter().position(|source| *source.key == *args.source);
-    let Some((index, source)) = found.and_then(|i| plan.sources.get(i).map(|s| (i, s))) else {
-        let known: Vec<&str> = plan.sources.iter().map(|source| &*source.key).collect();
+    let found = plan.mirrors.iter().position(|source| *source.key == *args.source);
+    let Some((index, source)) = found.and_then(|i| plan.mirrors.get(i).map(|s| (i, s))) else {
+        let known: Vec<&str> = plan.mirrors.iter().map(|source| &*source.key).collect();
         let (name, known) = (&args.source, known.join(", "));
-        if plan.captures.iter().any(|capture| *capture.key == *args.source) {
+        if plan.captures().any(|capture| *capture.key == *args.source) {
             return usage(format!(
                 "source {name:?} is a capture: no destination says which rows of a slot are done. \
                  Begin anew with `tidegate state reset --source {name}`: nothing is missed, and \
                  rows that were sent since the slot's own position come again"
+            ));
+        }
+        if let Some(other) = plan.routed.iter().find(|it| *it.delivery.key == *args.source) {
+            return usage(format!(
+                "source {name:?} is of kind {:?}: only a mirror's position can be read back from \
+                 its destination. Begin anew with `tidegate state reset --source {name}`",
+                other.kind
             ));
         }
         if known.is_empty() {
@@ -200,7 +208,7 @@ fn conclude(
     args: &RebuildArgs,
     source: &MirrorPlan,
     dir: &StateDir,
-    files: &[FoundFile],
+    files: &StateFiles,
     outcomes: &[Outcome],
     states: &[SourceState],
 ) -> Result<Exit, Stop> {
@@ -231,7 +239,7 @@ fn conclude(
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         Stop::Other(Exit::State, message)
     })?;
-    forget::write(dir.path(), states).map_err(|message| {
+    forget::write(dir.path(), files, states).map_err(|message| {
         let moved: String =
             aside.iter().map(|(from, to)| format!("; {from} is now {to}")).collect();
         Stop::Other(Exit::State, format!("{message}{moved}"))

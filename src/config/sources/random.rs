@@ -3,6 +3,19 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::{SourcePlan, SourceTable, delivery};
+use crate::config::DeliveryPlan;
+use crate::config::reader::{Section, short, words};
+use crate::config::routing::read_single_topic;
+
+pub const KEYS: &[&str] =
+    &["interval", "messages_range", "payload_size", "max_count", "topic_defaults"];
+
+/// The largest number in `messages_range`. For more load, shorten `interval`.
+const MAX_MESSAGES: u32 = 1_000_000;
+/// The largest `payload_size`. Such a message fits into the buffer share that every feed has.
+const MAX_PAYLOAD_SIZE: u64 = 128 << 10;
+
 /// How many messages the generator produces, how large and how often.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RandomPlan {
@@ -14,4 +27,34 @@ pub(crate) struct RandomPlan {
     pub payload_size: u32,
     /// The total over all starts after which the source produces nothing more.
     pub max_count: Option<u64>,
+}
+
+pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
+    let section = table.section;
+    let payload_size = section.number("payload_size", 0..=MAX_PAYLOAD_SIZE);
+    let plan = RandomPlan {
+        interval: section.duration("interval").unwrap_or(Duration::from_secs(1)),
+        messages: read_range(section).unwrap_or(10..50),
+        payload_size: payload_size.and_then(|size| size.try_into().ok()).unwrap_or(100),
+        max_count: section.number("max_count", 1..=u64::MAX),
+    };
+    let delivery = delivery::read(table, KEYS, &["transforms"], read_single_topic(section))?;
+    Some((delivery, SourcePlan::Random(plan)))
+}
+
+/// `messages_range = [low, high]`: `high` is excluded, unless it equals `low`.
+fn read_range(section: &Section<'_>) -> Option<Range<u32>> {
+    let expected = format!("[low, high], whole numbers with 0 <= low <= high <= {MAX_MESSAGES}");
+    let advice = "write [10, 50] for 10 to 49 messages in each interval, or [5, 5] for exactly 5";
+    let numbers = section.numbers("messages_range", &expected, advice)?;
+    let problem = match numbers[..] {
+        [low, high] if low > high => "is reversed",
+        [_, high] if high > u64::from(MAX_MESSAGES) => "is too large",
+        [0, 0 | 1] => "never gives a message",
+        [low, high] => return Some(low.try_into().ok()?..high.max(low + 1).try_into().ok()?),
+        _ => "is not two numbers",
+    };
+    let seen = format!("{} {problem}", short(&format!("{numbers:?}")));
+    section.fail("messages_range", words(seen, expected, advice));
+    None
 }

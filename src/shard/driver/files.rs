@@ -27,7 +27,9 @@ use rkyv::util::AlignedVec;
 use self::faults::Verdict;
 pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
-use crate::statefile::format::{BLOCK, decode};
+pub use crate::compat::paths::shard_driver_files::*;
+use crate::statefile::StateFiles;
+use crate::statefile::format::BLOCK;
 use crate::statefile::inspect::{FoundFile, StateError, parse_file_name};
 use crate::statefile::store::{Errno, Op, Save, SaveError};
 
@@ -101,21 +103,25 @@ pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result
 
 /// Every state file of the directory, in order of name. A file that cannot be used is listed with
 /// its error; `Err` only if the directory itself cannot be read. Blocks.
-pub fn read_all(dir: &Path) -> Result<Vec<FoundFile>, StateError> {
-    let unreadable = |e: io::Error| unreadable(dir, &e);
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        let entry = entry.map_err(unreadable)?;
-        let name = entry.file_name();
-        if let Some((source, shard)) = name.to_str().and_then(parse_file_name) {
-            found.push(read_file(&entry.path(), source, shard));
+pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(|error| unreadable(dir, &error))? {
+        let entry = entry.map_err(|error| unreadable(dir, &error))?;
+        if let Some((source, shard)) = entry.file_name().to_str().and_then(parse_file_name) {
+            names.push((source.to_owned(), shard, entry.path()));
         }
     }
-    found.sort_by(|a, b| (&a.source, a.shard).cmp(&(&b.source, b.shard)));
-    Ok(found)
+    names.sort();
+    let mut files = StateFiles::default();
+    for (source, shard, path) in names {
+        let bytes = read_bytes(&path);
+        let bytes = bytes.as_deref().map_err(|error| unreadable(&path, error));
+        files.add(&source, shard, path.display().to_string(), bytes);
+    }
+    Ok(files)
 }
 
-/// Makes what [`read_all`] found durable. A process that was killed in the middle of a save may
+/// Makes the files that were found durable. A process that was killed in the middle of a save may
 /// have left a file that readers see and a power loss takes back. Blocks.
 pub fn settle(dir: &Path, found: &[FoundFile]) -> io::Result<()> {
     let files = found.iter().filter(|file| file.state.is_ok()).map(|file| Path::new(&file.file));
@@ -137,14 +143,6 @@ pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
     fs::rename(file, &aside)?;
     fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()?;
     Ok(aside)
-}
-
-fn read_file(path: &Path, source: &str, shard: u16) -> FoundFile {
-    let file = path.display().to_string();
-    let state = read_bytes(path)
-        .map_err(|e| unreadable(path, &e))
-        .and_then(|bytes| decode(&bytes, &file).map_err(StateError::from));
-    FoundFile { source: source.into(), shard, file, state }
 }
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {

@@ -30,14 +30,18 @@ use super::runtime::{IoDriver, Runtimes};
 use super::spills::Spills;
 use super::wake::listen;
 use crate::batch::SourceKey;
+pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::shard::event::{
-    Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, ToControl, Wake,
+    Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, Wake,
 };
-use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, Signed, ToShard};
+use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, ToShard};
 use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot};
+use crate::shard::routed::RoutedSpec;
+use crate::shard::snapshot::{
+    CaptureSnapshot, FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus,
+};
 use crate::time::{Millis, Now};
 
 /// Events of one turn at most.
@@ -46,12 +50,13 @@ const EVENTS: usize = 1024;
 const BUSY_TURNS: u32 = 64;
 /// Time between two snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
-/// When a letter that did not fit is tried again.
-const RETRY_POST: Duration = Duration::from_millis(10);
+/// When a message that did not fit is tried again.
+const RETRY_SEND: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 /// What decides on a shard: the pipeline, or a test's stand-in.
+#[expect(private_interfaces, reason = "only the pipeline overrides the hidden methods")]
 pub trait Decide {
     /// See [`Pipeline::step`].
     fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake;
@@ -61,13 +66,21 @@ pub trait Decide {
     fn buffered(&self) -> (u64, u64);
     /// State saves that succeeded and failed.
     fn saves(&self) -> (u64, u64);
-    /// Every capture as status shows it.
-    fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
-        let _ = now;
+    /// Every Postgres capture as status shows it.
+    fn captures(&self, _now: Now) -> Vec<CaptureSnapshot> {
         Vec::new()
     }
+    /// Every routed source as status shows it.
+    #[doc(hidden)]
+    fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
+        self.captures(now).into_iter().map(RoutedSnapshot::from).collect()
+    }
+    /// See [`Pipeline::add_routed`].
+    #[doc(hidden)]
+    fn add_routed(&mut self, _now: Now, _spec: RoutedSpec) {}
 }
 
+#[expect(private_interfaces, reason = "see the trait")]
 impl Decide for Pipeline {
     fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake {
         Pipeline::step(self, now, events, out)
@@ -84,10 +97,16 @@ impl Decide for Pipeline {
     fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
         Pipeline::captures(self, now)
     }
+    fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
+        Pipeline::routed(self, now)
+    }
+    fn add_routed(&mut self, now: Now, spec: RoutedSpec) {
+        Pipeline::add_routed(self, now, spec);
+    }
 }
 
-/// What a shard thread is started with.
-pub struct ShardStart {
+/// What a shard thread is started with. `In` and `Out` are the messages of its two mailboxes.
+pub struct ShardStart<In = ToShard, Out = FromShard> {
     /// Its number.
     pub shard: u16,
     /// Where to run; `None` leaves it to the kernel.
@@ -104,15 +123,18 @@ pub struct ShardStart {
     pub resolver: ResolverThread,
     /// A broker in this thread in the place of every cluster; `None`: clusters are dialled.
     pub inside: Option<MakeBroker>,
-    /// Letters from the control thread, and the bell that announces them.
-    pub inbox: (Inbox<ToShard>, UnixStream),
-    /// Letters to the control thread.
-    pub post: ChannelSender<Signed>,
+    /// Commands of the control thread, and the socket that signals them.
+    pub inbox: (Inbox<In>, UnixStream),
+    /// Messages to the control thread, each with the shard's number.
+    pub post: ChannelSender<(u16, Out)>,
 }
 
-/// Starts the thread. Its last letter is [`FromShard::Ended`], also after a panic.
-pub fn spawn<D: Decide>(
-    start: ShardStart,
+/// Starts the thread. Its last message is [`ShardMessage::Ended`], also after a panic.
+pub(crate) fn start_thread<D: Decide>(
+    start: ShardStart<
+        impl Into<ShardCommand> + Send + 'static,
+        impl From<ShardMessage> + Send + 'static,
+    >,
     make: impl FnOnce() -> D + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let name = format!("shard-{}", start.shard);
@@ -120,27 +142,30 @@ pub fn spawn<D: Decide>(
         let (shard, post) = (start.shard, start.post.clone());
         let outcome = match catch_unwind(AssertUnwindSafe(|| run(start, make))) {
             Ok(result) => result.map_err(|error| error.to_string()),
-            Err(panic) => Err(words(&*panic)),
+            Err(panic) => Err(panic_text(&*panic)),
         };
-        let mut letter = (shard, FromShard::Ended(outcome));
+        let mut message = (shard, ShardMessage::Ended(outcome).into());
         // The control thread reads until every shard has ended, so there will be room.
         for _ in 0..100 {
-            match post.send(letter) {
+            match post.send(message) {
                 Ok(()) => return,
-                Err(back) => letter = back,
+                Err(back) => message = back,
             }
-            thread::sleep(RETRY_POST);
+            thread::sleep(RETRY_SEND);
         }
     })
 }
 
-fn words(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
     format!("panicked: {}", text.unwrap_or_else(|| "no message".into()))
 }
 
-fn run<D: Decide>(start: ShardStart, make: impl FnOnce() -> D) -> io::Result<()> {
+fn run<D: Decide>(
+    start: ShardStart<impl Into<ShardCommand> + 'static, impl From<ShardMessage>>,
+    make: impl FnOnce() -> D,
+) -> io::Result<()> {
     let cpu = start.cpu.filter(|cpu| match pin::pin(*cpu) {
         Ok(()) => true,
         Err(error) => {
@@ -156,7 +181,7 @@ fn run<D: Decide>(start: ShardStart, make: impl FnOnce() -> D) -> io::Result<()>
     })
 }
 
-struct Shard<D> {
+struct Shard<D, Out> {
     number: u16,
     cpu: Option<u16>,
     driver: IoDriver,
@@ -168,7 +193,7 @@ struct Shard<D> {
     faults: FileFaults,
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
-    /// What stands for clusters instead of servers, and what was made of it.
+    /// Creates the in-process `brokers` that replace clusters, if any do.
     inside: Option<MakeBroker>,
     brokers: HashMap<Arc<str>, in_process::Shared>,
     conns: HashMap<ConnId, Peer>,
@@ -176,8 +201,10 @@ struct Shard<D> {
     saving: Rc<Cell<u32>>,
     spills: Spills,
     stopped: Rc<Cell<bool>>,
-    post: ChannelSender<Signed>,
-    outbox: VecDeque<ToControl>,
+    /// Routed sources that have arrived since the last turn.
+    added: Rc<RefCell<Vec<RoutedSpec>>>,
+    sender: ChannelSender<(u16, Out)>,
+    outbox: VecDeque<Out>,
     batch: Vec<Event>,
     commands: Vec<Command>,
     turns: u64,
@@ -186,12 +213,27 @@ struct Shard<D> {
     snapshot_at: Millis,
 }
 
-impl<D: Decide> Shard<D> {
-    fn new(start: ShardStart, cpu: Option<u16>, driver: IoDriver, decide: D) -> io::Result<Self> {
+impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
+    fn new(
+        start: ShardStart<impl Into<ShardCommand> + 'static, Out>,
+        cpu: Option<u16>,
+        driver: IoDriver,
+        decide: D,
+    ) -> io::Result<Self> {
         let events = Rc::new(EventQueue::default());
         let stopped = Rc::new(Cell::new(false));
-        let (inbox, heard) = start.inbox;
-        monoio::spawn(listen(heard, inbox, receiver(events.clone(), stopped.clone())));
+        let added = Rc::new(RefCell::new(Vec::new()));
+        let (inbox, signal) = start.inbox;
+        let (queue, stop, specs) = (events.clone(), stopped.clone(), added.clone());
+        monoio::spawn(listen(signal, inbox, move |command| {
+            match command.into() {
+                ShardCommand::Pipeline(message) => queue.push(Event::Control(message)),
+                ShardCommand::AddRouted(spec) => specs.borrow_mut().push(*spec),
+                ShardCommand::Stop => stop.set(true),
+            }
+            queue.wake();
+            !stop.get()
+        }));
         let spills = Spills::start(start.state_dir.path().to_owned(), events.clone());
         Ok(Shard {
             number: start.shard,
@@ -212,7 +254,8 @@ impl<D: Decide> Shard<D> {
             saving: Rc::default(),
             spills,
             stopped,
-            post: start.post,
+            added,
+            sender: start.post,
             outbox: VecDeque::new(),
             batch: Vec::new(),
             commands: Vec::new(),
@@ -229,7 +272,7 @@ impl<D: Decide> Shard<D> {
             let wake = self.turn();
             self.turns += 1;
             self.longest = self.longest.max(began.elapsed());
-            self.rest(wake).await;
+            self.sleep(wake).await;
         }
         self.end().await;
     }
@@ -237,20 +280,23 @@ impl<D: Decide> Shard<D> {
     /// Everything that is due, without waiting.
     fn turn(&mut self) -> Wake {
         let now = self.clock.now();
-        self.events.take_into(&mut self.batch, EVENTS);
+        let added = self.added.take();
+        // A new source must see a pause that was sent before it, so that turn takes every event.
+        self.events.take_into(&mut self.batch, if added.is_empty() { EVENTS } else { usize::MAX });
+        added.into_iter().for_each(|spec| self.decide.add_routed(now, spec));
         self.forget_ended();
         let wake = self.decide.step(now, &mut self.batch, &mut self.commands);
         for command in std::mem::take(&mut self.commands) {
             self.execute(command);
         }
-        self.post_letters();
+        self.flush_outbox();
         if now.mono >= self.snapshot_at {
             self.publish(now);
         }
         wake
     }
 
-    /// Connections whose end is among the events are no more.
+    /// Drops the connections whose end is among the events.
     fn forget_ended(&mut self) {
         for event in &self.batch {
             match event {
@@ -292,7 +338,7 @@ impl<D: Decide> Shard<D> {
                 }
             }
             Command::Spill { feed, op } => self.spills.push(feed, op),
-            Command::Control(letter) => self.outbox.push_back(letter),
+            Command::Control(it) => self.outbox.push_back(ShardMessage::Pipeline(it).into()),
         }
     }
 
@@ -333,13 +379,11 @@ impl<D: Decide> Shard<D> {
         });
     }
 
-    fn post_letters(&mut self) {
-        while let Some(letter) = self.outbox.pop_front() {
-            if let Err((_, back)) = self.post.send((self.number, FromShard::Control(letter))) {
-                if let FromShard::Control(letter) = back {
-                    self.outbox.push_front(letter);
-                }
-                return;
+    /// Sends to the control thread what its mailbox takes.
+    fn flush_outbox(&mut self) {
+        while let Some(message) = self.outbox.pop_front() {
+            if let Err((_, message)) = self.sender.send((self.number, message)) {
+                return self.outbox.push_front(message);
             }
         }
     }
@@ -360,18 +404,19 @@ impl<D: Decide> Shard<D> {
             saves,
             save_failures,
             feeds: self.decide.snapshot(now),
-            captures: self.decide.captures(now),
+            captures: Vec::new(),
         };
         self.longest = Duration::ZERO;
-        let _ = self.post.send((self.number, FromShard::Snapshot(Box::new(snapshot))));
+        let status = ShardStatus { shard: snapshot, routed: self.decide.routed(now) };
+        let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 
     /// Sleeps until there is an event or something is due; if that is now, only lets the other
     /// tasks run, and every so often the timers.
-    async fn rest(&mut self, wake: Wake) {
+    async fn sleep(&mut self, wake: Wake) {
         let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
         if !self.outbox.is_empty() {
-            at = at.min(self.clock.now().mono + RETRY_POST);
+            at = at.min(self.clock.now().mono + RETRY_SEND);
         }
         if !self.events.is_empty() || self.clock.until(at).is_zero() {
             self.busy_turns += 1;
@@ -384,7 +429,8 @@ impl<D: Decide> Shard<D> {
         self.busy_turns = 0;
         self.alarm.set(&self.clock, at);
         poll_fn(|cx| {
-            if !self.events.is_empty() || self.stopped.get() || self.alarm.has_rung() {
+            let has_work = !self.events.is_empty() || !self.added.borrow().is_empty();
+            if has_work || self.stopped.get() || self.alarm.has_rung() {
                 return Poll::Ready(());
             }
             self.events.register(cx.waker());
@@ -406,20 +452,6 @@ impl<D: Decide> Shard<D> {
             self.forget_ended();
             self.batch.clear();
             monoio::time::sleep(Duration::from_millis(1)).await;
-        }
-    }
-}
-
-fn receiver(events: Rc<EventQueue>, stopped: Rc<Cell<bool>>) -> impl FnMut(ToShard) -> bool {
-    move |letter| match letter {
-        ToShard::Control(message) => {
-            events.push(Event::Control(message));
-            true
-        }
-        ToShard::Stop => {
-            stopped.set(true);
-            events.wake();
-            false
         }
     }
 }

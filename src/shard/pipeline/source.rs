@@ -9,8 +9,8 @@ use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Lane;
 use crate::shard::event::{Command, FeedSpec, SaveError};
-use crate::statefile::routed::{Checkpoint, RoutedState};
-use crate::statefile::{FeedState, SourceState, format};
+use crate::statefile::routed::RoutedState;
+use crate::statefile::{FeedState, SourceState, StateFile};
 use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
@@ -74,13 +74,9 @@ impl Source {
         }
         mirrors.extend_from_slice(&self.carried);
         routed.extend_from_slice(&self.carried_routed);
-        let slots = routed.into_iter().filter_map(|entry| match entry.checkpoint {
-            Checkpoint::Slot(slot) => Some(entry.delivery.with_slot(*slot)),
-            Checkpoint::Opaque(_) => None,
-        });
-        let (source, saved_at, captures) = (key.clone(), now.wall.0, slots.collect());
+        let (source, saved_at, captures) = (key.clone(), now.wall.0, Vec::new());
         let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
-        let image = format::encode(&state);
+        let image = StateFile::new(state, routed).encode();
         out.push(Command::Persist { source: key.clone(), generation, image });
     }
 

@@ -97,7 +97,7 @@ impl Source for Scripted {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = Default::default();
-        SourceStatus { kind: "scripted", position, durable_position, slot: None }
+        SourceStatus { position, durable_position, slot: None }
     }
 
     fn handle_event(&mut self, _: &mut SourceCtx<'_>, _: SourceEvent) -> Result<(), SourceError> {

@@ -1,8 +1,6 @@
 //! Captures in the picture of several state files. LSNs are text as Postgres writes them, so
 //! that a position can be held against `pg_replication_slots` by eye.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 
 use crate::batch::TopicName;
@@ -11,28 +9,13 @@ use crate::statefile::{CaptureCounters, CaptureState, LsnGap, RoutedTable, Sourc
 /// The newest entry of every slot in the files of one source, in order of name. Ties as in
 /// [`super::newest_feeds`].
 pub fn newest_captures<'a>(files: impl IntoIterator<Item = &'a SourceState>) -> Vec<CaptureState> {
-    winners(files).into_values().map(|(_, capture)| capture.clone()).collect()
+    winners(files).into_iter().map(|(_, capture)| capture.clone()).collect()
 }
 
 pub(super) fn winners<'a>(
     files: impl IntoIterator<Item = &'a SourceState>,
-) -> BTreeMap<&'a str, (&'a SourceState, &'a CaptureState)> {
-    let mut newest: BTreeMap<&str, (&SourceState, &CaptureState)> = BTreeMap::new();
-    for file in files {
-        for capture in &file.captures {
-            match newest.get(&*capture.slot) {
-                Some((held_in, held)) if rank(held_in, held) >= rank(file, capture) => {}
-                _ => {
-                    newest.insert(&capture.slot, (file, capture));
-                }
-            }
-        }
-    }
-    newest
-}
-
-fn rank(file: &SourceState, capture: &CaptureState) -> impl Ord + use<> {
-    (capture.version(), !capture.clean_stop, file.saved_at, file.shard)
+) -> Vec<(&'a SourceState, &'a CaptureState)> {
+    super::newest(files, |file| &file.captures, |it| (&it.slot, it.version(), it.clean_stop))
 }
 
 /// One replication slot.

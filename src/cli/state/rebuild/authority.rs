@@ -1,4 +1,4 @@
-//! The node of the destination whose word counts for a partition (M6): its primary where a server
+//! The node of the destination whose word counts for a partition: its primary where a server
 //! says who that is, else the one with the highest end that a majority of the nodes shows. Asked
 //! and counted as a running feed does it, see [`crate::shard::cluster::quorum`] and
 //! [`crate::shard::cluster::nodes`].

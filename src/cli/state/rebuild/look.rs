@@ -68,7 +68,7 @@ pub(super) struct Links {
 /// Looks at every wanted partition, one after the other. The error is that of a cluster.
 pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
     with_links(wanted.source, async |links| {
-        // What a daemon that died just now had sent may still be appended (M6).
+        // What a daemon that died just now had sent may still be appended.
         let several = links.nodes(wanted.source).await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
         let mut looked = Vec::new();

@@ -1,5 +1,6 @@
 //! State files: any bytes are refused, or are the file of a state that is written and read again.
 
+use tidegate::shard::driver::files::read_all;
 use tidegate::statefile::SourceState;
 use tidegate::statefile::format::{BLOCK, HEADER_LEN, MAGIC, VERSION, decode, encode};
 use tidegate::statefile::inspect::file_name;
@@ -18,6 +19,17 @@ pub fn file(data: &[u8]) {
         assert!((1..=VERSION).contains(&version) || decoded.is_err());
         again(decoded);
     }
+    with_checkpoints(&sealed(VERSION + 1, body));
+}
+
+/// `decode` refuses format 6 by its header. `read_all` validates the whole file before it does.
+fn with_checkpoints(file: &[u8]) {
+    thread_local!(static DIR: tempfile::TempDir = tempfile::tempdir().expect("a directory"));
+    DIR.with(|dir| {
+        std::fs::write(dir.path().join(file_name("orders", 5)), file).expect("written");
+        let found = read_all(dir.path()).expect("a directory");
+        assert!(found[0].state.as_ref().is_err_and(|error| !error.to_string().is_empty()));
+    });
 }
 
 fn again(decoded: Result<SourceState, tidegate::statefile::format::FormatError>) {

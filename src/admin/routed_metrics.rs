@@ -1,40 +1,40 @@
-//! The captures of a view in `/metrics`.
+//! The routed sources in `/metrics`.
 //!
-//! What is named `iggy_connector_*` carries the names and the label `connector_key` that users of
-//! Iggy's connector runtime know; the rest has the label `source`. A destination is never a label.
+//! The `iggy_connector_*` metrics have the names and the label `connector_key` of Iggy's connector
+//! runtime; the others have the label `source`. A destination is never a label.
 
 use std::fmt;
 
-use super::board::{CaptureView, View};
-use super::capture::unmatched;
+use super::board::{Overview, RoutedView};
 use super::metrics::{Family, Out};
-use crate::shard::snapshot::{CaptureSnapshot, Latency, Rejection, Stages, Watch};
+use super::routed_report::unmatched;
+use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, SlotStatus, Stages, Watch};
 use crate::time::Now;
 
 /// The states that Postgres knows; none is 1 while the slot keeps no log.
 const WAL_STATUSES: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
-/// Every metric of captures. A capture that has not reported yet has no rows.
-pub(super) fn encode_captures(view: &View, now: Now, out: &mut Out<'_>) -> fmt::Result {
-    let captures: Vec<Row<'_>> = view
+/// Every metric of routed sources. One that has not reported yet has no rows.
+pub(super) fn encode_routed(view: &Overview, now: Now, out: &mut Out<'_>) -> fmt::Result {
+    let feeds: Vec<Row<'_>> = view
         .sources
         .iter()
-        .filter_map(|source| Some((&*source.info.key, source.capture.as_ref()?)))
+        .filter_map(|source| Some((&*source.info.key, source.routed.as_ref()?)))
         .collect();
-    encode_routing(&captures, out)?;
-    encode_progress(&captures, now, out)?;
-    encode_counters(&captures, out)?;
-    encode_log(&captures, out)
+    encode_routing(&feeds, out)?;
+    encode_progress(&feeds, now, out)?;
+    encode_counters(&feeds, out)?;
+    encode_slots(&feeds, out)
 }
 
-/// A capture under its key.
-type Row<'v> = (&'v str, &'v CaptureView);
+/// A routed feed and the key of its source.
+type Row<'v> = (&'v str, &'v RoutedView);
 
-fn encode_routing(captures: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
-    let routed = captures.iter().map(|(key, c)| (connector(key), c.snapshot.outlet.routed));
+fn encode_routing(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+    let routed = feeds.iter().map(|(key, c)| (connector(key), c.snapshot.outlet.routed));
     let help = "Messages acked by the destination they were routed to";
     out.counter("iggy_connector_messages_routed", help, routed)?;
-    let gauges: [Family<CaptureSnapshot>; 2] = [
+    let gauges: [Family<RoutedSnapshot>; 2] = [
         ("iggy_connector_destinations_active", "Admitted destinations", |s| {
             u64::from(s.outlet.destinations)
         }),
@@ -45,35 +45,30 @@ fn encode_routing(captures: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
         ),
     ];
     for (name, help, of) in gauges {
-        out.gauge(name, help, captures.iter().map(|(key, c)| (connector(key), of(&c.snapshot))))?;
+        out.gauge(name, help, feeds.iter().map(|(key, c)| (connector(key), of(&c.snapshot))))?;
     }
-    let rejected = captures.iter().flat_map(|(key, capture)| {
-        let counts = Rejection::ALL.iter().zip(capture.snapshot.outlet.rejected.rejected);
+    let rejected = feeds.iter().flat_map(|(key, feed)| {
+        let counts = Rejection::ALL.iter().zip(feed.snapshot.outlet.rejected.rejected);
         counts.map(|(reason, n)| ([("connector_key", *key), ("reason", reason.as_str())], n))
     });
     let help = "Messages not sent to their destination, by reason";
     out.counter("iggy_connector_destinations_rejected", help, rejected)?;
-    let without = captures.iter().flat_map(|(key, capture)| {
-        let counts = unmatched(&capture.snapshot).into_iter();
+    let without = feeds.iter().flat_map(|(key, feed)| {
+        let counts = unmatched(&feed.snapshot).into_iter();
         counts.map(|(action, n)| ([("connector_key", *key), ("action", action)], n))
     });
     let help = "Messages without a destination of their own, by what was done with them";
     out.counter("iggy_connector_routing_unmatched", help, without)?;
-    let created = captures.iter().map(|(key, capture)| {
-        let latency = &capture.snapshot.outlet.created;
+    let created = feeds.iter().map(|(key, feed)| {
+        let latency = &feed.snapshot.outlet.created;
         (connector(key), latency.sum.as_secs_f64(), buckets(latency))
     });
     let help = "How long making a stream and topic took";
     out.histogram("iggy_connector_destination_create_latency_seconds", help, created)
 }
 
-fn encode_progress(captures: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Result {
-    let gauges: [Family<CaptureSnapshot>; 4] = [
-        (
-            "tidegate_capture_lag_bytes",
-            "Bytes of log between the position and the server's end",
-            |s| s.lag_bytes,
-        ),
+fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Result {
+    let gauges: [Family<RoutedSnapshot>; 3] = [
         ("tidegate_capture_pending_batches", "Batches that are not acked whole", |s| {
             u64::try_from(s.pending_batches).unwrap_or(u64::MAX)
         }),
@@ -83,32 +78,52 @@ fn encode_progress(captures: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Re
         }),
     ];
     for (name, help, of) in gauges {
-        out.gauge(name, help, captures.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
+        out.gauge(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
     }
-    let stages = captures.iter().flat_map(|(key, capture)| {
-        let Stages { read, send, save } = &capture.snapshot.stages;
+    let stages = feeds.iter().flat_map(|(key, feed)| {
+        let Stages { read, send, save } = &feed.snapshot.stages;
         [("read", read), ("send", send), ("save", save)].map(|(stage, latency)| {
             ([("source", *key), ("stage", stage)], latency.sum.as_secs_f64(), buckets(latency))
         })
     });
     let help = "From commit to batch (read), from batch to acks (send), and of a save";
     out.histogram("tidegate_capture_stage_seconds", help, stages)?;
-    let waits = captures.iter().map(|(key, capture)| {
-        let since = capture.waiting_since.map(|since| now.mono.since(since.mono));
+    let waits = feeds.iter().map(|(key, feed)| {
+        let since = feed.waiting_since.map(|since| now.mono.since(since.mono));
         (source(key), since.unwrap_or_default().as_secs_f64())
     });
     let help = "How long the oldest position has waited for its acks; 0 while nothing waits";
     out.gauge("tidegate_capture_oldest_pending_seconds", help, waits)
 }
 
-fn encode_counters(captures: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
-    let counters: [Family<CaptureSnapshot>; 14] = [
+fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+    let counters: [Family<RoutedSnapshot>; 6] = [
         ("tidegate_capture_messages", "Messages acked", |s| s.counters.messages),
         ("tidegate_capture_bytes", "Bytes of those", |s| s.counters.bytes),
-        ("tidegate_capture_transactions", "Transactions acked whole", |s| s.counters.transactions),
         ("tidegate_capture_errors", "Failed operations", |s| s.counters.errors),
-        ("tidegate_capture_gaps", "Gap records", |s| s.counters.gaps),
         ("tidegate_capture_resets", "Positions given up", |s| s.counters.resets),
+        ("tidegate_capture_lost_tails", "Offsets that a destination gave out again", |s| {
+            s.outlet.lost_tails
+        }),
+        ("tidegate_capture_destination_trips", "Times that a circuit breaker opened", |s| {
+            s.destinations.iter().map(|destination| destination.trips).sum()
+        }),
+    ];
+    for (name, help, of) in counters {
+        out.counter(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
+    }
+    Ok(())
+}
+
+/// The metrics that only a source with a replication slot has.
+fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+    let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
+    let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
+    let help = "Bytes of log between the position and the server's end";
+    out.gauge("tidegate_capture_lag_bytes", help, lag)?;
+    let counters: [Family<SlotStatus>; 8] = [
+        ("tidegate_capture_transactions", "Transactions acked whole", |s| s.transactions),
+        ("tidegate_capture_gaps", "Gap records", |s| s.gap_count),
         ("tidegate_capture_repeated_transactions", "Transactions that were done already", |s| {
             s.stream.repeated_transactions
         }),
@@ -125,23 +140,13 @@ fn encode_counters(captures: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
             s.without_payload
         }),
         ("tidegate_capture_odd_values", "Values sent as the server's text", |s| s.odd_values),
-        ("tidegate_capture_lost_tails", "Offsets that a destination gave out again", |s| {
-            s.outlet.lost_tails
-        }),
-        ("tidegate_capture_destination_trips", "Times that a circuit breaker opened", |s| {
-            s.destinations.iter().map(|destination| destination.trips).sum()
-        }),
     ];
     for (name, help, of) in counters {
-        out.counter(name, help, captures.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
+        out.counter(name, help, slots.clone().map(|(key, slot)| (source(key), of(slot))))?;
     }
-    Ok(())
-}
-
-/// What the slot keeps on the database's disk; absent until the server was asked.
-fn encode_log(captures: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+    // The log that a slot retains is unknown until the server has been queried.
     let watched: Vec<(&str, &Watch)> =
-        captures.iter().filter_map(|(key, c)| Some((*key, c.snapshot.wal.as_ref()?))).collect();
+        slots.filter_map(|(key, slot)| Some((key, slot.wal.as_ref()?))).collect();
     let retained = watched.iter().map(|(key, wal)| (source(key), wal.retained));
     let help = "Bytes of log that the database cannot remove because of the slot";
     out.gauge("tidegate_capture_wal_retained_bytes", help, retained)?;
@@ -176,10 +181,11 @@ fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::derive::Deriver;
+    use super::super::fixture::Deriver;
     use super::super::fixture::{at, capture, condition, info_of, running, scrape, shard};
     use super::super::metrics::TextFormat;
     use super::*;
+    use crate::admin::View;
     use crate::shard::snapshot::CaptureSnapshot;
     use crate::status::Status;
 

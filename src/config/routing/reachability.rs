@@ -1,10 +1,11 @@
-//! What a routing names but nothing can reach: not wrong, yet hardly meant (R5). Warnings, with
-//! place and advice.
+//! Warnings about destinations that a routing names and that no message can reach.
 
-use super::capture_plan::Tables;
-use super::capture_routing::TableEntry;
-use super::reader::{Section, words};
-use super::routing_plan::{AdmissionMode, DestinationPattern, OnMissingDestination, RoutingPlan};
+use super::TableEntry;
+use crate::config::capture_plan::Tables;
+use crate::config::reader::{Section, words};
+use crate::config::routing_plan::{
+    AdmissionMode, DestinationPattern, OnMissingDestination, RoutingPlan,
+};
 
 /// Every warning about destinations.
 pub(super) fn warn(

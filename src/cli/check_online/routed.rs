@@ -1,4 +1,4 @@
-//! What database and destination cluster said about a capture, in the words of a report: no I/O.
+//! Turns the answers of a routed source's database and destination cluster into findings. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +7,22 @@ use super::judge::refused;
 use super::survey::{Answers, Look, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
-use crate::config::{CapturePlan, RequireDurable};
+use crate::config::{CapturePlan, DeliveryPlan, RequireDurable, RoutedPlan};
 use crate::fanout::ensure::{durability_problem, topic_options};
 use crate::iggy_wire::TopicInfo;
 use crate::ingest::postgres_cdc::setup::{Finding as Found, Level};
 use crate::shard::event::{PgConnError, TlsFault};
 
-/// Everything about one capture. `running`: a daemon moves its position while we look.
-pub(super) fn findings(
-    plan: &CapturePlan,
-    database: Option<&Database>,
-    survey: &Survey,
-    running: bool,
-) -> Vec<Finding> {
-    let mut findings = match database {
+/// All findings about one source. `running`: a daemon moves its position during the check.
+pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> Vec<Finding> {
+    let plan = &*source.delivery;
+    let mut findings = match source.capture().zip(survey.database(&plan.key)) {
         None => Vec::new(),
-        Some(Database::Judged(found)) => {
+        Some((plan, Database::Judged(found))) => {
             found.iter().filter_map(|found| judged(plan, found, running)).collect()
         }
-        Some(Database::Unusable(cause)) => vec![unusable(plan, cause)],
-        Some(Database::BrokenOff(why)) => vec![Finding {
+        Some((plan, Database::Unusable(cause))) => vec![unusable(plan, cause)],
+        Some((plan, Database::BrokenOff(why))) => vec![Finding {
             class: Class::Peer,
             subject: format!("sources.{}.connection", plan.key),
             seen: format!("{} logged us in, then: {why}", plan.postgres.redacted()),
@@ -114,7 +110,7 @@ fn tls(fault: TlsFault) -> &'static str {
 
 /// The destinations that the configuration names in full.
 struct Destinations<'a> {
-    plan: &'a CapturePlan,
+    plan: &'a DeliveryPlan,
     answers: &'a Answers,
 }
 
@@ -142,7 +138,7 @@ impl Destinations<'_> {
         findings
     }
 
-    /// A9: whether an ack of this topic is a promise.
+    /// Reports a topic whose acks do not mean that the message is on disk.
     fn durability(&self, topic: &TopicName, info: &TopicInfo) -> Option<Finding> {
         let (class, advice) = match self.plan.require_durable {
             RequireDurable::Off => return None,
@@ -182,7 +178,7 @@ impl Destinations<'_> {
         }
     }
 
-    /// What of `topic_defaults` the cluster cannot do.
+    /// Reports the options of `topic_defaults` that the cluster does not support.
     fn options(&self) -> Option<Finding> {
         let none = BTreeSet::new();
         let known = self.answers.options.as_ref().unwrap_or(&none);

@@ -1,45 +1,51 @@
-//! What `/status` shows of a capture. Log positions are text as Postgres writes them,
-//! `16/B374D848`.
+//! What `/status` shows of a routed source. A Postgres capture adds the figures of its slot, with
+//! log positions as Postgres writes them: `16/B374D848`.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::board::CaptureView;
+use super::board::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{CaptureSnapshot, LsnGap, Rejection, StreamCounters, Watch};
+use crate::shard::snapshot::{LsnGap, Rejection, RoutedSnapshot, SlotStatus, Watch};
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct CaptureReport {
+pub(super) struct RoutedReport {
     shard: u16,
-    slot: String,
-    database: String,
     #[serde(flatten)]
     condition: ConditionReport,
     position: String,
     durable_position: String,
-    received: String,
-    confirmed: Option<String>,
-    upstream_end: String,
-    lag_bytes: u64,
     pending: PendingReport,
-    wal: Option<WalReport>,
     messages: u64,
     bytes: u64,
     messages_per_second: f64,
     bytes_per_second: f64,
-    transactions: u64,
     errors: u64,
     failures: u32,
     last_error: String,
-    gaps: u64,
-    recent_gaps: Vec<LsnGapReport>,
     resets: u64,
     epoch: u64,
+    routing: RoutingReport,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct CaptureReport {
+    slot: String,
+    database: String,
+    #[serde(flatten)]
+    routed: RoutedReport,
+    received: String,
+    confirmed: Option<String>,
+    upstream_end: String,
+    lag_bytes: u64,
+    wal: Option<WalReport>,
+    transactions: u64,
+    gaps: u64,
+    recent_gaps: Vec<LsnGapReport>,
     last_abandon_at: Option<String>,
     stream: StreamReport,
-    routing: RoutingReport,
 }
 
 /// What is not acked yet.
@@ -94,45 +100,55 @@ struct RoutingReport {
     lost_tails: u64,
 }
 
-impl From<&CaptureView> for CaptureReport {
-    fn from(view: &CaptureView) -> CaptureReport {
+impl From<&RoutedView> for RoutedReport {
+    fn from(view: &RoutedView) -> RoutedReport {
         let shown = &view.snapshot;
-        let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
-        CaptureReport {
+        RoutedReport {
             shard: view.shard,
-            slot: shown.slot.to_string(),
-            database: shown.database.to_string(),
             condition: (&shown.condition).into(),
-            position: lsn(shown.position),
-            durable_position: lsn(shown.durable_position),
-            received: lsn(shown.received),
-            confirmed: (shown.confirmed != 0).then(|| lsn(shown.confirmed)),
-            upstream_end: lsn(shown.upstream_end),
-            lag_bytes: shown.lag_bytes,
+            position: shown.status.position.clone(),
+            durable_position: shown.status.durable_position.clone(),
             pending: PendingReport {
-                oldest: shown.oldest_pending.map(lsn),
+                oldest: shown.status.slot.as_ref().and_then(|slot| slot.oldest_pending).map(lsn),
                 since: view.waiting_since.map(|since| since.wall.to_string()),
                 held_by: shown.held_by.as_ref().map(TopicReport::from),
                 batches: shown.pending_batches,
                 bytes: shown.pending_bytes,
             },
-            wal: shown.wal.as_ref().map(WalReport::from),
             messages: shown.counters.messages,
             bytes: shown.counters.bytes,
             messages_per_second: tenths(view.rates.messages_per_second),
             bytes_per_second: tenths(view.rates.bytes_per_second),
-            transactions: shown.counters.transactions,
             errors: shown.counters.errors,
             failures: shown.failures,
             last_error: shown.last_error.to_string(),
-            gaps: shown.counters.gaps,
-            recent_gaps: shown.gaps.iter().skip(older).map(LsnGapReport::from).collect(),
             resets: shown.counters.resets,
             epoch: shown.epoch,
-            last_abandon_at: (shown.last_abandon_at != 0).then(|| rfc3339(shown.last_abandon_at)),
-            stream: stream_report(shown),
             routing: routing_report(shown),
         }
+    }
+}
+
+impl CaptureReport {
+    /// `None` for a source without a replication slot.
+    pub(super) fn of(view: &RoutedView) -> Option<CaptureReport> {
+        let slot = view.snapshot.status.slot.as_ref()?;
+        let older = slot.gaps.len().saturating_sub(GAPS_SHOWN);
+        Some(CaptureReport {
+            slot: slot.slot.to_string(),
+            database: slot.database.to_string(),
+            routed: view.into(),
+            received: lsn(slot.received),
+            confirmed: (slot.confirmed != 0).then(|| lsn(slot.confirmed)),
+            upstream_end: lsn(slot.upstream_end),
+            lag_bytes: slot.lag_bytes,
+            wal: slot.wal.as_ref().map(WalReport::from),
+            transactions: slot.transactions,
+            gaps: slot.gap_count,
+            recent_gaps: slot.gaps.iter().skip(older).map(LsnGapReport::from).collect(),
+            last_abandon_at: Some(view.snapshot.last_abandon_at).filter(|at| *at != 0).map(rfc3339),
+            stream: stream_report(slot),
+        })
     }
 }
 
@@ -160,26 +176,19 @@ impl From<&LsnGap> for LsnGapReport {
     }
 }
 
-fn stream_report(shown: &CaptureSnapshot) -> StreamReport {
-    let StreamCounters {
-        transactions,
-        repeated_transactions,
-        repeated_rows,
-        filtered_rows,
-        logical_messages,
-    } = shown.stream;
+fn stream_report(shown: &SlotStatus) -> StreamReport {
     StreamReport {
-        transactions,
-        repeated_transactions,
-        repeated_rows,
-        filtered_rows,
-        logical_messages,
+        transactions: shown.stream.transactions,
+        repeated_transactions: shown.stream.repeated_transactions,
+        repeated_rows: shown.stream.repeated_rows,
+        filtered_rows: shown.stream.filtered_rows,
+        logical_messages: shown.stream.logical_messages,
         without_payload: shown.without_payload,
         odd_values: shown.odd_values,
     }
 }
 
-fn routing_report(shown: &CaptureSnapshot) -> RoutingReport {
+fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
     let outlet = &shown.outlet;
     let rejected = Rejection::ALL.iter().zip(outlet.rejected.rejected);
     RoutingReport {
@@ -192,8 +201,8 @@ fn routing_report(shown: &CaptureSnapshot) -> RoutingReport {
     }
 }
 
-/// Messages without a destination of their own, by what was done with them (R6).
-pub(super) fn unmatched(shown: &CaptureSnapshot) -> [(&'static str, u64); 3] {
+/// Messages without a destination of their own, by what was done with them.
+pub(super) fn unmatched(shown: &RoutedSnapshot) -> [(&'static str, u64); 3] {
     let counters = &shown.outlet.rejected;
     [
         ("default", counters.unmatched_default),

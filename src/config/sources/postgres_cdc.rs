@@ -1,27 +1,19 @@
-//! `[sources.<key>]` of `kind = "postgres_cdc"`: database, what is captured, how it is written,
-//! retries. Where messages go is read by the neighbour, `capture_routing`.
+//! `[sources.<key>]` of `kind = "postgres_cdc"`: the database, the captured tables and the payload.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::capture_plan::{
-    CapturePlan, Decoder, EnvelopePlan, Operations, PayloadFormat, RequireDurable, TableName,
-    Tables,
+use super::{SourcePlan, SourceTable, delivery, policy};
+use crate::config::postgres::{ConnInfoError, PostgresPlan};
+use crate::config::reader::{Section, Text, Words, short, words};
+use crate::config::route_assertions::read_tests;
+use crate::config::routing::{DERIVING_KEYS, read_routing};
+use crate::config::{
+    CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
+    RoutingPlan, TableName, Tables,
 };
-use super::capture_routing::read_routing;
-use super::clusters::Clusters;
-use super::plan::OnCorruptState;
-use super::postgres::{ConnInfoError, PostgresPlan};
-use super::reader::{Section, Text, short, words};
-use super::route_assertions::read_tests;
-use super::routing_plan::{PartitionBy, RoutingPlan};
-use super::sources::{check_retry_order, policy, read_batch_bytes, read_cluster_key};
-use super::value::show_duration;
 use crate::secret::Secret;
 
-pub(super) const KEYS: &[&str] = &[
-    "kind",
-    "to",
+pub const KEYS: &[&str] = &[
     "connection",
     "password",
     "allow_cleartext_password",
@@ -38,38 +30,17 @@ pub(super) const KEYS: &[&str] = &[
     "snake_case_columns",
     "numeric_as",
     "capture_operations",
-    "stream",
-    "topic",
     "routing",
     "tests",
-    "auto_create",
-    "commit_failure_threshold",
-    "commit_stop_grace",
-    "degraded_after",
-    "retry_interval",
-    "max_retry_interval",
-    "max_in_flight_batches",
-    "max_batch_bytes",
-    "require_durable",
-    "on_corrupt_state",
 ];
 
 const LATER: &[&str] = &["transforms", "snapshot", "wal_spill", "failover"];
-/// More batches than any budget holds is a typing error.
-const MOST_BATCHES: u64 = 4096;
 const TABLES_EXAMPLE: &str = "write tables = [\"public.orders\"], or \"*\" for a publication made \
                               by hand";
 
-/// A capture of `key`, unless it has findings.
-pub(super) fn read(
-    key: &str,
-    section: &Section<'_>,
-    clusters: &Clusters,
-    drain_timeout: Option<Duration>,
-) -> Option<CapturePlan> {
+pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
+    let SourceTable { key, section, .. } = *table;
     refuse_two_routes(section);
-    section.refuse_unknown(KEYS, LATER);
-    let to = read_cluster_key(section, "to", clusters);
     let postgres = read_connection(section);
     let names = read_names(key, section);
     let tables = read_tables(section);
@@ -77,7 +48,6 @@ pub(super) fn read(
     let operations = read_operations(section);
     let routing = read_routing(section, tables.as_ref());
     let tests = read_tests(section);
-    let retries = read_retries(section, drain_timeout);
     let decoder = [("pgoutput", Decoder::PgOutput), ("test_decoding", Decoder::TestDecoding)];
     let decoder = policy(section, "decoder", &decoder);
     let streaming = policy(section, "streaming", &[("off", false), ("on", true)]);
@@ -89,10 +59,11 @@ pub(super) fn read(
         }
     }
     let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref());
+    let delivery = delivery::read(table, KEYS, LATER, routing)?;
     let (slot, publication) = names?;
-    Some(CapturePlan {
+    let capture = CapturePlan {
         key: key.into(),
-        to: to?.1?,
+        to: delivery.to.clone(),
         postgres: Arc::new(postgres?),
         slot,
         publication,
@@ -105,27 +76,24 @@ pub(super) fn read(
         snake_case_columns: section.boolean("snake_case_columns").unwrap_or(false),
         numeric_as_string: policy(section, "numeric_as", &[("number", false), ("string", true)]),
         operations: operations?,
-        auto_create: section.boolean("auto_create").unwrap_or(true),
-        commit_failure_threshold: retries.threshold,
-        commit_stop_grace: retries.stop_grace,
-        degraded_after: retries.degraded_after,
-        retry_interval: retries.first,
-        max_retry_interval: retries.longest,
-        max_in_flight_batches: retries.batches,
-        max_batch_bytes: read_batch_bytes(section).unwrap_or(1 << 20),
-        routing: routing?,
-        require_durable: read_require_durable(section),
-        on_corrupt_state: policy(
-            section,
-            "on_corrupt_state",
-            &[("fail", OnCorruptState::Fail), ("reset", OnCorruptState::Reset)],
-        ),
+        auto_create: delivery.auto_create,
+        commit_failure_threshold: delivery.commit_failure_threshold,
+        commit_stop_grace: delivery.commit_stop_grace,
+        degraded_after: delivery.degraded_after,
+        retry_interval: delivery.retry_interval,
+        max_retry_interval: delivery.max_retry_interval,
+        max_in_flight_batches: delivery.max_in_flight_batches,
+        max_batch_bytes: delivery.max_batch_bytes,
+        require_durable: delivery.require_durable,
+        on_corrupt_state: delivery.on_corrupt_state,
+        routing: delivery.routing.clone(),
         tests,
-    })
+    };
+    Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
 }
 
-/// Whether the text of some column is needed, which binary values do not have: a row is routed by
-/// it, finds its partition by it, or it is the payload. Then values come as text, and that is told.
+/// Whether routing, partitioning or the payload needs the text form of a column. Values are then
+/// requested as text, with a warning if the file says `binary = true`.
 fn reads_text(
     section: &Section<'_>,
     routing: Option<&RoutingPlan>,
@@ -148,12 +116,12 @@ fn reads_text(
     true
 }
 
-/// R5: a route transform replaces every destination, so that deriving one from the row as well
-/// can only be a mistake. Said even though transforms are of a later version.
+/// A route transform replaces every destination, so deriving one from the row as well can only be
+/// a mistake. The error is reported although transforms are not available yet.
 fn refuse_two_routes(section: &Section<'_>) {
     let routes = section.peek_table("transforms").is_some_and(|table| table.has("route"));
     let Some(routing) = section.peek_table("routing").filter(|_| routes) else { return };
-    let deriving = super::capture_routing::DERIVING_KEYS.iter().find(|key| routing.has(key));
+    let deriving = DERIVING_KEYS.iter().find(|key| routing.has(key));
     if let Some(key) = deriving {
         let seen = format!("transforms.route next to routing.{key}");
         let expected = "one place that says where messages go";
@@ -161,18 +129,6 @@ fn refuse_two_routes(section: &Section<'_>) {
                       topic_defaults serve both";
         routing.fail(key, words(seen, expected, advice));
     }
-}
-
-fn read_require_durable(section: &Section<'_>) -> RequireDurable {
-    policy(
-        section,
-        "require_durable",
-        &[
-            ("warn", RequireDurable::Warn),
-            ("refuse", RequireDurable::Refuse),
-            ("off", RequireDurable::Off),
-        ],
-    )
 }
 
 // The text may hold a password: it is never shown, and the parser's errors do not show it either.
@@ -244,10 +200,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
 
 fn read_tables(section: &Section<'_>) -> Option<Tables> {
     let expected = "the tables to capture, as \"schema.table\", or \"*\"";
-    if !section.has("tables") {
-        section.fail("tables", words("the key is missing", expected, TABLES_EXAMPLE));
-        return None;
-    }
+    section.require("tables", expected, TABLES_EXAMPLE)?;
     if section.is_text("tables") {
         let text = section.text("tables")?;
         if text.value == "*" {
@@ -284,7 +237,7 @@ fn read_tables(section: &Section<'_>) -> Option<Tables> {
 }
 
 /// A table's name, or what is wrong with it.
-pub(super) fn parse_table(text: &Text) -> Result<TableName, super::reader::Words> {
+pub fn parse_table(text: &Text) -> Result<TableName, Words> {
     let advice = if text.value.contains('*') {
         "list the tables one by one, or write tables = \"*\" and make the publication by hand"
     } else {
@@ -319,12 +272,9 @@ fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
             section.fail("envelope", words("envelope next to payload_column", "one", advice));
             return None;
         }
-        if !section.has("payload_format") {
-            let expected = "\"text\", \"bytea\", \"raw\", \"json_direct\" or \"jsonb\"";
-            let advice = "add payload_format: what the column holds";
-            section.fail("payload_format", words("the key is missing", expected, advice));
-            return None;
-        }
+        let expected = "\"text\", \"bytea\", \"raw\", \"json_direct\" or \"jsonb\"";
+        let advice = "add payload_format: what the column holds";
+        section.require("payload_format", expected, advice)?;
         return Some(EnvelopePlan::Column { column: column?, format: format? });
     }
     if section.has("payload_format") {
@@ -347,7 +297,7 @@ enum EnvelopeWord {
 }
 
 /// A column's name.
-pub(super) fn column(section: &Section<'_>, key: &str) -> Option<String> {
+pub fn column(section: &Section<'_>, key: &str) -> Option<String> {
     let text = section.text(key)?;
     if (1..=63).contains(&text.value.len()) && !text.value.contains('\0') {
         return Some(text.value);
@@ -384,44 +334,4 @@ fn read_operations(section: &Section<'_>) -> Option<Operations> {
         }
     }
     good.then_some(found)
-}
-
-struct Retries {
-    threshold: u32,
-    stop_grace: Duration,
-    degraded_after: Duration,
-    first: Duration,
-    longest: Duration,
-    batches: u32,
-}
-
-fn read_retries(section: &Section<'_>, drain_timeout: Option<Duration>) -> Retries {
-    let interval = |key, default| section.interval(key).unwrap_or(default);
-    let whole = |key, most, default| {
-        section.number(key, 1..=most).and_then(|n| u32::try_from(n).ok()).unwrap_or(default)
-    };
-    let usual = Duration::from_secs(30);
-    let drain = drain_timeout.unwrap_or(usual);
-    let retries = Retries {
-        threshold: whole("commit_failure_threshold", u64::from(u32::MAX), 16),
-        // Unless written, the grace bends to a shorter drain_timeout.
-        stop_grace: interval("commit_stop_grace", usual.min(drain)),
-        degraded_after: interval("degraded_after", Duration::from_secs(60)),
-        first: interval("retry_interval", Duration::from_secs(1)),
-        longest: interval("max_retry_interval", Duration::from_secs(30)),
-        batches: whole("max_in_flight_batches", MOST_BATCHES, 8),
-    };
-    check_retry_order(section, retries.first, retries.longest);
-    if retries.stop_grace > drain {
-        let (grace, drain) = (show_duration(retries.stop_grace), show_duration(drain));
-        section.fail(
-            "commit_stop_grace",
-            words(
-                format!("commit_stop_grace is {grace}, daemon.drain_timeout is {drain}"),
-                "a grace no longer than drain_timeout, which bounds every stop",
-                "lower commit_stop_grace or raise drain_timeout",
-            ),
-        );
-    }
-    retries
 }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::capture_plan::SourceMode;
-use super::capture_routing::read_destination;
-use super::reader::{Section, short, words};
-use super::routing_plan::{
+use super::{DESTINATION_KEYS, read_destination};
+use crate::config::capture_plan::SourceMode;
+use crate::config::reader::{Section, short, words};
+use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
     TopicDefaults,
 };
-use super::sources::policy;
-use super::value;
+use crate::config::sources::policy;
+use crate::config::value;
 
-pub(super) const ADMISSION_KEYS: &[&str] = &[
+pub const ADMISSION_KEYS: &[&str] = &[
     "mode",
     "allowlist",
     "denylist",
@@ -23,8 +23,8 @@ pub(super) const ADMISSION_KEYS: &[&str] = &[
     "dead_letter",
     "startup_prewarm_deadline",
 ];
-pub(super) const BREAKER_KEYS: &[&str] = &["failure_threshold", "cool_down"];
-pub(super) const TOPIC_KEYS: &[&str] = &[
+pub const BREAKER_KEYS: &[&str] = &["failure_threshold", "cool_down"];
+pub const TOPIC_KEYS: &[&str] = &[
     "partitions_count",
     "compression_algorithm",
     "replication_factor",
@@ -34,10 +34,10 @@ pub(super) const TOPIC_KEYS: &[&str] = &[
 ];
 
 /// More than a daemon can serve is a typing error.
-const MOST_DESTINATIONS: u64 = 1 << 20;
-const MOST_CONCURRENT: u64 = 1024;
+const MAX_DESTINATIONS: u32 = 1 << 20;
+const MAX_CONCURRENT: u32 = 1024;
 /// Iggy's own bound.
-const MOST_PARTITIONS: u64 = 1000;
+const MAX_PARTITIONS: u32 = 1000;
 const ENTRY_EXAMPLE: &str = "write { stream = \"orders\", topic = \"*\" }";
 
 /// Admission, `open` where there is no such table.
@@ -57,9 +57,7 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     let mode_is_bad = section.has("mode") && mode.is_none();
     let mode = mode.unwrap_or(AdmissionMode::Open);
     let entries = read_lists(&section, mode);
-    let number = |key, most, usual| {
-        section.number(key, 1..=most).and_then(|n| u32::try_from(n).ok()).unwrap_or(usual)
-    };
+    let number = |key, max, default| section.count(key, max).unwrap_or(default);
     let failures = [
         ("error", OnAdmissionFailure::Error),
         ("drop", OnAdmissionFailure::Drop),
@@ -84,8 +82,8 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     Some(AdmissionPlan {
         mode,
         entries: entries?,
-        max_destinations: number("max_destinations", MOST_DESTINATIONS, 256),
-        max_concurrent_destinations: number("max_concurrent_destinations", MOST_CONCURRENT, 16),
+        max_destinations: number("max_destinations", MAX_DESTINATIONS, 256),
+        max_concurrent_destinations: number("max_concurrent_destinations", MAX_CONCURRENT, 16),
         on_failure,
         written_by_operator: section.has("on_admission_failure"),
         dead_letter: dead_letter.flatten(),
@@ -127,7 +125,7 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
     let mut entries: Vec<DestinationPattern> = Vec::new();
     let mut good = true;
     for entry in &sections {
-        entry.refuse_unknown(super::capture_routing::DESTINATION_KEYS, &[]);
+        entry.refuse_unknown(DESTINATION_KEYS, &[]);
         let (stream, topic) = (segment(entry, "stream"), segment(entry, "topic"));
         let (Some(stream), Some(topic)) = (stream, topic) else {
             good = false;
@@ -160,11 +158,8 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
 /// `Some(None)` is `*`.
 fn segment(entry: &Section<'_>, key: &str) -> Option<Option<String>> {
     let expected = "a name of letters, digits, '.', '_' and '-', or exactly \"*\"";
-    if !entry.has(key) {
-        let advice = format!("add {key} = \"…\", or \"*\" for any");
-        entry.fail(key, words("the key is missing", expected, advice));
-        return None;
-    }
+    let advice = format!("add {key} = \"…\", or \"*\" for any");
+    entry.require(key, expected, &advice)?;
     let text = entry.text(key)?;
     if text.value == "*" {
         return Some(None);
@@ -182,31 +177,28 @@ fn segment(entry: &Section<'_>, key: &str) -> Option<Option<String>> {
     None
 }
 
-/// A5: bound on making the known destinations at start.
+/// The time limit for creating the known destinations at start.
 pub(super) fn read_prewarm(routing: &Section<'_>) -> Duration {
     let usual = Duration::from_secs(60);
     let admission = routing.peek_table("admission");
     admission.and_then(|table| table.interval("startup_prewarm_deadline")).unwrap_or(usual)
 }
 
-/// A6.
 pub(super) fn read_breaker(routing: &Section<'_>) -> BreakerPlan {
     let section = routing.table("circuit_breaker");
     let section = section.unwrap_or_else(|| routing.empty_table("circuit_breaker"));
     section.refuse_unknown(BREAKER_KEYS, &[]);
-    let threshold = section.number("failure_threshold", 1..=u64::from(u32::MAX));
     BreakerPlan {
-        failure_threshold: threshold.and_then(|n| u32::try_from(n).ok()).unwrap_or(5),
+        failure_threshold: section.count("failure_threshold", u32::MAX).unwrap_or(5),
         cool_down: section.interval("cool_down").unwrap_or(Duration::from_secs(30)),
     }
 }
 
-/// A5.
 pub(super) fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     let section = routing.table("topic_defaults");
     let section = section.unwrap_or_else(|| routing.empty_table("topic_defaults"));
     section.refuse_unknown(TOPIC_KEYS, &[]);
-    let count = section.number("partitions_count", 1..=MOST_PARTITIONS);
+    let count = section.count("partitions_count", MAX_PARTITIONS);
     let compression = [("none", "none"), ("gzip", "gzip")];
     let factor = section.number("replication_factor", 1..=255);
     if factor.is_some() {
@@ -216,7 +208,7 @@ pub(super) fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     }
     let durability = [("persisted", Durability::Persisted), ("replicated", Durability::Replicated)];
     TopicDefaults {
-        partitions_count: count.and_then(|n| u32::try_from(n).ok()).unwrap_or(1),
+        partitions_count: count.unwrap_or(1),
         compression_algorithm: section
             .choice("compression_algorithm", &compression, &[])
             .map(str::to_owned),

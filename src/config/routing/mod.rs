@@ -1,16 +1,19 @@
-//! `[sources.<key>.routing]`, and `stream` and `topic` of a source that has no routing: where
-//! the messages go. Admission and creation are read by the neighbour, `capture_admission`; what
-//! cannot be reached is told by `capture_reach`.
+//! `[sources.<key>.routing]`, or `stream` and `topic` of a source with one destination.
+//!
+//! [`admission`] reads which destinations are allowed and how they are created; [`reachability`]
+//! warns of destinations that no message can reach.
 
-use super::capture::{column, parse_table};
-use super::capture_admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
+pub(super) mod admission;
+mod reachability;
+
+use self::admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
 use super::capture_plan::{TableName, Tables};
-use super::capture_reach;
 use super::reader::{Section, Text, words};
 use super::routing_plan::{
     AdmissionPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan, TopicDefaults,
 };
-use super::sources::checked_name;
+use super::sources::postgres_cdc::{column, parse_table};
+use super::sources::{checked_name, read_topic};
 use crate::batch::TopicName;
 
 pub(super) const ROUTING_KEYS: &[&str] = &[
@@ -29,7 +32,7 @@ pub(super) const ROUTING_KEYS: &[&str] = &[
 ];
 pub(super) const DESTINATION_KEYS: &[&str] = &["stream", "topic"];
 
-/// Keys that derive a destination from the row (R5).
+/// Keys that derive a destination from the row.
 pub(super) const DERIVING_KEYS: &[&str] = &[
     "topic_column",
     "stream_column",
@@ -41,7 +44,7 @@ pub(super) const DERIVING_KEYS: &[&str] = &[
     "partition_by",
     "by_table",
 ];
-/// Those that name a stream or topic: a bound source has both already.
+/// Keys that name a stream or topic: a bound source has both already.
 const NAMING_KEYS: &[&str] = &[
     "topic_column",
     "stream_column",
@@ -53,7 +56,15 @@ const NAMING_KEYS: &[&str] = &[
 const BOUND_EXAMPLE: &str = "write stream = \"…\" and topic = \"…\" in the source, or a table \
                              [sources.<name>.routing] with topic_column or by_table";
 
-/// Everything about destinations; `None` leaves findings.
+/// The routing of a source that has `stream`, `topic` and `topic_defaults`, but no routing table.
+pub(super) fn read_single_topic(section: &Section<'_>) -> Option<RoutingPlan> {
+    let topic_defaults = read_topic_defaults(section);
+    let bound = read_topic(section).map(Some);
+    let routing = read_table(section, &section.empty_table("routing"), bound, None)?;
+    Some(RoutingPlan { topic_defaults, ..routing })
+}
+
+/// The routing of a source with `tables`; `None` if it has errors.
 pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Option<RoutingPlan> {
     let routing = match section.table("routing") {
         Some(routing) => routing,
@@ -61,18 +72,27 @@ pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Op
         None => section.empty_table("routing"),
     };
     routing.refuse_unknown(ROUTING_KEYS, &[]);
-    let bound = read_bound(section, &routing);
-    let defaults = read_defaults(&routing);
-    let topic_defaults = read_topic_defaults(&routing);
-    let keys = read_partitioning(&routing, &topic_defaults);
-    let by_table = read_by_table(&routing);
-    let breaker = read_breaker(&routing);
-    let prewarm = read_prewarm(&routing);
-    let admission = read_admission(&routing);
-    let missing = read_missing(&routing);
+    read_table(section, &routing, read_bound(section, &routing), tables)
+}
+
+/// Reads the `routing` table of the source `section`. `bound` is `None` if it has an error.
+fn read_table(
+    section: &Section<'_>,
+    routing: &Section<'_>,
+    bound: Option<Option<TopicName>>,
+    tables: Option<&Tables>,
+) -> Option<RoutingPlan> {
+    let defaults = read_defaults(routing);
+    let topic_defaults = read_topic_defaults(routing);
+    let keys = read_partitioning(routing, &topic_defaults);
+    let by_table = read_by_table(routing);
+    let breaker = read_breaker(routing);
+    let prewarm = read_prewarm(routing);
+    let admission = read_admission(routing);
+    let missing = read_missing(routing);
     let strip = routing.boolean("strip_routing_columns").unwrap_or(false);
     let [topic_column, stream_column] =
-        ["topic_column", "stream_column"].map(|key| optional(&routing, key));
+        ["topic_column", "stream_column"].map(|key| optional(routing, key));
     let (bound, defaults, admission) = (bound?, defaults?, admission?);
     let by_table = by_table?;
     let plan = RoutingPlan {
@@ -81,7 +101,7 @@ pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Op
         stream_column: stream_column?,
         default: defaults,
         strip,
-        partition_key_column: optional(&routing, "partition_key_column")?,
+        partition_key_column: optional(routing, "partition_key_column")?,
         partition_key_encoding: keys.0,
         partition_by: keys.1,
         by_table: by_table.iter().map(|entry| (entry.table.clone(), entry.to.clone())).collect(),
@@ -91,11 +111,11 @@ pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Op
         on_missing_destination: missing?,
         startup_prewarm_deadline: prewarm,
     };
-    check_strip(&routing, &plan);
-    check_missing(&routing, &plan);
-    check_admitted(section, &routing, &plan);
-    check_cap(&routing, &plan);
-    capture_reach::warn(&routing, &plan, &by_table, tables);
+    check_strip(routing, &plan);
+    check_missing(routing, &plan);
+    check_admitted(section, routing, &plan);
+    check_cap(routing, &plan);
+    reachability::warn(routing, &plan, &by_table, tables);
     Some(plan)
 }
 
@@ -122,11 +142,7 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
             section.fail(stream, words(seen, expected, BOUND_EXAMPLE));
             None
         }
-        (true, true, None) => {
-            let name = |key| section.text(key).and_then(|text| checked_name(section, key, text));
-            let (stream, topic) = (name(stream), name(topic));
-            Some(Some(TopicName::new(&stream?, &topic?)))
-        }
+        (true, true, None) => read_topic(section).map(Some),
         (has_stream, _, Some(naming)) => {
             let key = if has_stream { stream } else { topic };
             let seen = format!("{key} of the source next to routing.{naming}");
@@ -146,7 +162,7 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
     }
 }
 
-/// R2: a column needs a default for rows that have no value in it.
+/// A routing column needs a default for rows that have no value in it.
 fn read_defaults(routing: &Section<'_>) -> Option<Option<TopicName>> {
     let has = |key| routing.has(key);
     let column = ["topic_column", "stream_column"].into_iter().find(|key| has(key));
@@ -166,8 +182,7 @@ fn read_defaults(routing: &Section<'_>) -> Option<Option<TopicName>> {
         routing.fail(key, words(needed_by, expected, format!("add {key} = \"…\"")));
         complete = false;
     }
-    let name = |key| routing.text(key).and_then(|text| checked_name(routing, key, text));
-    let (stream, topic) = (name("default_stream"), name("default_topic"));
+    let [stream, topic] = ["default_stream", "default_topic"].map(|key| checked_name(routing, key));
     if !complete {
         return None;
     }
@@ -248,17 +263,10 @@ fn read_by_table<'t>(routing: &Section<'t>) -> Option<Vec<TableEntry<'t>>> {
 /// `{ stream = …, topic = … }`, both literal.
 pub(super) fn read_destination(entry: &Section<'_>) -> Option<TopicName> {
     entry.refuse_unknown(DESTINATION_KEYS, &[]);
-    let [stream, topic] = ["stream", "topic"].map(|key| {
-        if !entry.has(key) {
-            let advice = format!("add {key} = \"…\"");
-            entry.fail(key, words("the key is missing", format!("the {key}'s name"), advice));
-        }
-        entry.text(key).and_then(|text| checked_name(entry, key, text))
-    });
-    Some(TopicName::new(&stream?, &topic?))
+    read_topic(entry)
 }
 
-/// Where nothing is written: the default if there is one.
+/// Without the key, messages go to the default destination if there is one.
 fn read_missing(routing: &Section<'_>) -> Option<OnMissingDestination> {
     let admission = routing.peek_table("admission");
     let has_default = routing.has("default_topic") && routing.has("default_stream");
@@ -294,10 +302,10 @@ fn check_missing(routing: &Section<'_>, plan: &RoutingPlan) {
     }
 }
 
-/// R5: what is configured to receive must be admitted.
+/// The default and the bound destination must be admitted.
 fn check_admitted(section: &Section<'_>, routing: &Section<'_>, plan: &RoutingPlan) {
     let refused = |to: &&TopicName| !plan.admission.admits(&to.stream, &to.topic);
-    let say = |to: &TopicName, what: &str| {
+    let refusal = |to: &TopicName, what: &str| {
         words(
             format!("admission refuses {to}, which is the {what}"),
             format!("a {what} that is admitted"),
@@ -305,14 +313,14 @@ fn check_admitted(section: &Section<'_>, routing: &Section<'_>, plan: &RoutingPl
         )
     };
     if let Some(to) = plan.default.as_ref().filter(refused) {
-        routing.fail("default_topic", say(to, "default destination"));
+        routing.fail("default_topic", refusal(to, "default destination"));
     }
     if let Some(to) = plan.bound.as_ref().filter(refused) {
-        section.fail("topic", say(to, "destination of the source"));
+        section.fail("topic", refusal(to, "destination of the source"));
     }
 }
 
-/// A3: known destinations alone must not fill the table.
+/// The destinations that the file names must fit into `max_destinations`.
 fn check_cap(routing: &Section<'_>, plan: &RoutingPlan) {
     let AdmissionPlan { max_destinations, .. } = plan.admission;
     let known = plan.literals().len();

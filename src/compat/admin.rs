@@ -1,0 +1,245 @@
+//! The released views of the admin interface, which know only mirrors and Postgres captures, and
+//! their conversions to and from an [`Overview`].
+
+use std::sync::Arc;
+
+use super::config::{Plan, routed};
+use crate::admin::board::{ConfiguredSource, Daemon, MIRROR, Overview, RoutedView, SourceOverview};
+use crate::admin::{
+    Board, Change, Exposition, FeedView, Liveness, ProcessUsage, Rates, Readiness, ShardView,
+    SourceFinding, StatusReport, Totals, report,
+};
+use crate::batch::SourceKey;
+use crate::config::{CapturePlan, MirrorPlan};
+use crate::shard::snapshot::{CaptureSnapshot, Condition, ShardSnapshot};
+use crate::time::Now;
+
+/// What does not change while the daemon runs.
+#[derive(Clone, Debug)]
+pub struct DaemonInfo {
+    /// Version of this program.
+    pub version: &'static str,
+    /// Process id.
+    pub pid: u32,
+    /// Start of the process, microseconds since the Unix epoch.
+    pub started_at: u64,
+    /// Shards 0 to `shards − 1` are expected to report.
+    pub shards: u16,
+    /// Sources of the plan: mirrors, then captures, each in its order.
+    pub sources: Vec<SourceInfo>,
+}
+
+impl DaemonInfo {
+    /// Describes this process, started now.
+    pub fn new(plan: &Plan, shards: u16) -> DaemonInfo {
+        daemon_info(&Daemon::new(&plan.into(), shards))
+    }
+}
+
+/// What the plan says of a source. Clusters are named by key, a database by role, host and name:
+/// passwords stay out of every report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SourceInfo {
+    /// Key in `[sources.<key>]`.
+    pub key: SourceKey,
+    /// What reads it.
+    pub kind: SourceKind,
+    /// Key of the upstream cluster; of a capture, the server and database.
+    pub from: Arc<str>,
+    /// Destination cluster.
+    pub to: Arc<str>,
+    /// `exactly_once` or `at_least_once`.
+    pub guarantee: &'static str,
+}
+
+/// `kind`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceKind {
+    /// A mirror, made of feeds.
+    Iggy,
+    /// A capture.
+    PostgresCdc,
+}
+
+impl SourceKind {
+    /// The word of the configuration.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            SourceKind::Iggy => "iggy",
+            SourceKind::PostgresCdc => "postgres_cdc",
+        }
+    }
+}
+
+impl From<&MirrorPlan> for SourceInfo {
+    fn from(plan: &MirrorPlan) -> SourceInfo {
+        source_info(plan.into())
+    }
+}
+
+impl From<&CapturePlan> for SourceInfo {
+    fn from(plan: &CapturePlan) -> SourceInfo {
+        source_info((&routed(plan.clone().into())).into())
+    }
+}
+
+/// Everything a request may read, at one moment.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The daemon.
+    pub info: Arc<DaemonInfo>,
+    /// Expected shards by number.
+    pub shards: Vec<ShardView>,
+    /// Sources of the plan in its order, then any other that reported.
+    pub sources: Vec<SourceView>,
+}
+
+/// A source with its feeds, or with its capture.
+#[derive(Clone, Debug)]
+pub struct SourceView {
+    /// From the plan.
+    pub info: SourceInfo,
+    /// The worst of its parts and findings.
+    pub condition: Condition,
+    /// What `condition` is about: a partition, a topic, or empty for the source.
+    pub subject: String,
+    /// Findings of the control thread.
+    pub findings: Vec<SourceFinding>,
+    /// Feeds by topic and partition.
+    pub feeds: Vec<FeedView>,
+    /// Its capture, once that reported; mirrors have none.
+    pub capture: Option<CaptureView>,
+    /// Counters that never fall while the process lives.
+    pub totals: Totals,
+    /// Latest changes, oldest first.
+    pub history: Vec<Change>,
+}
+
+impl SourceView {
+    /// Its counters are known. Before that a mirror would seem to begin at zero, and then to jump
+    /// by all that it ever copied.
+    pub fn has_reported(&self) -> bool {
+        !self.feeds.is_empty() || self.totals != Totals::default()
+    }
+
+    /// Messages that upstream has and the copy has not, over all feeds that know; `None` if none
+    /// does.
+    pub fn lag_messages(&self) -> Option<u64> {
+        self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add)
+    }
+}
+
+/// A capture with what was derived from its snapshots.
+#[derive(Clone, Debug)]
+pub struct CaptureView {
+    /// Where it runs.
+    pub shard: u16,
+    /// Its latest snapshot, with counters that never fall while the process lives.
+    pub snapshot: CaptureSnapshot,
+    /// Over the last ten seconds.
+    pub rates: Rates,
+    /// Since when the oldest position that waits has been the oldest, as far as was seen.
+    pub waiting_since: Option<Now>,
+}
+
+impl Board {
+    /// An empty board, on which every source is `Starting`.
+    pub fn new(info: DaemonInfo) -> Board {
+        Board::of((&info).into())
+    }
+
+    /// Replaces what readers see with the latest snapshot of every shard and all findings.
+    pub fn publish(&self, shards: Vec<ShardSnapshot>, findings: Vec<SourceFinding>) {
+        self.update(shards.into_iter().map(Into::into).collect(), findings);
+    }
+
+    /// The latest view.
+    pub fn view(&self) -> Arc<View> {
+        Arc::new((&*self.overview()).into())
+    }
+}
+
+impl Exposition {
+    /// A scrape of this view at this moment.
+    pub fn new(view: Arc<View>, now: Now, process: ProcessUsage) -> Exposition {
+        Exposition::of(Arc::new((&*view).into()), now, process)
+    }
+}
+
+/// The whole state of the daemon.
+pub fn status_report(view: &View, now: Now) -> StatusReport {
+    report::status_report(&view.into(), now)
+}
+
+/// Whether every source is running.
+pub fn readiness(view: &View, now: Now) -> Readiness {
+    report::readiness(&view.into(), now)
+}
+
+/// Whether every shard's loop turns.
+pub fn liveness(view: &View, now: Now) -> Liveness {
+    report::liveness(&view.into(), now)
+}
+
+fn source_info(
+    ConfiguredSource { key, kind, from, to, guarantee }: ConfiguredSource,
+) -> SourceInfo {
+    let kind = if kind == MIRROR { SourceKind::Iggy } else { SourceKind::PostgresCdc };
+    SourceInfo { key, kind, from, to, guarantee }
+}
+
+fn configured(SourceInfo { key, kind, from, to, guarantee }: SourceInfo) -> ConfiguredSource {
+    ConfiguredSource { key, kind: kind.as_str(), from, to, guarantee }
+}
+
+fn daemon_info(daemon: &Daemon) -> DaemonInfo {
+    let Daemon { version, pid, started_at, shards, sources } = daemon.clone();
+    let sources = sources.into_iter().map(source_info).collect();
+    DaemonInfo { version, pid, started_at, shards, sources }
+}
+
+impl From<&DaemonInfo> for Daemon {
+    fn from(info: &DaemonInfo) -> Daemon {
+        let DaemonInfo { version, pid, started_at, shards, sources } = info.clone();
+        let sources = sources.into_iter().map(configured).collect();
+        Daemon { version, pid, started_at, shards, sources }
+    }
+}
+
+impl From<&Overview> for View {
+    fn from(view: &Overview) -> View {
+        let sources = view.sources.iter().cloned().map(|source| {
+            let SourceOverview { condition, subject, findings, feeds, totals, history, .. } =
+                source;
+            let capture =
+                source.routed.and_then(|RoutedView { shard, snapshot, rates, waiting_since }| {
+                    Some(CaptureView {
+                        shard,
+                        snapshot: snapshot.into_capture()?,
+                        rates,
+                        waiting_since,
+                    })
+                });
+            let info = source_info(source.info);
+            SourceView { info, condition, subject, findings, feeds, capture, totals, history }
+        });
+        let info = Arc::new(daemon_info(&view.info));
+        View { info, shards: view.shards.clone(), sources: sources.collect() }
+    }
+}
+
+impl From<&View> for Overview {
+    fn from(view: &View) -> Overview {
+        let sources = view.sources.iter().cloned().map(|source| {
+            let SourceView { condition, subject, findings, feeds, totals, history, .. } = source;
+            let routed =
+                source.capture.map(|CaptureView { shard, snapshot, rates, waiting_since }| {
+                    RoutedView { shard, snapshot: snapshot.into(), rates, waiting_since }
+                });
+            let info = configured(source.info);
+            SourceOverview { info, condition, subject, findings, feeds, routed, totals, history }
+        });
+        let info = Arc::new((&*view.info).into());
+        Overview { info, shards: view.shards.clone(), sources: sources.collect() }
+    }
+}

@@ -1,0 +1,158 @@
+//! The released entry points of the control thread, which take a [`Plan`].
+
+use std::collections::BTreeSet;
+use std::os::unix::net::UnixStream;
+
+use super::config::{Plan, routed};
+use super::shard::snapshot;
+use crate::config::{CapturePlan, MirrorPlan};
+use crate::control::saved::{self, SavedRouted, SavedSource};
+use crate::control::{self, ControlOptions, Ended, StartError, placement};
+use crate::shard::admin_command::AdminRequest;
+use crate::shard::driver::files::FileFaults;
+use crate::shard::driver::in_process::MakeBroker;
+use crate::shard::driver::runtime::Runtimes;
+use crate::shard::driver::signals::StopWaker;
+use crate::shard::mailbox::Inbox;
+use crate::shard::snapshot::{CaptureSnapshot, FeedSnapshot, ShardSnapshot, SourceFinding};
+use crate::statefile::CaptureState;
+use crate::statefile::inspect::FoundFile;
+use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::time::UnixMicros;
+
+/// Gets the latest snapshot of every shard that reported, and all findings that stand: twice a
+/// second, and soon after a condition changed.
+pub type Publish = Box<dyn FnMut(Vec<ShardSnapshot>, Vec<SourceFinding>)>;
+
+/// What a run needs besides the plan.
+pub struct RunOptions {
+    /// One CPU per shard, see [`plan_shards`].
+    pub cpus: Vec<u16>,
+    /// Makes the shards' runtimes.
+    pub runtimes: Runtimes,
+    /// Injected file errors, none in production.
+    pub faults: FileFaults,
+    /// Any of these asks for an orderly stop.
+    pub stop: Vec<StopWaker>,
+    /// Where status goes.
+    pub publish: Publish,
+    /// Admin commands, and the socket that signals them.
+    pub orders: Option<(Inbox<AdminRequest>, UnixStream)>,
+    /// Captures go on behind changes that are gone, and record that.
+    pub accept_gap: bool,
+    /// Takes the place of every cluster; for benchmarks of captures.
+    pub inside: Option<MakeBroker>,
+}
+
+/// How a run ended.
+#[derive(Debug)]
+pub struct RunOutcome {
+    /// In which way.
+    pub ended: Ended,
+    /// Every feed as it was last seen.
+    pub feeds: Vec<FeedSnapshot>,
+    /// Every capture as it was last seen.
+    pub captures: Vec<CaptureSnapshot>,
+}
+
+/// How a source starts.
+#[derive(Debug, PartialEq)]
+pub enum SourceStart {
+    /// With what is known of it, possibly nothing.
+    Ready(SavedSource),
+    /// Not at all: a file cannot be read and policy says to stop.
+    Broken(String),
+}
+
+/// How a capture starts.
+#[derive(Debug, PartialEq)]
+pub enum CaptureStart {
+    /// With what is known of it, possibly nothing.
+    Ready(Box<SavedCapture>),
+    /// Not at all: a file cannot be read and policy says to stop.
+    Broken(String),
+}
+
+/// Everything saved of one capture.
+#[derive(Debug, Default, PartialEq)]
+pub struct SavedCapture {
+    /// Newest entry of its slot.
+    pub entry: Option<CaptureState>,
+    /// Newest entries of other slots.
+    pub carried: Vec<CaptureState>,
+    /// Highest generation of its files (I4).
+    pub generation: u64,
+    /// Unreadable files to set aside before it starts.
+    pub set_aside: Vec<String>,
+}
+
+/// Runs the daemon on the calling thread until it is asked to stop or a shard fails.
+pub fn run(
+    plan: &Plan,
+    found: Vec<FoundFile>,
+    options: RunOptions,
+) -> Result<RunOutcome, StartError> {
+    let RunOptions { cpus, runtimes, faults, stop, mut publish, orders, accept_gap, inside } =
+        options;
+    let publish = Box::new(move |shards: Vec<_>, findings| {
+        publish(shards.into_iter().map(snapshot).collect(), findings);
+    });
+    let (commands, in_process) = (orders, inside);
+    let options =
+        ControlOptions { cpus, runtimes, faults, stop, publish, commands, accept_gap, in_process };
+    let (ended, shards) = control::run(&plan.into(), &found.into(), options)?;
+    let mut outcome = RunOutcome { ended, feeds: Vec::new(), captures: Vec::new() };
+    for shard in shards.into_iter().map(snapshot) {
+        outcome.feeds.extend(shard.feeds);
+        outcome.captures.extend(shard.captures);
+    }
+    Ok(outcome)
+}
+
+/// One CPU per shard of this plan.
+pub fn plan_shards(plan: &Plan, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
+    control::plan_shards(&plan.into(), found)
+}
+
+/// The number of each mirror's first topic.
+pub fn first_topics(plan: &Plan) -> Vec<usize> {
+    placement::first_topics(&plan.into())
+}
+
+/// The number of the first capture.
+pub fn first_capture(plan: &Plan) -> usize {
+    placement::first_routed(&plan.into())
+}
+
+/// The feeds that a plan is known to need, as topic number and partition.
+pub fn known_feeds(plan: &Plan, found: &[FoundFile]) -> BTreeSet<(usize, u32)> {
+    saved::known_feeds(&plan.into(), found)
+}
+
+/// Reads the files of the mirror `plan`, whose first topic has the number `first_topic`.
+pub fn source_start(
+    plan: &MirrorPlan,
+    first_topic: usize,
+    found: &[FoundFile],
+    shards: u16,
+    now: UnixMicros,
+) -> SourceStart {
+    saved::mirror_start(plan, first_topic, &found.to_vec().into(), shards, now)
+        .map_or_else(SourceStart::Broken, SourceStart::Ready)
+}
+
+/// Reads the files of a capture.
+pub fn capture_start(plan: &CapturePlan, found: &[FoundFile]) -> CaptureStart {
+    let slot = |RoutedState { delivery, checkpoint }| match checkpoint {
+        Checkpoint::Slot(slot) => Some(delivery.with_slot(*slot)),
+        Checkpoint::Opaque(_) => None,
+    };
+    match saved::routed_start(&routed(plan.clone().into()), &found.to_vec().into()) {
+        Ok(SavedRouted { entry, carried, generation, set_aside }) => {
+            let (entry, carried) =
+                (entry.and_then(slot), carried.into_iter().filter_map(slot).collect());
+            CaptureStart::Ready(Box::new(SavedCapture { entry, carried, generation, set_aside }))
+        }
+        Err(why) => CaptureStart::Broken(why),
+    }
+}

@@ -1,0 +1,42 @@
+//! The released readers of state files. [`SourceState`] has no place for an opaque checkpoint, so
+//! they refuse a file of format 6 as written by a newer version.
+
+use std::path::Path;
+
+use crate::cli::statedir::{self, StateDir, StateDirError};
+use crate::shard::driver::files::read_state_files;
+use crate::statefile::format::{Fault, FormatError, LATEST, VERSION, decode_up_to};
+use crate::statefile::inspect::{FoundFile, StateError};
+use crate::statefile::{SourceState, StateFiles};
+
+/// The state in `bytes`. `file` names the file in errors; when its last part is a state file's
+/// name, source and shard must be those of the name.
+pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
+    decode_up_to(VERSION, bytes, file).map(|read| read.state)
+}
+
+/// Every state file of the directory, in order of name; an unusable one is listed with its error.
+pub fn read_all(dir: &Path) -> Result<Vec<FoundFile>, StateError> {
+    read_state_files(dir).map(released)
+}
+
+/// Like [`read_all`], with the errors of a state directory.
+pub fn read_files(dir: &Path) -> Result<Vec<FoundFile>, StateDirError> {
+    statedir::read(dir).map(released)
+}
+
+impl StateDir {
+    /// Every state file in it, synced to disk.
+    pub fn files(&self) -> Result<Vec<FoundFile>, StateDirError> {
+        self.read().map(released)
+    }
+}
+
+fn released(files: StateFiles) -> Vec<FoundFile> {
+    let mut found = files.to_vec();
+    for file in found.iter_mut().filter(|file| !files.opaque(&file.source, file.shard).is_empty()) {
+        let fault = Fault::NewerVersion { seen: LATEST, known: VERSION };
+        file.state = Err(FormatError { file: file.file.clone(), fault }.into());
+    }
+    found
+}

@@ -1,0 +1,79 @@
+//! The keys that every routed source has: destination cluster, batching, retries and policies.
+
+use std::time::Duration;
+
+use super::{
+    SourceTable, check_retry_order, policy, read_batch_bytes, read_cluster_key,
+    read_on_corrupt_state,
+};
+use crate::config::reader::words;
+use crate::config::value::show_duration;
+use crate::config::{DeliveryPlan, RequireDurable, RoutingPlan};
+
+pub const KEYS: &[&str] = &[
+    "kind",
+    "to",
+    "stream",
+    "topic",
+    "auto_create",
+    "commit_failure_threshold",
+    "commit_stop_grace",
+    "degraded_after",
+    "retry_interval",
+    "max_retry_interval",
+    "max_in_flight_batches",
+    "max_batch_bytes",
+    "require_durable",
+    "on_corrupt_state",
+];
+
+/// More batches than any buffer budget holds would be a typing error.
+const MAX_IN_FLIGHT_BATCHES: u32 = 4096;
+const REQUIRE_DURABLE: [(&str, RequireDurable); 3] = [
+    ("warn", RequireDurable::Warn),
+    ("refuse", RequireDurable::Refuse),
+    ("off", RequireDurable::Off),
+];
+
+/// Reads the shared keys, and refuses any key that is not among them or in `own_keys`.
+pub(super) fn read(
+    table: &SourceTable<'_>,
+    own_keys: &[&str],
+    later_keys: &[&str],
+    routing: Option<RoutingPlan>,
+) -> Option<DeliveryPlan> {
+    let SourceTable { key, section, clusters, drain_timeout } = *table;
+    section.refuse_unknown(&[KEYS, own_keys].concat(), later_keys);
+    let to = read_cluster_key(section, "to", clusters);
+    let interval = |key, seconds| section.interval(key).unwrap_or(Duration::from_secs(seconds));
+    let retry_interval = interval("retry_interval", 1);
+    let max_retry_interval = interval("max_retry_interval", 30);
+    check_retry_order(section, retry_interval, max_retry_interval);
+    let default_grace = Duration::from_secs(30);
+    let drain = drain_timeout.unwrap_or(default_grace);
+    let grace = section.interval("commit_stop_grace").unwrap_or(default_grace.min(drain));
+    if grace > drain {
+        let (grace, drain) = (show_duration(grace), show_duration(drain));
+        let seen = format!("commit_stop_grace is {grace}, daemon.drain_timeout is {drain}");
+        let expected = "a grace no longer than drain_timeout, which bounds every stop";
+        let advice = "lower commit_stop_grace or raise drain_timeout";
+        section.fail("commit_stop_grace", words(seen, expected, advice));
+    }
+    let in_flight = section.count("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES);
+    // The fields that may return early come last, so that every key is checked.
+    Some(DeliveryPlan {
+        auto_create: section.boolean("auto_create").unwrap_or(true),
+        require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
+        max_batch_bytes: read_batch_bytes(section).unwrap_or(1 << 20),
+        max_in_flight_batches: in_flight.unwrap_or(8),
+        retry_interval,
+        max_retry_interval,
+        commit_failure_threshold: section.count("commit_failure_threshold", u32::MAX).unwrap_or(16),
+        degraded_after: interval("degraded_after", 60),
+        commit_stop_grace: grace,
+        on_corrupt_state: read_on_corrupt_state(section),
+        key: key.into(),
+        to: to?.1?,
+        routing: routing?,
+    })
+}

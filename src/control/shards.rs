@@ -1,0 +1,152 @@
+//! The control thread's side of the shards: their mailboxes, latest status and progress of a stop.
+//!
+//! Commands that do not fit into a mailbox wait here in order, so the control thread never blocks.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use super::ControlOptions;
+use crate::config::Config;
+use crate::pg_wire::Lsn;
+use crate::shard::driver::files::StateDir;
+use crate::shard::driver::resolve::ResolverThread;
+use crate::shard::driver::shard::{ShardStart, start_thread};
+use crate::shard::mailbox::{ChannelSender, ShardCommand, ShardMessage, mailbox};
+use crate::shard::pipeline::{Pipeline, PipelineConfig};
+use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
+
+/// Capacity of each shard's mailbox.
+const TO_SHARD: usize = 1024;
+
+/// All shards, by number.
+pub(super) struct ShardSet(Vec<RefCell<Shard>>);
+
+struct Shard {
+    sender: ChannelSender<ShardCommand>,
+    backlog: VecDeque<ShardCommand>,
+    status: Option<ShardStatus>,
+    drained: bool,
+    ended: bool,
+}
+
+impl ShardSet {
+    /// Starts one thread for each of `options.cpus`.
+    pub fn start(
+        config: &Config,
+        options: &ControlOptions,
+        state_dir: &Arc<StateDir>,
+        resolver: &ResolverThread,
+        to_control: &ChannelSender<(u16, ShardMessage)>,
+    ) -> io::Result<ShardSet> {
+        let buffer_limit = config.daemon.max_buffered_bytes / options.cpus.len().max(1) as u64;
+        let mut shards = Vec::new();
+        for (shard, cpu) in (0..).zip(&options.cpus) {
+            let (sender, inbox, signal) = mailbox(TO_SHARD)?;
+            let start = ShardStart {
+                shard,
+                cpu: Some(*cpu),
+                runtimes: options.runtimes.clone(),
+                clusters: config.clusters.clone(),
+                state_dir: state_dir.clone(),
+                faults: options.faults.clone(),
+                resolver: resolver.clone(),
+                inside: options.in_process.clone(),
+                inbox: (inbox, signal),
+                post: to_control.clone(),
+            };
+            let pipeline = PipelineConfig { shard, buffer_limit, seed: fastrand::u64(..) };
+            // The thread is not joined: its last message reports that it has ended.
+            drop(start_thread(start, move || Pipeline::new(pipeline))?);
+            let backlog = VecDeque::new();
+            shards.push(Shard { sender, backlog, status: None, drained: false, ended: false });
+        }
+        Ok(ShardSet(shards.into_iter().map(RefCell::new).collect()))
+    }
+
+    pub fn count(&self) -> u16 {
+        u16::try_from(self.0.len()).unwrap_or(u16::MAX)
+    }
+
+    pub fn send(&self, shard: u16, command: ShardCommand) {
+        let mut shard = self.0[usize::from(shard)].borrow_mut();
+        shard.backlog.push_back(command);
+        shard.flush();
+    }
+
+    pub fn broadcast(&self, command: impl Fn() -> ShardCommand) {
+        (0..self.count()).for_each(|shard| self.send(shard, command()));
+    }
+
+    /// Retries the commands that did not fit; true if some still wait.
+    pub fn flush(&self) -> bool {
+        self.0.iter().for_each(|shard| shard.borrow_mut().flush());
+        self.0.iter().any(|shard| !shard.borrow().backlog.is_empty())
+    }
+
+    /// Keeps the status; true if a mirror feed was added, removed or changed its condition.
+    pub fn handle_status(&self, shard: u16, status: ShardStatus) -> bool {
+        let conditions = |status: &ShardStatus| {
+            let of = |feed: &FeedSnapshot| (feed.condition.status, feed.condition.reason);
+            status.shard.feeds.iter().map(of).collect::<Vec<_>>()
+        };
+        let now = conditions(&status);
+        let before = self.0[usize::from(shard)].borrow_mut().status.replace(status);
+        before.as_ref().map(conditions) != Some(now)
+    }
+
+    /// The latest status of every shard that has reported.
+    pub fn statuses(&self) -> Vec<ShardStatus> {
+        self.0.iter().filter_map(|shard| shard.borrow().status.clone()).collect()
+    }
+
+    pub fn mark_drained(&self, shard: u16) {
+        self.0[usize::from(shard)].borrow_mut().drained = true;
+    }
+
+    pub fn mark_ended(&self, shard: u16) {
+        self.mark_drained(shard);
+        self.0[usize::from(shard)].borrow_mut().ended = true;
+    }
+
+    pub fn not_drained(&self) -> Vec<u16> {
+        (0..).zip(&self.0).filter(|(_, shard)| !shard.borrow().drained).map(|(n, _)| n).collect()
+    }
+
+    pub fn have_ended(&self) -> bool {
+        self.0.iter().all(|shard| shard.borrow().ended)
+    }
+
+    pub fn log_final_positions(&self) {
+        let statuses = self.statuses();
+        for feed in statuses.iter().flat_map(|status| &status.shard.feeds) {
+            tracing::info!(
+                source = %feed.source, topic = %feed.upstream, partition = feed.partition,
+                position = feed.position, durable = feed.durable_position, delta = feed.delta,
+                "final position"
+            );
+        }
+        for feed in statuses.iter().flat_map(|status| &status.routed) {
+            let slot = feed.status.slot.as_ref();
+            tracing::info!(
+                source = %feed.source, slot = slot.map(|slot| display(&slot.slot)),
+                position = %feed.status.position, durable = %feed.status.durable_position,
+                confirmed = slot.map(|slot| display(Lsn(slot.confirmed))), "final position"
+            );
+        }
+    }
+}
+
+impl Shard {
+    fn flush(&mut self) {
+        if self.ended {
+            self.backlog.clear();
+        }
+        while let Some(command) = self.backlog.pop_front() {
+            if let Err(command) = self.sender.send(command) {
+                return self.backlog.push_front(command);
+            }
+        }
+    }
+}

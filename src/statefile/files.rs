@@ -1,0 +1,121 @@
+//! A state file with every kind of entry, and the files of a directory as one collection.
+//!
+//! [`SourceState`] holds the entries of format 5: mirror partitions and replication slots. Format 6
+//! adds an [`OpaqueState`] for any other kind of source.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use super::inspect::{FoundFile, StateError, newest};
+use super::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RoutedState};
+use super::{SourceState, format};
+use crate::batch::SourceKey;
+
+/// The entry of a routed source that encodes its own checkpoint. A file has one for each kind.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct OpaqueState {
+    pub delivery: DeliveryState,
+    pub checkpoint: OpaqueCheckpoint,
+}
+
+/// The content of one state file.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct StateFile {
+    pub state: SourceState,
+    pub opaque: Vec<OpaqueState>,
+}
+
+impl StateFile {
+    /// The entries of `state`, followed by those of routed sources.
+    pub fn new(mut state: SourceState, routed: impl IntoIterator<Item = RoutedState>) -> StateFile {
+        let mut opaque = Vec::new();
+        for RoutedState { delivery, checkpoint } in routed {
+            match checkpoint {
+                Checkpoint::Slot(slot) => state.captures.push(delivery.with_slot(*slot)),
+                Checkpoint::Opaque(checkpoint) => opaque.push(OpaqueState { delivery, checkpoint }),
+            }
+        }
+        StateFile { state, opaque }
+    }
+
+    /// The bytes of the file; see [`format::encode_entries`].
+    pub fn encode(&self) -> Vec<u8> {
+        format::encode_entries(&self.state, &self.opaque)
+    }
+}
+
+/// The state files of a directory, unusable ones included. Dereferences to the list of files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StateFiles {
+    found: Vec<FoundFile>,
+    /// By source and shard of the file.
+    opaque: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
+}
+
+impl StateFiles {
+    /// Adds the file at the path `file`, whose name gives `source` and `shard`.
+    pub fn add(
+        &mut self,
+        source: &str,
+        shard: u16,
+        file: String,
+        bytes: Result<&[u8], StateError>,
+    ) {
+        let read = bytes.and_then(|bytes| Ok(format::decode_up_to(format::LATEST, bytes, &file)?));
+        let state = read.map(|StateFile { state, opaque }| {
+            self.opaque.insert((source.into(), shard), opaque);
+            state
+        });
+        self.found.push(FoundFile { source: source.into(), shard, file, state });
+    }
+
+    /// The files of one source.
+    pub fn of(&self, source: &str) -> StateFiles {
+        let found = self.found.iter().filter(|file| *file.source == *source).cloned().collect();
+        StateFiles { found, opaque: self.opaque.clone() }
+    }
+
+    /// The content of every usable file.
+    pub fn usable(&self) -> impl Iterator<Item = &SourceState> + Clone {
+        self.found.iter().filter_map(|file| file.state.as_ref().ok())
+    }
+
+    /// The opaque entries in the file of `source` and `shard`.
+    pub fn opaque(&self, source: &str, shard: u16) -> &[OpaqueState] {
+        self.opaque.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The newest opaque entry of each kind in the files of `source`, with the file that holds it.
+    pub fn newest_opaque(&self, source: &str) -> Vec<(&SourceState, &OpaqueState)> {
+        newest(
+            self.usable().filter(|file| *file.source == *source),
+            |file| self.opaque(source, file.shard),
+            |OpaqueState { delivery, checkpoint }| {
+                (&checkpoint.kind, (delivery.epoch, delivery.sequence), delivery.clean_stop)
+            },
+        )
+    }
+
+    /// The bytes of a file in which `state` replaces everything but the opaque entries.
+    pub fn rewrite(&self, state: &SourceState) -> Vec<u8> {
+        format::encode_entries(state, self.opaque(&state.source, state.shard))
+    }
+}
+
+/// Files without opaque entries.
+impl From<Vec<FoundFile>> for StateFiles {
+    fn from(found: Vec<FoundFile>) -> StateFiles {
+        StateFiles { found, opaque: BTreeMap::new() }
+    }
+}
+
+impl Deref for StateFiles {
+    type Target = [FoundFile];
+
+    fn deref(&self) -> &[FoundFile] {
+        &self.found
+    }
+}
+
+#[cfg(test)]
+mod tests;
