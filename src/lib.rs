@@ -10,18 +10,17 @@
 //! Codecs turn bytes into values, decisions turn events into commands, the driver turns commands
 //! into I/O; `ARCHITECTURE.md` has the rules.
 //!
-//! * [`iggy_wire`] the Iggy protocol: frames, session, commands, batch records
-//! * [`pg_wire`] the Postgres protocol: start-up, queries, replication
-//! * [`ingest`] where messages come from: one feed per upstream partition
-//! * [`fanout`] where they go: one outstanding send per destination partition
-//! * [`commit`] the ack barrier and the retry policy
-//! * [`statefile`] positions on disk: format, safe write, inspection
-//! * [`shard`] the pure pipeline and the monoio driver that runs it
-//! * [`admin`] HTTP, metrics and status from published snapshots
-//! * [`loopback`] an in-process Iggy broker with named faults
-//! * [`config`] TOML to a validated plan; [`cli`] one file per subcommand
-//! * [`batch`], [`time`] and [`mod@secret`] the shared words
-//! * [`sabotage`] faults of the program itself, for the test of its tests
+//! * [`iggy_wire`] and [`pg_wire`]: the two protocols
+//! * [`ingest`]: the source contract and the sources
+//! * [`fanout`]: routing, admission, and one outstanding send per destination partition
+//! * [`commit`]: the ack barrier, group commit and the retry policy
+//! * [`statefile`]: positions on disk
+//! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
+//! * [`control`] and [`admin`]: the control thread and the HTTP interface
+//! * [`config`]: TOML to a validated plan; [`cli`], [`mod@bench`] and [`demo`]: the subcommands
+//! * [`loopback`]: an in-process Iggy broker with named faults
+//! * [`batch`], [`time`], [`status`] and [`mod@secret`]: shared values
+//! * [`compat`]: released paths; [`sabotage`]: planted bugs for the simulator
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 
