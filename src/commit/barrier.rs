@@ -34,8 +34,10 @@ pub(crate) struct Barrier {
     pending: VecDeque<(BatchId, Option<Millis>)>,
     /// The save in progress: what it covers, and when it began.
     saving: Option<(BatchId, Millis)>,
-    /// A save has finished since the last successful commit.
+    /// A save has finished that no commit covers yet.
     needs_commit: bool,
+    /// What the commit in progress covers.
+    committing: Option<BatchId>,
     moved_at: Millis,
     failures: u32,
 }
@@ -91,14 +93,26 @@ impl Barrier {
         Some(now.since(began_at))
     }
 
-    /// The durable checkpoint that the source has not committed yet.
-    pub fn uncommitted(&self) -> Option<Durable> {
-        self.needs_commit.then_some(Durable(self.durable))
+    /// Begins to commit the durable checkpoint, unless that is done or a commit is in progress.
+    pub fn begin_commit(&mut self) -> Option<Durable> {
+        if self.is_committing() || !std::mem::take(&mut self.needs_commit) {
+            return None;
+        }
+        self.committing = Some(self.durable);
+        Some(Durable(self.durable))
     }
 
-    pub fn commit(&mut self, durable: Durable) {
-        (self.committed, self.needs_commit) = (durable.below(), false);
+    /// The commit in progress has ended. One that failed or was interrupted is due again.
+    pub fn end_commit(&mut self, is_done: bool) {
+        match self.committing.take() {
+            Some(below) if is_done => self.committed = below,
+            interrupted => self.needs_commit |= interrupted.is_some(),
+        }
         self.check();
+    }
+
+    pub fn is_committing(&self) -> bool {
+        self.committing.is_some()
     }
 
     /// The position has moved, which ends a series of failures.
@@ -147,12 +161,18 @@ mod tests {
         assert_eq!(barrier.ack(NOW, 1, drop), Some(1));
         barrier.begin_save(NOW);
         assert_eq!(barrier.ack(NOW, 3, drop), Some(3));
-        assert_eq!(barrier.uncommitted(), None, "nothing is on disk yet");
+        assert_eq!(barrier.begin_commit(), None, "nothing is on disk yet");
         barrier.end_save(NOW, true);
-        let durable = barrier.uncommitted().expect("a finished save");
-        assert_eq!(durable.below(), 1);
-        barrier.commit(durable);
-        assert_eq!(barrier.uncommitted(), None);
+        assert_eq!(barrier.begin_commit().map(Durable::below), Some(1));
+        barrier.begin_save(NOW);
+        barrier.end_save(NOW, true);
+        assert_eq!(barrier.begin_commit(), None, "one commit at a time");
+        barrier.end_commit(true);
+        assert_eq!(barrier.begin_commit().map(Durable::below), Some(3));
+        barrier.end_commit(false);
+        assert_eq!(barrier.begin_commit().map(Durable::below), Some(3));
+        barrier.end_commit(true);
+        assert_eq!(barrier.begin_commit(), None);
     }
 
     #[test]
@@ -162,12 +182,12 @@ mod tests {
         barrier.discard();
         assert_eq!(barrier.ack(NOW, 2, drop), None);
         barrier.begin_save(NOW);
-        assert_eq!((barrier.end_save(NOW, false), barrier.uncommitted()), (None, None));
+        assert_eq!((barrier.end_save(NOW, false), barrier.begin_commit()), (None, None));
     }
 
     #[test]
     #[should_panic(expected = "I1")]
     fn a_commit_beyond_the_durable_position_panics() {
-        Barrier::new(NOW).commit(Durable(1));
+        Barrier { committing: Some(1), ..Barrier::new(NOW) }.end_commit(true);
     }
 }

@@ -62,6 +62,7 @@ impl<'a> BatchWriter<'a> {
     }
 
     /// The buffers are full, so the source must not start on new input. An ack brings a new turn.
+    /// A source that reads without credits also waits while [`Producer::is_window_full`].
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }

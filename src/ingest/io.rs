@@ -54,6 +54,8 @@ pub(crate) enum Action {
     Save,
     /// Save the checkpoint at once, answered by [`SourceEvent::Saved`].
     SaveNow,
+    /// The outcome of `Source::commit`.
+    Committed(Result<(), String>),
     /// The position has moved without a batch, which ends a series of failures.
     Moved,
     /// The position may move back from here on.

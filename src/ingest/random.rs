@@ -47,10 +47,9 @@ pub(crate) struct Random {
     next: u64,
     /// Messages left in the current burst, and when the next burst is due.
     burst: (u32, Millis),
-    /// Sealed batches that are not acked, each with the count at its end.
+    /// Sealed batches that are not committed, each with the count at its end.
     sealed: VecDeque<(BatchId, u64)>,
-    /// The count in the latest checkpoint, and the one on disk.
-    saving: u64,
+    /// The count on disk.
     durable: u64,
 }
 
@@ -83,9 +82,12 @@ impl Source for Random {
         let (Some(route), Some(seed)) = (&self.route, self.state.seed) else {
             return Ok(Polled::Idle);
         };
+        if cx.batch.is_blocked() || cx.batch.producer().is_window_full() {
+            return Ok(Polled::Idle);
+        }
         let (left, due_at) = &mut self.burst;
         for _ in 0..MAX_POLL {
-            if cx.batch.is_blocked() || self.plan.max_count.is_some_and(|max| self.next >= max) {
+            if self.plan.max_count.is_some_and(|max| self.next >= max) {
                 return Ok(Polled::Idle);
             }
             if cx.batch.should_yield() {
@@ -117,23 +119,23 @@ impl Source for Random {
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((_, count)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
-            self.state.count = count;
-        }
+        let last = self.sealed.iter().take_while(|(id, _)| *id < below).last();
+        self.state.count = last.map_or(self.state.count, |(_, count)| *count);
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        self.saving = self.state.count;
         FORMAT.encode(&self.state, self.state.count.to_string())
     }
 
-    fn commit(&mut self, _: &mut SourceCtx<'_>, _: Durable) -> Result<(), String> {
-        self.durable = self.saving;
-        Ok(())
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
+        while let Some((_, count)) = self.sealed.pop_front_if(|(id, _)| *id < durable.below()) {
+            self.durable = count;
+        }
+        cx.request(Action::Committed(Ok(())));
     }
 
     fn rewind(&mut self, _: &mut SourceCtx<'_>) {
-        self.sealed.clear();
+        self.sealed.retain(|(_, count)| *count <= self.state.count);
         self.next = self.state.count;
     }
 
@@ -182,5 +184,33 @@ impl Message for Generated {
 
     fn describe(&self) -> String {
         format!("generated message {:032x}", self.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::statefile::routed::OpaqueCheckpoint;
+
+    fn open(kind: &str, version: u16, bytes: &[u8]) -> Result<(Option<u64>, u64), CheckpointError> {
+        let (kind, bytes, display) = (kind.into(), bytes.into(), String::new());
+        let saved = Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display });
+        Random::new(RandomPlan::default(), Some(&saved)).map(|it| (it.state.seed, it.next))
+    }
+
+    #[test]
+    fn a_checkpoint_of_version_1_opens_and_any_other_is_refused() {
+        assert_eq!(open("random", 1, &[1, 7, 0xac, 2]), Ok((Some(7), 300)));
+        let version = CheckpointError::Version { seen: 2, expected: 1 };
+        assert_eq!(open("random", 2, &[1, 7, 0xac, 2]), Err(version));
+        assert!(matches!(open("file", 1, &[]), Err(CheckpointError::Kind { .. })));
+        assert!(matches!(open("random", 1, &[1, 7]), Err(CheckpointError::Damaged(_))));
+    }
+
+    #[test]
+    fn ids_are_distinct_version_4_uuids() {
+        let ids: std::collections::BTreeSet<u128> = (0..1_000).map(|n| uuid(7, n)).collect();
+        assert_eq!(ids.len(), 1_000);
+        assert!(ids.iter().all(|id| id >> 76 & 0xf == 4 && id >> 62 & 0x3 == 2));
     }
 }

@@ -44,8 +44,15 @@ pub(crate) trait Source: Any + Send {
     /// The state to restart from, which covers the acked batches and no others.
     fn checkpoint(&mut self) -> Checkpoint;
 
-    /// A checkpoint is on disk, so upstream may forget its batches. Must be idempotent.
-    fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) -> Result<(), String>;
+    /// A checkpoint is on disk, so upstream may forget the batches that `durable` names. The source
+    /// answers with [`Action::Committed`](super::io::Action::Committed), at once or when its I/O
+    /// has ended. The call is repeated after a failure or a stop, so it must be idempotent. It also
+    /// reaches a stopped source, which answers with an error if it needs a session.
+    ///
+    /// A crash can fall between the save and this call, and batch numbers restart at 0. A source
+    /// that deletes upstream data therefore keeps the pending deletes in its checkpoint, and
+    /// repeats them in [`Source::start`].
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable);
 
     /// Every batch that is not acked was discarded: the source goes back to the acked position.
     fn rewind(&mut self, cx: &mut SourceCtx<'_>);
@@ -101,7 +108,7 @@ pub(crate) enum Polled {
 pub(crate) enum Stop {
     /// The daemon is stopping. Sends finish and commits continue, then `Close` follows.
     Drain,
-    /// The last checkpoint of an orderly stop is committed.
+    /// The last checkpoint of an orderly stop is committed, or `commit_stop_grace` has passed.
     Close,
     /// A pause, a restart or an error that is retried.
     Suspend,

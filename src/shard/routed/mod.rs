@@ -67,9 +67,10 @@ enum Stage {
     Draining {
         until: Millis,
     },
-    /// The last save of an orderly stop is in progress.
+    /// An orderly stop waits for its last save, and until this time for the commit that follows.
     Closing {
         generation: u64,
+        until: Millis,
     },
     /// The batches before a bad message are delivered, until this time.
     Failing {
@@ -121,9 +122,13 @@ impl RoutedFeed {
         }
         let may_read = self.stage == Stage::Running;
         self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
-        if !matches!(self.stage, Stage::Closing { .. }) {
+        if !matches!(self.stage, Stage::Closing { .. })
+            || self.runner.delivery.barrier.is_committing()
+        {
             self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
         }
+        // A commit may also end in a poll or a timeout.
+        ctx.wake(self.runner.committed.as_ref().map(|_| ctx.now.mono));
         if let Stage::Backoff { until } | Stage::Draining { until } | Stage::Failing { until } =
             self.stage
         {
@@ -144,6 +149,7 @@ impl RoutedFeed {
 
     /// Ends the source's sessions and frees the buffers of an ended feed that is removed.
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.rewind(ctx);
         self.runner.stop(ctx, Stop::Suspend);
         self.runner.memory.release(ctx);
     }
@@ -274,7 +280,12 @@ impl RoutedFeed {
     /// Follows the daemon's drain, the operator's pause, and the stage's own deadline.
     fn update_stage(&mut self, ctx: &mut Ctx<'_>) {
         match self.stage {
-            Stage::Closing { generation } if ctx.lane.reached(generation) => self.close(ctx),
+            Stage::Closing { generation, until } if ctx.lane.reached(generation) => {
+                match self.runner.delivery.barrier.is_committing() && ctx.now.mono < until {
+                    true => ctx.wake(Some(until)),
+                    false => self.close(ctx),
+                }
+            }
             Stage::Closing { .. } | Stage::Ended => {}
             Stage::Failing { until } => self.finish_failing(ctx, until),
             Stage::Draining { until } => self.finish_draining(ctx, until),
@@ -309,19 +320,29 @@ impl RoutedFeed {
 
     /// Lets the source commit the durable checkpoint, and applies the policy of its mode.
     fn commit(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(durable) = self.runner.delivery.barrier.uncommitted() else { return };
-        if self.policy.may_commit(ctx.now.mono) {
-            let Err(error) = self.runner.call(ctx, |source, cx| source.commit(cx, durable)) else {
-                self.policy.reset();
-                return self.runner.delivery.barrier.commit(durable);
-            };
-            if self.policy.handle_failure(ctx.now.mono, error.clone(), ctx.rng) {
+        self.handle_committed(ctx);
+        if self.policy.may_commit(ctx.now.mono)
+            && let Some(durable) = self.runner.delivery.barrier.begin_commit()
+        {
+            self.runner.call(ctx, |source, cx| source.commit(cx, durable));
+            self.handle_committed(ctx);
+        }
+        ctx.wake(self.policy.retry_at().filter(|at| *at > ctx.now.mono));
+    }
+
+    fn handle_committed(&mut self, ctx: &mut Ctx<'_>) {
+        match self.runner.committed.take() {
+            None => {}
+            Some(Ok(())) => self.policy.reset(),
+            Some(Err(error))
+                if self.policy.handle_failure(ctx.now.mono, error.clone(), ctx.rng) =>
+            {
                 self.runner.delivery.count_error(error);
-            } else {
+            }
+            Some(Err(error)) => {
                 self.handle_error(ctx, SourceError::Fatal(reason::COMMIT_FAILED, error));
             }
         }
-        ctx.wake(self.policy.retry_at());
     }
 
     /// Spaces saves out while the source drains a backlog, as long as a kill would repeat no more
@@ -338,11 +359,12 @@ impl RoutedFeed {
 
     #[cold]
     fn handle_error(&mut self, ctx: &mut Ctx<'_>, error: SourceError) {
+        let is_late = self.has_stopped() || matches!(self.stage, Stage::Closing { .. });
         let runner = &mut self.runner;
         let is_bad_message = matches!(error, SourceError::BadMessage(..));
         match error {
-            // The last checkpoint is taken and the source is about to be closed.
-            _ if matches!(self.stage, Stage::Closing { .. }) => {}
+            // A retry must not revive a source that has stopped or is about to be closed.
+            _ if is_late => {}
             SourceError::Retry(reason, detail) => {
                 runner.delivery.count_failure(detail.clone());
                 runner.report(reason, detail, ctx.now);
@@ -402,7 +424,7 @@ impl RoutedFeed {
         }
         delivery.state.clean_stop = delivery.producer.is_empty();
         let generation = delivery.save_now(ctx);
-        self.enter(Stage::Closing { generation });
+        self.enter(Stage::Closing { generation, until });
     }
 
     fn close(&mut self, ctx: &mut Ctx<'_>) {

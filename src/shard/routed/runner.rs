@@ -22,7 +22,7 @@ use crate::time::Now;
 /// Bytes that a source appends between two checks of the buffer budget. A message can be many
 /// times larger than the input that it was made from.
 const STEP_BYTES: usize = 64 * 1024;
-/// Such steps in one turn, so that a source with endless input leaves time for other feeds.
+/// Polls in one turn, so that a source with endless input leaves time for other feeds.
 const STEPS_PER_TURN: usize = 64;
 /// With more full batches pending, the destination is the bottleneck and extra linger is useless.
 const QUEUED_BATCHES: usize = 4;
@@ -39,6 +39,8 @@ pub(super) struct Runner {
     pub stages: Stages,
     /// See [`SourceCtx::is_idle`].
     pub is_idle: bool,
+    /// The source's answer to a commit, for the feed's policy.
+    pub committed: Option<Result<(), String>>,
     linger: Linger,
     /// The size of the batch under construction when the budget was last checked.
     checked_at: usize,
@@ -69,6 +71,7 @@ impl Runner {
             condition: condition(reason::CONNECTING, String::new(), now),
             stages: Stages::default(),
             is_idle: false,
+            committed: None,
             linger: Linger::default(),
             checked_at: 0,
             is_blocked: false,
@@ -141,8 +144,7 @@ impl Runner {
     }
 
     fn poll(&mut self, ctx: &mut Ctx<'_>) -> Result<(), SourceError> {
-        let mut steps = 0;
-        while steps < STEPS_PER_TURN {
+        for _ in 0..STEPS_PER_TURN {
             let polled = self.call(ctx, |source, cx| source.poll(cx))?;
             if polled == Polled::Seal || self.delivery.producer.is_full() {
                 self.seal(ctx);
@@ -150,9 +152,8 @@ impl Runner {
             if polled == Polled::Idle {
                 return Ok(());
             }
-            steps += usize::from(polled == Polled::More);
             let open = self.delivery.producer.open_bytes();
-            if open >= self.checked_at + STEP_BYTES || open == 0 && polled == Polled::More {
+            if open >= self.checked_at + STEP_BYTES || open == 0 {
                 self.checked_at = open;
                 if self.must_wait(ctx) {
                     // The acks of this batch make room.
@@ -216,7 +217,8 @@ impl Runner {
         if let Some(time) = unsealed.event_time.filter(|_| messages > 0) {
             self.stages.read.add(Duration::from_micros(ctx.now.wall.0.saturating_sub(time)));
         }
-        (self.checked_at, state.clean_stop) = (0, false);
+        self.checked_at = 0;
+        state.clean_stop &= messages == 0;
         self.linger.closed(ctx.now.mono, producer.open_bytes());
         let id = producer.close(ctx.now.mono);
         barrier.seal(ctx.now.mono, id, messages > 0);
@@ -252,6 +254,7 @@ impl Runner {
         self.call(ctx, |source, cx| source.stop(cx, why));
         self.track_oversized();
         if why != Stop::Drain {
+            self.delivery.barrier.end_commit(false);
             self.seal(ctx);
         }
     }
@@ -300,6 +303,10 @@ impl Runner {
             Action::SaveNow => {
                 delivery.state.clean_stop = false;
                 self.awaited_save = Some(delivery.save_now(ctx));
+            }
+            Action::Committed(result) => {
+                delivery.barrier.end_commit(result.is_ok());
+                self.committed = Some(result);
             }
             Action::Moved => {
                 delivery.barrier.record_progress(ctx.now.mono);

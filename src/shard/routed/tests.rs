@@ -68,8 +68,17 @@ impl RoutedFeed {
 struct Scripted {
     mode: SourceMode,
     fails: bool,
+    /// Commits end only with the next event.
+    is_slow: bool,
     /// The time of each commit.
     commits: Vec<u64>,
+}
+
+impl Scripted {
+    fn end_commit(&self, cx: &mut SourceCtx<'_>) {
+        let result = if self.fails { Err("upstream refuses".into()) } else { Ok(()) };
+        cx.request(Action::Committed(result));
+    }
 }
 
 impl Source for Scripted {
@@ -86,9 +95,11 @@ impl Source for Scripted {
         Ok(Polled::Idle)
     }
 
-    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) -> Result<(), String> {
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
         self.commits.push(cx.now.mono.0);
-        if self.fails { Err("upstream refuses".into()) } else { Ok(()) }
+        if !self.is_slow {
+            self.end_commit(cx);
+        }
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
@@ -100,7 +111,15 @@ impl Source for Scripted {
         SourceStatus { position, durable_position, slot: None }
     }
 
-    fn handle_event(&mut self, _: &mut SourceCtx<'_>, _: SourceEvent) -> Result<(), SourceError> {
+    fn handle_event(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: SourceEvent,
+    ) -> Result<(), SourceError> {
+        if let SourceEvent::Spilled(Err(why)) = event {
+            return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, why));
+        }
+        self.end_commit(cx);
         Ok(())
     }
 
@@ -133,7 +152,7 @@ impl Shard {
                     commit_failure_threshold = 3\n";
         let plan = config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
         let (id, plan) = (FeedId(0), DeliveryPlan::of(&plan.captures[0]));
-        let source = Box::new(Scripted { mode, fails, commits: Vec::new() });
+        let source = Box::new(Scripted { mode, fails, is_slow: false, commits: Vec::new() });
         let spec = RoutedSpec { id, plan, source, saved: None, carried: Vec::new(), generation: 0 };
         let mut pipeline =
             Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
@@ -224,5 +243,34 @@ fn a_failing_save_is_retried_in_every_mode_and_nothing_is_committed_before_it() 
         shard.is_disk_full = false;
         shard.run_until(631);
         assert_eq!((shard.source().commits.len(), shard.condition().0), (1, Status::Running));
+    }
+}
+
+#[test]
+fn a_commit_that_fails_later_meets_the_policy_and_a_late_error_revives_nothing() {
+    let mut shard = Shard::new(SourceMode::Opaque, true);
+    shard.source().is_slow = true;
+    shard.run_until(10);
+    assert_eq!((shard.source().commits.len(), shard.condition().0), (1, Status::Running));
+    for (result, seconds) in [(Ok(Vec::new()), 11), (Err("late".to_owned()), 600)] {
+        shard.events.push(Event::Spilled { feed: FeedId(0), result });
+        shard.run_until(seconds);
+        assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
+    }
+}
+
+#[test]
+fn a_stop_waits_for_the_last_commit_until_the_grace_has_passed() {
+    for answers in [true, false] {
+        let mut shard = Shard::new(SourceMode::Cdc, false);
+        shard.run_until(1);
+        shard.source().is_slow = true;
+        shard.events.push(Event::Control(FromControl::Drain));
+        shard.run_until(20);
+        assert_eq!((shard.source().commits.len(), shard.condition().1), (2, "draining"));
+        let answer = Event::Spilled { feed: FeedId(0), result: Ok(Vec::new()) };
+        shard.events.extend(answers.then_some(answer));
+        shard.run_until(if answers { 21 } else { 32 });
+        assert_eq!(shard.condition(), (Status::Stopped, "drained"));
     }
 }

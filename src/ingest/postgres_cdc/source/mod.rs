@@ -185,6 +185,11 @@ impl PostgresCdc {
             let text = format!("{}: {note}", note.code);
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }
+        // On another log, the LSN of the abandoned transaction would name other rows.
+        if self.inner.encoder.skipped.is_some_and(|lsn| !self.inner.slot.has_lsn(&done, from, lsn))
+        {
+            self.inner.cancel_skipping(cx, "the server's log is not the one that was read");
+        }
         let Replication { slot, progress, encoder, .. } = &mut self.inner;
         let had_new_tables = !encoder.new_tables.is_empty();
         slot.add_tables(&mut encoder.new_tables);
@@ -480,9 +485,11 @@ impl Source for PostgresCdc {
         Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()))
     }
 
-    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) -> Result<(), String> {
+    /// Keepalives move the position without a batch, so this commits the latest checkpoint. That is
+    /// the durable one, because this commit never fails and so runs right after its save.
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
         self.inner.commit(cx);
-        Ok(())
+        cx.request(Action::Committed(Ok(())));
     }
 
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {

@@ -108,6 +108,16 @@ impl Slot {
         }
     }
 
+    /// Whether the slot continues at `from`, the acked position when this set-up began.
+    fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
+        self.entry.system_id == done.system_id && done.start_at == from && done.gap.is_none()
+    }
+
+    /// Whether an LSN that was read earlier is certain to mean the same in the server's log.
+    pub fn has_lsn(&self, done: &SetupDone, from: Lsn, lsn: Lsn) -> bool {
+        self.continues(done, from) && done.timeline == self.entry.timeline && lsn <= done.wal_end
+    }
+
     /// Adopts the result of a set-up that began with the position `from`; acks may have moved it
     /// since. Returns whether the entry must be saved before anything is read.
     pub fn reconcile(
@@ -116,10 +126,7 @@ impl Slot {
         progress: &mut Progress,
         (done, from): (&SetupDone, Lsn),
     ) -> Result<bool, SourceError> {
-        let is_new_epoch = self.has_position
-            && (self.entry.system_id != done.system_id
-                || done.start_at != from
-                || done.gap.is_some());
+        let is_new_epoch = self.has_position && !self.continues(done, from);
         let is_reset = is_new_epoch || !self.has_position;
         if !is_reset {
             self.follow_timeline(cx, progress, done)?;

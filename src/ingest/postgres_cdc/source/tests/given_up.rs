@@ -175,3 +175,36 @@ fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
     assert!(matches!(world.abandon(0, Some(0x3820)), Some(Ok(_))));
     assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x3820);
 }
+
+#[test]
+fn an_abandon_that_waits_for_its_transaction_is_refused_on_another_log() {
+    let changes: [fn(&mut Fake); 3] = [
+        |db| (db.timeline, db.history) = (2, Ok("1\t0/3F00\tpromoted".to_owned())),
+        |db| db.wal_end = Lsn(0x3f00),
+        |_| {},
+    ];
+    for (change, is_refused) in changes.into_iter().zip([true, true, false]) {
+        let mut world = World::streaming(&plan("shop", ""));
+        world.bring(0, &[table(), begin(0x4000), row(b"a")]);
+        world.tell(FromControl::Pause { source: "shop".into(), paused: true });
+        assert_eq!(world.abandon(0, None), None, "its end is not read yet");
+        change(&mut world.db);
+        world.tell(FromControl::Pause { source: "shop".into(), paused: false });
+        world.bring(0, &transactions(&[0x4000]));
+        let answer = world.answers.pop().expect("an answer");
+        let entry = &world.cdc(0).inner.slot.entry;
+        let expected = if is_refused { (true, 0x3000, 0) } else { (false, 0x4020, 1) };
+        assert_eq!((answer.is_err(), entry.end_lsn, entry.gaps.len()), expected);
+    }
+}
+
+#[test]
+fn an_empty_transaction_just_before_a_stop_leaves_the_stop_clean() {
+    let mut world = World::streaming(&plan("shop", ""));
+    world.bring(0, &[begin(0x3800), commit(0x3800, 0x3820)]);
+    world.now = Millis(world.now.0 + 10);
+    world.tell(FromControl::Drain);
+    world.pass(1_000);
+    let saved = &world.saved.as_ref().expect("a save").captures[0];
+    assert_eq!((saved.clean_stop, saved.end_lsn), (true, 0x3820));
+}
