@@ -72,6 +72,16 @@ impl CommitPolicy {
     }
 }
 
+/// `first`, doubled `times` times and capped at `longest`.
+pub(crate) fn doubled(first: Duration, longest: Duration, times: u32) -> Duration {
+    first.saturating_mul(1 << times.min(20)).min(longest)
+}
+
+/// Takes off up to a quarter, so that operations that failed together do not retry together.
+pub(crate) fn jittered(wait: Duration, rng: &mut fastrand::Rng) -> Duration {
+    wait - wait.mul_f64(rng.f64() / 4.0)
+}
+
 /// Exponential back-off with jitter between two bounds; any success resets it.
 #[derive(Clone, Debug)]
 pub struct Backoff {
@@ -86,13 +96,11 @@ impl Backoff {
         Backoff { first, longest: longest.max(first), failures: 0 }
     }
 
-    /// One more failure: how long to wait. The jitter takes off up to a quarter, so that many
-    /// feeds that failed together do not come back together.
+    /// Counts a failure and returns how long to wait.
     pub fn failed(&mut self, rng: &mut fastrand::Rng) -> Duration {
-        let doubled = self.first.saturating_mul(1 << self.failures.min(20));
+        let wait = doubled(self.first, self.longest, self.failures);
         self.failures = self.failures.saturating_add(1);
-        let wait = doubled.min(self.longest);
-        wait - wait.mul_f64(rng.f64() / 4.0)
+        jittered(wait, rng)
     }
 
     /// It worked.

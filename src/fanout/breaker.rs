@@ -92,6 +92,23 @@ impl Breaker {
         }
     }
 
+    /// Records the start of a request. Returns whether it is the probe.
+    pub(crate) fn begin_request(&mut self, now: Millis) -> bool {
+        let is_probe = self.permit(now) == Permit::Probe;
+        if is_probe {
+            self.probe();
+        }
+        is_probe
+    }
+
+    /// [`Breaker::failed`] if the failure `counts`, else [`Breaker::undecided`].
+    pub(crate) fn handle_failure(&mut self, now: Millis, counts: bool) -> bool {
+        if !counts {
+            self.undecided(now);
+        }
+        counts && self.failed(now)
+    }
+
     /// Open, or being probed.
     pub fn is_open(&self) -> bool {
         self.state != State::Closed

@@ -98,6 +98,11 @@ impl Destination {
         self.facts.as_ref().map(|facts| facts.partitions)
     }
 
+    /// The partition count of an admitted destination, once known.
+    pub(crate) fn live_partitions(&self) -> Option<u32> {
+        self.partitions().filter(|_| self.is_live())
+    }
+
     /// Admitted.
     pub fn is_live(&self) -> bool {
         self.standing == Standing::Live

@@ -1,18 +1,18 @@
-//! Why a request to the destination cluster has no good answer, and what that says.
+//! Classifies a failed request: when to retry it, and whether the circuit breaker counts it.
 
 use std::fmt;
 
 use crate::iggy_wire::ServerError;
 use crate::sabotage::{self, Sabotage};
 
-/// Why there is no good answer.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The server refused with this code.
     Refused(u32),
-    /// No answer in time. For a send: done or not, nobody can say.
+    /// No reply in time. The outcome of a send is unknown.
     TimedOut,
-    /// The connection ended first. For a send: likewise.
+    /// The connection ended before the reply. The outcome of a send is unknown.
     Lost,
     /// The answer is too large or does not decode.
     Malformed(String),
@@ -25,14 +25,15 @@ pub enum Again {
     Now,
     /// After a short pause: a leader is being elected, or a partition is not ready.
     Soon,
-    /// When the topic was looked at anew, and after a pause that grows.
+    /// After a new topic lookup, with exponential back-off.
     Looked,
-    /// After a pause that grows.
+    /// With exponential back-off.
     Later,
 }
 
 impl Failure {
-    /// It says something about the destination (A6): not a lost connection, not a lost leader.
+    /// Whether the destination's breaker counts this failure. A lost connection or leader is not
+    /// the destination's fault.
     pub fn counts(&self) -> bool {
         match self {
             Failure::Refused(code) => {
@@ -46,7 +47,7 @@ impl Failure {
         }
     }
 
-    /// When to send it again; it is always sent again, with the same ids (G5).
+    /// When to retry. A send is always retried, with the same message ids.
     pub fn again(&self) -> Again {
         match self {
             Failure::Refused(code) => {

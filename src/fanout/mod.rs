@@ -1,13 +1,17 @@
-//! Where messages go: pure machines that decide what is sent next and what an answer means.
+//! Decides where messages go, what is sent next and what a reply means. This module does no I/O.
 //!
-//! Mirrors: [`dispatch`] is the window of one towards one destination partition (I2).
+//! A mirror uses only [`dispatch`], the send window of one destination partition (I2).
 //!
-//! Captures, in the order a row meets them: [`route`] and [`admission`] name its destination
-//! among the [`destinations`], [`partition`] its partition; [`group`] is the batch it is written
-//! into and [`linger`] says when that is closed; [`lanes`] send what is closed, each destination
-//! partition in order, and say what is acked; [`ensure`] makes topics; [`breaker`] leaves failing
-//! ones alone. [`outlet`] holds them together: one per feed. [`explain`] tells what would become of
-//! a row.
+//! A routed feed owns one `producer::Producer`, and its source appends messages to that producer
+//! through `writer::BatchWriter`. A message passes these stages:
+//!
+//! 1. [`route`] and [`admission`] choose its entry in the table of [`destinations`], and
+//!    [`partition`] chooses its partition.
+//! 2. [`group`] writes it into the open batch, and [`linger`] decides when that batch closes.
+//! 3. `queues` sends the closed batches, in order per partition, and tracks the acks.
+//!
+//! [`ensure`] creates missing topics, [`failure`] classifies failed requests, and [`breaker`]
+//! suspends a failing destination. [`explain`] is a dry run of routing for one row.
 
 pub mod admission;
 pub mod breaker;

@@ -32,6 +32,18 @@ pub enum PartitionRequest {
     Id(u32),
 }
 
+impl PartitionRequest {
+    /// The partition among `count`, given the destination's round-robin `turn`. An id is returned
+    /// as it is, even if it is out of range.
+    pub(crate) fn partition(self, count: u32, turn: u32) -> u32 {
+        match self {
+            PartitionRequest::Balanced => among(turn, count),
+            PartitionRequest::Hash(hash) => among(hash, count),
+            PartitionRequest::Id(id) => id,
+        }
+    }
+}
+
 /// The server's hash of a key.
 pub fn hash(key: &[u8]) -> u32 {
     XxHash32::oneshot(0, key)

@@ -1,7 +1,8 @@
-//! The language between the pure pipeline and the driver.
+//! The commands and events between the pure pipeline and the driver, and the messages between a
+//! shard and the control thread.
 //!
-//! The driver turns every [`Command`] into I/O and its end into exactly one [`Event`]; it
-//! decides nothing. Time comes with each step as [`crate::time::Now`].
+//! The driver performs each [`Command`] and reports its result as exactly one [`Event`]. It makes
+//! no decisions. Each step of the pipeline receives the time as [`crate::time::Now`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,11 @@ use crate::time::Millis;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u32);
 
-/// Names one outstanding request; never used twice.
+/// Identifies one request. Tickets are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// Where a connection leads.
+/// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// `host:port` as it was dialled.
@@ -34,7 +35,7 @@ pub struct Place {
     pub peer: Arc<str>,
 }
 
-/// What the pipeline asks of the driver.
+/// An operation that the pipeline requests from the driver.
 #[derive(Debug)]
 pub enum Command {
     /// Dial the cluster and log in → [`Event::ConnUp`] or [`Event::ConnDown`]. Bounded by the
@@ -57,39 +58,39 @@ pub enum Command {
     Request {
         /// Slot to use; it is up.
         conn: ConnId,
-        /// Comes back with the reply.
+        /// Returned with the reply.
         ticket: Ticket,
         /// The request.
         request: Request,
-        /// A larger reply (frame, bytes) is not read: [`Failure::TooLarge`], then the connection
-        /// is closed.
+        /// The largest reply frame to read, in bytes. A larger one causes [`Failure::TooLarge`] and
+        /// closes the connection.
         reply_limit: u32,
-        /// Silence for this long ends the request as [`Failure::TimedOut`]; the driver then
-        /// sends a ping (reads) or closes the connection (sends), M13.
+        /// After this long without a reply, the request fails with [`Failure::TimedOut`]. The
+        /// driver then pings the server (reads) or closes the connection (sends).
         timeout: Duration,
     },
     /// Save this image as the source's file on this shard → [`Event::Persisted`]. At most one
     /// per source is outstanding.
     Persist {
-        /// Whose file.
+        /// The source that owns the file.
         source: SourceKey,
-        /// I4; higher than any before.
+        /// Higher than any earlier generation (I4).
         generation: u64,
         /// Encoded file, see [`crate::statefile::format`].
         image: Vec<u8>,
     },
-    /// Work for a connection to Postgres.
+    /// An operation on a Postgres connection.
     Pg {
         /// Slot.
         conn: PgConnId,
-        /// What to do.
+        /// The operation.
         command: PgCommand,
     },
-    /// Work on a spill file → [`Event::Spilled`], in order.
+    /// An operation on a spill file → [`Event::Spilled`], in order.
     Spill {
-        /// Whose.
+        /// The feed that owns the file.
         feed: FeedId,
-        /// What to do.
+        /// The operation.
         op: Spill,
     },
     /// A message to the control thread.
@@ -105,7 +106,7 @@ pub enum Event {
         conn: ConnId,
         /// Version string of the server.
         server_version: String,
-        /// Which server it is.
+        /// The server's address.
         place: Place,
     },
     /// Dial or login failed, or the connection ended. Every outstanding request was answered
@@ -113,44 +114,44 @@ pub enum Event {
     ConnDown {
         /// Slot.
         conn: ConnId,
-        /// Why.
+        /// The cause.
         cause: ConnError,
     },
-    /// The end of one [`Command::Request`].
+    /// The result of one [`Command::Request`].
     Replied {
-        /// Which.
+        /// The request's ticket.
         ticket: Ticket,
-        /// How it went.
+        /// The reply or the failure.
         result: Result<Reply, Failure>,
     },
-    /// The end of one [`Command::Persist`].
+    /// The result of one [`Command::Persist`].
     Persisted {
-        /// Whose file.
+        /// The source that owns the file.
         source: SourceKey,
-        /// Which save.
+        /// The generation of the save.
         generation: u64,
-        /// How it went.
+        /// Whether the file is on disk.
         result: Result<(), SaveError>,
     },
-    /// News of a connection to Postgres.
+    /// An event on a Postgres connection.
     Pg {
         /// Slot.
         conn: PgConnId,
-        /// What happened.
+        /// The event.
         event: PgEvent,
     },
-    /// The end of one [`Command::Spill`].
+    /// The result of one [`Command::Spill`].
     Spilled {
-        /// Whose.
+        /// The feed that owns the file.
         feed: FeedId,
-        /// What was read, empty for other operations; or what went wrong.
+        /// The bytes read (empty for other operations), or the error text.
         result: Result<Vec<u8>, String>,
     },
     /// A message from the control thread.
     Control(FromControl),
 }
 
-/// Why a request has no good reply.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The server refused with this code (`status`, result section).
@@ -185,7 +186,7 @@ pub enum ConnError {
     Resolve {
         /// `host:port` as configured.
         address: String,
-        /// The resolver's words.
+        /// The resolver's error text.
         why: String,
     },
     /// Nothing accepted the connection.
@@ -193,7 +194,7 @@ pub enum ConnError {
     Dial {
         /// `host:port` as configured.
         address: String,
-        /// The kernel's words.
+        /// The operating system's error text.
         why: String,
     },
     /// Wrong password, unknown token, inactive user: trying again will not help.
@@ -201,7 +202,7 @@ pub enum ConnError {
     Login {
         /// `host:port` as configured.
         address: String,
-        /// Reason in words.
+        /// The server's reason.
         why: String,
     },
     /// A server version this program was not tested with (M14).
@@ -209,6 +210,7 @@ pub enum ConnError {
         "{address} runs version {seen}, expected 0.9.x; set allow_untested_server = true on the \
          cluster to accept it"
     )]
+    /// The server's version is outside the tested range.
     UntestedServer {
         /// `host:port` as configured.
         address: String,
@@ -243,9 +245,9 @@ pub enum ConnError {
 /// From the control thread to a shard.
 #[derive(Debug)]
 pub enum FromControl {
-    /// What this shard's file of a source holds at the start, before any feed is added. Every
-    /// save carries these entries until their feeds run here: of a topic that is not in the plan
-    /// any more, that is until the next start.
+    /// The entries of a source's state file on this shard, sent before any feed is added. Every
+    /// save includes an entry until its feed runs here. An entry whose topic has left the plan is
+    /// kept until the next start.
     Carry {
         /// The source.
         plan: Arc<MirrorPlan>,
@@ -254,76 +256,76 @@ pub enum FromControl {
         /// The entries.
         entries: Vec<FeedState>,
     },
-    /// Run this feed from now on.
+    /// Start this mirror feed.
     AddFeed(Box<FeedSpec>),
-    /// Run this capture from now on.
+    /// Start this capture.
     AddCapture(Box<CaptureSpec>),
-    /// Give up what a capture cannot deliver, and answer [`ToControl::Abandoned`] (C5).
+    /// Abandon the batches that a capture cannot deliver, and reply [`ToControl::Abandoned`].
     Abandon {
         /// Which capture.
         feed: FeedId,
-        /// Comes back with the answer.
+        /// Returned with the reply.
         order: u64,
-        /// What to give up.
+        /// The batches to abandon.
         range: Abandon,
     },
-    /// What the destination looks like after [`ToControl::EnsureDestination`].
+    /// The reply to [`ToControl::EnsureDestination`].
     DestinationReady {
         /// Which feed asked.
         feed: FeedId,
         /// Creation time of the destination topic, or why there is none.
         result: Result<u64, String>,
     },
-    /// The destination topic is gone, or another one stands in its place: send nothing more before
-    /// looking at it anew, and answer [`ToControl::DestinationReleased`].
+    /// The destination topic was deleted or replaced. Stop sending until it has been looked up
+    /// again, and reply [`ToControl::DestinationReleased`].
     ReleaseDestination {
         /// Which feed.
         feed: FeedId,
     },
-    /// The destination topic is gone, or another one than before: look at it before the next send.
+    /// The destination topic was deleted or replaced. Look it up before the next send.
     LookAgain {
         /// Which feed.
         feed: FeedId,
-        /// Creation time of the one that is there now, 0 for none.
+        /// The creation time of the current topic, or 0 if there is none.
         created_at: u64,
     },
-    /// The daemon-wide slot for one oversized message is yours (G6).
+    /// The feed may use the daemon-wide slot for one oversized message.
     LargeSlotGranted {
         /// Which feed asked.
         feed: FeedId,
     },
-    /// Whether the source rests by the operator's word; comes before its feeds if it does.
+    /// An operator paused or resumed a source. At the start, a pause precedes the source's feeds.
     Pause {
         /// Which source.
         source: SourceKey,
-        /// Rest, or go on.
+        /// True to pause, false to resume.
         paused: bool,
     },
-    /// Every feed of the source begins again from its saved position, also one that stopped.
+    /// Restart every feed of the source from its saved position, including stopped feeds.
     Restart {
         /// Which source.
         source: SourceKey,
     },
-    /// Drain to the barrier, save, and answer [`ToControl::Drained`] (O2).
+    /// Drain to the barrier, save, and reply [`ToControl::Drained`].
     Drain,
 }
 
 /// From a shard to the control thread.
 #[derive(Debug)]
 pub enum ToControl {
-    /// The destination is absent and policy says to make it again.
+    /// The destination topic is missing, and the policy is to create it again.
     EnsureDestination {
         /// Which feed.
         feed: FeedId,
     },
-    /// What this feed sent may still arrive until `settle` has passed, nothing after that.
+    /// The feed's earlier sends may reach the server until `settle` has passed, but no later.
     DestinationReleased {
         /// Which feed.
         feed: FeedId,
-        /// Creation time of the topic that it has a position in, if it has one.
+        /// The creation time of the topic that the feed has a position in, if any.
         began_in: Option<u64>,
     },
-    /// A message needs more than this shard's share (G6).
+    /// A message needs more memory than this shard's share.
     LargeSlotWanted {
         /// Which feed.
         feed: FeedId,
@@ -333,23 +335,23 @@ pub enum ToControl {
         /// Which feed.
         feed: FeedId,
     },
-    /// Something for the log.
+    /// A log message.
     Note {
-        /// Of which source.
+        /// The source that it concerns.
         source: SourceKey,
-        /// To be looked at.
+        /// An operator should investigate.
         unusual: bool,
-        /// What.
+        /// The message.
         text: String,
     },
-    /// How [`FromControl::Abandon`] went.
+    /// The reply to [`FromControl::Abandon`].
     Abandoned {
-        /// Which order.
+        /// The id of the admin command.
         order: u64,
-        /// What was given up, or why nothing was.
+        /// The abandoned batches, or the reason for the refusal.
         answer: Answer,
     },
-    /// Everything of this shard is saved or given up.
+    /// Every feed of this shard has saved its position or abandoned the attempt.
     Drained,
 }
 
@@ -366,15 +368,14 @@ pub struct FeedSpec {
     pub partition: u32,
     /// Newest saved entry, or `None` at its first start.
     pub saved: Option<FeedState>,
-    /// How many partitions the upstream topic had when this source first started it. One from
-    /// this number on came later: it begins at its first message, whatever `initial_offset` says
-    /// (M4).
+    /// The upstream topic's partition count when this source first started it. A partition that was
+    /// added later starts at its first message, regardless of `initial_offset`.
     pub first_count: u32,
-    /// Highest generation found in the source's files: saves go on above it (I4).
+    /// The highest generation in the source's files. Saves continue above it (I4).
     pub generation: u64,
     /// Creation time of the upstream topic as the control thread saw it.
     pub upstream_created_at: u64,
-    /// Creation time of the destination topic as the control thread saw or made it.
+    /// Creation time of the destination topic that the control thread found or created.
     pub downstream_created_at: u64,
 }
 
@@ -389,9 +390,9 @@ pub struct CaptureSpec {
     pub saved: Option<CaptureState>,
     /// Entries of slots that the source used before: every save carries them.
     pub carried: Vec<CaptureState>,
-    /// Highest generation found in the source's files: saves go on above it (I4).
+    /// The highest generation in the source's files. Saves continue above it (I4).
     pub generation: u64,
-    /// Go on behind changes that are gone, and record that.
+    /// Resume after changes that the server no longer has, and record the gap.
     pub accept_gap: bool,
 }
 

@@ -8,22 +8,22 @@ use crate::time::Now;
 /// The state of a feed or source, as operators see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
-    /// Connecting, settling, comparing.
+    /// Connecting, or finding the position to resume from.
     Starting,
     /// Copying or caught up.
     Running,
-    /// Retrying; nothing is lost, nothing moves.
+    /// Retrying without progress. No data is lost.
     Degraded,
     /// Draining.
     Stopping,
-    /// Ended in order.
+    /// Stopped cleanly.
     Stopped,
-    /// Ended until someone acts.
+    /// Stopped until an operator acts.
     Error,
 }
 
 impl Status {
-    /// The word in status and metrics.
+    /// The label in status and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Status::Starting => "Starting",
@@ -36,18 +36,18 @@ impl Status {
     }
 }
 
-/// Status with its reason, since when, and what to do.
+/// A status with its cause, its start time and advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// Status.
     pub status: Status,
     /// Machine-readable reason, for example `diverged`, `waiting_upstream`; empty when all is well.
     pub reason: &'static str,
-    /// What was seen, with figures; empty when there is nothing to say.
+    /// The observed facts and figures, or empty.
     pub detail: String,
-    /// What an operator should do; empty when nothing.
+    /// What an operator should do, or empty.
     pub advice: &'static str,
-    /// Since when, microseconds since the Unix epoch.
+    /// The start time, in microseconds since the Unix epoch.
     pub since: u64,
 }
 

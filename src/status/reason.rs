@@ -1,4 +1,4 @@
-//! The reason codes of C6: what each means for the status and what an operator should do.
+//! The reason codes that status reports, each with its [`Status`] and its advice for the operator.
 
 use super::Status;
 
@@ -7,9 +7,9 @@ use super::Status;
 pub struct Reason {
     /// Machine-readable code.
     pub code: &'static str,
-    /// Status that goes with it.
+    /// The status that the code implies.
     pub status: Status,
-    /// What to do.
+    /// What an operator should do.
     pub advice: &'static str,
 }
 
@@ -25,11 +25,11 @@ macro_rules! reasons {
 reasons! {
     /// Copying, or caught up.
     RUNNING = Running "", "";
-    /// First connection is being made.
+    /// The first connection is being established.
     CONNECTING = Starting "connecting", "";
-    /// A request of a lost connection may still arrive.
+    /// Waiting, because a request on a lost connection may still reach the server.
     SETTLING = Starting "settling", "";
-    /// Both ends are being read and compared.
+    /// The ends of both logs are being compared.
     RESUMING = Starting "resuming", "";
     /// Upstream cluster does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
@@ -40,117 +40,117 @@ reasons! {
     /// The cluster refuses the login.
     LOGIN_REFUSED = Degraded "login_refused",
         "correct the user, password or token of the cluster; retried by itself";
-    /// M14.
+    /// The server's version is outside the tested range.
     UNTESTED_SERVER = Degraded "untested_server",
         "run a 0.9.x server or set allow_untested_server = true on the cluster";
     /// The user lacks a permission.
     UNAUTHORIZED = Degraded "unauthorized",
         "grant the user read on the upstream topic and write on the destination topic";
-    /// The upstream topic or partition is not there, or its log answers less than it held.
+    /// The upstream topic or partition is missing, or its log is shorter than before.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "wait, or see whether the upstream topic was deleted or its server is still starting";
-    /// M5: the same for longer than `reset_grace`, at a node that may lag.
+    /// The same for longer than `reset_grace`, on a node that may be lagging.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
         "wait if the upstream node lags, or name one that does not first in addresses; if the \
          topic was purged or put back to an older state, stop the daemon and run `tidegate state \
          reset --source … --topic …`, and set on_nonempty_destination = \"append\" to copy what is \
          there now behind what was copied";
-    /// The destination topic or partition is not there.
+    /// The destination topic or partition is missing.
     WAITING_DESTINATION = Degraded "waiting_destination",
         "create the destination topic with as many partitions as upstream, or set \
          auto_create = true";
-    /// The destination answers less than it acked; it may be starting.
+    /// The destination's log ends before the acked offset; the server may be starting.
     DESTINATION_NOT_READY = Degraded "destination_not_ready",
         "wait: the destination is read again until its end is stable";
-    /// The destination refuses for now.
+    /// The destination temporarily refuses sends.
     NOT_ACCEPTED = Degraded "not_accepted",
         "see whether the destination cluster has a leader; retried by itself";
-    /// M13, M15: sends stay unanswered, reads do not.
+    /// The destination replies to reads but not to sends.
     UNANSWERED = Degraded "unanswered",
         "see why the destination answers no sends; retried by itself. If it takes messages of \
          others, the one named may be the cause: compare it with what the destination allows";
-    /// Nothing moved for `degraded_after`.
+    /// No progress for `degraded_after`.
     STALLED = Degraded "stalled", "see the destination's load and the last error";
-    /// M14: what a cluster advertises leads elsewhere.
+    /// An advertised address belongs to another cluster.
     FOREIGN_NODE = Running "foreign_node",
         "correct the address that the cluster's nodes advertise, or name every node in addresses; \
          meanwhile the configured addresses are used";
-    /// G6: partitions appeared that the buffers were not made for.
+    /// There are more partitions than the buffers were sized for.
     BUFFERS_SHORT = Running "buffers_short",
         "raise max_buffered_bytes to the value named, or lower shards, and restart; until then the \
          feeds of this shard read in small pieces and memory may pass the bound";
-    /// S3.
+    /// A state file cannot be saved for lack of space.
     DISK_FULL = Degraded "disk_full", "free space in state_dir; resumes by itself";
-    /// S3.
+    /// A state file cannot be saved for another reason.
     SAVE_FAILED = Degraded "save_failed",
         "see the error and the disk under state_dir; retried with a new file";
-    /// M5, policy `fail`.
+    /// Retention removed messages before they were copied, and the policy is `fail`.
     OFFSET_EXPIRED = Error "offset_expired",
         "retention was faster than the copy; set on_offset_expired = \"earliest_available\" and \
          restart to go on behind the gap";
-    /// M5, policy `fail`.
+    /// The upstream topic was replaced, and the policy is `fail`.
     HISTORY_CHANGED = Error "history_changed",
         "the upstream topic is another one; set on_history_changed = \"restart\" and restart to \
          copy it from its first message";
-    /// M5, policy `fail`: the same topic, without messages that were copied.
+    /// The upstream topic lost messages that were copied, and the policy is `fail`.
     HISTORY_LOST = Error "history_changed",
         "the upstream topic is the same and lost messages that were copied; after a crash, stop \
          the daemon and run `tidegate state rebuild --source … --topic …`: it names the place up \
          to which both sides agree, and going on there with --accept-tail copies nothing twice; \
          after a purge, set on_history_changed = \"restart\" and restart to copy all that is there \
          now";
-    /// M6: never papered over.
+    /// The destination's log differs from the copy. No policy overrides this.
     DIVERGED = Error "diverged",
         "somebody else writes to the destination partition, or it lost messages in the middle, or \
          an old state file was put back; find out which, then stop the daemon and run `tidegate \
          state rebuild --source … --topic … --partition …`: it finds the place where the copy goes \
          on, or says what to name with --accept-tail";
-    /// I1: a record that does not follow the last one is not sent.
+    /// I1: a record does not follow the previous one, so it is not sent.
     OUT_OF_ORDER = Error "out_of_order",
         "nothing is lost: restart the source and it reads its position from the destination; \
          please report it, with the log before the stop";
-    /// M6, policy `fail`.
+    /// The destination topic was deleted or replaced, and the policy is `fail`.
     DESTINATION_LOST = Error "destination_lost",
         "the destination topic was deleted or replaced; restore it, or set \
          on_destination_lost = \"refill\" and restart to copy everything again; a topic restored \
          from a backup is recognized by `tidegate state rebuild --source … --topic …`, with the \
          daemon stopped";
-    /// M6, policy `fail`.
+    /// The destination has messages but no position is saved, and the policy is `fail`.
     NONEMPTY_DESTINATION = Error "nonempty_destination",
         "the destination has messages and there is no saved position; if they are this copy's, \
          stop the daemon and run `tidegate state rebuild --source …`; else set \
          on_nonempty_destination = \"append\" or empty it";
-    /// M15, policy `fail`.
+    /// A message cannot be copied, and the policy is `fail`.
     BAD_RECORD = Error "bad_record",
         "the message at this offset cannot be copied; remove it upstream, or stop the daemon and \
          go on behind it: `tidegate state rebuild --source … --topic … --partition … \
          --accept-tail <its offset + 1>` leaves a gap record";
-    /// M8, policy `fail`.
+    /// The upstream topic does not exist, and the policy is `fail`.
     MISSING_UPSTREAM = Error "missing_upstream",
         "create the upstream topic, or set on_missing_upstream = \"wait\", and restart";
-    /// M12: both clusters are one server, and both names one topic.
+    /// The upstream and the destination are the same topic on the same server.
     ONTO_ITSELF = Error "onto_itself",
         "correct the addresses of the clusters, or rename with to_stream or to_topic, and restart";
     /// The destination refuses to create or grow a topic.
     CREATE_REFUSED = Degraded "create_refused",
         "create the destination topic by hand with as many partitions as upstream, or correct \
          what the server names; retried by itself";
-    /// S2, policy `fail`.
+    /// The state file is corrupt, and the policy is `fail`.
     STATE_UNREADABLE = Error "state_unreadable",
         "of a mirror, read the positions back with the daemon stopped, by `tidegate state rebuild \
          --source …`; of a capture, set on_corrupt_state = \"reset\" and restart: it begins as if \
          new, sends some rows again and misses none";
-    /// A capture looks at its slot and publication.
+    /// A capture is checking its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.
     UPSTREAM_ENDED_STREAM = Degraded "upstream_ended_stream",
         "see the database's log; retried by itself";
-    /// The database is shutting down and waits for us.
+    /// The database is shutting down and waits for the capture to finish.
     UPSTREAM_STOPPING = Degraded "upstream_stopping",
         "let the database stop; the capture goes on when it is back";
-    /// Bytes of the server that do not fit together; another session may bring better ones.
+    /// The server violated the protocol; a new session may succeed.
     UPSTREAM_PROTOCOL = Degraded "upstream_protocol", "retried by itself; report it if it stays";
-    /// The server sends what this version cannot take, and will again.
+    /// The server sends data that this version does not support, and would send it again.
     UPSTREAM_UNSUITED = Error "upstream_unsuited",
         "change what the detail names, then restart the source";
     /// No TLS session with the database.
@@ -159,55 +159,55 @@ reasons! {
     /// A spill file cannot be written or read.
     SPILL_FAILED = Degraded "spill_failed",
         "free space in state_dir or set streaming = \"off\"; retried by itself";
-    /// P6.
+    /// A table lost a column that routing reads.
     ROUTING_COLUMN_MISSING = Error "routing_column_missing",
         "name the table in by_table, or change the routing of the source, and restart: rows that \
          were written without the column stay without it; put it back for the rows to come";
-    /// P1: rows under a name that nobody asks for would be left out without a word.
+    /// A captured table has a name that is not configured, so its rows would be skipped silently.
     TABLE_RENAMED = Error "table_renamed",
         "name the table as it is called now in `tables` to have its rows, and start again; or \
          leave them out for good: take the old name out of `tables`, or if another table has it \
          now, start with --accept-gap";
-    /// P4.
+    /// The payload column is missing or does not match the payload format.
     PAYLOAD_COLUMN = Error "payload_column",
         "correct payload_column or payload_format, then restart the source";
-    /// A4.
+    /// Admission holds messages.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "correct the routing, admit the destination or raise max_destinations, or abandon the \
          batch; the detail names a row that waits";
-    /// A4, R6.
+    /// Messages without a destination are held.
     NO_DESTINATION = Degraded "no_destination",
         "give the source a default destination, or set on_missing_destination";
-    /// A6.
+    /// A destination's circuit breaker is open.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "see what the destination refuses; tried again by itself after cool_down";
-    /// A8.
+    /// A destination reused offsets or was recreated.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "the destination lost messages it had acked; give it durability = \"persisted\" and fill \
          in what is missing";
-    /// A9.
+    /// A destination acks before it writes to disk, and `require_durable` refuses that.
     NOT_DURABLE = Degraded "not_durable",
         "make the topic with durability = \"persisted\", or set require_durable = \"warn\"";
-    /// The source cannot tell upstream what is delivered.
+    /// The source cannot commit its position upstream.
     COMMIT_FAILING = Degraded "commit_failing", "see the error; retried by itself";
     /// The same for a source that cannot repeat a commit.
     COMMIT_FAILED = Error "commit_failed", "correct what the error names, then restart the source";
-    /// A capture cannot start for a reason that passes; the detail says which.
+    /// A transient problem keeps a capture from starting.
     CAPTURE_WAITING = Degraded "capture_waiting", "see the detail; retried by itself";
-    /// A capture cannot start; the detail says why and what to do.
+    /// A capture cannot start until an operator acts.
     CAPTURE_REFUSED = Error "capture_refused", "see the detail, then restart the source";
-    /// By the operator's word (T2).
+    /// An operator paused the source.
     PAUSED = Stopped "paused", "resume it: POST /sources/<key>/resume";
-    /// T2: whether an operator paused it cannot be seen.
+    /// The pause marker file cannot be read.
     PAUSE_UNKNOWN = Error "pause_unknown",
         "make the marker file readable, then POST /sources/<key>/resume or pause";
-    /// Drained.
+    /// An orderly stop has finished.
     DRAINED = Stopped "drained", "";
-    /// Draining.
+    /// An orderly stop is in progress.
     DRAINING = Stopping "draining", "";
 }
 
-/// The reason for a destination that keeps messages, by the word it says itself with.
+/// The reason for a destination that holds messages, given the state that it reports.
 pub fn of_destination(word: &str) -> Reason {
     match word {
         "circuit_open" => CIRCUIT_OPEN,

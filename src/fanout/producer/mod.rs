@@ -1,30 +1,29 @@
-//! The way out of one capture feed: from a row to acked batches. Pure; the caller brings rows,
-//! time, the answers of the destination cluster, and takes the requests to send.
+//! Accumulates the messages of one routed feed into batches and delivers them. The producer does no
+//! I/O: the caller supplies messages, time and replies, and sends the requests.
 //!
 //! ```text
 //! bind, route ─▶ add ─▶ close ─▶ next ⇄ answer ─▶ complete
 //! ```
 //!
-//! Topics are looked up or made when a batch for them is closed (A5), those that the plan names
-//! at the start. A destination that fails, is refused or cannot be made keeps what is meant for
-//! it in order; the others go on.
+//! A destination that fails, is refused or cannot be created keeps its messages in order, while the
+//! other destinations continue.
 
+mod notices;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod topics;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-pub use self::snapshot::{
-    DestinationError, DestinationSnapshot, Latency, Notice, ProducerCounters,
-};
+pub use self::notices::Notice;
+use self::notices::NoticeLog;
+use self::snapshot::DestinationView;
+pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
+use self::topics::{LookupCtx, TopicLookups};
 use super::admission::{Disposition, Reason, dead_letter_headers, disposition};
-use super::breaker::Permit;
 use super::destinations::{DestId, Destinations};
-use super::ensure::Recipe;
 use super::failure::{Again, Failure};
 use super::group::{Groups, Label};
 use super::partition::PartitionRequest;
@@ -36,133 +35,91 @@ use crate::iggy_wire::assemble::{Body, LeftOut, copy_of};
 use crate::iggy_wire::{BatchBuilder, Reply, Request, SendTo};
 use crate::time::Millis;
 
-/// Comes back with the answer.
+/// Matches a reply to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Token {
-    /// A destination's look-up or creation.
+    /// The lookup or creation of a destination's topic.
     Ensure(DestId),
     /// A send.
     Send(QueueId),
 }
 
-/// A request to make.
+/// A request for the caller to send.
 #[derive(Clone, Debug)]
 pub struct ProducerRequest {
-    /// Whose answer it is.
+    /// The token to pass back with the reply.
     pub token: Token,
-    /// What.
+    /// The request.
     pub request: Request,
-    /// Its destination failed lately: a silence would cost what shares the connection.
+    /// The destination has failed recently, and a timeout would hurt others on the connection.
     pub suspect: bool,
 }
 
-/// What came of a row that was written.
+/// The result of adding a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
-    /// It is in the batch.
+    /// The message is in the batch.
     Added,
-    /// It fits no frame and is kept: the partition of this destination stops here.
+    /// The message fits no frame, and blocks its partition of this destination.
     Held(DestId),
-    /// It fits no frame and was dropped.
+    /// The message fits no frame and was dropped.
     Dropped,
-    /// It fits no frame, with so many bytes or more: a letter about it goes to this destination.
+    /// The message has at least this size and fits no frame. The caller adds a dead letter.
     DeadLetter(DestId, usize),
 }
 
-/// A destination to look at.
-#[derive(Clone, Copy, Debug, Default)]
-struct Wanted {
-    not_before: Millis,
-    failures: u32,
-    asked: bool,
-}
-
-/// The way out of one feed.
+/// The accumulator and sender of one feed.
 #[derive(Debug)]
 pub struct Producer {
     plan: Arc<DeliveryPlan>,
     table: Destinations,
     router: Router,
     groups: Groups,
-    lanes: PartitionQueues,
-    catalogue: Option<BTreeSet<String>>,
-    wanted: BTreeMap<DestId, Wanted>,
-    warm_until: Option<Millis>,
-    notices: Vec<Notice>,
-    told: BTreeSet<String>,
-    created: Latency,
-    routed: u64,
-    routed_bytes: u64,
-    lost_tails: BTreeMap<DestId, Millis>,
-    /// Topics whose identity is news, and whether they were seen for the first time.
-    met: Vec<(DestId, bool)>,
+    queues: PartitionQueues,
+    lookups: TopicLookups,
+    log: NoticeLog,
+    acked_messages: u64,
+    acked_bytes: u64,
 }
 
 impl Producer {
-    /// Nothing is known yet.
     pub(crate) fn with_plan(plan: Arc<DeliveryPlan>) -> Producer {
         let routing = &plan.routing;
         let admission = &routing.admission;
-        let whole = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
         let mut table = Destinations::new(admission.max_destinations, routing.breaker);
-        let concurrent = whole(admission.max_concurrent_destinations);
-        let most_bytes = whole(plan.max_batch_bytes);
-        let settings = QueueOptions {
+        let concurrent = admission.max_concurrent_destinations as usize;
+        let max_bytes = plan.max_batch_bytes as usize;
+        let options = QueueOptions {
             concurrent,
             retry_first: plan.retry_interval,
             retry_longest: plan.max_retry_interval,
-            most_together: most_bytes,
+            most_together: max_bytes,
             outside: disposition(admission, Reason::PartitionIdOutOfRange),
             by_id: routing.partition_key_encoding == KeyEncoding::PartitionId,
         };
         Producer {
             router: Router::with_plan(plan.clone(), &mut table),
             table,
-            groups: Groups::new(most_bytes, concurrent == 1),
-            lanes: PartitionQueues::new(settings),
-            catalogue: None,
-            wanted: BTreeMap::new(),
-            warm_until: None,
-            notices: Vec::new(),
-            told: BTreeSet::new(),
-            created: Latency::default(),
-            routed: 0,
-            routed_bytes: 0,
-            lost_tails: BTreeMap::new(),
-            met: Vec::new(),
+            groups: Groups::new(max_bytes, concurrent == 1),
+            queues: PartitionQueues::new(options),
+            lookups: TopicLookups::new(plan.clone()),
+            log: NoticeLog::default(),
+            acked_messages: 0,
+            acked_bytes: 0,
             plan,
         }
     }
 
-    /// Begins to look up or make every destination that the plan names.
+    /// Begins to look up or create every destination that the plan names.
     pub fn start(&mut self, now: Millis) {
-        self.warm_until = Some(now + self.plan.routing.startup_prewarm_deadline);
-        for name in self.plan.clone().routing.literals() {
-            if let Some(dest) = self.table.find(name.stream.as_bytes(), name.topic.as_bytes()) {
-                self.wanted.entry(dest).or_default();
-            }
-        }
+        self.lookups.start(now, &self.table);
     }
 
-    /// The destinations that the plan names were all looked at, or their time is over: what did
-    /// not work is told, and tried again when something is sent there.
+    /// Whether the lookups of [`Producer::start`] have finished or timed out. A destination that is
+    /// not ready is logged, and retried when a message is routed to it.
     pub fn is_warm(&mut self, now: Millis) -> bool {
-        let Some(until) = self.warm_until else { return true };
-        if !self.wanted.is_empty() && now < until {
-            return false;
-        }
-        self.warm_until = None;
-        for dest in self.wanted.keys().copied().collect::<Vec<_>>() {
-            let record = self.table.at(dest);
-            let why = record.last_error.as_deref().unwrap_or("no answer yet");
-            let text = format!("{} was not ready in time: {why}", record.topic);
-            self.notices.push(Notice::Unusual(text));
-            if !self.lanes.waits_for(dest) && !self.wanted[&dest].asked {
-                self.wanted.remove(&dest);
-                self.start_over(dest);
-            }
-        }
-        true
+        let (lookups, mut cx) = self.lookups(now);
+        lookups.is_warm(&mut cx)
     }
 
     /// The route of a relation version: see [`Router::bind`].
@@ -175,18 +132,17 @@ impl Producer {
         self.router.bind(&mut self.table, schema, name, columns)
     }
 
-    /// The routing columns of each table: what is known from before is told by
-    /// [`Producer::remember`], what is known now is to be saved with the position.
+    /// The routing columns of each table, which the source saves with its position.
     pub fn routed(&self) -> impl Iterator<Item = (&(String, String), Vec<String>)> {
         self.router.routed()
     }
 
-    /// See [`Producer::routed`].
+    /// Restores the saved result of [`Producer::routed`].
     pub fn remember(&mut self, tables: impl IntoIterator<Item = ((String, String), Vec<String>)>) {
         self.router.remember(tables);
     }
 
-    /// Where a row goes. What is not dropped is then added.
+    /// Routes a row. The caller then adds it, unless it is dropped.
     pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
         self.router.route(&mut self.table, bound, row)
     }
@@ -197,14 +153,14 @@ impl Producer {
         self.router.settled(&self.table, bound, row)
     }
 
-    /// Where a message without a key goes.
+    /// The partition for a message without a key.
     pub fn any_partition(&self, dest: DestId) -> KeyChoice {
         let record = self.table.at(dest);
         choose(PartitionRequest::Balanced, record.partitions(), record.turn)
     }
 
-    /// Adds a message to the batch under construction; an error is that of its `body`.
-    #[inline(always)] // like that of the groups
+    /// Adds a message to the open batch. An error comes from `body`.
+    #[inline(always)] // per row, like `Groups::add`
     pub fn add<E>(&mut self, label: Label, body: impl Body<E>) -> Result<Written, E> {
         match self.groups.add(label, self.table.at(label.dest).most_record, body) {
             Ok(()) => Ok(Written::Added),
@@ -213,7 +169,7 @@ impl Producer {
         }
     }
 
-    /// The user headers of a dead letter: why it is one, and where its row was meant to go.
+    /// The user headers of a dead letter: the reason and the intended destination.
     pub fn dead_letter_headers(
         &self,
         bound: &BoundRoute,
@@ -226,13 +182,13 @@ impl Producer {
         headers
     }
 
-    /// Instead of [`Producer::add`]: the message would have this many bytes or more.
+    /// Applies the admission policy to a message of at least `size` bytes that fits no frame.
     #[cold]
     pub fn refuse(&mut self, dest: DestId, choice: KeyChoice, size: usize) -> Written {
         let most_record = self.table.at(dest).most_record;
         self.router.reject(Reason::TooLarge);
         let record = self.table.at_mut(dest);
-        // What is said is about the row that is named.
+        // The error must describe the first held row, which status names.
         if record.kept.is_empty() {
             let error = format!("a message of {size} bytes, a frame takes {most_record}");
             record.last_error = Some(error.into());
@@ -250,18 +206,18 @@ impl Producer {
         }
     }
 
-    /// Messages in the batch under construction.
+    /// The number of messages in the open batch.
     pub fn open_messages(&self) -> u64 {
         self.groups.messages()
     }
 
-    /// Bytes of them.
+    /// The size of the open batch.
     #[inline]
     pub fn open_bytes(&self) -> usize {
         self.groups.bytes()
     }
 
-    /// The batch under construction should be closed.
+    /// The open batch should be closed.
     pub fn is_full(&self) -> bool {
         self.groups.is_full()
     }
@@ -272,23 +228,24 @@ impl Producer {
         let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
         touched.sort();
         touched.dedup();
-        let batch = self.lanes.submit(now, &self.table, groups);
+        let batch = self.queues.submit(now, &self.table, groups);
         for dest in touched {
             let record = self.table.at_mut(dest);
             record.turn = record.turn.wrapping_add(1);
             if record.is_live() && record.facts.is_none() {
-                self.wanted.entry(dest).or_default();
+                self.lookups.request(dest);
             }
         }
         self.settle_outside(now);
         batch
     }
 
-    /// The next request, if there is one to make now. To be called only with a connection.
+    /// The next request that is due. Call this only when a connection is available.
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
         self.settle_outside(now);
-        self.next_ensure(now).or_else(|| {
-            let send = self.lanes.next(now, &mut self.table)?;
+        let (lookups, mut cx) = self.lookups(now);
+        lookups.poll_request(&mut cx).or_else(|| {
+            let send = self.queues.next(now, &mut self.table)?;
             let topic = &self.table.at(send.dest).topic;
             let request = Request::Send {
                 stream: topic.stream.clone(),
@@ -300,7 +257,7 @@ impl Producer {
         })
     }
 
-    /// The end of a request of [`Producer::next`].
+    /// Handles the reply to a request from [`Producer::next`].
     pub fn answer(
         &mut self,
         now: Millis,
@@ -308,46 +265,45 @@ impl Producer {
         answer: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) {
-        match (token, answer) {
-            (Token::Ensure(dest), answer) => self.ensured(now, dest, answer, rng),
-            (Token::Send(lane), Ok(Reply::Sent { base_offset: Some(offset) })) => {
-                self.acked(now, lane, offset);
+        match token {
+            Token::Ensure(dest) => {
+                let (lookups, mut cx) = self.lookups(now);
+                if lookups.handle_reply(&mut cx, dest, answer, rng) {
+                    self.groups.split(dest);
+                    self.settle_outside(now);
+                    reset_idle_breaker(&mut self.table, &self.queues, dest);
+                }
             }
-            (Token::Send(lane), Ok(Reply::Sent { base_offset: None })) => {
-                let failure = Failure::Malformed("an empty confirmation".to_owned());
-                self.failed(now, lane, &failure, rng);
-            }
-            (Token::Send(lane), Ok(_)) => {
-                let failure = Failure::Malformed("another kind of reply".to_owned());
-                self.failed(now, lane, &failure, rng);
-            }
-            (Token::Send(lane), Err(failure)) => self.failed(now, lane, &failure, rng),
+            Token::Send(queue) => match confirmed_offset(answer) {
+                Ok(offset) => self.handle_ack(now, queue, offset),
+                Err(failure) => self.handle_send_failure(now, queue, &failure, rng),
+            },
         }
     }
 
-    /// Every batch below this number is acked, dropped or given up (A8).
+    /// Every batch below this number is acked, dropped or abandoned.
     pub fn complete(&self) -> u64 {
-        self.lanes.complete()
+        self.queues.complete()
     }
 
     /// Batches closed so far: the number of the next one.
     pub fn batches(&self) -> u64 {
-        self.lanes.batches()
+        self.queues.batches()
     }
 
-    /// Whether something of these batches is held.
+    /// Whether any of these batches is incomplete.
     pub fn holds(&self, batches: Range<u64>) -> bool {
-        self.lanes.holds(batches)
+        self.queues.holds(batches)
     }
 
-    /// A topic that was seen, and when it was created, µs: the one this lane sends to if it is
-    /// named, else any. Who shows the same is of the same cluster.
-    pub fn identity(&self, lane: Option<u32>) -> Option<(TopicName, u64)> {
+    /// A topic and its creation time in µs, which together identify the cluster. The topic is that
+    /// of the queue with this number, or else any that was found.
+    pub fn identity(&self, queue: Option<u32>) -> Option<(TopicName, u64)> {
         let of = |dest| {
             let record = self.table.at(dest);
             record.created_at.map(|created_at| (record.topic.clone(), created_at))
         };
-        match lane.and_then(|lane| self.lanes.dest(lane)) {
+        match queue.and_then(|queue| self.queues.dest(queue)) {
             Some(dest) => of(dest),
             None => self.table.all().find_map(|(dest, _)| of(dest)),
         }
@@ -355,44 +311,44 @@ impl Producer {
 
     /// Messages that were acked, and the bytes of their records.
     pub fn acked_so_far(&self) -> (u64, u64) {
-        (self.routed, self.routed_bytes)
+        (self.acked_messages, self.acked_bytes)
     }
 
-    /// Bytes held: the batch under construction, what waits and what is on its way.
+    /// Bytes held by the open batch, the queues and the outstanding sends.
     pub fn bytes(&self) -> usize {
-        self.groups.room() + self.lanes.bytes()
+        self.groups.room() + self.queues.bytes()
     }
 
     /// Bytes of messages that are not acked.
     pub fn pending_bytes(&self) -> usize {
-        self.groups.bytes() + self.lanes.bytes()
+        self.groups.bytes() + self.queues.bytes()
     }
 
-    /// Says which row of the batch under construction a destination keeps until somebody decides:
-    /// the first one is remembered.
+    /// Describes a row of the open batch that is held for an operator. Only the first row of each
+    /// batch and destination is recorded.
     pub fn name_kept(&mut self, dest: DestId, row: impl FnOnce() -> String) {
         self.forget_kept(dest);
-        let (batch, kept) = (self.lanes.batches(), &mut self.table.at_mut(dest).kept);
+        let (batch, kept) = (self.queues.batches(), &mut self.table.at_mut(dest).kept);
         if kept.back().is_none_or(|(last, _)| *last != batch) {
             kept.push_back((batch, row().into()));
         }
     }
 
-    /// Forgets the names of rows that wait no longer.
+    /// Forgets the descriptions of rows that are no longer held.
     fn forget_kept(&mut self, dest: DestId) {
-        let complete = self.lanes.complete();
+        let complete = self.queues.complete();
         let kept = &mut self.table.at_mut(dest).kept;
         while kept.pop_front_if(|(batch, _)| *batch < complete).is_some() {}
     }
 
-    /// Lets go of buffers that hold nothing.
+    /// Releases spare buffers.
     pub fn trim(&mut self) {
         self.groups.trim();
     }
 
-    /// Batches with a send outstanding (C2).
+    /// The number of batches with a send outstanding.
     pub fn in_flight(&self) -> usize {
-        self.lanes.in_flight()
+        self.queues.in_flight()
     }
 
     /// `max_in_flight_batches` batches have a send outstanding.
@@ -402,95 +358,152 @@ impl Producer {
 
     /// Requests outstanding.
     pub fn outstanding(&self) -> usize {
-        self.lanes.outstanding() + self.wanted.values().filter(|wanted| wanted.asked).count()
+        self.queues.outstanding() + self.lookups.outstanding()
     }
 
-    /// Nothing is held.
+    /// No message is held.
     pub fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.groups.is_empty()
+        self.queues.is_empty() && self.groups.is_empty()
     }
 
-    /// A destination that could take messages has none to take. None could where rows keep their
-    /// order across destinations and wait.
+    /// Whether a healthy destination has no messages to send. Always false while rows wait in
+    /// ordered mode, because no new row could overtake them.
     pub fn has_idle(&self) -> bool {
-        if self.lanes.is_ordered() && !self.lanes.is_empty() {
+        if self.queues.is_ordered() && !self.queues.is_empty() {
             return false;
         }
-        let letters = self.router.dead_letter();
+        let dead_letter = self.router.dead_letter();
         self.table.all().any(|(dest, record)| {
             let takes = record.is_live() && record.facts.is_some() && !record.breaker.is_open();
-            takes && Some(dest) != letters && !self.lanes.owes(&self.table, dest)
+            takes && Some(dest) != dead_letter && !self.queues.owes(&self.table, dest)
         })
     }
 
-    /// When [`Producer::next`] may find something that it does not find now.
+    /// When a pause ends and [`Producer::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
-        let waiting =
-            self.wanted.iter().filter(|(_, wanted)| !wanted.asked && !self.lanes.is_draining());
-        let waiting = waiting.map(|(dest, wanted)| {
-            match self.table.at(*dest).breaker.permit(wanted.not_before) {
-                Permit::At(until) => until,
-                _ => wanted.not_before,
-            }
-        });
-        waiting.min().into_iter().chain(self.lanes.wake_at()).chain(self.warm_until).min()
+        let lookups = self.lookups.next_timeout(&self.table, self.queues.is_draining());
+        lookups.into_iter().chain(self.queues.wake_at()).min()
     }
 
-    /// Does no more than finish the batches that are begun: see [`PartitionQueues::drain`].
+    /// Finishes only the partly sent batches: see [`PartitionQueues::drain`].
     pub fn drain(&mut self, until: Millis) {
-        self.lanes.drain(until);
+        self.queues.drain(until);
     }
 
     /// See [`PartitionQueues::is_half_done`].
     pub fn is_half_done(&self) -> bool {
-        self.lanes.is_half_done()
+        self.queues.is_half_done()
     }
 
-    /// Gives up every batch up to this number, what is under construction not among them.
+    /// Abandons every closed batch up to and including `through`.
     pub fn abandon(&mut self, now: Millis, through: u64) {
-        self.lanes.abandon(now, &self.table, through);
+        self.queues.abandon(now, &self.table, through);
         for dest in self.table.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
-            self.start_over(dest);
+            reset_idle_breaker(&mut self.table, &self.queues, dest);
             self.forget_kept(dest);
         }
     }
 
-    fn acked(&mut self, now: Millis, lane: QueueId, offset: u64) {
-        let Some(acked) = self.lanes.acked(now, &mut self.table, lane, offset) else { return };
-        self.routed += acked.messages;
-        self.routed_bytes += acked.bytes;
+    /// Passes `saved` the creation time of each topic that is new or recreated. `saved` returns the
+    /// time that was known before this start. Returns whether any of the two differed.
+    pub fn compare_topics(
+        &mut self,
+        now: Millis,
+        saved: impl FnMut(&TopicName, u64) -> Option<u64>,
+    ) -> bool {
+        let (lookups, mut cx) = self.lookups(now);
+        lookups.compare(&mut cx, saved)
+    }
+
+    /// The state of every destination.
+    pub fn destinations(&self) -> Vec<DestinationSnapshot> {
+        DestinationView::all(&self.table, &self.queues).map(DestinationView::snapshot).collect()
+    }
+
+    /// Totals for metrics.
+    pub fn counters(&self) -> ProducerCounters {
+        let records = || self.table.all().map(|(_, record)| record);
+        ProducerCounters {
+            routed: self.acked_messages,
+            destinations: self.table.live(),
+            circuits_open: records().map(|record| u32::from(record.breaker.is_open())).sum(),
+            rejected: *self.router.counters(),
+            created: self.lookups.creation_latency().clone(),
+            lost_tails: records().map(|record| record.counters.lost_tails).sum(),
+        }
+    }
+
+    /// The problems that hold messages, with the destination of the oldest batch first. A lost tail
+    /// is reported for `degraded_after`.
+    pub fn troubles(&self, now: Millis) -> Vec<DestinationError> {
+        let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
+        for view in DestinationView::all(&self.table, &self.queues) {
+            let lost_at = self.log.lost_tail_at(view.dest);
+            let lost = lost_at.is_some_and(|at| now.since(at) < self.plan.degraded_after);
+            let reason = if lost { Some("destination_lost_tail") } else { view.hold_reason() };
+            let Some(reason) = reason else { continue };
+            let detail = view.last_error().as_deref().unwrap_or_default().to_owned();
+            let at = if pinned == Some(view.dest) { 0 } else { errors.len() };
+            errors
+                .insert(at, DestinationError { reason, topic: view.record.topic.clone(), detail });
+        }
+        errors
+    }
+
+    /// The destination that the oldest incomplete batch waits for.
+    pub fn pinned_by(&self) -> Option<&TopicName> {
+        self.queues.pinned_by().map(|dest| &self.table.at(dest).topic)
+    }
+
+    /// Logs a remark, unless the same text was logged before.
+    pub fn tell(&mut self, text: String) {
+        self.log.remark_once(text);
+    }
+
+    /// The notices logged since the last call.
+    pub fn take_notices(&mut self) -> Vec<Notice> {
+        self.log.take()
+    }
+
+    fn handle_ack(&mut self, now: Millis, queue: QueueId, offset: u64) {
+        let Some(acked) = self.queues.acked(now, &mut self.table, queue, offset) else { return };
+        self.acked_messages += acked.messages;
+        self.acked_bytes += acked.bytes;
         let record = self.table.at_mut(acked.dest);
         record.counters.messages += acked.messages;
         record.counters.bytes += acked.bytes;
         record.counters.sends += 1;
         if let Some((expected, confirmed)) = acked.lost_tail {
-            record.counters.lost_tails += 1;
             let topic = &record.topic;
             let text = format!(
                 "partition {} of {topic} gave out offset {confirmed}, at least {expected} was \
                  expected: it lost its tail",
                 acked.partition
             );
-            record.last_error = Some(text.clone().into());
-            self.lost_tails.insert(acked.dest, now);
-            self.notices.push(Notice::Unusual(text));
+            self.log.lost_tail(now, acked.dest, record, text);
         }
         if acked.closed {
             let topic = &self.table.at(acked.dest).topic;
-            self.notices.push(Notice::Done(format!("{topic} takes messages again")));
+            self.log.push(Notice::Done(format!("{topic} takes messages again")));
         }
         if let Some(buffer) = acked.buffer {
             self.groups.recycle(buffer);
         }
     }
 
-    fn failed(&mut self, now: Millis, lane: QueueId, failure: &Failure, rng: &mut fastrand::Rng) {
-        let Some((dest, opened)) = self.lanes.failed(now, &mut self.table, lane, failure, rng)
+    fn handle_send_failure(
+        &mut self,
+        now: Millis,
+        queue: QueueId,
+        failure: &Failure,
+        rng: &mut fastrand::Rng,
+    ) {
+        let Some((dest, opened)) = self.queues.failed(now, &mut self.table, queue, failure, rng)
         else {
             return;
         };
         let record = self.table.at_mut(dest);
-        // Lost connections are counted where they are made.
+        // Lost connections are counted by the connection pool.
         if *failure != Failure::Lost {
             record.counters.errors += 1;
             record.last_error = Some(failure.to_string().into());
@@ -498,87 +511,69 @@ impl Producer {
         if failure.again() == Again::Looked {
             record.facts = None;
             self.groups.split(dest);
-            self.wanted.entry(dest).or_default();
-            self.lanes.refresh(now, &self.table, dest);
+            self.lookups.request(dest);
+            self.queues.refresh(now, &self.table, dest);
         }
-        self.breaker_moved(now, dest, opened, &failure.to_string());
-        self.start_over(dest);
-    }
-
-    fn breaker_moved(&mut self, now: Millis, dest: DestId, opened: bool, why: &str) {
         if opened {
-            let (topic, cool_down) =
-                (&self.table.at(dest).topic, self.plan.routing.breaker.cool_down);
-            let text = format!("{topic} is left alone for {cool_down:?}: {why}");
-            self.notices.push(Notice::Unusual(text));
+            self.log.breaker_opened(&self.table.at(dest).topic, &self.plan, failure);
         }
-        self.lanes.refresh(now, &self.table, dest);
+        self.queues.refresh(now, &self.table, dest);
+        reset_idle_breaker(&mut self.table, &self.queues, dest);
     }
 
-    /// An open breaker with nothing behind it would never be probed: what comes next is a try.
-    fn start_over(&mut self, dest: DestId) {
-        if !self.lanes.waits_for(dest) {
-            self.table.at_mut(dest).breaker.succeeded();
-        }
-    }
-
-    /// Messages whose id turned out to be outside their topic.
+    /// Counts, drops or dead-letters the messages whose partition id proved to be out of range.
     fn settle_outside(&mut self, now: Millis) {
-        for _ in 0..self.lanes.take_kept_outside() {
+        for _ in 0..self.queues.take_kept_outside() {
             self.router.reject(Reason::PartitionIdOutOfRange);
         }
-        for outside in self.lanes.take_outside() {
+        for outside in self.queues.take_outside() {
+            let policy = disposition(&self.plan.routing.admission, Reason::PartitionIdOutOfRange);
+            let to = self.router.dead_letter().filter(|_| policy == Disposition::DeadLetter);
             let Outside { dest, message, .. } = &outside;
             self.router.reject(Reason::PartitionIdOutOfRange);
-            let letters = self.router.dead_letter();
-            let is_letter =
-                disposition(&self.plan.routing.admission, Reason::PartitionIdOutOfRange)
-                    == Disposition::DeadLetter;
-            let instead = letters
-                .filter(|_| is_letter)
-                .map(|letters| (letters, dead_letter(message, &self.table.at(*dest).topic)));
-            let letters = instead.as_ref().map(|(letters, _)| *letters);
-            self.lanes.settle_outside(now, &self.table, &outside, instead);
-            if let Some(letters) = letters.filter(|dest| self.table.at(*dest).facts.is_none()) {
-                self.wanted.entry(letters).or_default();
+            let instead = to.map(|to| (to, dead_letter(message, &self.table.at(*dest).topic)));
+            self.queues.settle_outside(now, &self.table, &outside, instead);
+            if let Some(to) = to.filter(|to| self.table.at(*to).facts.is_none()) {
+                self.lookups.request(to);
             }
         }
     }
 
-    /// Says something once.
-    pub fn tell(&mut self, text: String) {
-        if self.told.len() < MOST_TOLD && self.told.insert(text.clone()) {
-            self.notices.push(Notice::Remark(text));
-        }
+    fn lookups(&mut self, now: Millis) -> (&mut TopicLookups, LookupCtx<'_>) {
+        let Producer { lookups, table, queues, log, .. } = self;
+        (lookups, LookupCtx { now, table, queues, log })
     }
 }
 
-/// Sentences remembered as said.
-const MOST_TOLD: usize = 4096;
-
-fn recipe<'a>(
-    plan: &'a DeliveryPlan,
-    topic: &'a TopicName,
-    catalogue: Option<&'a BTreeSet<String>>,
-) -> Recipe<'a> {
-    let defaults = &plan.routing.topic_defaults;
-    Recipe { topic, defaults, auto_create: plan.auto_create, catalogue }
+/// Closes the breaker of a destination that has no message to probe it with.
+fn reset_idle_breaker(table: &mut Destinations, queues: &PartitionQueues, dest: DestId) {
+    if !queues.waits_for(dest) {
+        table.at_mut(dest).breaker.succeeded();
+    }
 }
 
-/// A message again, with the headers of a dead letter.
+fn confirmed_offset(reply: Result<Reply, Failure>) -> Result<u64, Failure> {
+    let malformed = |why: &str| Failure::Malformed(why.to_owned());
+    let Reply::Sent { base_offset } = reply? else {
+        return Err(malformed("another kind of reply"));
+    };
+    base_offset.ok_or_else(|| malformed("an empty confirmation"))
+}
+
+/// Copies a message and adds the headers of a dead letter.
 fn dead_letter(message: &BatchBuilder, topic: &TopicName) -> BatchBuilder {
-    let mut letter = BatchBuilder::default();
+    let mut copy = BatchBuilder::default();
     for message in message.messages() {
         let mut headers = message.user_headers().to_vec();
         let (stream, topic) = (topic.stream.as_bytes(), topic.topic.as_bytes());
         dead_letter_headers(&mut headers, Reason::PartitionIdOutOfRange, stream, topic);
         // A message that was in a batch is short enough.
-        let _ = letter.add(
+        let _ = copy.add(
             message.id(),
             message.origin_timestamp(),
             usize::MAX,
             copy_of(message.payload(), &headers),
         );
     }
-    letter
+    copy
 }

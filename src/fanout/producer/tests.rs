@@ -1,6 +1,6 @@
 //! A whole way out against a small model of a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::config::CapturePlan;
@@ -11,9 +11,9 @@ use std::time::Duration;
 
 const COLUMNS: [(&str, bool); 3] = [("topic", false), ("stream", false), ("user", true)];
 
-/// A cluster that keeps ids, and the outlet towards it.
+/// A cluster that keeps ids, and the producer towards it.
 struct World {
-    outlet: Producer,
+    producer: Producer,
     bound: BoundRoute,
     rng: fastrand::Rng,
     now: Millis,
@@ -32,11 +32,11 @@ struct World {
 
 impl World {
     fn new(plan: &Arc<CapturePlan>) -> World {
-        let mut outlet = Producer::new(plan.clone());
-        let bound = outlet.bind("public", "events", &COLUMNS).unwrap();
+        let mut producer = Producer::new(plan.clone());
+        let bound = producer.bind("public", "events", &COLUMNS).unwrap();
         let durable = TopicOption { key: "durability".into(), value: "persisted".into() };
         World {
-            outlet,
+            producer,
             bound,
             rng: fastrand::Rng::with_seed(3),
             now: Millis(0),
@@ -54,14 +54,14 @@ impl World {
 
     /// Routes and writes a row; what became of it.
     fn write(&mut self, id: u128, texts: &[Option<&str>]) -> Routed {
-        let routed = self.outlet.route(&self.bound, &row(texts));
+        let routed = self.producer.route(&self.bound, &row(texts));
         let (dest, choice, letter) = match routed {
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, _) => {
                 (dest, choice, None)
             }
-            Routed::Unmatched(dest) => (dest, self.outlet.any_partition(dest), None),
+            Routed::Unmatched(dest) => (dest, self.producer.any_partition(dest), None),
             Routed::DeadLetter(dest, reason) => {
-                (dest, self.outlet.any_partition(dest), Some(reason))
+                (dest, self.producer.any_partition(dest), Some(reason))
             }
             Routed::Dropped(_) => return routed,
         };
@@ -70,7 +70,7 @@ impl World {
             dead_letter_headers(&mut headers, reason, b"s", b"t");
         }
         let label = Label { dest, choice, id, origin_us: 1_000 };
-        assert_eq!(self.outlet.add(label, copy_of(b"payload", &headers)), Ok(Written::Added));
+        assert_eq!(self.producer.add(label, copy_of(b"payload", &headers)), Ok(Written::Added));
         routed
     }
 
@@ -78,21 +78,21 @@ impl World {
         for (id, topic) in rows {
             self.write(*id, &[Some(topic), Some("s"), None]);
         }
-        self.outlet.close(self.now)
+        self.producer.close(self.now)
     }
 
     /// Answers everything that is asked until nothing is, without letting time pass.
     fn run(&mut self) {
-        while let Some(ask) = self.outlet.next(self.now) {
+        while let Some(ask) = self.producer.next(self.now) {
             let answer = self.answer_to(&ask.request);
-            self.outlet.answer(self.now, ask.token, answer, &mut self.rng);
+            self.producer.answer(self.now, ask.token, answer, &mut self.rng);
         }
     }
 
     /// Lets time pass to the next event, `times` times.
     fn later(&mut self, times: usize) {
         for _ in 0..times {
-            if let Some(at) = self.outlet.wake_at() {
+            if let Some(at) = self.producer.wake_at() {
                 self.now = self.now.max(at);
             }
             self.run();
@@ -166,7 +166,7 @@ impl World {
     }
 
     fn reasons(&self) -> Vec<(&'static str, String)> {
-        let troubles = self.outlet.troubles(self.now);
+        let troubles = self.producer.troubles(self.now);
         troubles.into_iter().map(|trouble| (trouble.reason, trouble.topic.to_string())).collect()
     }
 
@@ -174,7 +174,7 @@ impl World {
         let words = |notice| match notice {
             Notice::Done(text) | Notice::Remark(text) | Notice::Unusual(text) => text,
         };
-        self.outlet.take_notices().into_iter().map(words).collect::<Vec<_>>().join("\n")
+        self.producer.take_notices().into_iter().map(words).collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -182,11 +182,11 @@ impl World {
 fn rows_arrive_in_topics_that_were_not_there() {
     let mut world = World::new(&routed(""));
     assert_eq!(world.batch(&[(1, "a"), (2, "b"), (3, "a")]), 0);
-    assert_eq!(world.outlet.complete(), 0);
+    assert_eq!(world.producer.complete(), 0);
     world.run();
     assert_eq!((world.ids("s/a"), world.ids("s/b")), (vec![1, 3], vec![2]));
-    assert_eq!((world.outlet.complete(), world.outlet.is_empty()), (1, true));
-    let counters = world.outlet.counters();
+    assert_eq!((world.producer.complete(), world.producer.is_empty()), (1, true));
+    let counters = world.producer.counters();
     assert_eq!((counters.routed, counters.destinations, counters.circuits_open), (3, 3, 0));
     assert_eq!(counters.created.counts.iter().sum::<u64>(), 2);
     assert!(world.told().contains("made topic s/a with 1 partitions"));
@@ -202,15 +202,15 @@ fn known_destinations_are_made_before_the_first_row() {
                 allowlist = [{ stream = \"s\", topic = \"a\" }, { stream = \"s\", topic = \"*\" }, \
                 { stream = \"default\", topic = \"unknown\" }]\nstartup_prewarm_deadline = \"10s\"";
     let mut world = World::new(&routed(list));
-    assert!(world.outlet.is_warm(world.now), "nothing to wait for before the start");
-    world.outlet.start(world.now);
-    assert!(!world.outlet.is_warm(world.now));
+    assert!(world.producer.is_warm(world.now), "nothing to wait for before the start");
+    world.producer.start(world.now);
+    assert!(!world.producer.is_warm(world.now));
     world.broken.insert("look s/a".into(), Failure::TimedOut);
     world.run();
     assert!(world.topics.contains_key("default/unknown"));
     world.later(3);
-    assert!(!world.outlet.is_warm(Millis(9_999)));
-    assert!(world.outlet.is_warm(Millis(10_000)));
+    assert!(!world.producer.is_warm(Millis(9_999)));
+    assert!(world.producer.is_warm(Millis(10_000)));
     assert!(world.told().contains("s/a was not ready in time: looking up s/a: no answer in time"));
     world.broken.clear();
     world.now = Millis(20_000);
@@ -234,17 +234,17 @@ fn a_black_hole_opens_its_breaker_and_hinders_no_other() {
     assert_eq!(world.ids("s/b"), [2, 20, 21, 22]);
     world.later(4);
     assert_eq!(world.reasons(), [("circuit_open", "s/a".to_owned())]);
-    assert_eq!(world.outlet.counters().circuits_open, 1);
-    assert_eq!(world.outlet.pinned_by().map(TopicName::to_string).as_deref(), Some("s/a"));
+    assert_eq!(world.producer.counters().circuits_open, 1);
+    assert_eq!(world.producer.pinned_by().map(TopicName::to_string).as_deref(), Some("s/a"));
     let held = world.write(30, &[Some("a"), Some("s"), None]);
     assert!(matches!(held, Routed::Held(_, _, Reason::CircuitOpen)));
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.broken.clear();
     world.run();
     assert_eq!(world.ids("s/a"), [1], "not before it has cooled down");
     world.later(1);
     assert_eq!(world.ids("s/a"), [1, 10, 11, 12, 30]);
-    assert_eq!((world.reasons(), world.outlet.complete()), (vec![], 5));
+    assert_eq!((world.reasons(), world.producer.complete()), (vec![], 5));
     assert!(world.told().contains("s/a takes messages again"));
 }
 
@@ -258,16 +258,16 @@ fn refused_rows_wait_in_order_and_the_others_go() {
     world.batch(&[(6, "a")]);
     world.run();
     assert_eq!(world.ids("s/a"), [1, 3, 4, 6]);
-    assert_eq!(world.outlet.complete(), 0);
+    assert_eq!(world.producer.complete(), 0);
     assert_eq!(world.reasons(), [("denylist", "s/bad".to_owned())]);
-    let shown = world.outlet.destinations();
+    let shown = world.producer.destinations();
     let bad = shown.iter().find(|shown| &*shown.topic.topic == "bad").unwrap();
     assert_eq!((bad.state, bad.held_groups), ("denylist", 2));
-    assert!(bad.held_bytes > 0 && world.outlet.bytes() >= bad.held_bytes as usize);
-    world.outlet.abandon(world.now, 0);
-    assert_eq!(world.outlet.complete(), 1);
-    world.outlet.abandon(world.now, 1);
-    assert_eq!((world.outlet.complete(), world.reasons()), (3, vec![]));
+    assert!(bad.held_bytes > 0 && world.producer.bytes() >= bad.held_bytes as usize);
+    world.producer.abandon(world.now, 0);
+    assert_eq!(world.producer.complete(), 1);
+    world.producer.abandon(world.now, 1);
+    assert_eq!((world.producer.complete(), world.reasons()), (3, vec![]));
 }
 
 #[test]
@@ -277,14 +277,14 @@ fn a_topic_that_cannot_be_made_waits_with_its_cause() {
     world.batch(&[(1, "a")]);
     world.run();
     assert_eq!(world.reasons(), [("waiting_destination", "s/a".to_owned())]);
-    let trouble = world.outlet.troubles(world.now).remove(0);
+    let trouble = world.producer.troubles(world.now).remove(0);
     assert!(trouble.detail.contains("making s/a: server error 41"), "{}", trouble.detail);
     world.later(4);
     assert_eq!(world.reasons(), [("circuit_open", "s/a".to_owned())]);
     world.refuse_making = None;
     world.later(1);
-    assert_eq!((world.ids("s/a"), world.outlet.complete()), (vec![1], 1));
-    assert_eq!(world.outlet.counters().circuits_open, 0);
+    assert_eq!((world.ids("s/a"), world.producer.complete()), (vec![1], 1));
+    assert_eq!(world.producer.counters().circuits_open, 0);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn a_topic_that_vanishes_is_made_again_and_that_is_told() {
     world.later(1);
     assert_eq!(world.ids("s/a"), [2]);
     assert_eq!(world.reasons(), [("destination_lost_tail", "s/a".to_owned())]);
-    assert_eq!(world.outlet.counters().lost_tails, 1);
+    assert_eq!(world.producer.counters().lost_tails, 1);
     assert!(world.told().contains("was made anew"));
     world.now = world.now + Duration::from_secs(60);
     assert_eq!(world.reasons(), []);
@@ -313,8 +313,8 @@ fn a_lost_tail_is_counted_and_shown() {
     world.topics.get_mut("s/a").unwrap()[0].pop();
     world.batch(&[(3, "a")]);
     world.run();
-    assert_eq!(world.outlet.counters().lost_tails, 1);
-    let trouble = world.outlet.troubles(world.now).remove(0);
+    assert_eq!(world.producer.counters().lost_tails, 1);
+    let trouble = world.producer.troubles(world.now).remove(0);
     assert_eq!(trouble.reason, "destination_lost_tail");
     assert!(trouble.detail.contains("gave out offset 1, at least 2 was expected"));
 }
@@ -352,19 +352,19 @@ fn dead_letters_carry_their_reason_wherever_it_is_found() {
     // Not yet known to be outside.
     world.write(2, &[Some("a"), Some("s"), Some("7")]);
     world.write(3, &[Some("a"), Some("s"), Some("1")]);
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.run();
-    assert_eq!((world.ids("s/a"), world.outlet.complete()), (vec![3], 1));
+    assert_eq!((world.ids("s/a"), world.producer.complete()), (vec![3], 1));
     world.write(4, &[Some("a"), Some("s"), Some("x")]);
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.run();
     let mut letters = world.ids("dead/letters");
     letters.sort_unstable();
-    assert_eq!((letters, world.outlet.complete()), (vec![1, 2, 4], 2));
+    assert_eq!((letters, world.producer.complete()), (vec![1, 2, 4], 2));
     let headers = String::from_utf8_lossy(&world.headers.concat()).into_owned();
     assert_eq!(headers.matches("partition_id_out_of_range").count(), 2, "{headers}");
     assert_eq!(headers.matches("denylist").count(), 1);
-    let rejected = world.outlet.counters().rejected.rejected;
+    let rejected = world.producer.counters().rejected.rejected;
     assert_eq!(rejected[Reason::PartitionIdOutOfRange.index()], 2);
     assert_eq!(rejected[Reason::Denylist.index()], 1);
 }
@@ -377,58 +377,58 @@ fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
         other => panic!("{other:?}"),
     };
     let dest = refused(&mut world, 1);
-    world.outlet.name_kept(dest, || "row 1 of transaction 7".to_owned());
+    world.producer.name_kept(dest, || "row 1 of transaction 7".to_owned());
     let dest = refused(&mut world, 2);
-    world.outlet.name_kept(dest, || "row 2 of transaction 7".to_owned());
+    world.producer.name_kept(dest, || "row 2 of transaction 7".to_owned());
     let batch = world.batch(&[(3, "a")]);
     world.run();
-    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    let detail = world.producer.troubles(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 1 of transaction 7");
-    let held = world.outlet.pending_bytes();
+    let held = world.producer.pending_bytes();
     assert!(held > 0 && held < 1_000, "two messages, not the room around them: {held}");
-    assert!(world.outlet.bytes() > held, "an empty buffer is memory all the same");
-    world.outlet.abandon(world.now, batch);
-    assert_eq!(world.outlet.pending_bytes(), 0);
+    assert!(world.producer.bytes() > held, "an empty buffer is memory all the same");
+    world.producer.abandon(world.now, batch);
+    assert_eq!(world.producer.pending_bytes(), 0);
     for (id, row) in [(4, "row 5 of transaction 8"), (5, "row 1 of transaction 9")] {
         let dest = refused(&mut world, id);
-        world.outlet.name_kept(dest, || row.to_owned());
+        world.producer.name_kept(dest, || row.to_owned());
         world.batch(&[]);
     }
-    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    let detail = world.producer.troubles(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 5 of transaction 8");
-    world.outlet.abandon(world.now, batch + 1);
-    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    world.producer.abandon(world.now, batch + 1);
+    let detail = world.producer.troubles(world.now).remove(0).detail;
     assert_eq!(detail, "the first that waits is row 1 of transaction 9");
 }
 
 #[test]
 fn a_message_that_fits_no_frame_is_rejected_before_sending() {
-    let huge = |outlet: &mut Producer| {
-        let dest = outlet.table.find(b"s", b"t").unwrap();
-        let choice = outlet.any_partition(dest);
+    let huge = |producer: &mut Producer| {
+        let dest = producer.table.find(b"s", b"t").unwrap();
+        let choice = producer.any_partition(dest);
         let label = Label { dest, choice, id: 9, origin_us: 1_000 };
-        outlet.add(label, copy_of(&vec![0; 64 << 20], b"")).unwrap()
+        producer.add(label, copy_of(&vec![0; 64 << 20], b"")).unwrap()
     };
     let bound = "stream = \"s\"\ntopic = \"t\"";
     let mut world = World::new(&plan(bound));
     world.write(1, &[]);
-    let Written::Held(dest) = huge(&mut world.outlet) else { panic!("it is kept") };
-    world.outlet.name_kept(dest, || "row 9".to_owned());
+    let Written::Held(dest) = huge(&mut world.producer) else { panic!("it is kept") };
+    world.producer.name_kept(dest, || "row 9".to_owned());
     world.write(2, &[]);
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.run();
     assert_eq!((world.ids("s/t"), world.reasons()), (vec![1], vec![("too_large", "s/t".into())]));
-    let detail = world.outlet.troubles(world.now).remove(0).detail;
+    let detail = world.producer.troubles(world.now).remove(0).detail;
     let named = "; the first that waits is row 9";
     assert!(detail.starts_with("a message of ") && detail.ends_with(named), "{detail}");
     let drop = "[sources.shop.routing.admission]\non_admission_failure = \"drop\"";
     let mut world = World::new(&plan(&format!("{bound}\n{drop}")));
-    assert_eq!(huge(&mut world.outlet), Written::Dropped);
+    assert_eq!(huge(&mut world.producer), Written::Dropped);
     world.write(2, &[]);
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.run();
-    assert_eq!((world.ids("s/t"), world.outlet.complete()), (vec![2], 1));
-    assert_eq!(world.outlet.counters().rejected.rejected[Reason::TooLarge.index()], 1);
+    assert_eq!((world.ids("s/t"), world.producer.complete()), (vec![2], 1));
+    assert_eq!(world.producer.counters().rejected.rejected[Reason::TooLarge.index()], 1);
 }
 
 #[test]
@@ -437,14 +437,14 @@ fn a_breaker_with_nothing_behind_it_does_not_stay_open() {
                 startup_prewarm_deadline = \"1h\"";
     let mut world = World::new(&routed(drop));
     world.broken.insert("look default/unknown".into(), Failure::TimedOut);
-    world.outlet.start(world.now);
+    world.producer.start(world.now);
     world.later(8);
-    assert_eq!(world.outlet.counters().circuits_open, 1);
+    assert_eq!(world.producer.counters().circuits_open, 1);
     let dropped = world.write(1, &[None, None, None]);
     assert_eq!(dropped, Routed::Dropped(Some(Reason::CircuitOpen)));
     world.broken.clear();
     world.later(1);
-    assert_eq!(world.outlet.counters().circuits_open, 0);
+    assert_eq!(world.producer.counters().circuits_open, 0);
     assert!(matches!(world.write(2, &[None, None, None]), Routed::Destination(..)));
 }
 
@@ -456,7 +456,7 @@ fn balanced_rows_take_turns_batch_by_batch() {
     for batch in 0..6u128 {
         world.write(batch * 2, &[]);
         world.write(batch * 2 + 1, &[]);
-        world.outlet.close(world.now);
+        world.producer.close(world.now);
         world.run();
     }
     let lengths: Vec<usize> = world.topics["s/t"].iter().map(Vec::len).collect();
@@ -469,18 +469,18 @@ fn rows_of_one_key_keep_their_order_while_a_topic_is_looked_up_under_an_open_bat
     let mut world = World::new(&routed("partition_key_column = \"user\""));
     let key = [Some("a"), Some("s"), Some("7")];
     world.write(1, &key);
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.write(2, &key);
     world.run();
     world.write(3, &key);
-    world.outlet.close(world.now);
-    let ask = world.outlet.next(world.now).expect("a send");
+    world.producer.close(world.now);
+    let ask = world.producer.next(world.now).expect("a send");
     assert!(matches!(world.write(4, &key), Routed::Destination(_, KeyChoice::Partition(_))));
-    world.outlet.answer(world.now, ask.token, Err(Failure::Refused(2010)), &mut world.rng);
+    world.producer.answer(world.now, ask.token, Err(Failure::Refused(2010)), &mut world.rng);
     assert!(matches!(world.write(5, &key), Routed::Destination(_, KeyChoice::Later(_))));
     world.run();
     assert!(matches!(world.write(6, &key), Routed::Destination(_, KeyChoice::Partition(_))));
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     world.later(2);
     assert_eq!(world.ids("s/a"), [1, 2, 3, 4, 5, 6]);
 }
@@ -491,15 +491,15 @@ fn a_drain_waits_for_what_is_on_its_way() {
     world.batch(&[(1, "a")]);
     world.run();
     world.batch(&[(2, "a")]);
-    let ask = world.outlet.next(world.now).unwrap();
+    let ask = world.producer.next(world.now).unwrap();
     world.batch(&[(3, "a"), (4, "new")]);
-    world.outlet.drain(Millis(u64::MAX));
-    assert!(world.outlet.next(world.now).is_none());
-    assert_eq!(world.outlet.outstanding(), 1);
+    world.producer.drain(Millis(u64::MAX));
+    assert!(world.producer.next(world.now).is_none());
+    assert_eq!(world.producer.outstanding(), 1);
     let answer = world.answer_to(&ask.request);
-    world.outlet.answer(world.now, ask.token, answer, &mut world.rng);
-    assert_eq!((world.outlet.outstanding(), world.outlet.complete()), (0, 2));
-    assert!(world.outlet.next(world.now).is_none() && world.outlet.wake_at().is_none());
+    world.producer.answer(world.now, ask.token, answer, &mut world.rng);
+    assert_eq!((world.producer.outstanding(), world.producer.complete()), (0, 2));
+    assert!(world.producer.next(world.now).is_none() && world.producer.wake_at().is_none());
 }
 
 #[test]
@@ -508,18 +508,19 @@ fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others_o2() {
     world.batch(&[(1, "a")]);
     world.run();
     world.batch(&[(2, "a"), (3, "new")]);
-    let asks: Vec<ProducerRequest> = std::iter::from_fn(|| world.outlet.next(world.now)).collect();
+    let asks: Vec<ProducerRequest> =
+        std::iter::from_fn(|| world.producer.next(world.now)).collect();
     world.batch(&[(4, "later")]);
-    world.outlet.drain(Millis(u64::MAX));
+    world.producer.drain(Millis(u64::MAX));
     for ask in asks {
         let answer = world.answer_to(&ask.request);
-        world.outlet.answer(world.now, ask.token, answer, &mut world.rng);
+        world.producer.answer(world.now, ask.token, answer, &mut world.rng);
     }
-    assert!(world.outlet.is_half_done());
+    assert!(world.producer.is_half_done());
     world.run();
-    assert_eq!((world.outlet.complete(), world.outlet.is_half_done()), (2, false));
+    assert_eq!((world.producer.complete(), world.producer.is_half_done()), (2, false));
     assert_eq!(world.ids("s/new"), [3]);
-    assert!(!format!("{:?}", world.outlet.take_notices()).contains("later"));
+    assert!(!format!("{:?}", world.producer.take_notices()).contains("later"));
 }
 
 #[test]
@@ -535,20 +536,20 @@ fn with_one_place_rows_and_letters_of_topics_not_known_yet_go_in_their_order() {
     for (id, (topic, user)) in (0..).zip(rows.iter().chain(&rows)) {
         world.write(id, &[Some(topic), Some("s"), Some(user)]);
         if id % 5 == 4 {
-            world.outlet.close(world.now);
+            world.producer.close(world.now);
         }
     }
-    world.outlet.close(world.now);
+    world.producer.close(world.now);
     let mut sent = Vec::new();
-    while let Some(ask) = world.outlet.next(world.now) {
+    while let Some(ask) = world.producer.next(world.now) {
         if let Request::Send { topic, record, .. } = &ask.request {
-            assert_eq!(world.outlet.pinned_by().map(|name| &name.topic), Some(topic));
-            assert!(!world.outlet.has_idle(), "more to read would only be more to hold");
+            assert_eq!(world.producer.pinned_by().map(|name| &name.topic), Some(topic));
+            assert!(!world.producer.has_idle(), "more to read would only be more to hold");
             let records = scan(&record.stored(0, 0, 0), Verify::Full).unwrap();
             sent.extend(records[0].messages().map(|message| message.id));
         }
         let answer = world.answer_to(&ask.request);
-        world.outlet.answer(world.now, ask.token, answer, &mut world.rng);
+        world.producer.answer(world.now, ask.token, answer, &mut world.rng);
     }
     assert_eq!(sent, (0..14).collect::<Vec<_>>());
     assert_eq!(world.topics["s/dead"].concat().len(), 6);
@@ -566,9 +567,9 @@ fn an_id_outside_its_topic_is_counted_once_whether_that_was_known_or_not_a7() {
             for (id, user) in (0..).zip(["7", "1", "x"]) {
                 world.write(id, &[Some("a"), Some("s"), Some(user)]);
             }
-            world.outlet.close(world.now);
+            world.producer.close(world.now);
             world.run();
-            let counted = world.outlet.counters().rejected.rejected;
+            let counted = world.producer.counters().rejected.rejected;
             assert_eq!(counted[Reason::PartitionIdOutOfRange.index()], rejected, "{policy}");
         }
     }

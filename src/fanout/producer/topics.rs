@@ -1,173 +1,251 @@
-//! Topics: looked up when a batch for them is closed, or at the start; made when missing (A5, A9).
+//! Schedules topic lookups: at the start for the topics that the plan names, and otherwise when a
+//! batch for a topic is closed. [`crate::fanout::ensure`] runs each lookup and creates the topic.
 
-use super::{Notice, Producer, ProducerRequest, Token, Wanted, recipe};
-use crate::batch::TopicName;
-use crate::config::RequireDurable;
-use crate::fanout::Failure;
-use crate::fanout::breaker::Permit;
-use crate::fanout::destinations::DestId;
-use crate::fanout::ensure::{Outcome, TopicFacts, topic_options};
-use crate::iggy_wire::Reply;
-use crate::time::Millis;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-impl Producer {
-    pub(super) fn next_ensure(&mut self, now: Millis) -> Option<ProducerRequest> {
-        let concurrent = self.plan.routing.admission.max_concurrent_destinations;
-        let asked = self.wanted.values().filter(|wanted| wanted.asked).count();
-        if asked >= usize::try_from(concurrent).unwrap_or(usize::MAX) {
-            return None;
-        }
-        let may = |dest: &DestId| {
-            matches!(self.table.at(*dest).breaker.permit(now), Permit::Yes | Permit::Probe)
-        };
-        let due = |(dest, wanted): &(&DestId, &mut Wanted)| {
-            let is_of_use = !self.lanes.is_draining()
-                || wanted.failures == 0 && self.lanes.drain_needs(now, **dest);
-            is_of_use && !wanted.asked && wanted.not_before <= now && may(dest)
-        };
-        let (dest, wanted) = self.wanted.iter_mut().find(due)?;
-        wanted.asked = true;
-        let dest = *dest;
-        let record = self.table.at_mut(dest);
-        if record.breaker.permit(now) == Permit::Probe {
-            record.breaker.probe();
-        }
-        let (topic, suspect) = (record.topic.clone(), record.is_suspect());
-        let recipe = recipe(&self.plan, &topic, self.catalogue.as_ref());
-        let request = record.ensure.request(now, &recipe);
-        Some(ProducerRequest { token: Token::Ensure(dest), request, suspect })
+use super::{Latency, Notice, NoticeLog, ProducerRequest, Token, reset_idle_breaker};
+use crate::batch::TopicName;
+use crate::commit::policy::{doubled, jittered};
+use crate::config::{DeliveryPlan, RequireDurable};
+use crate::fanout::Failure;
+use crate::fanout::breaker::Permit;
+use crate::fanout::destinations::{DestId, Destinations};
+use crate::fanout::ensure::{Outcome, Recipe, TopicFacts, topic_options};
+use crate::fanout::queues::PartitionQueues;
+use crate::iggy_wire::Reply;
+use crate::time::Millis;
+
+/// The pause before a failed lookup is retried doubles at most this often.
+const MAX_DOUBLINGS: u32 = 16;
+/// The longest pause after a failure that is not the destination's, such as a lost connection.
+const MAX_TRANSIENT_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct TopicLookups {
+    plan: Arc<DeliveryPlan>,
+    pending: BTreeMap<DestId, Lookup>,
+    /// The topic options that the server supports, once queried.
+    catalogue: Option<BTreeSet<String>>,
+    /// The deadline of the lookups at the start, while they run.
+    warm_until: Option<Millis>,
+    creation_latency: Latency,
+    /// Topics with a new creation time, each with whether it was found for the first time.
+    uncompared: Vec<(DestId, bool)>,
+}
+
+#[derive(Debug, Default)]
+struct Lookup {
+    not_before: Millis,
+    failures: u32,
+    is_outstanding: bool,
+}
+
+/// The parts of the producer that a lookup affects.
+pub(super) struct LookupCtx<'a> {
+    pub now: Millis,
+    pub table: &'a mut Destinations,
+    pub queues: &'a mut PartitionQueues,
+    pub log: &'a mut NoticeLog,
+}
+
+impl TopicLookups {
+    pub fn new(plan: Arc<DeliveryPlan>) -> TopicLookups {
+        let (pending, catalogue, warm_until, creation_latency, uncompared) = Default::default();
+        TopicLookups { plan, pending, catalogue, warm_until, creation_latency, uncompared }
     }
 
-    pub(super) fn ensured(
+    pub fn start(&mut self, now: Millis, table: &Destinations) {
+        self.warm_until = Some(now + self.plan.routing.startup_prewarm_deadline);
+        for name in self.plan.clone().routing.literals() {
+            if let Some(dest) = table.find(name.stream.as_bytes(), name.topic.as_bytes()) {
+                self.request(dest);
+            }
+        }
+    }
+
+    pub fn request(&mut self, dest: DestId) {
+        self.pending.entry(dest).or_default();
+    }
+
+    pub fn outstanding(&self) -> usize {
+        self.pending.values().filter(|lookup| lookup.is_outstanding).count()
+    }
+
+    pub fn creation_latency(&self) -> &Latency {
+        &self.creation_latency
+    }
+
+    /// See [`super::Producer::is_warm`].
+    pub fn is_warm(&mut self, cx: &mut LookupCtx<'_>) -> bool {
+        if self.warm_until.take_if(|until| self.pending.is_empty() || cx.now >= *until).is_some() {
+            self.pending.retain(|&dest, lookup| {
+                let record = cx.table.at(dest);
+                let why = record.last_error.as_deref().unwrap_or("no answer yet");
+                let text = format!("{} was not ready in time: {why}", record.topic);
+                cx.log.push(Notice::Unusual(text));
+                if !lookup.is_outstanding {
+                    reset_idle_breaker(cx.table, cx.queues, dest);
+                }
+                lookup.is_outstanding || cx.queues.waits_for(dest)
+            });
+        }
+        self.warm_until.is_none()
+    }
+
+    pub fn next_timeout(&self, table: &Destinations, is_draining: bool) -> Option<Millis> {
+        let idle = self.pending.iter().filter(|(_, lookup)| !lookup.is_outstanding && !is_draining);
+        let due =
+            idle.map(|(dest, lookup)| match table.at(*dest).breaker.permit(lookup.not_before) {
+                Permit::At(until) => until,
+                _ => lookup.not_before,
+            });
+        due.chain(self.warm_until).min()
+    }
+
+    pub fn poll_request(&mut self, cx: &mut LookupCtx<'_>) -> Option<ProducerRequest> {
+        if self.outstanding() >= self.plan.routing.admission.max_concurrent_destinations as usize {
+            return None;
+        }
+        let now = cx.now;
+        let (&dest, lookup) = self.pending.iter_mut().find(|(dest, lookup)| {
+            let is_needed = !cx.queues.is_draining()
+                || lookup.failures == 0 && cx.queues.drain_needs(now, **dest);
+            let is_due = !lookup.is_outstanding && lookup.not_before <= now;
+            let permit = cx.table.at(**dest).breaker.permit(now);
+            is_needed && is_due && matches!(permit, Permit::Yes | Permit::Probe)
+        })?;
+        lookup.is_outstanding = true;
+        let record = cx.table.at_mut(dest);
+        record.breaker.begin_request(now);
+        let request = record.ensure.request(now, &self.recipe(&record.topic));
+        Some(ProducerRequest { token: Token::Ensure(dest), request, suspect: record.is_suspect() })
+    }
+
+    /// Returns whether the topic has become ready for messages.
+    pub fn handle_reply(
         &mut self,
-        now: Millis,
+        cx: &mut LookupCtx<'_>,
         dest: DestId,
-        answer: Result<Reply, Failure>,
+        reply: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
-    ) {
-        let Some(wanted) = self.wanted.get_mut(&dest).filter(|wanted| wanted.asked) else {
-            return;
-        };
-        wanted.asked = false;
-        let record = self.table.at_mut(dest);
-        let topic = record.topic.clone();
-        let recipe = recipe(&self.plan, &topic, self.catalogue.as_ref());
-        match record.ensure.answer(now, &recipe, answer) {
-            Outcome::Next => record.breaker.undecided(now),
+    ) -> bool {
+        match self.pending.get_mut(&dest) {
+            Some(lookup) if lookup.is_outstanding => lookup.is_outstanding = false,
+            _ => return false,
+        }
+        let record = cx.table.at_mut(dest);
+        let outcome = record.ensure.answer(cx.now, &self.recipe(&record.topic), reply);
+        // A successful lookup does not show that the destination accepts messages.
+        let counts = matches!(outcome, Outcome::Failed { counts: true, .. });
+        let opened = record.breaker.handle_failure(cx.now, counts);
+        match outcome {
+            Outcome::Next => {}
             Outcome::Catalogue(known) => {
-                record.breaker.undecided(now);
-                let left_out = topic_options(&self.plan.routing.topic_defaults, &known).1;
-                for text in left_out {
-                    self.tell(format!("topics are made without {text}"));
+                for text in topic_options(&self.plan.routing.topic_defaults, &known).1 {
+                    cx.log.remark_once(format!("topics are made without {text}"));
                 }
                 self.catalogue = Some(known);
             }
             Outcome::Ready(facts, took) => {
                 if let Some(took) = took {
-                    self.created.add(took);
-                    let partitions = facts.partitions;
+                    self.creation_latency.add(took);
+                    let (topic, partitions) = (&record.topic, facts.partitions);
                     let text = format!("made topic {topic} with {partitions} partitions");
-                    self.notices.push(Notice::Done(text));
+                    cx.log.push(Notice::Done(text));
                 }
-                self.ready(now, dest, facts);
+                return self.handle_found(cx, dest, facts);
             }
-            Outcome::Failed { why, counts } => self.ensure_failed(now, dest, why, counts, rng),
+            Outcome::Failed { why, .. } => {
+                if opened {
+                    cx.log.breaker_opened(&record.topic, &self.plan, &why);
+                }
+                record.counters.errors += 1;
+                record.last_error = Some(why.into());
+                self.back_off(cx, dest, counts, rng);
+            }
         }
+        false
     }
 
-    fn ensure_failed(
+    /// See [`super::Producer::compare_topics`].
+    pub fn compare(
         &mut self,
-        now: Millis,
+        cx: &mut LookupCtx<'_>,
+        mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
+    ) -> bool {
+        let mut has_changed = false;
+        for (dest, is_first) in self.uncompared.drain(..) {
+            let record = cx.table.at(dest);
+            let Some(created_at) = record.created_at else { continue };
+            let before = saved(&record.topic, created_at);
+            has_changed |= before != Some(created_at);
+            if is_first && before.is_some_and(|before| before != created_at) {
+                handle_recreated(cx, dest);
+            }
+        }
+        has_changed
+    }
+
+    /// Schedules the retry of a failed lookup. After the start, that needs a waiting message.
+    fn back_off(
+        &mut self,
+        cx: &mut LookupCtx<'_>,
         dest: DestId,
-        why: String,
         counts: bool,
         rng: &mut fastrand::Rng,
     ) {
-        let record = self.table.at_mut(dest);
-        record.counters.errors += 1;
-        record.last_error = Some(why.clone().into());
-        let opened = counts && record.breaker.failed(now);
-        if !counts {
-            record.breaker.undecided(now);
-        }
-        let wanted = self.wanted.entry(dest).or_default();
-        wanted.failures = wanted.failures.saturating_add(1);
-        let doubled = self.plan.retry_interval * (1 << (wanted.failures - 1).min(16));
-        let wait = doubled.min(self.plan.max_retry_interval);
-        let wait = if counts { wait } else { wait.min(Duration::from_secs(1)) };
-        wanted.not_before = now + (wait - wait.mul_f64(rng.f64() / 4.0));
-        self.breaker_moved(now, dest, opened, &why);
-        if self.warm_until.is_none() && !self.lanes.waits_for(dest) {
-            self.wanted.remove(&dest);
-            self.start_over(dest);
+        let lookup = self.pending.entry(dest).or_default();
+        let times = lookup.failures.min(MAX_DOUBLINGS);
+        let wait = doubled(self.plan.retry_interval, self.plan.max_retry_interval, times);
+        let wait = if counts { wait } else { wait.min(MAX_TRANSIENT_PAUSE) };
+        lookup.failures = lookup.failures.saturating_add(1);
+        lookup.not_before = cx.now + jittered(wait, rng);
+        cx.queues.refresh(cx.now, cx.table, dest);
+        if self.warm_until.is_none() && !cx.queues.waits_for(dest) {
+            self.pending.remove(&dest);
+            reset_idle_breaker(cx.table, cx.queues, dest);
         }
     }
 
-    /// Tells `meet` the creation time of each topic that was seen anew or for the first time; it
-    /// answers with the one that was known before this start (S5). Gives whether any was news.
-    pub fn compare_topics(
-        &mut self,
-        now: Millis,
-        mut meet: impl FnMut(&TopicName, u64) -> Option<u64>,
-    ) -> bool {
-        let mut has_news = false;
-        for (dest, is_first) in std::mem::take(&mut self.met) {
-            let record = self.table.at(dest);
-            let Some(created_at) = record.created_at else { continue };
-            let was = meet(&record.topic, created_at);
-            has_news |= was != Some(created_at);
-            if is_first && was.is_some_and(|was| was != created_at) {
-                self.made_anew(now, dest);
+    /// Accepts a topic, unless `require_durable` refuses it.
+    fn handle_found(&mut self, cx: &mut LookupCtx<'_>, dest: DestId, facts: TopicFacts) -> bool {
+        let before = cx.table.at_mut(dest).created_at.replace(facts.created_at);
+        if before != Some(facts.created_at) {
+            self.uncompared.push((dest, before.is_none()));
+            if before.is_some() {
+                handle_recreated(cx, dest);
             }
         }
-        has_news
-    }
-
-    fn made_anew(&mut self, now: Millis, dest: DestId) {
-        let record = self.table.at_mut(dest);
-        record.counters.lost_tails += 1;
-        let text = format!("topic {} was made anew: what it had acked is gone", record.topic);
-        record.last_error = Some(text.clone().into());
-        self.lost_tails.insert(dest, now);
-        self.lanes.forget_offsets(dest);
-        self.notices.push(Notice::Unusual(text));
-    }
-
-    fn ready(&mut self, now: Millis, dest: DestId, facts: TopicFacts) {
-        let record = self.table.at_mut(dest);
-        let topic = record.topic.clone();
-        let known = record.created_at.replace(facts.created_at);
-        if known != Some(facts.created_at) {
-            self.met.push((dest, known.is_none()));
-        }
-        if known.is_some_and(|created_at| created_at != facts.created_at) {
-            self.made_anew(now, dest);
-        }
-        let require = self.plan.require_durable;
+        let (record, require) = (cx.table.at_mut(dest), self.plan.require_durable);
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
-            let text = format!("topic {topic} is not durable: {why}");
-            self.tell(text.clone());
+            let text = format!("topic {} is not durable: {why}", record.topic);
+            cx.log.remark_once(text.clone());
             if require == RequireDurable::Refuse {
-                let record = self.table.at_mut(dest);
-                record.last_error = Some(text.into());
-                record.is_volatile = true;
-                record.breaker.undecided(now);
-                let wanted = self.wanted.entry(dest).or_default();
-                wanted.not_before = now + self.plan.max_retry_interval;
-                return;
+                (record.last_error, record.is_volatile) = (Some(text.into()), true);
+                let lookup = self.pending.entry(dest).or_default();
+                lookup.not_before = cx.now + self.plan.max_retry_interval;
+                return false;
             }
         }
-        self.groups.split(dest);
-        let record = self.table.at_mut(dest);
-        record.facts = Some(facts);
-        record.is_volatile = false;
-        record.breaker.undecided(now);
-        self.wanted.remove(&dest);
-        self.lanes.resolved(now, &self.table, dest);
-        let record = self.table.at_mut(dest);
+        (record.facts, record.is_volatile) = (Some(facts), false);
+        self.pending.remove(&dest);
+        cx.queues.resolved(cx.now, cx.table, dest);
+        let record = cx.table.at_mut(dest);
         record.turn = record.turn.wrapping_add(1);
-        self.settle_outside(now);
-        self.start_over(dest);
+        true
     }
+
+    fn recipe<'a>(&'a self, topic: &'a TopicName) -> Recipe<'a> {
+        let (defaults, auto_create) = (&self.plan.routing.topic_defaults, self.plan.auto_create);
+        Recipe { topic, defaults, auto_create, catalogue: self.catalogue.as_ref() }
+    }
+}
+
+fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
+    let record = cx.table.at_mut(dest);
+    let text = format!("topic {} was made anew: what it had acked is gone", record.topic);
+    cx.log.lost_tail(cx.now, dest, record, text);
+    cx.queues.forget_offsets(dest);
 }

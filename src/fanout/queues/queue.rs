@@ -1,75 +1,66 @@
-//! One destination partition's FIFO and what is on its way from it.
+//! The FIFO queue of one destination partition, and the record that it is sending.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
+use super::QueueOptions;
+use crate::commit::policy::{doubled, jittered};
 use crate::fanout::destinations::DestId;
-use crate::fanout::group::{Content, Target};
+use crate::fanout::failure::Again;
+use crate::fanout::group::Content;
 use crate::fanout::partition::{NOWHERE, among};
 use crate::iggy_wire::Relay;
 use crate::time::Millis;
 
-/// What a queued group costs besides its messages, bytes.
-pub(super) const GROUP_COST: usize = 256;
+/// Bookkeeping overhead of a queued group, in bytes.
+const GROUP_COST: usize = 256;
+/// The first and the longest pause after [`Again::Soon`].
+const SOON_FIRST: Duration = Duration::from_millis(50);
+pub(super) const SOON_LONGEST: Duration = Duration::from_secs(1);
 
 /// A group in a queue.
 #[derive(Debug)]
 pub(super) struct Item {
-    /// Counts up over all groups; the parts of one that was split share it.
-    pub(super) order: u64,
-    pub(super) batch: u64,
-    pub(super) content: Content,
+    /// Increases from group to group. The parts of a split group share it.
+    pub order: u64,
+    pub batch: u64,
+    pub content: Content,
 }
 
-/// A group whose topic is not known yet.
-#[derive(Debug)]
-pub(super) struct Waiting {
-    pub(super) item: Item,
-    pub(super) target: Target,
-}
-
-impl Waiting {
-    /// It was chosen among more partitions than these.
-    pub(super) fn is_beyond(&self, count: u32) -> bool {
-        let is_beyond = |partition: u32| partition >= count && partition != NOWHERE;
-        matches!(self.target, Target::Partition(partition) if is_beyond(partition))
-    }
-}
-
-/// What is on its way, or was and goes again.
+/// Groups merged into one record, which is outstanding or waits for its retry.
 #[derive(Debug)]
 pub(super) struct Sealed {
-    pub(super) order: u64,
-    /// The batch of each group in it,
-    pub(super) batches: Vec<u64>,
-    /// and its messages.
+    pub order: u64,
+    /// The batch number of each group.
+    pub batches: Vec<u64>,
+    /// The message count of each group.
     counts: Vec<u32>,
-    pub(super) relay: Relay,
-    pub(super) cost: usize,
+    pub relay: Relay,
+    pub cost: usize,
 }
 
-/// One lane.
 #[derive(Debug)]
 pub(super) struct Queue {
-    pub(super) dest: DestId,
-    pub(super) partition: u32,
-    pub(super) queue: VecDeque<Item>,
-    pub(super) sealed: Option<Sealed>,
-    pub(super) outstanding: bool,
-    /// Its destination had failed when it was sent.
-    pub(super) suspect: bool,
-    pub(super) not_before: Millis,
-    pub(super) failures: u32,
-    pub(super) pauses: u32,
-    /// Behind the last confirmed message.
-    pub(super) confirmed_end: Option<u64>,
-    /// Its place among the ready ones.
-    pub(super) ready: Option<u64>,
-    pub(super) timer: Option<Millis>,
+    pub dest: DestId,
+    pub partition: u32,
+    pub items: VecDeque<Item>,
+    pub sealed: Option<Sealed>,
+    pub outstanding: bool,
+    /// The destination had recent failures when the outstanding send began.
+    pub suspect: bool,
+    pub not_before: Millis,
+    failures: u32,
+    /// Consecutive [`Again::Soon`] failures.
+    pub pauses: u32,
+    /// The offset after the last confirmed message.
+    pub confirmed_end: Option<u64>,
+    /// The queue's keys in the scheduler's ready set and timer set.
+    pub ready: Option<u64>,
+    pub timer: Option<Millis>,
 }
 
 impl Item {
-    /// Bytes it takes.
-    pub(super) fn cost(&self) -> usize {
+    pub fn cost(&self) -> usize {
         GROUP_COST
             + match &self.content {
                 Content::Batch(batch) => batch.capacity(),
@@ -79,33 +70,59 @@ impl Item {
 }
 
 impl Sealed {
-    /// Without the groups in front whose batches are not owed any more: the message that the
-    /// destination does not take may be among them. `None` if nothing is left.
-    fn owed(mut self, is_owed: impl Fn(u64) -> bool) -> Option<Sealed> {
-        let gone = self.batches.iter().position(|batch| is_owed(*batch))?;
-        let messages = self.counts.iter().take(gone).sum();
+    /// Removes the leading groups of abandoned batches, because the message that the destination
+    /// refuses may be among them. `None` if no group remains.
+    fn without_abandoned(mut self, is_pending: impl Fn(u64) -> bool) -> Option<Sealed> {
+        let abandoned = self.batches.iter().position(|batch| is_pending(*batch))?;
+        let messages = self.counts.iter().take(abandoned).sum();
         if let Some(rest) = (messages > 0).then(|| self.relay.behind(messages)).flatten() {
             self.relay = rest;
-            self.batches.drain(..gone);
-            self.counts.drain(..gone);
+            self.batches.drain(..abandoned);
+            self.counts.drain(..abandoned);
         }
         Some(self)
     }
 }
 
 impl Queue {
-    /// What is still owed of a send that is not out goes next. Gives the bytes that are let go.
-    pub(super) fn put_back(&mut self, sealed: Sealed, is_owed: impl Fn(u64) -> bool) -> usize {
+    /// Keeps the pending part of an unconfirmed send for a retry. Returns the bytes released.
+    pub fn put_back(&mut self, sealed: Sealed, is_pending: impl Fn(u64) -> bool) -> usize {
         let cost = sealed.cost;
-        self.sealed = sealed.owed(is_owed);
+        self.sealed = sealed.without_abandoned(is_pending);
         if self.sealed.is_some() { 0 } else { cost }
     }
 
-    pub(super) fn new(dest: DestId, partition: u32) -> Queue {
+    /// Sets the earliest time for the retry of a failed send.
+    pub fn back_off(
+        &mut self,
+        now: Millis,
+        again: Again,
+        options: &QueueOptions,
+        rng: &mut fastrand::Rng,
+    ) {
+        self.not_before = match again {
+            Again::Now => now,
+            Again::Soon => {
+                self.pauses = self.pauses.saturating_add(1);
+                now + doubled(SOON_FIRST, SOON_LONGEST, self.pauses - 1)
+            }
+            Again::Looked | Again::Later => {
+                (self.pauses, self.failures) = (0, self.failures.saturating_add(1));
+                let wait = doubled(options.retry_first, options.retry_longest, self.failures - 1);
+                now + jittered(wait, rng)
+            }
+        };
+    }
+
+    pub fn reset_backoff(&mut self) {
+        (self.failures, self.pauses, self.not_before) = (0, 0, Millis(0));
+    }
+
+    pub fn new(dest: DestId, partition: u32) -> Queue {
         Queue {
             dest,
             partition,
-            queue: VecDeque::new(),
+            items: VecDeque::new(),
             sealed: None,
             outstanding: false,
             suspect: false,
@@ -118,79 +135,78 @@ impl Queue {
         }
     }
 
-    /// The order of what goes next, unless that cannot be sent.
-    pub(super) fn next_order(&self) -> Option<u64> {
+    /// The order of the first group, if that group can be sent.
+    pub fn next_order(&self) -> Option<u64> {
         if let Some(sealed) = &self.sealed {
             return Some(sealed.order);
         }
-        let item = self.queue.front()?;
+        let item = self.items.front()?;
         matches!(item.content, Content::Batch(_)).then_some(item.order)
     }
 
-    /// The order of what comes first in it.
-    pub(super) fn oldest(&self) -> Option<u64> {
-        self.next_order().or_else(|| Some(self.queue.front()?.order))
+    /// The order of the first group, even if it is a blocker.
+    pub fn oldest(&self) -> Option<u64> {
+        self.next_order().or_else(|| Some(self.items.front()?.order))
     }
 
-    /// The batch of what comes first in it.
-    pub(super) fn next_batch(&self) -> Option<u64> {
+    /// The batch of the first group.
+    pub fn next_batch(&self) -> Option<u64> {
         match &self.sealed {
             Some(sealed) => sealed.batches.first().copied(),
-            None => self.queue.front().map(|item| item.batch),
+            None => self.items.front().map(|item| item.batch),
         }
     }
 
-    /// Something of it is on its way or can be sent.
-    pub(super) fn moves(&self) -> bool {
+    /// A send is outstanding or possible.
+    pub fn is_active(&self) -> bool {
         self.outstanding || self.next_order().is_some()
     }
 
-    /// The same where the topic has so many partitions and keys are hashed.
-    pub(super) fn moves_among(&self, count: u32) -> bool {
+    /// The same for a topic of `count` partitions with hashed keys.
+    pub fn is_active_among(&self, count: u32) -> bool {
         self.outstanding || self.next_order().is_some() && self.target(count, false).is_some()
     }
 
-    /// Nothing is in it.
-    pub(super) fn is_empty(&self) -> bool {
-        !self.outstanding && self.sealed.is_none() && self.queue.is_empty()
+    pub fn is_empty(&self) -> bool {
+        !self.outstanding && self.sealed.is_none() && self.items.is_empty()
     }
 
-    /// What waits first, if nothing is sealed.
-    pub(super) fn head(&self) -> Option<&Content> {
-        self.queue.front().filter(|_| self.sealed.is_none()).map(|item| &item.content)
+    /// The first queued group, unless a sealed record precedes it.
+    pub fn head(&self) -> Option<&Content> {
+        self.items.front().filter(|_| self.sealed.is_none()).map(|item| &item.content)
     }
 
-    /// The partition to send to among so many: where keys are hashed, those of a partition that
-    /// is gone go on together.
-    pub(super) fn target(&self, count: u32, by_id: bool) -> Option<u32> {
+    /// The partition to send to among `count`. With hashed keys, all messages of a removed
+    /// partition move to the same remaining one.
+    pub fn target(&self, count: u32, by_id: bool) -> Option<u32> {
         if self.partition < count {
             return Some(self.partition);
         }
         (!by_id && self.partition != NOWHERE).then(|| among(self.partition, count))
     }
 
-    /// What goes next: as sealed before, or the head of the queue with what fits behind it.
-    /// `ordered`: with nothing that came after another lane's; `below`: the first batch that stays.
-    pub(super) fn seal(&mut self, most: usize, ordered: bool, below: u64) -> Option<&Sealed> {
+    /// The record to send: the retry, or the first group merged with those that fit after it.
+    /// Batches from `below` on stay queued. If `ordered`, only consecutive groups are merged.
+    pub fn seal(&mut self, max_bytes: usize, ordered: bool, below: u64) -> Option<&Sealed> {
         if self.sealed.is_none() {
-            let mut cost = self.queue.front()?.cost();
+            let mut cost = self.items.front()?.cost();
             let first =
-                self.queue.pop_front_if(|item| matches!(item.content, Content::Batch(_)))?;
+                self.items.pop_front_if(|item| matches!(item.content, Content::Batch(_)))?;
             let (order, mut batches) = (first.order, vec![first.batch]);
-            let Content::Batch(mut together) = first.content else { return None };
-            let (mut last, mut counts) = (order, vec![together.count()]);
+            let Content::Batch(mut record) = first.content else { return None };
+            let (mut last, mut counts) = (order, vec![record.count()]);
             while let Some(Item { content: Content::Batch(next), batch, order }) =
-                self.queue.front()
+                self.items.front()
                 && *batch < below
                 && (!ordered || *order <= last + 1)
-                && together.append(next, most)
+                && record.append(next, max_bytes)
             {
                 last = *order;
                 batches.push(*batch);
                 counts.push(next.count());
-                cost += self.queue.pop_front()?.cost();
+                cost += self.items.pop_front()?.cost();
             }
-            let relay = together.seal()?;
+            let relay = record.seal()?;
             self.sealed = Some(Sealed { order, batches, counts, relay, cost });
         }
         self.sealed.as_ref()

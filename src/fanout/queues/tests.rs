@@ -4,11 +4,10 @@ mod random;
 
 use std::collections::BTreeMap;
 
+use super::queue::SOON_LONGEST;
 use super::*;
 use crate::config::BreakerPlan;
 use crate::fanout::ensure::TopicFacts;
-use crate::fanout::group::Target;
-use crate::fanout::partition::PartitionRequest;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 
@@ -30,7 +29,7 @@ fn settings() -> QueueOptions {
 /// Lanes towards destinations A, B and C, of 4 partitions each unless said otherwise.
 struct World {
     table: Destinations,
-    lanes: PartitionQueues,
+    queues: PartitionQueues,
     rng: fastrand::Rng,
     now: Millis,
 }
@@ -44,7 +43,7 @@ impl World {
             table.at_mut(dest).facts = facts(4);
         }
         let (rng, now) = (fastrand::Rng::with_seed(7), Millis(0));
-        World { table, lanes: PartitionQueues::new(settings), rng, now }
+        World { table, queues: PartitionQueues::new(settings), rng, now }
     }
 
     /// A batch of one group for each of these: destination, partition, message ids.
@@ -52,11 +51,11 @@ impl World {
         let group = |(dest, partition, ids): &(DestId, u32, &[u128])| {
             batch_group(*dest, Target::Partition(*partition), ids)
         };
-        self.lanes.submit(self.now, &self.table, groups.iter().map(group).collect())
+        self.queues.submit(self.now, &self.table, groups.iter().map(group).collect())
     }
 
     fn next(&mut self) -> Option<Send> {
-        self.lanes.next(self.now, &mut self.table)
+        self.queues.next(self.now, &mut self.table)
     }
 
     /// Ids of the next send; it stays outstanding.
@@ -65,13 +64,13 @@ impl World {
         (send.lane, ids(&send.relay))
     }
 
-    fn ack(&mut self, lane: QueueId, offset: u64) -> Acked {
-        self.lanes.acked(self.now, &mut self.table, lane, offset).expect("it was outstanding")
+    fn ack(&mut self, queue: QueueId, offset: u64) -> Acked {
+        self.queues.acked(self.now, &mut self.table, queue, offset).expect("it was outstanding")
     }
 
-    fn fail(&mut self, lane: QueueId, failure: Failure) -> bool {
+    fn fail(&mut self, queue: QueueId, failure: Failure) -> bool {
         let rng = &mut self.rng;
-        self.lanes.failed(self.now, &mut self.table, lane, &failure, rng).unwrap().1
+        self.queues.failed(self.now, &mut self.table, queue, &failure, rng).unwrap().1
     }
 
     fn wait(&mut self, time: Duration) {
@@ -106,14 +105,14 @@ fn a_lane_has_one_send_outstanding_and_what_waits_goes_together() {
         }
     }
     assert!(world.next().is_none(), "one outstanding");
-    assert_eq!((world.lanes.in_flight(), world.lanes.outstanding()), (1, 1));
+    assert_eq!((world.queues.in_flight(), world.queues.outstanding()), (1, 1));
     world.ack(QueueId(0), 0);
-    assert_eq!(world.lanes.complete(), 1);
-    let (lane, together) = world.sent();
+    assert_eq!(world.queues.complete(), 1);
+    let (queue, together) = world.sent();
     assert_eq!(together, [10, 11, 20, 21]);
-    assert_eq!(world.lanes.in_flight(), 2);
-    assert_eq!(world.ack(lane, 2).messages, 4);
-    assert_eq!((world.lanes.complete(), world.lanes.bytes()), (3, 0));
+    assert_eq!(world.queues.in_flight(), 2);
+    assert_eq!(world.ack(queue, 2).messages, 4);
+    assert_eq!((world.queues.complete(), world.queues.bytes()), (3, 0));
 }
 
 #[test]
@@ -122,9 +121,9 @@ fn what_goes_together_stays_below_its_bound() {
     world.submit(&[(A, 0, &[1, 2])]);
     world.submit(&[(A, 0, &[3])]);
     world.submit(&[(A, 0, &[4])]);
-    let (lane, together) = world.sent();
+    let (queue, together) = world.sent();
     assert_eq!(together, [1, 2, 3]);
-    world.ack(lane, 0);
+    world.ack(queue, 0);
     assert_eq!(world.sent().1, [4]);
 }
 
@@ -137,14 +136,14 @@ fn only_what_is_not_acked_goes_again_and_nothing_passes_it() {
     world.ack(sends[1].0, 0);
     world.ack(sends[2].0, 0);
     world.fail(sends[0].0, Failure::TimedOut);
-    assert_eq!(world.sent().1, [5], "other lanes go on");
+    assert_eq!(world.sent().1, [5], "other queues go on");
     assert!(world.next().is_none(), "4 waits behind 1");
-    assert_eq!(world.lanes.complete(), 0);
+    assert_eq!(world.queues.complete(), 0);
     world.wait(Duration::from_secs(1));
-    let (lane, again) = world.sent();
+    let (queue, again) = world.sent();
     assert_eq!(again, [1], "the same ids, as they were sent");
-    world.ack(lane, 0);
-    assert_eq!(world.lanes.complete(), 1);
+    world.ack(queue, 0);
+    assert_eq!(world.queues.complete(), 1);
     assert_eq!(world.sent().1, [4]);
 }
 
@@ -152,31 +151,31 @@ fn only_what_is_not_acked_goes_again_and_nothing_passes_it() {
 fn pauses_follow_the_failure() {
     let mut world = World::new(settings());
     world.submit(&[(A, 0, &[1])]);
-    let (lane, _) = world.sent();
-    world.fail(lane, Failure::Lost);
+    let (queue, _) = world.sent();
+    world.fail(queue, Failure::Lost);
     assert_eq!(world.sent().1, [1], "at once on the next connection");
     let mut expected = 50;
     for _ in 0..8 {
-        world.fail(lane, Failure::Refused(58));
-        assert_eq!(world.lanes.wake_at(), Some(world.now + Duration::from_millis(expected)));
+        world.fail(queue, Failure::Refused(58));
+        assert_eq!(world.queues.wake_at(), Some(world.now + Duration::from_millis(expected)));
         world.wait(Duration::from_millis(expected));
         world.sent();
         expected = (expected * 2).min(1_000);
     }
     assert_eq!(world.table.at(A).breaker.failures(), 0, "a lost leader is not counted");
     for (nth, longest) in [1, 2, 4, 8].into_iter().enumerate() {
-        world.fail(lane, Failure::TimedOut);
-        let wait = world.lanes.wake_at().unwrap() - world.now;
+        world.fail(queue, Failure::TimedOut);
+        let wait = world.queues.wake_at().unwrap() - world.now;
         let longest = Duration::from_secs(longest);
         assert!(wait <= longest && wait >= longest * 3 / 4, "{nth}: {wait:?}");
         world.wait(longest);
         world.sent();
     }
-    world.ack(lane, 0);
+    world.ack(queue, 0);
     world.submit(&[(A, 0, &[2])]);
     world.sent();
-    world.fail(lane, Failure::TimedOut);
-    let wait = world.lanes.wake_at().unwrap() - world.now;
+    world.fail(queue, Failure::TimedOut);
+    let wait = world.queues.wake_at().unwrap() - world.now;
     assert!(wait <= Duration::from_secs(1), "a success starts over: {wait:?}");
 }
 
@@ -205,11 +204,11 @@ fn an_open_breaker_lets_one_probe_through_after_its_rest() {
     assert!(world.next().is_none(), "one probe");
     assert!(world.fail(probe.lane, Failure::TimedOut));
     world.wait(Duration::from_secs(30));
-    let (lane, _) = world.sent();
-    world.fail(lane, Failure::Lost);
-    let (lane, _) = world.sent();
-    assert!(world.ack(lane, 0).closed);
-    assert!(world.next().is_some(), "the other lane is free again");
+    let (queue, _) = world.sent();
+    world.fail(queue, Failure::Lost);
+    let (queue, _) = world.sent();
+    assert!(world.ack(queue, 0).closed);
+    assert!(world.next().is_some(), "the other queue is free again");
 }
 
 #[test]
@@ -217,8 +216,8 @@ fn a_probe_that_is_not_accepted_waits_like_any_send() {
     let mut world = World::new(settings());
     world.submit(&[(A, 0, &[1])]);
     for _ in 0..5 {
-        let lane = world.sent().0;
-        world.fail(lane, Failure::TimedOut);
+        let queue = world.sent().0;
+        world.fail(queue, Failure::TimedOut);
         world.wait(Duration::from_secs(30));
     }
     for _ in 0..8 {
@@ -247,9 +246,9 @@ fn the_oldest_head_goes_first() {
     world.submit(&[(A, 0, &[1]), (B, 0, &[2]), (A, 0, &[3])]);
     world.submit(&[(C, 0, &[4]), (A, 0, &[5])]);
     for id in 1..=5 {
-        let (lane, sent) = world.sent();
+        let (queue, sent) = world.sent();
         assert_eq!(sent, [id], "in the order of the rows, nothing taken together across them");
-        world.ack(lane, id as u64);
+        world.ack(queue, id as u64);
     }
 }
 
@@ -258,21 +257,21 @@ fn what_waits_for_its_topic_falls_apart_by_its_wishes() {
     let mut world = World::new(settings());
     world.table.at_mut(A).facts = None;
     let hash = |partition: u32| PartitionRequest::Hash(partition + 4);
-    let wishes = vec![hash(0), hash(1), PartitionRequest::Balanced, hash(0)];
-    let first = batch_group(A, Target::Later(wishes), &[1, 2, 3, 4]);
+    let requests = vec![hash(0), hash(1), PartitionRequest::Balanced, hash(0)];
+    let first = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
     let second = batch_group(A, Target::Later(vec![hash(1)]), &[5]);
-    world.lanes.submit(world.now, &world.table, vec![first]);
-    world.lanes.submit(world.now, &world.table, vec![second]);
-    assert!(world.next().is_none() && world.lanes.waits_for(A));
+    world.queues.submit(world.now, &world.table, vec![first]);
+    world.queues.submit(world.now, &world.table, vec![second]);
+    assert!(world.next().is_none() && world.queues.waits_for(A));
     world.table.at_mut(A).facts = facts(2);
     world.table.at_mut(A).turn = 1;
-    world.lanes.resolved(world.now, &world.table, A);
+    world.queues.resolved(world.now, &world.table, A);
     let (p0, p1) = (world.sent(), world.sent());
     assert_eq!((p0.1, p1.1), (vec![1, 4], vec![2, 3, 5]), "each partition in the order of rows");
     world.ack(p0.0, 0);
-    assert_eq!(world.lanes.complete(), 0);
+    assert_eq!(world.queues.complete(), 0);
     world.ack(p1.0, 0);
-    assert_eq!((world.lanes.complete(), world.lanes.bytes()), (2, 0));
+    assert_eq!((world.queues.complete(), world.queues.bytes()), (2, 0));
 }
 
 #[test]
@@ -280,58 +279,58 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
     let outside = |outside| {
         let mut world = World::new(QueueOptions { outside, by_id: true, ..settings() });
         world.table.at_mut(A).facts = None;
-        let wishes = vec![
+        let requests = vec![
             PartitionRequest::Id(0),
             PartitionRequest::Id(9),
             PartitionRequest::Id(NOWHERE),
             PartitionRequest::Id(0),
         ];
-        let group = batch_group(A, Target::Later(wishes), &[1, 2, 3, 4]);
-        world.lanes.submit(world.now, &world.table, vec![group]);
+        let group = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
+        world.queues.submit(world.now, &world.table, vec![group]);
         world.table.at_mut(A).facts = facts(2);
-        world.lanes.resolved(world.now, &world.table, A);
-        let (lane, sent) = world.sent();
+        world.queues.resolved(world.now, &world.table, A);
+        let (queue, sent) = world.sent();
         assert_eq!(sent, [1, 4], "the others still go");
-        world.ack(lane, 0);
+        world.ack(queue, 0);
         assert!(world.next().is_none());
-        assert_eq!(world.lanes.complete(), 0);
+        assert_eq!(world.queues.complete(), 0);
         world
     };
     let mut world = outside(Disposition::Keep);
-    let stuck = world.lanes.stuck(&world.table, A);
+    let stuck = world.queues.stuck(&world.table, A);
     assert_eq!(stuck, Some(Reason::PartitionIdOutOfRange));
     world.table.at_mut(A).facts = facts(10);
-    world.lanes.refresh(world.now, &world.table, A);
+    world.queues.refresh(world.now, &world.table, A);
     assert_eq!(world.sent().1, [2], "the topic has grown");
     let mut world = outside(Disposition::Drop);
-    let given = world.lanes.take_outside();
+    let given = world.queues.take_outside();
     assert_eq!(given.len(), 2);
     let (dest, letter) = (B, batch_group(B, Target::Partition(0), &[3]));
     let Content::Batch(letter) = letter.content else { panic!("messages") };
-    world.lanes.settle_outside(world.now, &world.table, &given[0], None);
-    world.lanes.settle_outside(world.now, &world.table, &given[1], Some((dest, letter)));
-    let (lane, sent) = world.sent();
-    assert_eq!((sent, world.lanes.complete()), (vec![3], 0));
-    world.ack(lane, 0);
-    assert_eq!((world.lanes.complete(), world.lanes.bytes()), (1, 0));
+    world.queues.settle_outside(world.now, &world.table, &given[0], None);
+    world.queues.settle_outside(world.now, &world.table, &given[1], Some((dest, letter)));
+    let (queue, sent) = world.sent();
+    assert_eq!((sent, world.queues.complete()), (vec![3], 0));
+    world.ack(queue, 0);
+    assert_eq!((world.queues.complete(), world.queues.bytes()), (1, 0));
 }
 
 #[test]
 fn a_stone_holds_its_lane_and_no_other() {
     let mut world = World::new(settings());
-    let stone =
+    let blocker =
         Group { dest: A, target: Target::Partition(0), content: Content::Stone(Reason::TooLarge) };
     world.submit(&[(A, 0, &[1])]);
-    world.lanes.submit(world.now, &world.table, vec![stone]);
+    world.queues.submit(world.now, &world.table, vec![blocker]);
     world.submit(&[(A, 0, &[2]), (A, 1, &[3])]);
     let (first, sent) = world.sent();
     assert_eq!(sent, [1], "what came before it goes, alone");
     assert_eq!(world.sent().1, [3]);
     world.ack(first, 0);
     assert!(world.next().is_none());
-    assert_eq!(world.lanes.stuck(&world.table, A), Some(Reason::TooLarge));
-    assert_eq!((world.lanes.complete(), world.lanes.pinned_by()), (1, Some(A)));
-    world.lanes.abandon(world.now, &world.table, 1);
+    assert_eq!(world.queues.stuck(&world.table, A), Some(Reason::TooLarge));
+    assert_eq!((world.queues.complete(), world.queues.pinned_by()), (1, Some(A)));
+    world.queues.abandon(world.now, &world.table, 1);
     assert_eq!(world.sent().1, [2], "until it is given up");
 }
 
@@ -342,10 +341,10 @@ fn offsets_that_do_not_grow_mean_a_lost_tail() {
         [(1, 100, None), (2, 101, None), (3, 150, None), (4, 150, Some((151, 150))), (5, 151, None)]
     {
         world.submit(&[(A, 0, &[id])]);
-        let (lane, _) = world.sent();
-        assert_eq!(world.ack(lane, offset).lost_tail, lost, "{id}");
+        let (queue, _) = world.sent();
+        assert_eq!(world.ack(queue, offset).lost_tail, lost, "{id}");
     }
-    world.lanes.forget_offsets(A);
+    world.queues.forget_offsets(A);
     world.submit(&[(A, 0, &[6]), (A, 1, &[7])]);
     let (p0, p1) = (world.sent().0, world.sent().0);
     assert_eq!(world.ack(p0, 0).lost_tail, None, "another topic");
@@ -360,14 +359,14 @@ fn what_is_given_up_is_never_sent_again() {
     world.submit(&[(A, 0, &[3])]);
     world.submit(&[(A, 0, &[4])]);
     world.fail(a, Failure::TimedOut);
-    world.lanes.abandon(world.now, &world.table, 1);
-    assert_eq!(world.lanes.complete(), 2);
+    world.queues.abandon(world.now, &world.table, 1);
+    assert_eq!(world.queues.complete(), 2);
     world.fail(b, Failure::TimedOut);
     world.wait(Duration::from_secs(60));
     assert_eq!(world.sent().1, [4]);
     assert!(world.next().is_none());
     world.ack(a, 0);
-    assert_eq!((world.lanes.complete(), world.lanes.bytes()), (3, 0));
+    assert_eq!((world.queues.complete(), world.queues.bytes()), (3, 0));
 }
 
 #[test]
@@ -378,20 +377,20 @@ fn what_is_given_up_leaves_a_send_that_it_shares_with_later_batches() {
             world.submit(&[(A, 0, ids)]);
         }
         for (through, left) in [(0, &[1, 2, 3, 4, 5][..]), (1, &[3, 4, 5])] {
-            let (lane, ids) = world.sent();
+            let (queue, ids) = world.sent();
             assert_eq!(ids, left);
             if is_out {
-                world.lanes.abandon(world.now, &world.table, through);
+                world.queues.abandon(world.now, &world.table, through);
             }
-            world.fail(lane, Failure::TimedOut);
+            world.fail(queue, Failure::TimedOut);
             if !is_out {
-                world.lanes.abandon(world.now, &world.table, through);
+                world.queues.abandon(world.now, &world.table, through);
             }
             world.wait(Duration::from_secs(60));
         }
-        let (lane, ids) = world.sent();
-        assert_eq!((ids, world.ack(lane, 0).messages), (vec![4, 5], 2));
-        assert_eq!((world.lanes.complete(), world.lanes.bytes()), (3, 0));
+        let (queue, ids) = world.sent();
+        assert_eq!((ids, world.ack(queue, 0).messages), (vec![4, 5], 2));
+        assert_eq!((world.queues.complete(), world.queues.bytes()), (3, 0));
     }
 }
 
@@ -400,15 +399,15 @@ fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn()
     let mut world = World::new(QueueOptions { concurrent: 1, ..settings() });
     world.table.at_mut(A).facts = None;
     let later = Target::Later(vec![PartitionRequest::Hash(0), PartitionRequest::Hash(1)]);
-    world.lanes.submit(world.now, &world.table, vec![batch_group(A, later, &[1, 2])]);
+    world.queues.submit(world.now, &world.table, vec![batch_group(A, later, &[1, 2])]);
     world.submit(&[(B, 0, &[3])]);
     assert!(world.next().is_none());
     world.table.at_mut(A).facts = facts(4);
-    world.lanes.resolved(world.now, &world.table, A);
+    world.queues.resolved(world.now, &world.table, A);
     for id in 1..=3 {
-        let (lane, ids) = world.sent();
+        let (queue, ids) = world.sent();
         assert_eq!(ids, [id]);
-        world.ack(lane, 0);
+        world.ack(queue, 0);
     }
 }
 
@@ -416,13 +415,13 @@ fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn()
 fn a_drain_begins_no_batch() {
     let mut world = World::new(settings());
     world.submit(&[(A, 0, &[1])]);
-    let (lane, _) = world.sent();
+    let (queue, _) = world.sent();
     world.submit(&[(A, 0, &[2]), (B, 0, &[3])]);
-    world.lanes.drain(Millis(100));
+    world.queues.drain(Millis(100));
     assert!(world.next().is_none());
-    world.ack(lane, 0);
-    assert!(world.next().is_none() && world.lanes.wake_at().is_none());
-    assert_eq!((world.lanes.complete(), world.lanes.outstanding()), (1, 0));
+    world.ack(queue, 0);
+    assert!(world.next().is_none() && world.queues.wake_at().is_none());
+    assert_eq!((world.queues.complete(), world.queues.outstanding()), (1, 0));
 }
 
 /// A has acked two batches, B and C have the first one out; a third is not begun. Then a stop.
@@ -437,20 +436,20 @@ fn half_acked() -> (World, [QueueId; 2]) {
     world.sent();
     world.ack(a, 1);
     submit(&mut world, 3);
-    world.lanes.drain(Millis(100));
+    world.queues.drain(Millis(100));
     (world, [b, c])
 }
 
 #[test]
 fn a_drain_finishes_the_batches_of_which_something_went_out_o2() {
     let (mut world, slow) = half_acked();
-    for lane in slow {
-        world.ack(lane, 0);
-        assert_eq!(world.sent(), (lane, vec![2]));
-        world.ack(lane, 1);
+    for queue in slow {
+        world.ack(queue, 0);
+        assert_eq!(world.sent(), (queue, vec![2]));
+        world.ack(queue, 1);
     }
     assert!(world.next().is_none());
-    assert_eq!(world.lanes.complete(), 2);
+    assert_eq!(world.queues.complete(), 2);
 }
 
 #[test]
@@ -469,23 +468,23 @@ fn a_drain_sends_nothing_again_nothing_behind_a_failure_and_nothing_late_c4() {
 fn a_batch_of_nothing_is_complete() {
     let mut world = World::new(settings());
     assert_eq!(world.submit(&[]), 0);
-    assert_eq!(world.lanes.complete(), 1);
+    assert_eq!(world.queues.complete(), 1);
     world.submit(&[(A, 0, &[1])]);
     world.submit(&[]);
-    assert_eq!((world.lanes.complete(), world.lanes.is_empty()), (1, false));
+    assert_eq!((world.queues.complete(), world.queues.is_empty()), (1, false));
 }
 
 #[test]
 fn hashed_keys_of_a_partition_that_is_gone_go_on() {
     let mut world = World::new(settings());
     world.submit(&[(A, 3, &[1])]);
-    let (lane, _) = world.sent();
+    let (queue, _) = world.sent();
     world.table.at_mut(A).facts = None;
-    world.fail(lane, Failure::Refused(3007));
+    world.fail(queue, Failure::Refused(3007));
     world.wait(Duration::from_secs(9));
     assert!(world.next().is_none(), "the topic is looked at first");
     world.table.at_mut(A).facts = facts(2);
-    world.lanes.resolved(world.now, &world.table, A);
+    world.queues.resolved(world.now, &world.table, A);
     let send = world.next().unwrap();
     assert_eq!((send.partition, ids(&send.relay)), (1, vec![1]));
 }
@@ -494,13 +493,13 @@ fn hashed_keys_of_a_partition_that_is_gone_go_on() {
 fn run_out(world: &mut World) -> BTreeMap<u32, Vec<u128>> {
     let mut logs: BTreeMap<u32, Vec<u128>> = BTreeMap::new();
     let mut outstanding: Vec<Send> = Vec::new();
-    while !world.lanes.is_empty() {
+    while !world.queues.is_empty() {
         while let Some(send) = world.next() {
             assert!(outstanding.iter().all(|other| other.partition != send.partition), "I2");
             outstanding.push(send);
         }
         if outstanding.is_empty() {
-            world.now = world.lanes.wake_at().expect("something is due").max(world.now);
+            world.now = world.queues.wake_at().expect("something is due").max(world.now);
             continue;
         }
         let send = outstanding.remove(0);
@@ -513,7 +512,7 @@ fn run_out(world: &mut World) -> BTreeMap<u32, Vec<u128>> {
 }
 
 /// Its keys were hashed among 4 partitions and are hashed among others now: one key's rows were in
-/// lane 3 and come in lane 1 (among 2) or 0 (among 3) from then on.
+/// queue 3 and come in queue 1 (among 2) or 0 (among 3) from then on.
 #[test]
 fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
     for (count, gone_to, now_to) in [(2, 1, 1), (3, 0, 0), (6, 3, 5)] {
@@ -522,16 +521,16 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
         world.submit(&[(A, 3, &[4]), (B, 0, &[5])]);
         let sends = [world.sent(), world.sent(), world.sent()];
         world.table.at_mut(A).facts = None;
-        for (lane, _) in sends {
-            world.fail(lane, Failure::Refused(2010));
+        for (queue, _) in sends {
+            world.fail(queue, Failure::Refused(2010));
         }
         // Written before that was known, and while nothing was.
         world.submit(&[(A, 3, &[6])]);
         let later =
             batch_group(A, Target::Later(vec![PartitionRequest::Hash(count * 4 + now_to)]), &[7]);
-        world.lanes.submit(world.now, &world.table, vec![later]);
+        world.queues.submit(world.now, &world.table, vec![later]);
         world.table.at_mut(A).facts = facts(count);
-        world.lanes.resolved(world.now, &world.table, A);
+        world.queues.resolved(world.now, &world.table, A);
         world.submit(&[(A, now_to, &[8])]);
         assert_eq!(world.sent().1, [5], "others are not concerned");
         world.ack(QueueId(3), 0);
@@ -547,7 +546,7 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
             assert_eq!(rows(now_to, [1, 4, 6, 7, 8]), [7, 8], "{logs:?}");
         }
         assert_eq!(logs.values().map(Vec::len).sum::<usize>(), 7);
-        assert_eq!((world.lanes.bytes(), world.lanes.outstanding()), (0, 0));
+        assert_eq!((world.queues.bytes(), world.queues.outstanding()), (0, 0));
         world.submit(&[(A, 0, &[9]), (A, 1, &[10])]);
         assert_eq!((world.sent().1, world.sent().1), (vec![9], vec![10]), "all is as usual");
     }
@@ -559,10 +558,10 @@ fn a_group_for_a_partition_that_is_gone_is_waited_for() {
     let mut world = World::new(settings());
     world.table.at_mut(A).facts = facts(2);
     world.submit(&[(A, 3, &[1]), (A, 1, &[2]), (A, 0, &[3])]);
-    let (lane, first) = world.sent();
+    let (queue, first) = world.sent();
     assert_eq!(first, [1]);
     assert!(world.next().is_none());
-    world.ack(lane, 0);
+    world.ack(queue, 0);
     assert_eq!((world.sent().1, world.sent().1), (vec![2], vec![3]));
 }
 
@@ -571,9 +570,9 @@ fn a_group_for_a_partition_that_is_gone_is_waited_for() {
 fn what_goes_nowhere_keeps_nothing_waiting() {
     let mut world = World::new(settings());
     world.submit(&[(A, NOWHERE, &[1]), (A, 0, &[2])]);
-    let (lane, sent) = world.sent();
+    let (queue, sent) = world.sent();
     assert_eq!(sent, [2]);
-    world.ack(lane, 0);
+    world.ack(queue, 0);
     world.table.at_mut(A).facts = facts(2);
     world.submit(&[(A, 1, &[3])]);
     assert_eq!(world.sent().1, [3]);

@@ -1,9 +1,17 @@
-//! Capturing a Postgres database through a logical replication slot, as decisions without I/O.
+//! Change data capture from a Postgres logical replication slot. This module does no I/O.
 //!
-//! [`Setup`] checks or makes slot and publication; [`Stream`] turns replication messages
-//! into [`Row`]s; [`Envelope`] writes a row as a message; [`confirm::Confirm`] decides what the
-//! server is told. The rest is what these share: [`position`], [`relation`], [`spill`],
-//! [`lineage`], [`test_decoding`], [`ids`], [`coalesce`], [`backlog`].
+//! `source::PostgresCdc` implements the `Source` contract that a routed feed runs. It drives four
+//! parts:
+//!
+//! * [`Setup`] checks or creates the slot and the publication.
+//! * [`Stream`] decodes replication messages into [`Row`]s. It keeps table definitions in
+//!   [`relation`], buffers streamed transactions in [`spill`], and reads the text plug-in's output
+//!   with `test_decoding`.
+//! * [`Envelope`] encodes a row as a message, whose id comes from [`ids`].
+//! * [`confirm::Confirm`] decides which LSN is reported to the server, and when.
+//!
+//! [`position`] is the restart point, [`lineage`] follows tables across renames, [`coalesce`] paces
+//! socket reads, and [`backlog`] detects that the capture is lagging.
 
 pub mod backlog;
 pub mod coalesce;

@@ -1,8 +1,8 @@
-//! Lines of test_decoding as the rows pgoutput would have sent.
+//! Converts the text output of the `test_decoding` plug-in into the tuples that pgoutput sends.
 //!
-//! A line names the columns it mentions and nothing else: a deleted row shows its key alone, or
-//! with REPLICA IDENTITY FULL all that is not NULL. What set-up knows of the tables fills the
-//! rest in; a table it does not know is learned from its lines.
+//! A line may omit columns: a deleted row has only its key, or with REPLICA IDENTITY FULL only its
+//! non-NULL columns. The table definitions that setup read supply the other columns. The definition
+//! of any other table is inferred from its lines.
 
 use hashbrown::HashMap;
 
@@ -14,42 +14,42 @@ use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
 use crate::pg_wire::{Lsn, oid};
 use crate::time::days_from_civil;
 
-/// What set-up found out about a table.
+/// A table's definition, as setup read it from the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableFact {
     /// Schema, without quotes.
     pub schema: String,
     /// Name, without quotes.
     pub name: String,
-    /// Its number in the database; 0 if not known.
+    /// The table's OID, or 0 if it is unknown.
     pub oid: u32,
-    /// End of the log when it was so.
+    /// The end of the WAL when the definition was read.
     pub as_of: Lsn,
     /// REPLICA IDENTITY FULL.
     pub full: bool,
-    /// In the order of the table.
+    /// The columns in table order.
     pub columns: Vec<FactColumn>,
 }
 
-/// One of its columns.
+/// A column of a [`TableFact`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FactColumn {
     /// Name, without quotes.
     pub name: String,
     /// Type as `format_type` writes it without a modifier.
     pub type_name: String,
-    /// Part of what names the row: the replica identity, or with REPLICA IDENTITY FULL the primary
-    /// key if there is one.
+    /// Part of the replica identity. With REPLICA IDENTITY FULL, part of the primary key if the
+    /// table has one.
     pub key: bool,
 }
 
-/// All tables that lines mentioned.
+/// The definitions of all tables that have appeared in the stream.
 #[derive(Debug, Default)]
 pub struct Lines {
-    /// By schema, NUL and name.
+    /// Both maps are keyed by schema, NUL and table name.
     tables: HashMap<String, Table>,
     facts: HashMap<String, TableFact>,
-    /// A key for both, reused.
+    /// The key of the last table that was looked up.
     name: String,
     new: TupleBuilder,
     old: TupleBuilder,
@@ -64,27 +64,27 @@ struct Table {
     columns: Vec<FactColumn>,
 }
 
-/// A change whose table is known.
+/// A change whose table is defined.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
-    /// The table's made up number.
+    /// The table's synthetic OID; the plug-in sends none.
     pub oid: u32,
-    /// What happened.
+    /// The operation.
     pub op: Op,
-    /// Whether rows of the table can be wanted.
+    /// Whether the table may be among the captured ones.
     pub captured: bool,
 }
 
 type Tuples<'s> = (Option<Tuple<'s>>, Option<(OldKind, Tuple<'s>)>);
 
 impl Lines {
-    /// Knows what set-up found.
+    /// Starts with the definitions that setup read.
     pub fn new(facts: &[TableFact]) -> Lines {
         let by_name = |fact: &TableFact| (key(&fact.schema, &fact.name), fact.clone());
         Lines { facts: facts.iter().map(by_name).collect(), ..Lines::default() }
     }
 
-    /// The number of a table; its description if that is new.
+    /// Returns a table's synthetic OID, and defines its relation on first use.
     pub fn table(
         &mut self,
         relations: &mut Relations,
@@ -101,8 +101,8 @@ impl Lines {
         let oid = u32::try_from(self.tables.len()).unwrap_or(u32::MAX).saturating_add(1);
         let (schema, name) = (schema.name(), name.name());
         let fact = self.facts.get(&self.name).or_else(|| {
-            let today = relations.claim(oid, &schema, &name)?.table;
-            self.facts.get(&key(&today.schema, &today.name))
+            let current = relations.claim(oid, &schema, &name)?.table;
+            self.facts.get(&key(&current.schema, &current.name))
         });
         let table = Table {
             oid,
@@ -116,7 +116,7 @@ impl Lines {
         Ok(oid)
     }
 
-    /// Takes over what a line says about the shape of its table.
+    /// Updates the table's definition from the columns of a change.
     pub fn learn(
         &mut self,
         relations: &mut Relations,
@@ -134,14 +134,14 @@ impl Lines {
         };
         let mut changed = false;
         if let Some(new) = change.new
-            && !table.is_shaped_like(&new)
+            && !table.has_exactly(&new)
         {
-            table.reshape(&new);
+            table.replace_columns(&new);
             changed = true;
         }
         if let Some(old) = change.old {
-            if change.new.is_none() && !table.mentions(&old) {
-                table.reshape(&old);
+            if change.new.is_none() && !table.has_all(&old) {
+                table.replace_columns(&old);
                 changed = true;
             }
             changed |= table.mark_keys(&old);
@@ -153,7 +153,7 @@ impl Lines {
         Ok(Known { oid, op, captured })
     }
 
-    /// The rows of a line that was learned.
+    /// The new and the old tuple of the change that was last passed to [`Lines::learn`].
     pub fn tuples(
         &mut self,
         change: &Change<'_>,
@@ -184,7 +184,7 @@ impl Table {
     fn define(&self, relations: &mut Relations) -> Result<(), StreamError> {
         let columns = self.columns.iter().map(|column| ColumnDraft {
             name: &column.name,
-            // Types that are not builtin are shown as the server's text, whatever their number.
+            // Types that are not builtin are rendered as text, so their OID does not matter.
             type_oid: oid::of_type_name(&column.type_name)
                 .or_else(|| oid::like_array_of(column.type_name.strip_suffix("[]")?))
                 .unwrap_or(0),
@@ -194,7 +194,7 @@ impl Table {
         relations.define(self.oid, &self.schema, &self.name, identity, columns)
     }
 
-    fn is_shaped_like(&self, fields: &Fields<'_>) -> bool {
+    fn has_exactly(&self, fields: &Fields<'_>) -> bool {
         let mut columns = self.columns.iter();
         let same = fields.iter().all(|field| {
             columns.next().is_some_and(|column| {
@@ -204,16 +204,16 @@ impl Table {
         same && columns.next().is_none()
     }
 
-    fn mentions(&self, fields: &Fields<'_>) -> bool {
+    fn has_all(&self, fields: &Fields<'_>) -> bool {
         let mut columns = self.columns.iter();
-        // In the order of the table.
+        // The fields must be in table order.
         fields.iter().all(|field| {
             columns.any(|column| field.name.is(&column.name) && field.type_name == column.type_name)
         })
     }
 
-    /// Keys stay keys under the same name.
-    fn reshape(&mut self, fields: &Fields<'_>) {
+    /// A key column remains one if its name is unchanged.
+    fn replace_columns(&mut self, fields: &Fields<'_>) {
         let before = std::mem::take(&mut self.columns);
         let whole_row = self.full && before.iter().all(|column| column.key);
         self.columns = fields
@@ -226,7 +226,8 @@ impl Table {
             .collect();
     }
 
-    /// What an old row mentions belongs to the replica identity. A full one mentions everything.
+    /// Marks the columns of an old row as the replica identity, unless that is FULL. Returns
+    /// whether a column changed.
     fn mark_keys(&mut self, old: &Fields<'_>) -> bool {
         if self.full {
             return false;
@@ -242,7 +243,7 @@ impl Table {
         changed
     }
 
-    /// An old row with all columns; those that are not mentioned read NULL.
+    /// Builds an old row with all columns, using NULL for those that the line omits.
     fn align(&self, old: &Fields<'_>, row: &mut TupleBuilder) -> Result<(), Full> {
         let mut fields = old.iter().peekable();
         for column in &self.columns {
@@ -259,7 +260,7 @@ fn key(schema: &str, name: &str) -> String {
     format!("{schema}\0{name}")
 }
 
-/// µs since the Unix epoch of `COMMIT 5 (at 2024-01-02 03:04:05.678901+00)`.
+/// Parses `COMMIT 5 (at 2024-01-02 03:04:05.678901+00)` into µs since the Unix epoch.
 pub fn commit_time(line: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(line).ok()?;
     let (_, time) = text.strip_suffix(')')?.split_once(" (at ")?;
@@ -271,10 +272,10 @@ pub fn commit_time(line: &[u8]) -> Option<i64> {
     let (hour, minute) = (number(clock.next()?)?, number(clock.next()?)?);
     let (second, fraction) = split_fraction(clock.next()?)?;
     let of_day = (hour * 3_600 + minute * 60 + second) * 1_000_000 + fraction;
-    let sensible =
+    let is_valid =
         (1..=12).contains(&month) && (1..=31).contains(&day) && (0..10_000).contains(&year);
     let time = days_from_civil(year, month, day) * 86_400_000_000 + of_day;
-    sensible.then(|| offset_us(zone).map(|offset| time - offset))?
+    is_valid.then(|| offset_us(zone).map(|offset| time - offset))?
 }
 
 fn number(text: &str) -> Option<i64> {

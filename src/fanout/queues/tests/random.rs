@@ -1,4 +1,4 @@
-//! Random runs of lanes against a destination that remembers everything.
+//! Random runs of queues against a destination that remembers everything.
 
 use proptest::prelude::*;
 
@@ -44,8 +44,8 @@ impl Model {
         offset
     }
 
-    fn check(&self, lanes: &PartitionQueues, settings: QueueOptions) {
-        for batch in self.batches.iter().take(lanes.complete() as usize) {
+    fn check(&self, queues: &PartitionQueues, settings: QueueOptions) {
+        for batch in self.batches.iter().take(queues.complete() as usize) {
             let lost = batch.iter().find(|(_, _, id)| !self.acked.contains(id));
             assert_eq!(lost, None, "the watermark passed what was not acked");
         }
@@ -86,7 +86,7 @@ fn submit(world: &mut World, model: &mut Model, groups: &[(u8, u8, u8)]) {
         made.push(batch_group(dest, target, &ids));
     }
     model.batches.push(rows);
-    world.lanes.submit(world.now, &world.table, made);
+    world.queues.submit(world.now, &world.table, made);
 }
 
 fn send(world: &mut World, model: &mut Model) -> bool {
@@ -94,7 +94,7 @@ fn send(world: &mut World, model: &mut Model) -> bool {
     for id in ids(&send.relay) {
         assert!(!model.acked.contains(&id), "{id} was acked and goes again");
     }
-    if world.lanes.is_ordered() {
+    if world.queues.is_ordered() {
         let rows = model.batches.iter().flatten().map(|(_, _, id)| *id);
         let next = rows.filter(|id| !model.acked.contains(id)).take(send.relay.count() as usize);
         assert_eq!(ids(&send.relay), next.collect::<Vec<_>>(), "a row was passed");
@@ -151,7 +151,7 @@ proptest! {
                 Step::Wait(millis) => world.wait(Duration::from_millis(u64::from(millis))),
                 Step::Resolve(dest) => resolve(&mut world, DestId(u32::from(dest))),
             }
-            model.check(&world.lanes, settings);
+            model.check(&world.queues, settings);
             model.check_order();
         }
         // The cluster gets well: everything arrives, and nothing is left.
@@ -159,11 +159,11 @@ proptest! {
             resolve(&mut world, dest);
         }
         let mut turns = 0;
-        while !world.lanes.is_empty() {
+        while !world.queues.is_empty() {
             while send(&mut world, &mut model) {}
-            model.check(&world.lanes, settings);
+            model.check(&world.queues, settings);
             if model.outstanding.is_empty() {
-                let at = world.lanes.wake_at().expect("something is due");
+                let at = world.queues.wake_at().expect("something is due");
                 prop_assert!(at > world.now);
                 world.now = at;
             }
@@ -172,8 +172,8 @@ proptest! {
             prop_assert!(turns < 10_000, "it does not come to an end");
         }
         model.check_order();
-        prop_assert_eq!(world.lanes.complete() as usize, model.batches.len());
-        prop_assert_eq!((world.lanes.bytes(), world.lanes.outstanding()), (0, 0));
+        prop_assert_eq!(world.queues.complete() as usize, model.batches.len());
+        prop_assert_eq!((world.queues.bytes(), world.queues.outstanding()), (0, 0));
         let rows = model.batches.iter().map(Vec::len).sum::<usize>();
         prop_assert_eq!(model.acked.len(), rows);
     }
@@ -181,5 +181,5 @@ proptest! {
 
 fn resolve(world: &mut World, dest: DestId) {
     world.table.at_mut(dest).facts = facts(4);
-    world.lanes.resolved(world.now, &world.table, dest);
+    world.queues.resolved(world.now, &world.table, dest);
 }

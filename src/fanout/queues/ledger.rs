@@ -1,0 +1,68 @@
+//! Counts the groups that each batch still has to deliver, and the memory that they hold.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::queue::Item;
+
+/// Bookkeeping overhead of an incomplete batch, in bytes.
+const BATCH_COST: usize = 128;
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The number of undelivered groups of each incomplete batch.
+    remaining: BTreeMap<u64, u32>,
+    bytes: usize,
+}
+
+impl Ledger {
+    /// Counts a group and its memory.
+    pub fn add(&mut self, item: &Item) {
+        self.bytes += item.cost();
+        self.hold(item.batch);
+    }
+
+    /// Keeps a batch incomplete until a matching call of [`Ledger::finish`].
+    pub fn hold(&mut self, batch: u64) {
+        *self.remaining.entry(batch).or_insert_with(|| {
+            self.bytes += BATCH_COST;
+            0
+        }) += 1;
+    }
+
+    /// Counts one group of a batch as delivered, unless the batch was abandoned.
+    pub fn finish(&mut self, batch: u64) {
+        let Some(remaining) = self.remaining.get_mut(&batch) else { return };
+        *remaining -= 1;
+        if *remaining == 0 {
+            self.remaining.remove(&batch);
+            self.release(BATCH_COST);
+        }
+    }
+
+    pub fn abandon(&mut self, through: u64) {
+        let kept = self.remaining.split_off(&through.saturating_add(1));
+        let abandoned = std::mem::replace(&mut self.remaining, kept).len();
+        self.release(abandoned * BATCH_COST);
+    }
+
+    pub fn release(&mut self, bytes: usize) {
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn oldest(&self) -> Option<u64> {
+        self.remaining.keys().next().copied()
+    }
+
+    pub fn contains(&self, batch: u64) -> bool {
+        self.remaining.contains_key(&batch)
+    }
+
+    pub fn contains_any(&self, batches: Range<u64>) -> bool {
+        self.remaining.range(batches).next().is_some()
+    }
+}
