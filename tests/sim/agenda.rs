@@ -3,7 +3,9 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
+use crate::config::RoutedPlan;
 use crate::shard::event::Event;
+use crate::shard::routed::RoutedSpec;
 use crate::time::{Millis, Now, UnixMicros};
 
 use crate::sim::{cluster, disk, postgres, wire};
@@ -24,6 +26,8 @@ pub enum Owner {
 pub enum Due {
     /// News for the running daemon.
     News(Owner, Event),
+    /// A routed source reaches this shard.
+    AddRouted(u16, NewSource),
     /// On a connection of the running daemon.
     Wire(wire::Due),
     /// The next operation of a save.
@@ -34,10 +38,23 @@ pub enum Due {
     Postgres(postgres::Due),
 }
 
+/// An opened source, and what it was opened with.
+pub struct NewSource {
+    pub spec: Box<RoutedSpec>,
+    pub plan: RoutedPlan,
+    pub accept_gap: bool,
+}
+
+impl std::fmt::Debug for NewSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.spec.plan.key)
+    }
+}
+
 impl Due {
     /// It ends with the process.
     fn is_of_the_daemon(&self) -> bool {
-        matches!(self, Due::News(..) | Due::Wire(_) | Due::Disk(_))
+        matches!(self, Due::News(..) | Due::AddRouted(..) | Due::Wire(_) | Due::Disk(_))
     }
 }
 

@@ -4,23 +4,18 @@
 use std::sync::Arc;
 
 use crate::batch::{FeedId, SourceKey};
-use crate::config::{ClusterPlan, MirrorPlan, Plan};
+use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::control::large_slot::LargeSlot;
+use crate::control::placement::{first_routed, first_topics, place};
 use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side};
+use crate::control::saved::{SavedSource, mirror_start, routed_start};
 use crate::iggy_wire::Request;
-use crate::shard::event::{
-    CaptureSpec, ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl,
-};
-use crate::shard::placement::{first_capture, first_topics, place};
-use crate::shard::saved::{
-    CaptureStart, SavedCapture, SavedSource, SourceStart, capture_start, source_start,
-};
+use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
 use crate::shard::snapshot::FeedSnapshot;
-use crate::statefile::inspect::FoundFile;
-use crate::statefile::{SourceState, format};
+use crate::statefile::{SourceState, StateFiles, format};
 use crate::time::Millis;
 
-use crate::sim::agenda::{Due, Owner};
+use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
@@ -69,7 +64,7 @@ pub struct Control {
 }
 
 impl Control {
-    pub fn start(world: &mut World, plan: &Plan, shards: u16) -> Control {
+    pub fn start(world: &mut World, plan: &Config, shards: u16) -> Control {
         let found = world.disk.settle();
         let large = LargeSlot::default();
         let mut control = Control {
@@ -81,17 +76,14 @@ impl Control {
             drained: 0,
             is_draining: false,
         };
-        for (mirror, first_topic) in plan.sources.iter().zip(first_topics(plan)) {
+        for (mirror, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
             control.recall_pause(world, &mirror.key);
             let now = world.agenda.clock().wall;
-            let start = source_start(mirror, first_topic, &found, shards, now);
-            let saved = match start {
-                SourceStart::Ready(saved) => saved,
-                SourceStart::Broken(_) => {
-                    control.broken.push(mirror.key.clone());
-                    SavedSource::default()
-                }
-            };
+            let start = mirror_start(mirror, first_topic, &found, shards, now);
+            let saved = start.unwrap_or_else(|_| {
+                control.broken.push(mirror.key.clone());
+                SavedSource::default()
+            });
             control.sources.push(Source {
                 plan: mirror.clone(),
                 first_topic,
@@ -105,23 +97,22 @@ impl Control {
             });
             control.begin(world, control.sources.len() - 1);
         }
-        control.start_captures(world, plan, &found);
+        control.start_routed(world, plan, &found);
         control
     }
 
-    fn start_captures(&mut self, world: &mut World, plan: &Plan, found: &[FoundFile]) {
-        for (number, capture) in (first_capture(plan)..).zip(&plan.captures) {
-            self.recall_pause(world, &capture.key);
-            let CaptureStart::Ready(saved) = capture_start(capture, found) else {
-                self.broken.push(capture.key.clone());
+    fn start_routed(&mut self, world: &mut World, plan: &Config, found: &StateFiles) {
+        for (number, source) in (first_routed(plan)..).zip(&plan.routed) {
+            self.recall_pause(world, &source.delivery.key);
+            let Ok(saved) = routed_start(source, found) else {
+                self.broken.push(source.delivery.key.clone());
                 continue;
             };
-            let SavedCapture { entry: saved, carried, generation, .. } = *saved;
             let shard = place(number, 0, self.shards);
             let id = self.add_home(shard, None);
-            let (plan, accept_gap) = (capture.clone(), world.accept_gap);
-            let spec = CaptureSpec { id, plan, saved, carried, generation, accept_gap };
-            tell(world, shard, FromControl::AddCapture(Box::new(spec)));
+            let (spec, _) = saved.open(id, source, world.accept_gap).expect("its own checkpoint");
+            let (spec, plan, accept_gap) = (Box::new(spec), source.clone(), world.accept_gap);
+            world.agenda.later(0, Due::AddRouted(shard, NewSource { spec, plan, accept_gap }));
         }
     }
 

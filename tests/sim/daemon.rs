@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::batch::{FeedId, TopicName};
-use crate::config::Plan;
+use crate::config::Config;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres_cdc::Spill;
 use crate::shard::event::{Command, Event, FromControl, ToControl};
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::snapshot::FeedSnapshot;
 
-use crate::sim::agenda::{Due, Owner};
+use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::control::{Control, tell};
 use crate::sim::faults::Fault;
 use crate::sim::invariants;
 use crate::sim::memory::Memory;
-use crate::sim::removal::Remover;
+use crate::sim::removal::{Again, Remover};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
@@ -35,7 +35,7 @@ pub struct Shard {
 }
 
 pub struct Daemon {
-    pub plan: Arc<Plan>,
+    pub plan: Arc<Config>,
     pub shards: Vec<Shard>,
     pub control: Control,
     pub wires: Wires,
@@ -43,7 +43,7 @@ pub struct Daemon {
 
 impl Daemon {
     /// Starts from what the disk holds; `tight`: what a shard may buffer, if not the usual.
-    pub fn start(world: &mut World, plan: Arc<Plan>, shards: u16, tight: Option<u64>) -> Daemon {
+    pub fn start(world: &mut World, plan: Arc<Config>, shards: u16, tight: Option<u64>) -> Daemon {
         let shard = |number| {
             let seed = world.rng.u64(..);
             let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
@@ -103,6 +103,9 @@ impl Daemon {
                 let feeds = || shards.iter().flat_map(|s| s.pipeline.snapshot(clock)).collect();
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
+            Due::AddRouted(shard, source) => {
+                self.shards[usize::from(shard)].add_routed(world, source);
+            }
             Due::Wire(due) => self.wires.happen(world, due),
             Due::Disk(save) => match world.disk.happen(&mut world.agenda, &mut world.rng, save) {
                 Some(("sync", file)) => world.struck.push((Fault::SyncFails, file)),
@@ -130,8 +133,12 @@ impl Daemon {
             shard.remover.before_step(&mut shard.pipeline, &shard.events, &mut world.rng);
             let wake = shard.pipeline.step(clock, &mut shard.events, &mut out);
             let again = shard.remover.after_step(&shard.pipeline, clock);
-            shard.events.extend(again.filter(|_| !self.control.is_draining));
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
+            match again.filter(|_| !self.control.is_draining) {
+                Some(Again::Mirror(message)) => shard.events.push(Event::Control(message)),
+                Some(Again::Routed(source)) => shard.add_routed(world, source),
+                None => {}
+            }
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));
             for command in out {
@@ -196,7 +203,7 @@ impl Daemon {
             return;
         };
         let is_it = |name: &TopicName| name.stream == *stream && name.topic == *topic;
-        let mut mirrors = self.plan.sources.iter();
+        let mut mirrors = self.plan.mirrors.iter();
         let mirror = mirrors.find(|plan| plan.topics.iter().any(|t| is_it(&t.downstream)));
         if let Some(mirror) = mirror {
             let to = (&**stream, &**topic, *partition);
@@ -206,6 +213,12 @@ impl Daemon {
 }
 
 impl Shard {
+    fn add_routed(&mut self, world: &World, source: NewSource) {
+        self.remover.note_routed(&source);
+        self.pipeline.add_routed(world.agenda.clock(), *source.spec);
+        self.wake = 0;
+    }
+
     fn spill(&mut self, feed: FeedId, op: Spill) -> Vec<u8> {
         match op {
             Spill::Append { xid, offset, bytes } => {

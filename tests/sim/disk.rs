@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::event::Event;
-use crate::statefile::format::decode;
-use crate::statefile::inspect::{FoundFile, StateError, file_name, parse_file_name};
+use crate::statefile::format::{LATEST, decode_up_to};
+use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
 use crate::statefile::store::{Op, Save};
-use crate::statefile::{CaptureState, FeedState, SourceState};
+use crate::statefile::{CaptureState, FeedState, OpaqueState, SourceState, StateFile, StateFiles};
 
 pub use crate::statefile::model_disk::Fault;
 
@@ -49,6 +49,8 @@ pub struct Disk {
     pub full: bool,
     /// What was said to be durable, by file.
     promised: BTreeMap<(SourceKey, u16), SourceState>,
+    /// The opaque entries of those files.
+    checkpoints: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
     /// What the daemon knows to be there: that, or what its start found.
     known: BTreeMap<(SourceKey, u16), SourceState>,
 }
@@ -63,6 +65,7 @@ impl Disk {
             pace: 1,
             full: false,
             promised: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
             known: BTreeMap::new(),
         }
     }
@@ -112,7 +115,9 @@ impl Disk {
         let Saving { owner, source, shard, generation, save } =
             self.saving.remove(&id).expect("it was seen");
         if result.is_ok() {
-            let state = decode(save.image(), "its image").expect("a file that is read");
+            let file = decode_up_to(LATEST, save.image(), "its image");
+            let StateFile { state, opaque } = file.expect("a file that is read");
+            self.checkpoints.insert((source.clone(), shard), opaque);
             assert_eq!(state.generation, generation);
             self.known.insert((source.clone(), shard), state.clone());
             let before = self.promised.insert((source.clone(), shard), state);
@@ -142,15 +147,14 @@ impl Disk {
     }
 
     /// Every state file, as a start finds them. What was promised must be among it (I4).
-    pub fn read_all(&mut self) -> Vec<FoundFile> {
-        let mut found = Vec::new();
+    pub fn read_all(&mut self) -> StateFiles {
+        let mut found = StateFiles::default();
         for path in self.files.names() {
             let name = path.file_name().and_then(|name| name.to_str()).expect("a name");
             let Some((source, shard)) = parse_file_name(name) else { continue };
             let file = path.display().to_string();
             let bytes = self.files.read(path).expect("it has a name");
-            let state = decode(bytes, &file).map_err(StateError::from);
-            found.push(FoundFile { source: source.into(), shard, file, state });
+            found.add(source, shard, file, Ok(bytes));
         }
         let good = found.iter().filter_map(|file| Some((file, file.state.as_ref().ok()?)));
         let known = good.map(|(file, state)| ((file.source.clone(), file.shard), state.clone()));
@@ -171,13 +175,15 @@ impl Disk {
     }
 
     /// What a start finds. It is made durable before anything relies on it.
-    pub fn settle(&mut self) -> Vec<FoundFile> {
+    pub fn settle(&mut self) -> StateFiles {
         let found = self.read_all();
         let sync = Op::SyncDir { path: DIR.into() };
         self.files.perform(0, &sync, &[], None).expect("no fault was asked for");
-        for FoundFile { source, shard, state, .. } in &found {
+        for FoundFile { source, shard, state, .. } in found.iter() {
             if let Ok(state) = state {
                 self.promised.insert((source.clone(), *shard), state.clone());
+                let opaque = found.opaque(source, *shard).to_vec();
+                self.checkpoints.insert((source.clone(), *shard), opaque);
             }
         }
         found
@@ -188,6 +194,13 @@ impl Disk {
         let files = self.promised.iter().filter(|((key, _), _)| **key == *source);
         let entries = files.flat_map(|(_, state)| &state.captures);
         entries.max_by_key(|entry| (entry.epoch, entry.sequence))
+    }
+
+    /// The newest durable checkpoint of a source.
+    pub fn checkpoint(&self, source: &str) -> Option<&OpaqueState> {
+        let files = self.checkpoints.iter().filter(|((key, _), _)| **key == *source);
+        let entries = files.flat_map(|(_, entries)| entries);
+        entries.max_by_key(|entry| (entry.delivery.epoch, entry.delivery.sequence))
     }
 
     /// Nothing goes wrong any more.
@@ -203,7 +216,7 @@ impl Disk {
             let path = Path::new(DIR).join(file_name(source, *shard));
             let bytes = self.files.read(&path).unwrap_or_default();
             let name = path.display().to_string();
-            let state = decode(bytes, &name);
+            let state = decode_up_to(LATEST, bytes, &name).map(|file| file.state);
             let found = state.as_ref().map(|state| state.generation);
             assert!(
                 found.is_ok_and(|found| found >= *generation),

@@ -99,7 +99,7 @@ pub fn check_send(
 
 /// Bytes in the books beyond what requests may still bring, and what captures keep at hand.
 pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
-    let reads = shard.pipeline.captures(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
+    let reads = shard.pipeline.routed(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
     shard.pipeline.buffered().0.saturating_sub(shard.memory.bytes() + reads)
 }
 

@@ -21,6 +21,7 @@ mod invariants;
 mod memory;
 mod oracle;
 mod postgres;
+mod random;
 mod removal;
 mod run;
 mod sabotage;

@@ -2,21 +2,23 @@
 //!
 //! A mirror feed returns with the spec of its first start, so only the carried entry can tell it
 //! where to continue. It keeps its id, because the simulated control thread addresses it by that.
-//! A capture is opened from its last saved entry under a new id, so that no event of its old
+//! A routed source is opened from its last saved entry under a new id, so that no event of its old
 //! sessions reaches it.
 
 use std::cell::Cell;
 
 use crate::batch::FeedId;
-use crate::shard::event::{CaptureSpec, Event, FeedSpec, FromControl};
+use crate::config::RoutedPlan;
+use crate::control::saved::SavedRouted;
+use crate::shard::event::{Event, FeedSpec, FromControl};
 use crate::shard::pipeline::Pipeline;
-use crate::statefile::routed::Checkpoint;
 use crate::time::Now;
 
+use crate::sim::agenda::NewSource;
 use crate::sim::{run, seeds};
 
 thread_local! {
-    /// Removed mirror feeds and captures, if the seeds of this thread remove any.
+    /// Removed mirror and routed feeds, if the seeds of this thread remove any.
     static REMOVED: Cell<Option<[u64; 2]>> = const { Cell::new(None) };
 }
 
@@ -26,12 +28,22 @@ const MOST: u32 = 4;
 #[derive(Default)]
 pub struct Remover {
     feeds: Vec<FeedSpec>,
-    captures: Vec<CaptureSpec>,
+    /// Each with its `accept_gap`.
+    routed: Vec<(FeedId, RoutedPlan, bool)>,
     leaving: Option<FeedId>,
     removals: u32,
 }
 
+pub enum Again {
+    Mirror(FromControl),
+    Routed(NewSource),
+}
+
 impl Remover {
+    pub fn note_routed(&mut self, source: &NewSource) {
+        self.routed.push((source.spec.id, source.plan.clone(), source.accept_gap));
+    }
+
     pub fn before_step(&mut self, shard: &mut Pipeline, events: &[Event], rng: &mut fastrand::Rng) {
         if REMOVED.get().is_none() {
             return;
@@ -39,38 +51,35 @@ impl Remover {
         let is_adding = events.iter().any(|event| matches!(event, Event::Control(_)));
         if !is_adding && self.leaving.is_none() && self.removals < MOST && rng.u8(0..40) == 0 {
             let feeds = self.feeds.iter().map(|spec| spec.id);
-            let ids: Vec<_> = feeds.chain(self.captures.iter().map(|spec| spec.id)).collect();
+            let ids: Vec<_> = feeds.chain(self.routed.iter().map(|it| it.0)).collect();
             self.leaving = rng.choice(ids).inspect(|id| shard.remove_feed(*id));
             self.removals += 1;
         }
         for event in events {
-            match event {
-                Event::Control(FromControl::AddFeed(spec)) => self.feeds.push((**spec).clone()),
-                Event::Control(FromControl::AddCapture(it)) => self.captures.push((**it).clone()),
-                _ => {}
+            if let Event::Control(FromControl::AddFeed(spec)) = event {
+                self.feeds.push((**spec).clone());
             }
         }
     }
 
-    /// The event that adds the feed again, once it is gone.
-    pub fn after_step(&mut self, shard: &Pipeline, now: Now) -> Option<Event> {
+    /// What adds the feed again, once it is gone.
+    pub fn after_step(&mut self, shard: &Pipeline, now: Now) -> Option<Again> {
         let id = self.leaving.take_if(|id| {
             shard.snapshot(now).iter().all(|feed| feed.id != *id)
-                && shard.captures(now).iter().all(|capture| capture.id != *id)
+                && shard.routed(now).iter().all(|feed| feed.id != *id)
         })?;
         let [feeds, captures] = REMOVED.get()?;
         if let Some(spec) = self.feeds.extract_if(.., |spec| spec.id == id).next() {
             REMOVED.set(Some([feeds + 1, captures]));
-            return Some(Event::Control(FromControl::AddFeed(Box::new(spec))));
+            return Some(Again::Mirror(FromControl::AddFeed(Box::new(spec))));
         }
-        let mut spec = self.captures.extract_if(.., |spec| spec.id == id).next()?;
-        spec.id.0 += 1000;
-        spec.saved = shard.carried_routed(&spec.plan.key).iter().find_map(|entry| {
-            let Checkpoint::Slot(slot) = entry.checkpoint.clone() else { return None };
-            (slot.slot == spec.plan.slot).then(|| entry.delivery.clone().with_slot(*slot))
-        });
+        let (_, plan, accept_gap) = self.routed.extract_if(.., |it| it.0 == id).next()?;
+        let entry = shard.carried_routed(&plan.delivery.key).first().cloned();
+        let saved =
+            SavedRouted { entry, carried: Vec::new(), generation: 0, set_aside: Vec::new() };
+        let (spec, _) = saved.open(FeedId(id.0 + 1000), &plan, accept_gap).expect("its checkpoint");
         REMOVED.set(Some([feeds, captures + 1]));
-        Some(Event::Control(FromControl::AddCapture(Box::new(spec))))
+        Some(Again::Routed(NewSource { spec: Box::new(spec), plan, accept_gap }))
     }
 }
 

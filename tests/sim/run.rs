@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::batch::SourceKey;
-use crate::config::Plan;
+use crate::config::Config;
 use crate::shard::snapshot::FeedSnapshot;
 
 use crate::sim::agenda::Due;
@@ -13,6 +13,7 @@ use crate::sim::daemon::{Daemon, Shard};
 use crate::sim::faults::{self, Fault};
 use crate::sim::invariants;
 use crate::sim::oracle;
+use crate::sim::random::Generator;
 use crate::sim::scenario::{Policy, Scenario, Topic};
 use crate::sim::shadow::{Line, lines};
 use crate::sim::workload;
@@ -55,7 +56,8 @@ pub struct Sim {
     pub captures: Captures,
     pub figures: Figures,
     scenario: Scenario,
-    plan: Arc<Plan>,
+    generator: Option<Generator>,
+    plan: Arc<Config>,
     /// When a poll was damaged last.
     damaged_at: Option<u64>,
     /// Steps since time passed.
@@ -84,7 +86,9 @@ pub fn run(seed: u64, is_told: bool) -> Figures {
 impl Sim {
     fn new(seed: u64, is_told: bool) -> Sim {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (captures, sources) = Captures::new(&mut rng);
+        let (captures, mut sources) = Captures::new(&mut rng);
+        let generator = Generator::of(seed);
+        sources.extend(generator.iter().map(|it| &*it.config));
         let scenario = Scenario::new(&mut rng, sources);
         let clusters = scenario.clusters(&mut rng);
         let plan = scenario.plan(scenario.policy);
@@ -100,6 +104,7 @@ impl Sim {
             captures,
             figures,
             scenario,
+            generator,
             plan,
             damaged_at: None,
             at_once: 0,
@@ -110,7 +115,7 @@ impl Sim {
     pub fn start(&mut self) {
         let shards = self.rng.u16(1..4);
         self.world.story.tell(|| format!("the daemon starts with {shards} shards"));
-        let tight = self.scenario.tight_part(shards, self.plan.captures.len());
+        let tight = self.scenario.tight_part(shards, self.plan.routed.len());
         self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards, tight));
     }
 
@@ -170,10 +175,9 @@ impl Sim {
         self.captures.heal(&mut self.world);
     }
 
-    /// Keys of the mirror and the captures.
+    /// Keys of all sources.
     pub fn sources(&self) -> Vec<SourceKey> {
-        let mirrors = self.plan.sources.iter().map(|mirror| mirror.key.clone());
-        mirrors.chain(self.plan.captures.iter().map(|capture| capture.key.clone())).collect()
+        self.plan.sources().map(|(key, _)| key.clone()).collect()
     }
 
     pub fn pause(&mut self, key: &SourceKey, paused: bool) {
@@ -193,10 +197,10 @@ impl Sim {
                 let partition = Some((feed.upstream, feed.partition));
                 met.push(Met { source: feed.source, shard, partition, state });
             }
-            for capture in pipeline.captures(clock) {
-                let is_busy = capture.pending_batches > 0 || capture.lag_bytes > 0;
-                let state = State::of(&capture.condition, is_busy);
-                met.push(Met { source: capture.source, shard, partition: None, state });
+            for feed in pipeline.routed(clock) {
+                let lags = feed.status.slot.is_some_and(|slot| slot.lag_bytes > 0);
+                let state = State::of(&feed.condition, feed.pending_batches > 0 || lags);
+                met.push(Met { source: feed.source, shard, partition: None, state });
             }
         }
         Some(met)
@@ -259,6 +263,7 @@ impl Sim {
         self.world.story.look(daemon, self.world.agenda.clock());
         invariants::check(&self.world, daemon, &self.topics, &self.lines);
         self.captures.check(&mut self.world);
+        self.generator.iter_mut().for_each(|it| it.check(&mut self.world));
         for (fault, reach) in std::mem::take(&mut self.world.struck) {
             self.world.story.tell(|| format!("{fault:?}"));
             self.note(fault, &reach, self.met());
@@ -278,7 +283,8 @@ impl Sim {
             let feeds = self.feeds();
             let is_copied = oracle::is_at_rest(&mut self.world, &self.topics, &self.lines, &feeds);
             let daemon = self.daemon.as_ref().expect("it runs");
-            if is_copied && self.captures.is_at_rest(&self.world, daemon) {
+            let is_generated = self.generator.iter().all(|it| it.is_at_rest(&self.world, daemon));
+            if is_copied && is_generated && self.captures.is_at_rest(&self.world, daemon) {
                 break;
             }
             self.operate();
@@ -297,6 +303,7 @@ impl Sim {
         let daemon = self.daemon.as_ref().expect("it runs");
         invariants::check_rest(daemon);
         self.captures.judge(&mut self.world, daemon);
+        self.generator.iter().for_each(|it| it.judge(&mut self.world));
         let end = self.world.agenda.now() + LETTING_GO;
         for shard in 0..daemon.shards.len() {
             while let Some(daemon) = &self.daemon

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::batch::TopicName;
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
-use crate::config::{Plan, SecretError, Secrets, parse};
+use crate::config::{Config, SecretError, Secrets};
 use crate::iggy_wire::Request;
 
 use crate::sim::agenda::EPOCH;
@@ -44,7 +44,7 @@ pub struct Scenario {
     /// Those that the configuration names.
     named: &'static [usize],
     state_interval: u64,
-    /// Captures, as their part of the configuration.
+    /// Routed sources, as their part of the configuration.
     sources: String,
 }
 
@@ -61,7 +61,7 @@ impl Secrets for NoSecrets {
 }
 
 impl Scenario {
-    /// `sources`: `[sources.…]` tables of captures.
+    /// `sources`: `[sources.…]` tables of routed sources.
     pub fn new(rng: &mut fastrand::Rng, sources: String) -> Scenario {
         let topic = |number: u32| Topic {
             name: TopicName::new(STREAM, &format!("t{number}")),
@@ -116,7 +116,7 @@ impl Scenario {
         vec![east, west]
     }
 
-    pub fn plan(&self, policy: Policy) -> Arc<Plan> {
+    pub fn plan(&self, policy: Policy) -> Arc<Config> {
         let mut text = "[daemon]\nstate_dir = \"/state\"\n".to_owned();
         let west: Vec<&str> = self.named.iter().map(|node| NODES[*node]).collect();
         for (key, addresses) in [("east", &["10.1.0.1:1"][..]), ("west", &west)] {
@@ -149,7 +149,7 @@ impl Scenario {
             );
         }
         text.push_str(&self.sources);
-        let plan = parse(&text, "sim.toml", &NoSecrets);
+        let plan = Config::parse(&text, "sim.toml", &NoSecrets);
         Arc::new(plan.unwrap_or_else(|errors| panic!("{errors}\n{text}")))
     }
 }

@@ -84,7 +84,7 @@ impl World {
                 self.clusters[cluster].core.late_append(late, now);
             }
             Due::Postgres(due) => self.postgres.happen(&mut self.agenda, due),
-            Due::News(..) | Due::Wire(_) | Due::Disk(_) => {
+            Due::News(..) | Due::AddRouted(..) | Due::Wire(_) | Due::Disk(_) => {
                 unreachable!("it ended with the daemon")
             }
         }
