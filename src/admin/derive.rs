@@ -266,7 +266,7 @@ impl SourceList {
 fn not_reported(kind: &str) -> Condition {
     let detail = match kind {
         MIRROR => "no partition has been found yet",
-        _ => "the capture has not reported yet",
+        _ => "the source has not reported yet",
     };
     Condition {
         status: Status::Starting,

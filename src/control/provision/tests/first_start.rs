@@ -1,4 +1,4 @@
-//! Which partitions count as there at the first start of a topic (M4).
+//! Which partitions count as there at the first start of a topic.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Destinations that are too small are grown, once (M3).
+//! Destinations that are too small are grown, once.
 
 use super::*;
 

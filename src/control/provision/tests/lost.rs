@@ -1,4 +1,4 @@
-//! Destinations that are gone, replaced or have lost partitions (M6).
+//! Destinations that are gone, replaced or have lost partitions.
 
 use super::*;
 

@@ -50,6 +50,8 @@ pub(crate) const KIND: &str = "postgres_cdc";
 
 type Outcome = Result<(), SourceError>;
 type Answer = Result<Vec<Rows>, ServerError>;
+/// When to call which method of a set-up, if no answer comes first.
+type SetupTimer = (Millis, fn(&mut Setup) -> Step);
 
 /// The figures of a slot. Fields mean the same as in
 /// [`CaptureSnapshot`](crate::shard::snapshot::CaptureSnapshot).
@@ -82,8 +84,7 @@ enum Phase {
         setup: Box<Setup>,
         /// The acked position when set-up began.
         from: Lsn,
-        /// When to call which method of `setup`, if no answer comes first.
-        timer: Option<(Millis, fn(&mut Setup) -> Step)>,
+        timer: Option<SetupTimer>,
     },
     /// The result of set-up is saved before anything is read.
     Saving,
