@@ -32,7 +32,7 @@ impl fmt::Display for TopicName {
     }
 }
 
-/// A table that was captured under a name. Names change hands; its number stays (P6).
+/// A table that was captured under a name. Names change hands; its number stays.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownTable {
     /// Its number in the database.
@@ -60,7 +60,7 @@ pub enum Custody {
     Released,
 }
 
-/// What tells one message from another without keeping it (M5, M6). Two messages with equal
+/// What tells one message from another without keeping it. Two messages with equal
 /// fingerprints are taken for the same message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint {
@@ -147,7 +147,7 @@ pub struct DeltaPiece {
 /// Pieces an [`OffsetMap`] keeps: as many as a state file keeps gap records.
 pub const MAX_PIECES: usize = 256;
 
-/// The piecewise mapping between upstream and destination offsets of one feed (M6).
+/// The piecewise mapping between upstream and destination offsets of one feed.
 ///
 /// Pieces ascend by `from_upstream`; between two pieces lies a gap of upstream offsets that the
 /// destination never received, so destination offsets stay contiguous across pieces. Only the
@@ -166,10 +166,8 @@ impl OffsetMap {
 
     /// A history that starts with upstream offset `upstream` at destination offset `downstream`.
     pub fn starting(upstream: u64, downstream: u64) -> OffsetMap {
-        OffsetMap(vec![DeltaPiece {
-            from_upstream: upstream,
-            delta: distance(upstream, downstream),
-        }])
+        let delta = distance(upstream, downstream);
+        OffsetMap(vec![DeltaPiece { from_upstream: upstream, delta }])
     }
 
     /// Adds a piece: upstream offset `upstream` goes to destination offset `downstream`. A piece
@@ -213,8 +211,7 @@ impl OffsetMap {
     /// first piece. Where two pieces meet, the later one: its gap was saved before anything was
     /// sent behind it.
     pub fn upstream(&self, downstream: u64) -> Option<u64> {
-        let piece = self.0.iter().rev().find(|piece| target(piece) <= downstream)?;
-        downstream.checked_add_signed(piece.delta.checked_neg()?)
+        downstream.checked_add_signed(self.piece_of(downstream)?.delta.checked_neg()?)
     }
 
     /// The piece that the message at destination offset `downstream` was copied under.

@@ -3,7 +3,7 @@
 //! Feeds mark themselves dirty; one save takes everything that is ready; what changes while it
 //! runs goes into the next. A *barrier* is a save that something waits for (a gap, a new epoch,
 //! the very first position) and starts at once, unless the file is large ([`ENTRIES_PER_MS`]).
-//! Other saves keep `interval` apart (C2), and [`PACE`] times as long as the last one took, up to
+//! Other saves keep `interval` apart, and [`PACE`] times as long as the last one took, up to
 //! [`PACE_LONGEST`]: where nothing waits, a disk is not kept busy by saves that the next replaces.
 //! I4: generations only grow, also over failed saves.
 
@@ -14,19 +14,18 @@ use crate::batch::FeedId;
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
-/// Longest wait between two tries of a failing save (S3).
+/// Longest wait between two tries of a failing save.
 pub const SAVE_RETRY_LONGEST: Duration = Duration::from_secs(30);
 /// First wait after a failed save.
 pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 
-/// From the start of one save to that of the next, in times that the first took: saves take at
-/// most a thirty-second of the time.
+/// Saves start at least this many times their own duration apart, so they keep the disk busy for at
+/// most 1/32 of the time.
 pub const PACE: u32 = 32;
-/// No save waits longer than this for the pace of the one before: a kill repeats what was acked
-/// meanwhile.
+/// The longest wait that [`PACE`] may cause, because a crash repeats what was acked meanwhile.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
-/// Barriers keep a millisecond apart for each so many entries, up to [`PACE_LONGEST`]: every save
-/// writes all entries, and feeds that start one after the other would each have one of their own.
+/// Barriers are 1 ms apart per this many entries, up to [`PACE_LONGEST`]. Every save writes all
+/// entries, and feeds that start one after another would otherwise each cause a save.
 pub const ENTRIES_PER_MS: usize = 8;
 
 /// The lane.
@@ -42,17 +41,12 @@ pub struct Lane {
     dirty: bool,
     urgent: bool,
     last_start: Option<Millis>,
-    in_flight: Option<Saving>,
+    /// The positions in the running save, whose generation is `generation`.
+    in_flight: Option<Vec<(FeedId, u64)>>,
     retry_at: Option<Millis>,
     backoff: Backoff,
     saves: u64,
     failures: u64,
-}
-
-#[derive(Debug)]
-struct Saving {
-    generation: u64,
-    positions: Vec<(FeedId, u64)>,
 }
 
 /// What a finished save means.
@@ -113,7 +107,7 @@ impl Lane {
         self.durable
     }
 
-    /// True while the last try failed: nothing may be sent on (S3).
+    /// True while the last try failed: nothing may be sent on.
     pub fn failing(&self) -> bool {
         self.backoff.failures() > 0
     }
@@ -161,7 +155,7 @@ impl Lane {
         let positions = positions();
         let gap = Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
         self.barrier_gap = gap.min(PACE_LONGEST);
-        self.in_flight = Some(Saving { generation: self.generation, positions });
+        self.in_flight = Some(positions);
         Some(self.generation)
     }
 
@@ -173,7 +167,7 @@ impl Lane {
         good: bool,
         rng: &mut fastrand::Rng,
     ) -> Saved {
-        let Some(saving) = self.in_flight.take_if(|saving| saving.generation == generation) else {
+        let Some(positions) = self.in_flight.take_if(|_| generation == self.generation) else {
             return Saved::Unexpected;
         };
         if good {
@@ -186,7 +180,7 @@ impl Lane {
             self.took = self.last_start.map_or(Duration::ZERO, |start| now.since(start));
             self.backoff.reset();
             self.saves += 1;
-            return Saved::Durable(saving.positions);
+            return Saved::Durable(positions);
         }
         // What the failed save held is still only in memory: the next one carries it, and a
         // barrier that waited for it is satisfied by any later generation.
@@ -197,7 +191,7 @@ impl Lane {
     }
 }
 
-/// From the start of a save that took so long, by a clock of milliseconds, to that of the next.
+/// The least time between the starts of two saves, given the first one's duration in whole ms.
 fn pace(took: Duration) -> Duration {
     let took = took.max(Duration::from_millis(1));
     took.saturating_mul(PACE).min(took.saturating_add(PACE_LONGEST))

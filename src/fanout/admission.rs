@@ -1,5 +1,5 @@
-//! Which destinations are admitted, and what becomes of messages whose destination is not (A2 to
-//! A4, R7). Names are names: `7` is the topic called 7.
+//! Admits or refuses destinations, and decides what happens to the messages of a refused one.
+//! A name is never taken for a numeric id: `7` is the topic called 7.
 
 use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure};
 use crate::iggy_wire::build::encode_header;
@@ -7,7 +7,7 @@ use crate::iggy_wire::build::encode_header;
 /// Longest name, bytes.
 pub const LONGEST_NAME: usize = 255;
 
-/// Why a message is not sent to its destination (T1).
+/// Why a message is not sent to its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
     /// The table of destinations is full.
@@ -60,7 +60,7 @@ impl Reason {
 /// What becomes of a message that is not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disposition {
-    /// It waits, and nothing of its destination passes it.
+    /// The message is held, and no later message of its destination overtakes it.
     Keep,
     /// It is counted and forgotten.
     Drop,
@@ -68,12 +68,12 @@ pub enum Disposition {
     DeadLetter,
 }
 
-/// What becomes of it: an outage or a full table must not lose rows unless the operator said so
-/// himself (A4).
+/// The policy for a refused message. An outage or a full table never drops rows, unless the
+/// operator has set the policy explicitly.
 pub fn disposition(plan: &AdmissionPlan, reason: Reason) -> Disposition {
-    let passing = matches!(reason, Reason::CircuitOpen | Reason::Cap);
+    let is_transient = matches!(reason, Reason::CircuitOpen | Reason::Cap);
     match plan.on_failure {
-        _ if passing && !plan.written_by_operator => Disposition::Keep,
+        _ if is_transient && !plan.written_by_operator => Disposition::Keep,
         OnAdmissionFailure::Error => Disposition::Keep,
         OnAdmissionFailure::Drop => Disposition::Drop,
         OnAdmissionFailure::DeadLetter => Disposition::DeadLetter,
@@ -107,8 +107,8 @@ pub fn name(bytes: &[u8]) -> Option<&str> {
     (!text.trim().is_empty() && !text.contains(char::is_control)).then_some(text)
 }
 
-/// User headers that tell a dead letter's reason and where it was meant to go. A name that does
-/// not fit a header is cut to what does.
+/// Appends a dead letter's user headers: the reason and the intended destination. A name that does
+/// not fit a header is truncated.
 pub fn dead_letter_headers(out: &mut Vec<u8>, reason: Reason, stream: &[u8], topic: &[u8]) {
     encode_header(out, "tidegate_reason", reason.as_str());
     for (key, value) in [("tidegate_stream", stream), ("tidegate_topic", topic)] {
@@ -206,11 +206,11 @@ mod tests {
         ] {
             plan.on_failure = on_failure;
             for reason in Reason::ALL {
-                let passing = matches!(reason, Reason::Cap | Reason::CircuitOpen);
+                let is_transient = matches!(reason, Reason::Cap | Reason::CircuitOpen);
                 plan.written_by_operator = true;
                 assert_eq!(disposition(&plan, reason), usual);
                 plan.written_by_operator = false;
-                let expected = if passing { Disposition::Keep } else { usual };
+                let expected = if is_transient { Disposition::Keep } else { usual };
                 assert_eq!(disposition(&plan, reason), expected, "{}", reason.as_str());
             }
         }

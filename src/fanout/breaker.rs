@@ -1,6 +1,6 @@
-//! A circuit breaker for one destination (A6): after so many failures in a row it is left alone
-//! for a while, then one probe decides. Timeouts count; a lost connection or leader does not,
-//! since it would trip every destination at once.
+//! The circuit breaker of one destination. It opens after `failure_threshold` consecutive failures,
+//! and allows one probe after `cool_down`. Timeouts count as failures. A lost connection or leader
+//! does not, because that would open every destination's breaker at once.
 
 use crate::config::BreakerPlan;
 use crate::time::Millis;
@@ -11,7 +11,6 @@ pub struct Breaker {
     plan: BreakerPlan,
     failures: u32,
     state: State,
-    /// Times it opened.
     trips: u64,
 }
 
@@ -21,16 +20,16 @@ enum State {
     Open {
         until: Millis,
     },
-    /// One request is on its way to see.
+    /// The probe is outstanding.
     Probing,
 }
 
-/// Whether something may go out.
+/// Whether a request may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permit {
     /// Yes.
     Yes,
-    /// Yes, this one alone.
+    /// Yes, as the only probe.
     Probe,
     /// Not before this.
     At(Millis),
@@ -44,7 +43,7 @@ impl Breaker {
         Breaker { plan, failures: 0, state: State::Closed, trips: 0 }
     }
 
-    /// Whether something may go out now.
+    /// Whether a request may be sent now.
     pub fn permit(&self, now: Millis) -> Permit {
         match self.state {
             State::Closed => Permit::Yes,
@@ -54,14 +53,14 @@ impl Breaker {
         }
     }
 
-    /// Something goes out on a [`Permit::Probe`].
+    /// Records that the request allowed by [`Permit::Probe`] was sent.
     pub fn probe(&mut self) {
         if matches!(self.state, State::Open { .. }) {
             self.state = State::Probing;
         }
     }
 
-    /// It worked. True if that closed it.
+    /// Records a success. Returns whether it closed the breaker.
     pub fn succeeded(&mut self) -> bool {
         let was_open = self.is_open();
         self.failures = 0;
@@ -69,7 +68,7 @@ impl Breaker {
         was_open
     }
 
-    /// One more failure. True if that opened it, or kept it open after a probe.
+    /// Records a failure. Returns whether it opened the breaker, or reopened it after a probe.
     pub fn failed(&mut self, now: Millis) -> bool {
         self.failures = self.failures.saturating_add(1);
         let opens = match self.state {
@@ -85,7 +84,7 @@ impl Breaker {
         opens
     }
 
-    /// What went out came to nothing that says anything about the destination.
+    /// Records an inconclusive result. If it was the probe's, another probe may be sent.
     pub fn undecided(&mut self, now: Millis) {
         if self.state == State::Probing {
             self.state = State::Open { until: now };
@@ -124,7 +123,7 @@ impl Breaker {
         self.trips
     }
 
-    /// The word in status.
+    /// The label in status.
     pub fn as_str(&self) -> &'static str {
         match self.state {
             State::Closed => "closed",

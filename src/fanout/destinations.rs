@@ -1,9 +1,9 @@
 //! The table of destinations: every stream and topic that a message was meant for, found by the
 //! bytes of its names without copying them, with what is known of it.
 //!
-//! At most `max_destinations` records are live (A3) and none is ever taken back, so a record's
+//! At most `max_destinations` records are live and none is ever taken back, so a record's
 //! number is good for as long as the table. Destinations that are refused but whose messages are
-//! kept (A4) have records of their own kind: as many again, then one for all the others, so that
+//! kept have records of their own kind: as many again, then one for all the others, so that
 //! their number is bounded whatever the rows say and each still keeps its order.
 
 mod recent;
@@ -82,7 +82,7 @@ pub struct Destination {
     pub kept: VecDeque<(u64, Arc<str>)>,
     /// When the topic that was seen last was created; another time is another topic.
     pub created_at: Option<u64>,
-    /// Its acks are no promise, and the plan wants one (A9).
+    /// Its acks are no promise, and the plan wants one.
     pub is_volatile: bool,
     /// Whose turn it is among its partitions.
     pub turn: u32,
@@ -156,14 +156,12 @@ impl Destinations {
     #[inline(never)]
     fn look_up(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
         let hash = hash_of(&self.hasher, stream, topic);
-        let found = self.by_name.find(hash, |index| self.is_it(*index, stream, topic));
+        let found = self.by_name.find(hash, |index| {
+            let record = self.records.get(*index as usize);
+            record
+                .is_some_and(|record| *record.topic_key == *topic && *record.stream_key == *stream)
+        });
         found.map(|index| DestId(*index))
-    }
-
-    #[inline(always)]
-    fn is_it(&self, index: u32, stream: &[u8], topic: &[u8]) -> bool {
-        let record = self.records.get(index as usize);
-        record.is_some_and(|record| *record.topic_key == *topic && *record.stream_key == *stream)
     }
 
     /// A live record for names that are admitted; `None`: the table is full.
@@ -175,8 +173,7 @@ impl Destinations {
             return None;
         }
         self.live += 1;
-        let name = TopicName::new(stream, topic);
-        Some(self.insert(name, Standing::Live, stream.as_bytes(), topic.as_bytes()))
+        Some(self.insert(Standing::Live, stream.as_bytes(), topic.as_bytes()))
     }
 
     /// A record for messages that are kept although their destination is refused.
@@ -189,14 +186,12 @@ impl Destinations {
             if let Some(id) = self.others {
                 return id;
             }
-            let id = self.push(TopicName::new("…", "…"), Standing::Refused(reason), &[], &[]);
+            let id = self.push(TopicName::new("…", "…"), Standing::Refused(reason));
             self.others = Some(id);
             return id;
         }
         self.refused += 1;
-        let name =
-            TopicName::new(&String::from_utf8_lossy(stream), &String::from_utf8_lossy(topic));
-        self.insert(name, Standing::Refused(reason), stream, topic)
+        self.insert(Standing::Refused(reason), stream, topic)
     }
 
     /// The record of messages that have no destination.
@@ -204,7 +199,7 @@ impl Destinations {
         if let Some(id) = self.nowhere {
             return id;
         }
-        let id = self.push(TopicName::new("", ""), Standing::Nowhere, &[], &[]);
+        let id = self.push(TopicName::new("", ""), Standing::Nowhere);
         self.nowhere = Some(id);
         id
     }
@@ -229,14 +224,12 @@ impl Destinations {
         self.live
     }
 
-    fn insert(
-        &mut self,
-        name: TopicName,
-        standing: Standing,
-        stream: &[u8],
-        topic: &[u8],
-    ) -> DestId {
-        let id = self.push(name, standing, stream, topic);
+    /// Adds a record that [`Destinations::find`] finds by the bytes of its names.
+    fn insert(&mut self, standing: Standing, stream: &[u8], topic: &[u8]) -> DestId {
+        let text = String::from_utf8_lossy;
+        let id = self.push(TopicName::new(&text(stream), &text(topic)), standing);
+        let record = self.at_mut(id);
+        (record.stream_key, record.topic_key) = (stream.into(), topic.into());
         let hash = hash_of(&self.hasher, stream, topic);
         let (records, hasher) = (&self.records, &self.hasher);
         self.by_name.insert_unique(hash, id.0, |index| {
@@ -246,13 +239,7 @@ impl Destinations {
         id
     }
 
-    fn push(
-        &mut self,
-        topic: TopicName,
-        standing: Standing,
-        stream_key: &[u8],
-        topic_key: &[u8],
-    ) -> DestId {
+    fn push(&mut self, topic: TopicName, standing: Standing) -> DestId {
         let id = DestId(u32::try_from(self.records.len()).unwrap_or(u32::MAX));
         let around = send_frame_len(&topic.stream, &topic.topic, SendTo::Partition(0), 0);
         self.records.push(Destination {
@@ -268,8 +255,8 @@ impl Destinations {
             is_volatile: false,
             turn: 0,
             most_record: MAX_REQUEST - around,
-            stream_key: stream_key.into(),
-            topic_key: topic_key.into(),
+            stream_key: Box::default(),
+            topic_key: Box::default(),
         });
         id
     }

@@ -1,13 +1,13 @@
-//! Making a destination exist (A5), as a machine: it says what to ask and learns from the answer.
+//! The state machine that looks up one destination's topic and creates it if it is missing.
 //!
 //! ```text
-//! look up ─▶ there: its partitions and durability are known, done
-//!    └▶ absent: options the server knows ─▶ stream ─▶ topic ─▶ look up again
+//! look up ─▶ found: its partitions and durability are known, done
+//!    └▶ missing: query supported options ─▶ create stream ─▶ create topic ─▶ look up again
 //! ```
 //!
-//! "Exists already" is success: somebody else was faster. Whatever came of a creation, the look-up
-//! decides. Options that the server's catalogue does not have are left out and named; where it
-//! has no `durability`, saving and syncing every message stands in for it.
+//! "Already exists" counts as success, and the final lookup decides the outcome. Options that the
+//! server does not support are omitted and reported. A server without `durability` is configured to
+//! save and sync every message instead.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,37 +18,37 @@ use crate::config::{Durability, TopicDefaults};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo, TopicOption};
 use crate::time::Millis;
 
-/// What the server says of a topic.
+/// A topic as the server describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicFacts {
     /// Partitions, at least 1.
     pub partitions: u32,
     /// Creation time, microseconds since the Unix epoch.
     pub created_at: u64,
-    /// Why an ack is no promise here (A9); `None` if it is one.
+    /// Why an ack does not mean that the message is on disk; `None` if it does.
     pub not_durable: Option<String>,
 }
 
-/// What a topic is made with.
+/// The settings for creating a topic.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipe<'a> {
     /// Its name.
     pub topic: &'a TopicName,
-    /// How it is to be.
+    /// The partition count and the options.
     pub defaults: &'a TopicDefaults,
-    /// Make what is missing.
+    /// Create the topic if it is missing.
     pub auto_create: bool,
-    /// Topic options the server knows, once asked.
+    /// The topic options that the server supports, once queried.
     pub catalogue: Option<&'a BTreeSet<String>>,
 }
 
-/// The machine of one destination.
+/// The lookup state of one destination.
 #[derive(Clone, Debug, Default)]
 pub struct Ensure {
     step: Step,
-    /// Since when it is being made.
+    /// When the creation began.
     making_since: Option<Millis>,
-    /// The server refused to make the stream: the topic may still be possible.
+    /// The server refused to create the stream, but may still create the topic.
     stream_refused: Option<u32>,
 }
 
@@ -62,26 +62,26 @@ enum Step {
     LookAgain,
 }
 
-/// What an answer came to.
+/// The effect of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Ask again.
+    /// Send the next request.
     Next,
-    /// The topic is there; how long making it took, if it was made.
+    /// The topic exists. The duration is that of its creation, if it was created.
     Ready(TopicFacts, Option<Duration>),
-    /// The server's option catalogue; ask again.
+    /// The options that the server supports. Send the next request.
     Catalogue(BTreeSet<String>),
-    /// It did not work; the next try begins with a look-up.
+    /// The attempt failed. The next attempt begins with a lookup.
     Failed {
-        /// In words.
+        /// The error text.
         why: String,
-        /// It says something about the destination, not about the way to it.
+        /// The destination's breaker counts the failure: see [`Failure::counts`].
         counts: bool,
     },
 }
 
 impl Ensure {
-    /// What to ask next.
+    /// The next request.
     pub fn request(&mut self, now: Millis, recipe: &Recipe<'_>) -> Request {
         let (stream, topic) = (recipe.topic.stream.clone(), recipe.topic.topic.clone());
         if self.step == Step::Options && recipe.catalogue.is_some() {
@@ -104,7 +104,7 @@ impl Ensure {
         }
     }
 
-    /// What the answer means.
+    /// Handles the reply to the last request.
     pub fn answer(
         &mut self,
         now: Millis,
@@ -166,11 +166,8 @@ impl Ensure {
             self.stream_refused = Some(error.code);
             return self.go(Step::Topic);
         }
-        let error = match self.stream_refused.filter(|_| error.is_not_found()) {
-            Some(code) => ServerError { code },
-            None => error,
-        };
-        self.failed(recipe, &Failure::Refused(error.code))
+        let code = self.stream_refused.filter(|_| error.is_not_found()).unwrap_or(error.code);
+        self.failed(recipe, &Failure::Refused(code))
     }
 
     fn failed(&mut self, recipe: &Recipe<'_>, failure: &Failure) -> Outcome {
@@ -195,11 +192,12 @@ impl Ensure {
     }
 }
 
-/// The options to make a topic with, and in words what cannot be had.
+/// The options to create a topic with, and a description of each unsupported one.
 pub fn topic_options(
     defaults: &TopicDefaults,
     catalogue: &BTreeSet<String>,
 ) -> (Vec<TopicOption>, Vec<String>) {
+    const UNKNOWN: &str = "the server does not know the option";
     let (mut kept, mut left_out) = (Vec::new(), Vec::new());
     let mut set = |key: &str, value: String| {
         let known = catalogue.contains(key);
@@ -218,7 +216,7 @@ pub fn topic_options(
         if let Some(value) = value
             && !set(key, value.clone())
         {
-            left_out.push(format!("{key} = {value}: the server does not know the option"));
+            left_out.push(format!("{key} = {value}: {UNKNOWN}"));
         }
     }
     let persisted = defaults.durability == Durability::Persisted;
@@ -226,20 +224,16 @@ pub fn topic_options(
     if !set("durability", durability.to_owned()) && persisted {
         let every = set("messages_required_to_save", "1".to_owned());
         let synced = set("enforce_fsync", "true".to_owned());
-        left_out.push(if every && synced {
-            "durability = persisted: the server does not know the option; every message is \
-             saved and synced instead"
-                .to_owned()
-        } else {
-            "durability = persisted: the server does not know the option, nor what could stand \
-             in for it"
-                .to_owned()
-        });
+        let instead = match every && synced {
+            true => "; every message is saved and synced instead",
+            false => ", nor what could stand in for it",
+        };
+        left_out.push(format!("durability = persisted: {UNKNOWN}{instead}"));
     }
     (kept, left_out)
 }
 
-/// Why acks of this topic do not mean that the message is on disk (A9).
+/// Why acks of this topic do not mean that the message is on disk.
 pub fn durability_problem(info: &TopicInfo) -> Option<String> {
     let option = |key: &str| {
         info.options.iter().find(|option| option.key == key).map(|option| option.value.as_str())
@@ -248,16 +242,14 @@ pub fn durability_problem(info: &TopicInfo) -> Option<String> {
         Some("persisted") => return None,
         Some(other) => format!("durability = {other}"),
         None => {
-            let every = option("messages_required_to_save");
-            let synced = option("enforce_fsync");
-            if (every, synced) == (Some("1"), Some("true")) {
+            let every = option("messages_required_to_save").unwrap_or("unknown");
+            let synced = option("enforce_fsync").unwrap_or("unknown");
+            if (every, synced) == ("1", "true") {
                 return None;
             }
-            let shown = |value: Option<&str>| value.unwrap_or("unknown").to_owned();
             format!(
-                "no durability option, messages_required_to_save = {}, enforce_fsync = {}",
-                shown(every),
-                shown(synced)
+                "no durability option, messages_required_to_save = {every}, \
+                 enforce_fsync = {synced}"
             )
         }
     };

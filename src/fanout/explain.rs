@@ -1,13 +1,13 @@
-//! What would become of a row (R9): the same router, asked once, with every step in words.
+//! What would become of a row: the same router, asked once, with every step in words.
 
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::admission::Reason;
+use super::admission::{Disposition, Reason, disposition};
 use super::destinations::Destinations;
 use super::partition::PartitionRequest;
-use super::route::{Columns, KeyChoice, Routed, Router, choose};
+use super::route::{Columns, Routed, Router};
 use crate::batch::TopicName;
 use crate::config::{
     CapturePlan, DeliveryPlan, Expectation, OnMissingDestination, PartitionBy, TableName,
@@ -35,13 +35,11 @@ pub struct Explanation {
 }
 
 /// A row as text, column by column.
-struct Row {
-    texts: Vec<Option<String>>,
-}
+struct Row(Vec<Option<String>>);
 
 impl Columns for Row {
     fn text(&self, index: usize) -> Option<&[u8]> {
-        self.texts.get(index)?.as_deref().map(str::as_bytes)
+        self.0.get(index)?.as_deref().map(str::as_bytes)
     }
 }
 
@@ -64,8 +62,7 @@ pub fn explain(
     let others = members.keys().filter(|name| !key.contains(name));
     let columns: Vec<(&str, bool)> =
         key.iter().chain(others).map(|name| (name.as_str(), key.contains(name))).collect();
-    let texts = columns.iter().map(|(name, _)| text_of(&members[*name])).collect();
-    let row = Row { texts };
+    let row = Row(columns.iter().map(|(name, _)| text_of(&members[*name])).collect());
     let routing = &plan.routing;
     let mut known = Destinations::new(routing.admission.max_destinations, routing.breaker);
     let mut router = Router::with_plan(DeliveryPlan::of(plan), &mut known);
@@ -77,10 +74,7 @@ pub fn explain(
     if !is_captured {
         why.push(format!("{table} is not in tables: its changes are not captured at all"));
     }
-    let value = |name: &str| {
-        let index = columns.iter().position(|(column, _)| *column == name)?;
-        row.texts.get(index)?.clone()
-    };
+    let value = |name: &str| text_of(members.get(name)?);
     let destination = destination(plan, table, &value, &mut why);
     let routed = router.route(&mut known, &bound, &row);
     let partitions = routing.topic_defaults.partitions_count;
@@ -162,23 +156,16 @@ fn destination(
         let is_default = routing.on_missing_destination == OnMissingDestination::Default;
         return default.filter(|_| is_default).cloned();
     }
-    let mut part = |key: &str, column: &Option<String>, default: &str| match column {
-        None => {
-            why.push(format!("default_{key} is {default:?}, and no column says otherwise"));
-            default.to_owned()
-        }
-        Some(column) => match value(column) {
-            Some(text) => {
-                why.push(format!("{key}_column {column:?} is {text:?}"));
-                text
+    let mut part = |key: &str, column: &Option<String>, default: &str| {
+        let own = column.as_deref().and_then(value);
+        why.push(match (column, &own) {
+            (None, _) => format!("default_{key} is {default:?}, and no column says otherwise"),
+            (Some(column), Some(text)) => format!("{key}_column {column:?} is {text:?}"),
+            (Some(column), None) => {
+                format!("{key}_column {column:?} is NULL or missing: default_{key} {default:?}")
             }
-            None => {
-                why.push(format!(
-                    "{key}_column {column:?} is NULL or missing: default_{key} {default:?}"
-                ));
-                default.to_owned()
-            }
-        },
+        });
+        own.unwrap_or_else(|| default.to_owned())
     };
     let default = default?;
     let stream = part("stream", &routing.stream_column, &default.stream);
@@ -188,18 +175,17 @@ fn destination(
 
 fn partition(
     plan: &CapturePlan,
-    wish: PartitionRequest,
+    request: PartitionRequest,
     partitions: u32,
     key: &[String],
     why: &mut Vec<String>,
 ) -> Option<u32> {
     let routing = &plan.routing;
     let by_identity = routing.partition_by == PartitionBy::Identity;
-    let KeyChoice::Partition(id) = choose(wish, Some(partitions), 0) else { return None };
-    match (wish, &routing.partition_key_column) {
+    let id = request.partition(partitions, 0);
+    why.push(match (request, &routing.partition_key_column) {
         (PartitionRequest::Balanced, Some(column)) => {
-            why.push(format!("partition key {column:?} is NULL or missing: any partition"));
-            None
+            format!("partition key {column:?} is NULL or missing: any partition")
         }
         (PartitionRequest::Balanced, None) if by_identity => {
             let words = if key.is_empty() {
@@ -207,24 +193,17 @@ fn partition(
             } else {
                 "the key is NULL: any partition"
             };
-            why.push(format!("partition_by = \"identity\": {words}"));
-            None
+            format!("partition_by = \"identity\": {words}")
         }
-        (PartitionRequest::Balanced, None) => None,
+        (PartitionRequest::Balanced, None) => return None,
         (PartitionRequest::Hash(_), column) => {
-            let what = column.as_ref().map_or_else(|| key.join(", "), Clone::clone);
-            why.push(format!("the key {what} falls on partition {id} of {partitions}"));
-            Some(id)
+            let what = column.clone().unwrap_or_else(|| key.join(", "));
+            format!("the key {what} falls on partition {id} of {partitions}")
         }
-        (PartitionRequest::Id(id), _) if id < partitions => {
-            why.push(format!("the row asks for partition {id} of {partitions}"));
-            Some(id)
-        }
-        (PartitionRequest::Id(id), _) => {
-            why.push(format!("the row asks for a partition that {partitions} partitions lack"));
-            Some(id)
-        }
-    }
+        _ if id < partitions => format!("the row asks for partition {id} of {partitions}"),
+        _ => format!("the row asks for a partition that {partitions} partitions lack"),
+    });
+    (request != PartitionRequest::Balanced).then_some(id)
 }
 
 fn verdict(
@@ -232,7 +211,6 @@ fn verdict(
     routed: Routed,
     outside: bool,
 ) -> (&'static str, Option<&'static str>) {
-    use super::admission::{Disposition, disposition};
     match routed {
         Routed::Destination(..) if outside => {
             let reason = Reason::PartitionIdOutOfRange;

@@ -50,18 +50,10 @@ impl Failure {
     /// When to retry. A send is always retried, with the same message ids.
     pub fn again(&self) -> Again {
         match self {
-            Failure::Refused(code) => {
-                let error = ServerError { code: *code };
-                if error.is_not_found() {
-                    Again::Looked
-                } else if self.counts() {
-                    Again::Later
-                } else {
-                    Again::Soon
-                }
-            }
             Failure::Lost => Again::Now,
-            Failure::TimedOut | Failure::Malformed(_) => Again::Later,
+            Failure::Refused(code) if (ServerError { code: *code }).is_not_found() => Again::Looked,
+            _ if self.counts() => Again::Later,
+            _ => Again::Soon,
         }
     }
 }

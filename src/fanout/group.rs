@@ -14,7 +14,7 @@ use super::partition::PartitionRequest;
 use super::route::KeyChoice;
 use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 
-/// A buffer is worth keeping up to this many of them.
+/// The maximum number of spare buffers.
 const MOST_SPARE: usize = 32;
 /// First room of a record: some rows. No power of two, or the records of hundreds of destinations
 /// would begin in the same few sets of the CPU's caches and push each other out.
@@ -47,7 +47,7 @@ pub enum Target {
 pub enum Content {
     /// Messages.
     Batch(BatchBuilder),
-    /// One message that cannot be sent and holds its place (A4).
+    /// A blocker: it stands for a message that cannot be sent, and holds up its partition.
     Stone(Reason),
 }
 
@@ -75,7 +75,7 @@ struct Open {
     dest: DestId,
     slot: Slot,
     batch: BatchBuilder,
-    wishes: Vec<PartitionRequest>,
+    requests: Vec<PartitionRequest>,
 }
 
 /// What the last record of a destination says about its next one.
@@ -144,18 +144,18 @@ impl Groups {
             _ => self.turn_to(dest, slot(choice)),
         }
         let mut open = &mut self.open[self.current];
-        // Rows that are told apart later would go partition by partition.
+        // A group is later split by partition, which would reorder rows of different requests.
         let parts = |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
         let is_later = matches!(choice, KeyChoice::Later(_));
-        if !open.batch.takes(origin_us) || is_later && open.wishes.last().is_some_and(parts) {
+        if !open.batch.takes(origin_us) || is_later && open.requests.last().is_some_and(parts) {
             open = self.close_current();
         }
         open.batch.add(id, origin_us, most_record, body)?;
         if open.batch.record_len() > most_record {
             open = self.overflow();
         }
-        if let KeyChoice::Later(wish) = choice {
-            open.wishes.push(wish);
+        if let KeyChoice::Later(request) = choice {
+            open.requests.push(request);
         }
         self.bytes += open.batch.last_added();
         self.messages += 1;
@@ -171,16 +171,16 @@ impl Groups {
         open
     }
 
-    /// A message that cannot be sent holds its place here.
+    /// Adds a blocker in place of a message that cannot be sent.
     pub fn stone(&mut self, dest: DestId, choice: KeyChoice, reason: Reason) {
         let slot = slot(choice);
         self.turn_to(dest, slot);
         self.close_current();
-        let wishes = match choice {
-            KeyChoice::Later(wish) => vec![wish],
+        let requests = match choice {
+            KeyChoice::Later(request) => vec![request],
             KeyChoice::Partition(_) => Vec::new(),
         };
-        let target = target(slot, wishes);
+        let target = target(slot, requests);
         self.closed.push(Group { dest, target, content: Content::Stone(reason) });
         self.messages += 1;
     }
@@ -253,7 +253,7 @@ impl Groups {
         }
     }
 
-    /// Lets go of every buffer that is not in use.
+    /// Releases every buffer that is not in use.
     pub fn trim(&mut self) {
         self.spare = Vec::new();
         self.spare_bytes = 0;
@@ -276,7 +276,7 @@ impl Groups {
             let batch = self.empty(dest);
             self.current = self.open.len();
             self.index.insert((dest, slot), self.current);
-            self.open.push(Open { dest, slot, batch, wishes: Vec::new() });
+            self.open.push(Open { dest, slot, batch, requests: Vec::new() });
         }
         self.hint(dest).at = self.current;
     }
@@ -290,7 +290,7 @@ impl Groups {
             dest: open.dest,
             slot: open.slot,
             batch: std::mem::replace(&mut open.batch, fresh),
-            wishes: std::mem::take(&mut open.wishes),
+            requests: std::mem::take(&mut open.requests),
         };
         let group = self.finished(full);
         self.closed.extend(group);
@@ -335,7 +335,7 @@ impl Groups {
             batch = exact;
             self.recycle(old);
         }
-        let target = target(open.slot, open.wishes);
+        let target = target(open.slot, open.requests);
         Some(Group { dest: open.dest, target, content: Content::Batch(batch) })
     }
 }
@@ -347,10 +347,10 @@ fn slot(choice: KeyChoice) -> Slot {
     }
 }
 
-fn target(slot: Slot, wishes: Vec<PartitionRequest>) -> Target {
+fn target(slot: Slot, requests: Vec<PartitionRequest>) -> Target {
     match slot {
         Slot::Partition(partition) => Target::Partition(partition),
-        Slot::Later => Target::Later(wishes),
+        Slot::Later => Target::Later(requests),
     }
 }
 
@@ -373,7 +373,7 @@ mod tests {
         Label { dest, choice, id, origin_us: 1_000 }
     }
 
-    /// Destination, partition or wishes, ids.
+    /// Destination, partition or requests, ids.
     fn shown(groups: Vec<Group>) -> Vec<(DestId, Target, Vec<u128>)> {
         let ids = |content| match content {
             Content::Batch(batch) => batch.messages().map(|message| message.id()).collect(),
@@ -403,16 +403,16 @@ mod tests {
     #[test]
     fn wishes_stand_beside_their_messages() {
         let mut groups = Groups::new(1 << 20, false);
-        let later = |wish| KeyChoice::Later(wish);
+        let later = |request| KeyChoice::Later(request);
         write(&mut groups, A, later(PartitionRequest::Balanced), 1, b"x");
         write(&mut groups, A, later(PartitionRequest::Hash(7)), 2, b"x");
         let left_out = label(A, later(PartitionRequest::Id(3)), 9);
         groups.add(left_out, 300, |_| Err(LeftOut::Declined(()))).unwrap_err();
         groups.add(left_out, 300, copy_of(&[0; 200], b"")).unwrap_err();
         write(&mut groups, A, later(PartitionRequest::Id(4)), 3, b"x");
-        let wishes =
+        let requests =
             vec![PartitionRequest::Balanced, PartitionRequest::Hash(7), PartitionRequest::Id(4)];
-        assert_eq!(shown(groups.close()), [(A, Target::Later(wishes), vec![1, 2, 3])]);
+        assert_eq!(shown(groups.close()), [(A, Target::Later(requests), vec![1, 2, 3])]);
     }
 
     #[test]
@@ -440,7 +440,7 @@ mod tests {
         groups.stone(A, P0, Reason::TooLarge);
         write(&mut groups, A, P0, 3, b"x");
         let expected = [1, 0, 3].map(|id| (A, Target::Partition(0), vec![id]));
-        assert_eq!(shown(groups.close()), expected, "the stone keeps its place");
+        assert_eq!(shown(groups.close()), expected, "the blocker keeps its place");
     }
 
     #[test]

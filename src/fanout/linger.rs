@@ -1,4 +1,4 @@
-//! When to close the batch under construction (I2, P12).
+//! When to close the batch under construction (I2).
 //!
 //! A row that finds everything acked goes out at once. While sends are out, and while rows come in
 //! such numbers that a batch of every millisecond would be large, they gather for a few
@@ -30,7 +30,7 @@ pub struct Open {
     pub is_busy: bool,
     /// Once it is closed and sent as well, as many batches are out as may be.
     pub is_last: bool,
-    /// Its rows are late, and may wait so much longer for those of further reads.
+    /// Extra linger time for a source that is lagging, to wait for further reads.
     pub patience: Duration,
 }
 

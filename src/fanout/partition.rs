@@ -16,7 +16,7 @@ use twox_hash::XxHash32;
 pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 
-/// More than any topic has: a lane that nothing is sent from.
+/// More than any topic has: a queue that nothing is sent from.
 pub const NOWHERE: u32 = u32::MAX;
 /// Most partitions a topic can have.
 pub const MOST_PARTITIONS: u32 = 1000;
@@ -49,7 +49,7 @@ pub fn hash(key: &[u8]) -> u32 {
     XxHash32::oneshot(0, key)
 }
 
-/// The wish of a key column's text.
+/// The partition request of a key column's text.
 pub fn wish(encoding: KeyEncoding, text: &[u8]) -> PartitionRequest {
     match encoding {
         KeyEncoding::Bytes => PartitionRequest::Hash(hash(text)),
@@ -64,7 +64,7 @@ pub fn wish(encoding: KeyEncoding, text: &[u8]) -> PartitionRequest {
     }
 }
 
-/// The wish of a row whose key columns' texts are these; `None` is NULL.
+/// The partition request of a row with these key column texts; `None` is NULL.
 pub fn identity<'a>(
     columns: usize,
     mut texts: impl Iterator<Item = Option<&'a [u8]>>,

@@ -1,4 +1,4 @@
-//! From a row to its destination (R1 to R3, R6). What depends on the table alone is worked out
+//! From a row to its destination. What depends on the table alone is worked out
 //! once per relation version ([`Router::bind`]); a row then costs two column reads and one look
 //! at the table of destinations. A known destination's verdict is cached in its record.
 //!
@@ -46,7 +46,11 @@ impl BoundRoute {
     /// Which partition a row asks for.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
-        if matches!(self.key, Key::None) { PartitionRequest::Balanced } else { self.key.wish(row) }
+        if matches!(self.key, Key::None) {
+            PartitionRequest::Balanced
+        } else {
+            self.key.request(row)
+        }
     }
 
     /// Positions of the columns that routing reads: their values must be text.
@@ -77,8 +81,8 @@ enum Place {
 enum Verdict {
     /// There is a record; its standing says the rest.
     Record(DestId),
-    DeadLetter(Reason),
-    Dropped(Reason),
+    /// Refused without a record: its messages are dropped or become dead target.
+    Refused(Reason, Disposition),
     /// No destination, by policy.
     Missing(OnMissingDestination),
 }
@@ -114,7 +118,7 @@ pub enum Routed {
     Dropped(Option<Reason>),
 }
 
-/// A column that routing needs was there and is not any more (P6).
+/// A column that routing needs was there and is not any more.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "table {table} has no column {column:?} any more, which {key} of the source names; put it \
@@ -162,10 +166,10 @@ impl Router {
             table.admit(&name.stream, &name.topic);
         }
         let admission = &plan.routing.admission;
-        let letters = admission.dead_letter.as_ref();
-        let dead_letter = letters.and_then(|to| table.admit(&to.stream, &to.topic));
-        let refusal = letters
-            .and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
+        let target = admission.dead_letter.as_ref();
+        let dead_letter = target.and_then(|to| table.admit(&to.stream, &to.topic));
+        let refusal =
+            target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
         let (reserved, counters) = (dead_letter.zip(refusal), RouteCounters::default());
         Router { plan, seen: BTreeMap::new(), dead_letter, reserved, counters }
     }
@@ -327,33 +331,35 @@ impl Router {
             Place::Fixed(verdict) => *verdict,
             Place::Columns { stream, topic } => self.read(table, row, *stream, *topic),
         };
-        let dest = match verdict {
-            Verdict::Record(dest) => dest,
+        let verdict = match verdict {
             Verdict::Missing(OnMissingDestination::Default) => {
                 self.counters.unmatched_default += 1;
-                match self.default_verdict(table) {
-                    Verdict::Record(dest) => dest,
-                    other => return self.refused(other),
-                }
+                let default = self.plan.routing.default.as_ref();
+                default.map_or(verdict, |to| self.admit(table, to))
             }
-            other => {
-                if let Verdict::Missing(OnMissingDestination::Error) = other {
-                    self.counters.unmatched_error += 1;
-                    return Routed::Unmatched(table.nowhere());
-                }
-                return self.refused(other);
-            }
+            other => other,
         };
-        self.towards(table, dest, bound, row)
+        match verdict {
+            Verdict::Record(dest) => self.towards(table, dest, bound, row),
+            Verdict::Refused(reason, policy) => self.refuse(reason, policy),
+            Verdict::Missing(OnMissingDestination::Error) => {
+                self.counters.unmatched_error += 1;
+                Routed::Unmatched(table.nowhere())
+            }
+            Verdict::Missing(_) => {
+                self.counters.unmatched_drop += 1;
+                Routed::Dropped(None)
+            }
+        }
     }
 
     /// Why a row may not go to this record by its own choice.
     #[inline(always)]
     fn reserved_for(&self, dest: DestId) -> Option<Reason> {
-        self.reserved.filter(|(letters, _)| *letters == dest).map(|(_, reason)| reason)
+        self.reserved.filter(|(target, _)| *target == dest).map(|(_, reason)| reason)
     }
 
-    /// A row on its way to a record.
+    /// Chooses the partition for a row whose destination has a record, and applies admission.
     fn towards(
         &mut self,
         table: &Destinations,
@@ -362,7 +368,7 @@ impl Router {
         row: &impl Columns,
     ) -> Routed {
         if let Some(reason) = self.reserved_for(dest) {
-            return self.refused(Verdict::DeadLetter(reason));
+            return self.refuse(reason, Disposition::DeadLetter);
         }
         let record = table.at(dest);
         let choice = choose(bound.wish(row), record.partitions(), record.turn);
@@ -383,8 +389,7 @@ impl Router {
                 self.reject(reason);
                 Routed::Held(dest, choice, reason)
             }
-            Disposition::Drop => self.refused(Verdict::Dropped(reason)),
-            Disposition::DeadLetter => self.refused(Verdict::DeadLetter(reason)),
+            policy => self.refuse(reason, policy),
         }
     }
 
@@ -409,65 +414,34 @@ impl Router {
         admit(&self.plan.routing.admission, table, stream, topic)
     }
 
-    #[inline(never)]
-    fn default_verdict(&self, table: &mut Destinations) -> Verdict {
-        match &self.plan.routing.default {
-            Some(to) => self.admit(table, to),
-            None => Verdict::Missing(OnMissingDestination::Drop),
-        }
-    }
-
     fn admit(&self, table: &mut Destinations, to: &TopicName) -> Verdict {
         let admission = &self.plan.routing.admission;
         admit(admission, table, to.stream.as_bytes(), to.topic.as_bytes())
     }
 
-    fn refused(&mut self, verdict: Verdict) -> Routed {
-        match (verdict, self.dead_letter) {
-            (Verdict::DeadLetter(reason), Some(dest)) => {
-                self.reject(reason);
-                Routed::DeadLetter(dest, reason)
-            }
-            (Verdict::Dropped(reason) | Verdict::DeadLetter(reason), _) => {
-                self.reject(reason);
-                Routed::Dropped(Some(reason))
-            }
-            (Verdict::Missing(_) | Verdict::Record(_), _) => {
-                self.counters.unmatched_drop += 1;
-                Routed::Dropped(None)
-            }
-        }
+    fn refuse(&mut self, reason: Reason, policy: Disposition) -> Routed {
+        self.reject(reason);
+        let to = self.dead_letter.filter(|_| policy == Disposition::DeadLetter);
+        to.map_or(Routed::Dropped(Some(reason)), |dest| Routed::DeadLetter(dest, reason))
     }
 }
 
-/// The verdict on these names: a look at the table, or for new ones at the lists.
-#[inline(always)]
+/// Finds these names in the table, or checks new names against the admission lists.
 fn admit(plan: &AdmissionPlan, table: &mut Destinations, stream: &[u8], topic: &[u8]) -> Verdict {
-    match table.find(stream, topic) {
-        Some(dest) => Verdict::Record(dest),
-        None => admit_new(plan, table, stream, topic),
+    if let Some(dest) = table.find(stream, topic) {
+        return Verdict::Record(dest);
     }
-}
-
-#[inline(never)]
-fn admit_new(
-    plan: &AdmissionPlan,
-    table: &mut Destinations,
-    stream: &[u8],
-    topic: &[u8],
-) -> Verdict {
     let admitted = judge(plan, stream, topic).and_then(|(stream, topic)| {
         table.admit(stream, topic).map(Verdict::Record).ok_or(Reason::Cap)
     });
     admitted.unwrap_or_else(|reason| match disposition(plan, reason) {
         Disposition::Keep => Verdict::Record(table.refuse(stream, topic, reason)),
-        Disposition::Drop => Verdict::Dropped(reason),
-        Disposition::DeadLetter => Verdict::DeadLetter(reason),
+        policy => Verdict::Refused(reason, policy),
     })
 }
 
 impl Key {
-    fn wish(&self, row: &impl Columns) -> PartitionRequest {
+    fn request(&self, row: &impl Columns) -> PartitionRequest {
         match self {
             Key::None => PartitionRequest::Balanced,
             Key::Column { index, encoding } => match row.text(*index) {
@@ -481,12 +455,12 @@ impl Key {
     }
 }
 
-/// What a wish means for a topic of so many partitions, when it is the turn of `turn`. An id
-/// outside them is passed on: the caller refuses it. A balanced message joins the others of the
-/// batch in one partition, so that a partition's messages stay in the order of the rows.
-pub fn choose(wish: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
-    match (wish, partitions) {
-        (_, None) => KeyChoice::Later(wish),
+/// Resolves a request for a topic of `partitions`. An out-of-range id is returned for the caller to
+/// refuse. All balanced messages of a batch go to the partition of the round-robin `turn`, so that
+/// they stay in row order.
+pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
+    match (request, partitions) {
+        (_, None) => KeyChoice::Later(request),
         (PartitionRequest::Balanced, Some(count)) => {
             KeyChoice::Partition(partition::among(turn, count))
         }

@@ -1,4 +1,4 @@
-//! How long rows may gather while a capture catches up (P12).
+//! How long rows may gather while a capture catches up.
 //!
 //! A row that was committed seconds ago loses nothing by some milliseconds more, and both sides
 //! gain by every wake-up that is spared. That *patience* is earned while the server sends without a

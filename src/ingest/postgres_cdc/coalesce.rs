@@ -1,4 +1,4 @@
-//! When to let data gather before the next read of the replication socket (P12).
+//! When to let data gather before the next read of the replication socket.
 //!
 //! A server sends one small packet per row. A reader that takes each at once is woken once per
 //! row, and every wake-up slows the sender. Where small reads come thick, a pause of a

@@ -1,4 +1,4 @@
-//! What the server is told, and when (P2).
+//! What the server is told, and when.
 //!
 //! Told ≤ durable (I1): the flush LSN of a status update is what the server may forget. Written
 //! is only how far we have read, so that an idle server does not ask all the time.
@@ -181,8 +181,7 @@ impl Confirm {
         self.durable = self.durable.max(lsn);
         self.due.told |= self.durable > self.told;
         if self.durable >= self.questions.at {
-            self.questions = Questions::default();
-            self.closing_since = None;
+            self.server_runs();
         }
         self.follow();
         self.decide(now, false)
@@ -191,7 +190,7 @@ impl Confirm {
     /// With nothing pending and nothing begun, the newest keepalive is where it may move.
     fn follow(&mut self) {
         self.kept = self.kept.filter(|kept| *kept > self.ended);
-        if self.is_idle() && !self.inside {
+        if self.ended <= self.durable && !self.inside {
             self.due.idle = self.kept.filter(|kept| *kept > self.durable).or(self.due.idle);
         }
     }
@@ -300,11 +299,6 @@ impl Confirm {
         self.last_advance = now;
         self.ended = self.ended.max(to);
         Some(to)
-    }
-
-    /// All that ended is durable.
-    fn is_idle(&self) -> bool {
-        self.ended <= self.durable
     }
 
     fn is_lagging(&self) -> bool {

@@ -1,4 +1,4 @@
-//! A row as the payload and the user headers of a message (P4, P6).
+//! A row as the payload and the user headers of a message.
 //!
 //! ```text
 //! record  {"table_name":"s.t","operation_type":"UPDATE","timestamp":"…Z",

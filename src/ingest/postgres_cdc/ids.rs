@@ -1,4 +1,4 @@
-//! Message ids that a replay gives out again (P7).
+//! Message ids that a replay gives out again.
 //!
 //! ```text
 //! XXH3-128, seed 0, of 28 bytes, all little endian:

@@ -1,4 +1,4 @@
-//! Which tables were captured under which names, over all connections and restarts (P6, G7).
+//! Which tables were captured under which names, over all connections and restarts.
 //!
 //! The configuration names tables as they are called today, the log as they were called then. A
 //! table that was captured once is owed whatever it is called: its rows are delivered if it has a

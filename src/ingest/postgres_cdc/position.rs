@@ -1,4 +1,4 @@
-//! How far a capture is (P2), and on which branch of history (P1).
+//! How far a capture is, and on which branch of history.
 //!
 //! A position is the end of a complete transaction. A transaction is a repeat exactly when its
 //! final LSN is below that; LSNs of rows are never compared, they are not ordered. The rows of the

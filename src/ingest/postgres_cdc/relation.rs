@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 
 use super::StreamError;
 use super::lineage::{Claim, Claims};
-use super::test_decoding::{FactColumn, TableFact};
+use super::test_decoding::{FactColumn, TableFact, table_key};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::{like_array_of, of_type_name};
@@ -164,9 +164,9 @@ impl Relations {
     /// be another one. What tells it apart is its primary key, if that is published whole. A
     /// column of it that was renamed, before set-up or since, is known by its place and type.
     fn row_key(&self, schema: &str, body: &RelationBody<'_>) -> Option<Vec<String>> {
-        let known = self.row_keys.get(&full_name(schema, body.name)).or_else(|| {
+        let known = self.row_keys.get(&table_key(schema, body.name)).or_else(|| {
             let TableName { schema, name } = &self.claims.by_oid.get(&body.id)?.table;
-            self.row_keys.get(&full_name(schema, name))
+            self.row_keys.get(&table_key(schema, name))
         });
         let known = known.filter(|_| body.identity == b'f')?;
         let name_now = |(place, fact): (usize, &FactColumn)| {
@@ -266,21 +266,8 @@ impl Relations {
     }
 
     fn columns<'a>(&self, drafts: impl Iterator<Item = ColumnDraft<'a>>) -> Vec<RelationColumn> {
-        let mut columns: Vec<RelationColumn> = drafts
-            .map(|column| RelationColumn {
-                name: column.name.to_owned(),
-                json_key: Vec::new(),
-                key_start: [0; KEY_START],
-                type_oid: column.type_oid,
-                form: self
-                    .arrays
-                    .get(&column.type_oid)
-                    .map_or(column.type_oid, |like| *like)
-                    .into(),
-                key: column.key,
-            })
-            .collect();
-        let mut shown: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
+        let drafts: Vec<ColumnDraft<'a>> = drafts.collect();
+        let mut shown: Vec<String> = drafts.iter().map(|draft| draft.name.to_owned()).collect();
         if self.snake_case {
             for at in 0..shown.len() {
                 let snake = snake_case(&shown[at]);
@@ -290,19 +277,20 @@ impl Relations {
                 }
             }
         }
-        for (column, shown) in columns.iter_mut().zip(&shown) {
-            column.json_key.push(b',');
-            json_string(&mut column.json_key, shown.as_bytes());
-            column.json_key.push(b':');
-            let start = column.key_start.iter_mut().zip(&column.json_key);
-            start.for_each(|(place, byte)| *place = *byte);
-        }
-        columns
+        let column = |(ColumnDraft { name, type_oid, key }, shown): (ColumnDraft<'a>, String)| {
+            let mut json_key = vec![b','];
+            json_string(&mut json_key, shown.as_bytes());
+            json_key.push(b':');
+            let key_start = std::array::from_fn(|at| json_key.get(at).copied().unwrap_or(0));
+            let form = self.arrays.get(&type_oid).copied().unwrap_or(type_oid).into();
+            RelationColumn { name: name.to_owned(), json_key, key_start, type_oid, form, key }
+        };
+        drafts.into_iter().zip(shown).map(column).collect()
     }
 }
 
 impl Relation {
-    /// Whether UPDATE and DELETE can name their row (H20). A table that lost its key while we read
+    /// Whether UPDATE and DELETE can name their row. A table that lost its key while we read
     /// it is described anew with its next row; the application's statements fail by then.
     pub fn can_identify(&self) -> bool {
         match self.identity {
@@ -384,11 +372,7 @@ impl RelationColumn {
 
 fn row_keys(facts: &[TableFact]) -> HashMap<String, Vec<FactColumn>> {
     let keyed = facts.iter().filter(|fact| fact.columns.iter().any(|column| column.key));
-    keyed.map(|fact| (full_name(&fact.schema, &fact.name), fact.columns.clone())).collect()
-}
-
-fn full_name(schema: &str, name: &str) -> String {
-    format!("{schema}\0{name}")
+    keyed.map(|fact| (table_key(&fact.schema, &fact.name), fact.columns.clone())).collect()
 }
 
 /// Upper case letters begin a word, a run of them is one word, as in Iggy's Postgres source.

@@ -1,4 +1,4 @@
-//! From two sessions to a stream that can start (P1): a machine that asks one question at a time.
+//! From two sessions to a stream that can start: a machine that asks one question at a time.
 //!
 //! The order is the point. Everything is looked at before anything is made; a publication is made
 //! before the slot, because a slot decodes with the catalogue of its own time; the position of a
@@ -42,9 +42,10 @@ pub use finding::{Finding, Level, Refusal};
 pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
 pub(super) use sql::WAL_END;
+pub use sql::watch_sql;
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, StreamFailure, of_notice, of_passing_login, of_stream_error};
-pub use watch::{Watch, watch_sql};
+pub use watch::Watch;
 
 /// The machine.
 #[derive(Debug)]
@@ -128,10 +129,7 @@ impl Setup {
             (State::Abort, Session::Replication) => return self.pending(),
             _ => self.take(answer),
         };
-        match result {
-            Ok(step) => step,
-            Err(finding) => self.refuse(finding),
-        }
+        result.unwrap_or_else(|finding| self.refuse(finding))
     }
 
     /// The wait is over.
@@ -149,11 +147,10 @@ impl Setup {
     }
 
     fn take(&mut self, answer: Answer) -> Result<Step, Finding> {
-        let doing = self.doing();
         let rows = match answer {
             Ok(rows) => rows,
             Err(error) if self.state == State::History => return self.no_history(&error),
-            Err(error) => return Err(Finding::of_error(doing, &error)),
+            Err(error) => return Err(Finding::of_error(self.doing(), &error)),
         };
         match self.state {
             State::Server => self.on_server(&rows),
@@ -181,7 +178,7 @@ impl Setup {
     }
 
     fn on_identity(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        let identity = Identity::read(rows).map_err(|error| odd_answer(&error))?;
+        let identity = Identity::read(rows).map_err(unexpected_answer)?;
         self.timelines = Timelines::only(identity.timeline);
         self.identity = Some(identity);
         match self.timelines.current() {
@@ -191,7 +188,7 @@ impl Setup {
     }
 
     fn on_history(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        let forks = read_timeline_history(rows).map_err(|error| odd_answer(&error))?;
+        let forks = read_timeline_history(rows).map_err(unexpected_answer)?;
         let current = self.timelines.current();
         self.timelines = Timelines::new(current, &forks).map_err(|error| {
             Finding::refusal("timeline_history", error.to_string(), "", "see the server's log")
@@ -211,7 +208,7 @@ impl Setup {
         let fix = "put its .history file back into pg_wal";
         let finding =
             Finding::new(level, "timeline_history", found, "where earlier timelines ended", fix);
-        self.note(vec![finding])?;
+        self.note([finding])?;
         self.compare()
     }
 
@@ -219,8 +216,9 @@ impl Setup {
     fn compare(&mut self) -> Result<Step, Finding> {
         if let (Some(saved), Some(identity)) = (&self.options.saved, &self.identity) {
             let verdict = resume::server(saved, identity, &self.timelines, self.options.accept_gap);
-            self.gap = verdict.gap;
-            self.note(verdict.findings)?;
+            let (finding, gap) = verdict.unzip();
+            self.gap = gap.flatten();
+            self.note(finding)?;
         }
         Ok(self.ask(State::Slot))
     }
@@ -234,15 +232,18 @@ impl Setup {
         };
         let wal_end = self.identity.as_ref().map_or(Lsn::INVALID, |identity| identity.wal_end);
         let known = self.gap.is_some();
-        let verdict = resume::slot(&self.options, self.slot.as_ref(), wal_end, known);
-        self.gap = verdict.gap.or(self.gap.take());
-        found.extend(verdict.findings);
+        let (finding, gap) =
+            resume::slot(&self.options, self.slot.as_ref(), wal_end, known).unzip();
+        self.gap = gap.flatten().or(self.gap.take());
+        found.extend(finding);
         let active = self.slot.as_ref().and_then(|slot| judge::active(slot, &self.options));
         let limit = server.sender_timeout.unwrap_or(Duration::from_secs(60));
         let limit = limit.saturating_add(self.options.active_slack);
         self.note(found)?;
         match active {
-            Some(finding) if self.options.check => self.note_as(Level::Info, finding),
+            Some(finding) if self.options.check => {
+                self.findings.push(Finding { level: Level::Info, ..finding })
+            }
             Some(finding) if self.waited >= limit => return Err(finding),
             Some(finding) => return Ok(self.wait(finding.to_string())),
             None => {}
@@ -265,13 +266,16 @@ impl Setup {
         self.publications = Publication::read(rows)?;
         match self.publications.is_empty() {
             true if self.options.tables == Tables::All => {
-                let found = self.missing_publication();
-                self.note(found)?;
+                self.note(self.missing_publication())?;
                 self.finish()
             }
             true => Ok(self.ask(State::Tables)),
             false => Ok(self.ask(State::Published)),
         }
+    }
+
+    fn lacks_publication(&self) -> bool {
+        self.options.decoder == Decoder::PgOutput && self.publications.is_empty()
     }
 
     fn missing_publication(&self) -> Vec<Finding> {
@@ -288,8 +292,7 @@ impl Setup {
     fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.tables = Table::read(rows)?;
         let mut found = judge::tables(&self.tables, !self.publications.is_empty(), &self.options);
-        let make = self.options.decoder == Decoder::PgOutput && self.publications.is_empty();
-        if make {
+        if self.lacks_publication() {
             // Only a complete list of tables can be judged, and published.
             if found.is_empty() {
                 found = self.missing_publication();
@@ -355,8 +358,7 @@ impl Setup {
 
     /// Everything was looked at.
     fn make(&mut self) -> Result<Step, Finding> {
-        let make = self.options.decoder == Decoder::PgOutput && self.publications.is_empty();
-        match make && !self.options.check {
+        match self.lacks_publication() && !self.options.check {
             true => Ok(self.ask(State::CreatePublication)),
             false => self.slot_step(),
         }
@@ -370,7 +372,7 @@ impl Setup {
     }
 
     fn on_slot_created(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        let created = SlotCreated::read(rows).map_err(|error| odd_answer(&error))?;
+        let created = SlotCreated::read(rows).map_err(unexpected_answer)?;
         self.state = State::Done;
         self.done(created.consistent_point, Some(created.consistent_point))
     }
@@ -433,8 +435,7 @@ impl Setup {
     /// Who holds the new slot up.
     fn blockers(&mut self, answer: Answer) -> Step {
         let who = match &answer {
-            Ok(rows) => facts::Answer::new("open transactions", rows)
-                .records()
+            Ok(rows) => facts::records("open transactions", rows)
                 .map(|row| {
                     let value = |name| row.value(name).unwrap_or("?");
                     format!("{} ({}, for {})", value("who"), value("what"), value("since"))
@@ -521,20 +522,18 @@ impl Setup {
         }
     }
 
-    /// Keeps findings; outside of a check the first one that forbids a start ends it.
-    fn note(&mut self, findings: Vec<Finding>) -> Result<(), Finding> {
-        let stop = |finding: &&Finding| finding.level >= Level::Wait && !self.options.check;
-        if let Some(finding) = findings.iter().find(stop) {
-            return Err(finding.clone());
+    /// Records findings. Except in check mode, the first one that prevents a start is the error.
+    fn note(&mut self, findings: impl IntoIterator<Item = Finding>) -> Result<(), Finding> {
+        let known = self.findings.len();
+        for finding in findings {
+            if finding.level >= Level::Wait && !self.options.check {
+                return Err(finding);
+            }
+            if !self.findings[..known].contains(&finding) {
+                self.findings.push(finding);
+            }
         }
-        let new = findings.into_iter().filter(|finding| !self.findings.contains(finding));
-        let new: Vec<Finding> = new.collect();
-        self.findings.extend(new);
         Ok(())
-    }
-
-    fn note_as(&mut self, level: Level, finding: Finding) {
-        self.findings.push(Finding { level, ..finding });
     }
 
     fn refuse(&mut self, mut finding: Finding) -> Step {
@@ -554,7 +553,7 @@ impl Setup {
     }
 }
 
-fn odd_answer(error: &PgWireError) -> Finding {
+fn unexpected_answer(error: PgWireError) -> Finding {
     let fix = "connect to Postgres itself, without a pooler between";
     Finding::refusal("unexpected_answer", error.to_string(), "", fix)
 }

@@ -1,4 +1,4 @@
-//! Transactions that arrive before they are committed (P8): kept until then, in bounded memory.
+//! Transactions that arrive before they are committed: kept until then, in bounded memory.
 //!
 //! The messages of each are a byte stream, `( length:4 | message ) *`, of which full pieces are
 //! chunks of a file and the rest stays in memory. Little endian:
@@ -115,12 +115,10 @@ impl Spool {
 
     /// A piece of a transaction begins.
     pub fn begin(&mut self, xid: u32) -> Result<(), SpillError> {
-        if !self.open.contains_key(&xid) {
-            if self.open.len() >= MAX_OPEN {
-                return Err(SpillError::TooManyOpen);
-            }
-            self.open.insert(xid, Open::default());
+        if self.open.len() >= MAX_OPEN && !self.open.contains_key(&xid) {
+            return Err(SpillError::TooManyOpen);
         }
+        self.open.entry(xid).or_default();
         Ok(())
     }
 
@@ -166,11 +164,7 @@ impl Spool {
     /// A sub-transaction, or the transaction itself, never happened. Gives the file to delete.
     pub fn abort(&mut self, xid: u32, subxid: u32) -> Result<Option<Spill>, SpillError> {
         if xid == subxid {
-            let open = self.open.remove(&xid);
-            return Ok(open.and_then(|open| {
-                self.in_memory -= open.tail.len();
-                (open.chunks > 0).then_some(Spill::Drop { xid })
-            }));
+            return Ok(self.take(xid).has_file().then_some(Spill::Drop { xid }));
         }
         if let Some(open) = self.open.get_mut(&xid)
             && !open.subtransactions.abort(subxid)
@@ -182,17 +176,9 @@ impl Spool {
 
     /// The transaction is committed: what is needed to read it back.
     pub fn take(&mut self, xid: u32) -> Replay {
-        let open = self.open.remove(&xid).unwrap_or_default();
-        self.in_memory -= open.tail.len();
-        Replay {
-            xid,
-            chunks: open.chunks,
-            next: 0,
-            tail: open.tail,
-            subtransactions: open.subtransactions,
-            window: Vec::new(),
-            at: 0,
-        }
+        let Open { chunks, tail, subtransactions } = self.open.remove(&xid).unwrap_or_default();
+        self.in_memory -= tail.len();
+        Replay { xid, chunks, next: 0, tail, subtransactions, window: Vec::new(), at: 0 }
     }
 
     /// Forgets everything; gives the transactions that have a file.
@@ -283,10 +269,8 @@ impl Replay {
 
     /// The answer: those that were rolled back.
     pub fn answer(&mut self, aborted: &[u32]) -> Result<(), SpillError> {
-        match self.subtransactions.answer(aborted) {
-            true => Ok(()),
-            false => Err(SpillError::TooManyAborted { xid: self.xid }),
-        }
+        let fits = self.subtransactions.answer(aborted);
+        fits.then_some(()).ok_or(SpillError::TooManyAborted { xid: self.xid })
     }
 
     /// What the ranges of [`ReplayStep::Message`] point into, until the next call of
@@ -331,23 +315,21 @@ impl Replay {
         else {
             return damaged("length of the chunk", bytes.len() as u64, CHUNK as u64);
         };
-        let length = u32::from_le_bytes(field(header, 16));
+        let word = |at| u64::from(u32::from_le_bytes(field(header, at)));
         let known = [
-            ("magic", u32::from_le_bytes(field(header, 0)), u32::from_le_bytes(MAGIC)),
-            ("transaction", u32::from_le_bytes(field(header, 4)), self.xid),
-            ("zero", u32::from_le_bytes(field(header, 20)), 0),
+            ("magic", word(0), u32::from_le_bytes(MAGIC).into()),
+            ("transaction", word(4), self.xid.into()),
+            ("zero", word(20), 0),
+            ("number", u64::from_le_bytes(field(header, 8)), self.next),
         ];
         for (what, seen, expected) in known {
             if seen != expected {
-                return damaged(what, seen.into(), expected.into());
+                return damaged(what, seen, expected);
             }
         }
-        let number = u64::from_le_bytes(field(header, 8));
-        if number != self.next {
-            return damaged("number", number, self.next);
-        }
+        let length = word(16);
         let Some(body) = rest.get(..length as usize) else {
-            return damaged("length of the body", length.into(), BODY as u64);
+            return damaged("length of the body", length, BODY as u64);
         };
         let (seen, expected) = (checksum(header, body), u64::from_le_bytes(field(header, 24)));
         if seen != expected {

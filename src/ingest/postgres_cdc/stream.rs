@@ -1,4 +1,4 @@
-//! From replication messages to rows (P2, P8): one pure machine per replication connection.
+//! From replication messages to rows: one pure machine per replication connection.
 //!
 //! Transactions come whole and in the order of their commits, or, with `streaming = on`, in pieces
 //! before that; those wait in the [`Spool`] and come out of it at their commit, as the same items.
@@ -281,8 +281,7 @@ impl Stream {
         if let Inside::Piece { xid } = self.inside {
             return self.piece(start, xid, data);
         }
-        let decoded = pgoutput::decode(data, false);
-        match decoded.map_err(|error| StreamError::Decode { start, error })? {
+        match decode(start, data, false)? {
             Message::Insert { relation, new, .. } => {
                 let number = self.number()?;
                 self.row(number, relation, Op::Insert, Some(new), None)
@@ -360,16 +359,11 @@ impl Stream {
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
             }
             Some(b'E') => {
-                let decoded = pgoutput::decode(data, true);
-                decoded.map_err(|error| StreamError::Decode { start, error })?;
+                decode(start, data, true)?;
                 self.inside = Inside::Nothing;
             }
             Some(b'M') => self.counters.logical_messages += 1,
-            Some(b'Y') => {
-                let decoded = pgoutput::decode(data, true);
-                return self
-                    .rare(start, decoded.map_err(|error| StreamError::Decode { start, error })?);
-            }
+            Some(b'Y') => return self.rare(start, decode(start, data, true)?),
             Some(b'O') => {}
             _ => return Err(self.misplaced("a message", "a change inside a piece")),
         }
@@ -381,11 +375,7 @@ impl Stream {
         let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
         let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
-        let start = tx.head.final_lsn;
-        let decoded = pgoutput::decode(data, true);
-        let (xid, relation, op, new, old) = match decoded
-            .map_err(|error| StreamError::Decode { start, error })?
-        {
+        let (xid, relation, op, new, old) = match decode(tx.head.final_lsn, data, true)? {
             Message::Insert { xid, relation, new } => (xid, relation, Op::Insert, Some(new), None),
             Message::Update { xid, relation, old, new } => {
                 (xid, relation, Op::Update, Some(new), old)
@@ -537,6 +527,11 @@ impl OpenTx {
         }
         Some(Numbered { tx: self.head, ordinal })
     }
+}
+
+#[inline(always)]
+fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, StreamError> {
+    pgoutput::decode(data, is_streamed).map_err(|error| StreamError::Decode { start, error })
 }
 
 /// Facts about tables that the server describes. The numbers of the others are made up.

@@ -1,4 +1,4 @@
-//! Which sub-transactions of a streamed transaction were rolled back (P8).
+//! Which sub-transactions of a streamed transaction were rolled back.
 //!
 //! The server says so with Stream Abort, but not always: of one that it had spilled to its own disk
 //! before streaming it, it sends the rows and never the abort (seen on 14 to 18). Those rows would

@@ -80,7 +80,7 @@ type Tuples<'s> = (Option<Tuple<'s>>, Option<(OldKind, Tuple<'s>)>);
 impl Lines {
     /// Starts with the definitions that setup read.
     pub fn new(facts: &[TableFact]) -> Lines {
-        let by_name = |fact: &TableFact| (key(&fact.schema, &fact.name), fact.clone());
+        let by_name = |fact: &TableFact| (table_key(&fact.schema, &fact.name), fact.clone());
         Lines { facts: facts.iter().map(by_name).collect(), ..Lines::default() }
     }
 
@@ -102,7 +102,7 @@ impl Lines {
         let (schema, name) = (schema.name(), name.name());
         let fact = self.facts.get(&self.name).or_else(|| {
             let current = relations.claim(oid, &schema, &name)?.table;
-            self.facts.get(&key(&current.schema, &current.name))
+            self.facts.get(&table_key(&current.schema, &current.name))
         });
         let table = Table {
             oid,
@@ -256,7 +256,7 @@ impl Table {
     }
 }
 
-fn key(schema: &str, name: &str) -> String {
+pub(super) fn table_key(schema: &str, name: &str) -> String {
     format!("{schema}\0{name}")
 }
 
@@ -284,12 +284,9 @@ fn number(text: &str) -> Option<i64> {
 
 fn split_fraction(second: &str) -> Option<(i64, i64)> {
     let (whole, fraction) = second.split_once('.').unwrap_or((second, ""));
-    let digits = fraction.len();
-    if digits > 6 || !fraction.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let micros: i64 = if digits == 0 { 0 } else { fraction.parse().ok()? };
-    Some((number(whole)?, micros * 10_i64.pow(6 - u32::try_from(digits).ok()?)))
+    let scale = 10_i64.pow(6_u32.checked_sub(fraction.len().try_into().ok()?)?);
+    let digit = |sum, digit: char| Some(sum * 10 + i64::from(digit.to_digit(10)?));
+    Some((number(whole)?, fraction.chars().try_fold(0, digit)? * scale))
 }
 
 /// `+00`, `-03:30`, `+05:53:28`.

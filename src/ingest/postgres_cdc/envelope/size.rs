@@ -1,5 +1,5 @@
 //! How long the payload of a large row is at least, before it is written: a value of control
-//! characters grows sixfold as JSON, and nothing that fits no frame is to be built (G6).
+//! characters grows sixfold as JSON, and nothing that fits no frame is to be built.
 
 use super::column::column_least;
 use super::{Envelope, Row};

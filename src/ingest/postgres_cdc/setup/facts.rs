@@ -1,5 +1,5 @@
-//! The answers to set-up's questions as values. A value that does not read is a finding of its
-//! own: a pooler or a fork of Postgres answers in another way.
+//! Parses the results of setup's catalog queries. A value that does not parse is a finding of its
+//! own, because a connection pooler or a fork of Postgres may reply differently.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -16,52 +16,36 @@ use crate::pg_wire::query::Rows;
 pub struct Server {
     /// `150004` is 15.4.
     pub version: u32,
-    /// Database of the session.
     pub database: String,
-    /// Role of the session.
     pub role: String,
-    /// `logical` is wanted.
     pub wal_level: String,
-    /// After which silence a connection is cut; `None` for never.
+    /// wal_sender_timeout; `None` if it is disabled.
     pub sender_timeout: Option<Duration>,
-    /// max_replication_slots.
     pub max_slots: u32,
-    /// Slots there are.
     pub slots: u32,
-    /// max_wal_senders.
     pub max_senders: u32,
-    /// Replication connections there are.
     pub senders: u32,
     /// max_slot_wal_keep_size; `-1` for no limit.
     pub keep_size: String,
-    /// In recovery.
     pub standby: bool,
-    /// synchronous_standby_names has a place for us.
+    /// synchronous_standby_names matches this application.
     pub may_wait_for_us: bool,
-    /// Of the database.
     pub encoding: String,
-    /// The role may make a publication.
+    /// The role may create a publication.
     pub may_create: bool,
 }
 
-/// A replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     /// Output plugin; none of a physical slot.
     pub plugin: Option<String>,
-    /// Logical.
     pub logical: bool,
-    /// Its database.
     pub database: Option<String>,
-    /// Gone with its connection.
     pub temporary: bool,
-    /// Who uses it.
     pub active_pid: Option<u32>,
-    /// Where that client is and what it calls itself, as far as the role may see.
+    /// The active client's address and application name, as far as the role may see them.
     pub client: String,
-    /// Oldest log it needs.
     pub restart_lsn: Option<Lsn>,
-    /// What was confirmed.
     pub confirmed: Option<Lsn>,
     /// `reserved`, `extended`, `unreserved`, `lost`.
     pub wal_status: String,
@@ -69,37 +53,31 @@ pub struct Slot {
     pub safe_wal_size: Option<i64>,
     /// Decodes at PREPARE.
     pub two_phase: bool,
-    /// Why it is of no use.
+    /// Why the server invalidated the slot.
     pub invalid: Option<String>,
-    /// How many transactions ago its view of the catalogue is.
+    /// The age of the slot's catalog snapshot, in transactions.
     pub age: Option<i64>,
 }
 
-/// A publication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// Its name.
     pub name: String,
-    /// FOR ALL TABLES.
     pub all_tables: bool,
     /// What it publishes, in the order of INSERT, UPDATE, DELETE, TRUNCATE.
     pub operations: [bool; 4],
     /// Partitions under the name of their root.
     pub via_root: bool,
-    /// How many transactions ago it was made or changed.
+    /// The number of transactions since the publication was created or altered.
     pub age: i64,
 }
 
 /// A table, or a partition below it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// Its number.
     pub oid: u32,
-    /// The table that was asked for.
+    /// The configured table, of which `table` may be a partition.
     pub root: TableName,
-    /// This one.
     pub table: TableName,
-    /// They are the same.
     pub is_root: bool,
     /// `r`, `p`, and others that have no changes.
     pub kind: char,
@@ -113,7 +91,7 @@ pub struct Table {
     pub has_key: bool,
     /// An index that is the identity.
     pub has_index: bool,
-    /// The first ten tables that inherit from it and were not asked for, with commas between.
+    /// Up to ten inheriting tables that are not configured, separated by commas.
     pub children: Option<String>,
     /// Whether a generated column is part of the identity; `None` if it has no such column.
     pub generated_identity: Option<bool>,
@@ -144,7 +122,6 @@ impl Table {
 /// A table of a publication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// Which.
     pub table: TableName,
     /// Its row filter, as SQL.
     pub filter: Option<String>,
@@ -152,18 +129,14 @@ pub struct Published {
     pub unlisted: Vec<String>,
 }
 
-/// A column.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnFact {
-    /// Whose.
     pub table: TableName,
     /// REPLICA IDENTITY FULL.
     pub full: bool,
-    /// Its name.
     pub name: String,
     /// Its type as SQL writes it.
     pub type_name: String,
-    /// Its type.
     pub type_oid: u32,
     /// Its values may be stored out of line.
     pub long: bool,
@@ -174,89 +147,55 @@ pub struct ColumnFact {
     pub key: bool,
 }
 
-/// The tables that were asked for, with their columns as far as these were: so they are in a log
-/// that ends at `as_of`.
+/// The configured tables as of WAL position `as_of`, with their columns if those were queried.
 pub fn table_facts(tables: &[Table], columns: &[ColumnFact], as_of: Lsn) -> Vec<TableFact> {
     let roots = tables.iter().filter(|table| table.is_root);
     let mut oids: BTreeMap<&TableName, u32> =
         roots.map(|table| (&table.table, table.oid)).collect();
-    let mut facts: Vec<TableFact> = Vec::new();
-    for column in columns {
-        let TableName { schema, name } = &column.table;
-        if facts.last().is_none_or(|last| last.schema != *schema || last.name != *name) {
-            facts.push(TableFact {
-                schema: schema.clone(),
-                name: name.clone(),
-                oid: oids.remove(&column.table).unwrap_or(0),
-                as_of,
-                full: column.full,
-                columns: Vec::new(),
-            });
-        }
-        if let Some(fact) = facts.last_mut() {
-            fact.columns.push(FactColumn {
-                name: column.name.clone(),
-                type_name: column.type_name.clone(),
-                key: column.key,
-            });
-        }
-    }
-    facts.extend(oids.into_iter().map(|(TableName { schema, name }, oid)| TableFact {
+    let fact = |TableName { schema, name }: &TableName, oid, columns: &[ColumnFact]| TableFact {
         schema: schema.clone(),
         name: name.clone(),
         oid,
         as_of,
-        full: false,
-        columns: Vec::new(),
-    }));
+        full: columns.first().is_some_and(|column| column.full),
+        columns: columns.iter().map(ColumnFact::to_column).collect(),
+    };
+    let mut facts: Vec<TableFact> = columns
+        .chunk_by(|one, other| one.table == other.table)
+        .map(|same| fact(&same[0].table, oids.remove(&same[0].table).unwrap_or(0), same))
+        .collect();
+    facts.extend(oids.into_iter().map(|(table, oid)| fact(table, oid, &[])));
     facts
 }
 
-/// The rows of one answer.
-#[derive(Clone, Copy, Debug)]
-pub struct Answer<'r> {
-    what: &'static str,
-    rows: Option<&'r Rows>,
-}
-
-/// One of them.
+/// One row of a query result.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'r> {
+    /// The subject of the query, for error texts.
     what: &'static str,
     columns: &'r [String],
     values: &'r [Option<String>],
 }
 
-impl<'r> Answer<'r> {
-    /// The answer to the question about `what`: that of its last statement.
-    pub fn new(what: &'static str, answer: &'r [Rows]) -> Answer<'r> {
-        Answer { what, rows: answer.last() }
-    }
+/// The rows of a query's last statement.
+pub fn records<'r>(what: &'static str, answer: &'r [Rows]) -> impl Iterator<Item = Record<'r>> {
+    answer.last().into_iter().flat_map(move |Rows { columns, rows, .. }| {
+        rows.iter().map(move |values| Record { what, columns, values })
+    })
+}
 
-    /// Its rows.
-    pub fn records(self) -> impl Iterator<Item = Record<'r>> {
-        let rows =
-            self.rows.into_iter().flat_map(|rows| rows.rows.iter().zip(std::iter::repeat(rows)));
-        rows.map(move |(values, rows)| Record { what: self.what, columns: &rows.columns, values })
-    }
+pub fn read_all<'r, T>(
+    what: &'static str,
+    answer: &'r [Rows],
+    read: impl Fn(Record<'r>) -> Result<T, Finding>,
+) -> Result<Vec<T>, Finding> {
+    records(what, answer).map(read).collect()
+}
 
-    /// Its rows as values.
-    pub fn read<T>(
-        self,
-        read: impl Fn(Record<'r>) -> Result<T, Finding>,
-    ) -> Result<Vec<T>, Finding> {
-        self.records().map(read).collect()
-    }
-
-    /// Its only row.
-    pub fn one(self) -> Result<Record<'r>, Finding> {
-        let mut records = self.records();
-        match (records.next(), records.next()) {
-            (Some(record), None) => Ok(record),
-            (None, _) => Err(odd(self.what, "no row", "one row")),
-            _ => Err(odd(self.what, "several rows", "one row")),
-        }
-    }
+fn at_most_one<'r>(what: &'static str, answer: &'r [Rows]) -> Result<Option<Record<'r>>, Finding> {
+    let mut rows = records(what, answer);
+    let first = rows.next();
+    rows.next().map_or(Ok(first), |_| Err(unexpected(what, "several rows", "one row")))
 }
 
 impl<'r> Record<'r> {
@@ -266,39 +205,35 @@ impl<'r> Record<'r> {
         self.values.get(at)?.as_deref()
     }
 
-    /// A value that has to be there.
     pub fn text(&self, name: &'static str) -> Result<String, Finding> {
         let value = self.value(name).map(str::to_owned);
-        value.ok_or_else(|| odd(self.what, &format!("no {name}"), "a value"))
+        value.ok_or_else(|| unexpected(self.what, &format!("no {name}"), "a value"))
     }
 
-    /// The same, of another type.
     pub fn parsed<T: FromStr>(&self, name: &'static str) -> Result<T, Finding> {
         let text = self.text(name)?;
-        text.parse().map_err(|_| odd(self.what, &format!("{name} {text:?}"), "a value of its type"))
+        text.parse()
+            .map_err(|_| unexpected(self.what, &format!("{name} {text:?}"), "a value of its type"))
     }
 
-    /// One that may be NULL.
     pub fn optional<T: FromStr>(&self, name: &'static str) -> Result<Option<T>, Finding> {
         self.value(name).map(|_| self.parsed(name)).transpose()
     }
 
-    /// `t` or `f`.
     pub fn flag(&self, name: &'static str) -> Result<bool, Finding> {
         match self.value(name) {
             Some("t" | "true" | "on") => Ok(true),
             Some("f" | "false" | "off") => Ok(false),
-            other => Err(odd(self.what, &format!("{name} {other:?}"), "t or f")),
+            other => Err(unexpected(self.what, &format!("{name} {other:?}"), "t or f")),
         }
     }
 
-    /// Schema and name.
     pub fn table(&self, schema: &'static str, name: &'static str) -> Result<TableName, Finding> {
         Ok(TableName { schema: self.text(schema)?, name: self.text(name)? })
     }
 }
 
-fn odd(what: &'static str, seen: &str, wanted: &str) -> Finding {
+fn unexpected(what: &'static str, seen: &str, wanted: &str) -> Finding {
     Finding::refusal(
         "unexpected_answer",
         format!("the question about {what} was answered with {seen}"),
@@ -314,9 +249,9 @@ fn is_standby((list, application): (&str, &str)) -> bool {
 }
 
 impl Server {
-    /// From the answer.
     pub fn read(answer: &[Rows]) -> Result<Server, Finding> {
-        let row = Answer::new("the server", answer).one()?;
+        let row = at_most_one("the server", answer)?;
+        let row = row.ok_or_else(|| unexpected("the server", "no row", "one row"))?;
         let timeout: u64 = row.parsed("sender_timeout")?;
         Ok(Server {
             version: row.parsed("version")?,
@@ -341,13 +276,9 @@ impl Server {
 }
 
 impl Slot {
-    /// From the answer; `None` if there is no such slot.
+    /// `None` if the slot does not exist.
     pub fn read(answer: &[Rows]) -> Result<Option<Slot>, Finding> {
-        let answer = Answer::new("the slot", answer);
-        if answer.records().next().is_none() {
-            return Ok(None);
-        }
-        let row = answer.one()?;
+        let Some(row) = at_most_one("the slot", answer)? else { return Ok(None) };
         let client = [row.value("client_addr"), row.value("application_name")];
         let client: Vec<&str> = client.into_iter().flatten().filter(|t| !t.is_empty()).collect();
         Ok(Some(Slot {
@@ -369,9 +300,8 @@ impl Slot {
 }
 
 impl Publication {
-    /// From the answer.
     pub fn read(answer: &[Rows]) -> Result<Vec<Publication>, Finding> {
-        Answer::new("publications", answer).read(|row| {
+        read_all("publications", answer, |row| {
             Ok(Publication {
                 name: row.text("name")?,
                 all_tables: row.flag("all_tables")?,
@@ -389,25 +319,23 @@ impl Publication {
 }
 
 impl Published {
-    /// From the answer.
     pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
         const WHAT: &str = "published tables";
-        Answer::new(WHAT, answer).read(|row| {
+        read_all(WHAT, answer, |row| {
             let unlisted = row.value("unlisted").unwrap_or("[]");
             Ok(Published {
                 table: row.table("schema", "name")?,
                 filter: row.value("filter").map(str::to_owned),
                 unlisted: serde_json::from_str(unlisted)
-                    .map_err(|_| odd(WHAT, unlisted, "names of columns in JSON"))?,
+                    .map_err(|_| unexpected(WHAT, unlisted, "names of columns in JSON"))?,
             })
         })
     }
 }
 
 impl Table {
-    /// From the answer.
     pub fn read(answer: &[Rows]) -> Result<Vec<Table>, Finding> {
-        Answer::new("tables", answer).read(|row| {
+        read_all("tables", answer, |row| {
             Ok(Table {
                 oid: row.parsed("oid")?,
                 root: row.table("root_schema", "root_name")?,
@@ -427,9 +355,12 @@ impl Table {
 }
 
 impl ColumnFact {
-    /// From the answer.
+    fn to_column(&self) -> FactColumn {
+        FactColumn { name: self.name.clone(), type_name: self.type_name.clone(), key: self.key }
+    }
+
     pub fn read(answer: &[Rows]) -> Result<Vec<ColumnFact>, Finding> {
-        Answer::new("columns", answer).read(|row| {
+        read_all("columns", answer, |row| {
             Ok(ColumnFact {
                 table: row.table("schema", "name")?,
                 full: row.flag("is_full")?,

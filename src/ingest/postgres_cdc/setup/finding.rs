@@ -63,7 +63,6 @@ impl fmt::Display for Finding {
 }
 
 impl Finding {
-    /// From its parts.
     pub(super) fn new(
         level: Level,
         code: &'static str,
@@ -75,7 +74,6 @@ impl Finding {
         Finding { code, level, found, wanted, fix }
     }
 
-    /// What keeps it from a start.
     pub(super) fn refusal(
         code: &'static str,
         found: impl Into<String>,

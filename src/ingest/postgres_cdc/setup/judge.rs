@@ -42,9 +42,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "ALTER SYSTEM SET wal_level = 'logical'; then restart the server",
         ));
     }
-    if let Some(database) = &options.database
-        && *database != server.database
-    {
+    if let Some(database) = options.database.as_ref().filter(|saved| **saved != server.database) {
         findings.push(Finding::refusal(
             "other_database",
             format!("the connection leads to database {:?}", server.database),
@@ -160,11 +158,8 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
 /// Somebody else reads the slot.
 pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
     let pid = slot.active_pid?;
-    let client = if slot.client.is_empty() {
-        "a client this role may not see".to_owned()
-    } else {
-        slot.client.clone()
-    };
+    let client =
+        if slot.client.is_empty() { "a client this role may not see" } else { &slot.client };
     Some(Finding::new(
         Level::Wait,
         "slot_active",
@@ -276,7 +271,7 @@ fn kind_name(table: &Table) -> &'static str {
 }
 
 /// Whether UPDATE and DELETE can name their rows. `level` is a refusal for a publication that we
-/// would make: the application's own statements would begin to fail (H20).
+/// would make: the application's own statements would begin to fail.
 pub fn identities(tables: &[Table], operations: Operations, level: Level) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !operations.update && !operations.delete {
@@ -284,18 +279,14 @@ pub fn identities(tables: &[Table], operations: Operations, level: Level) -> Vec
     }
     for table in tables.iter().filter(|table| table.kind == 'r' && !table.can_identify()) {
         let name = &table.table;
-        let found = match level {
-            Level::Refusal => format!(
-                "{name} has no primary key and replica identity {}: publishing its UPDATE and \
-                 DELETE would make these fail in the application",
-                table.identity_name()
-            ),
-            _ => format!(
-                "{name} has no primary key and replica identity {}: its UPDATE and DELETE fail in \
-                 the application or do not say which row",
-                table.identity_name()
-            ),
+        let effect = match level {
+            Level::Refusal => {
+                "publishing its UPDATE and DELETE would make these fail in the application"
+            }
+            _ => "its UPDATE and DELETE fail in the application or do not say which row",
         };
+        let identity = table.identity_name();
+        let found = format!("{name} has no primary key and replica identity {identity}: {effect}");
         findings.push(Finding::new(
             level,
             "replica_identity",
@@ -420,7 +411,7 @@ fn membership(
                     "ALTER PUBLICATION {} SET (publish_via_partition_root = true); changes from \
                      before that keep the names of their partitions and are left out: to get \
                      them, first name the partitions in `tables` until the capture has caught up",
-                    first_name(options)
+                    quote_identifier(&options.publication)
                 ),
             ));
             continue;
@@ -462,7 +453,7 @@ pub fn new_publication(tables: &[Table], server: &Server, options: &SetupOptions
             "publication_missing",
             format!("{} does not exist", names(options)),
             "one made by hand, as tables = \"*\" says",
-            format!("CREATE PUBLICATION {} FOR ALL TABLES", first_name(options)),
+            format!("CREATE PUBLICATION {} FOR ALL TABLES", quote_identifier(&options.publication)),
         )];
     };
     let via_root = via_root(tables);
@@ -500,7 +491,7 @@ pub fn new_publication(tables: &[Table], server: &Server, options: &SetupOptions
     findings
 }
 
-/// From Postgres 18 on an identity must not have generated columns that are not published (H20).
+/// From Postgres 18 on an identity must not have generated columns that are not published.
 fn generated_identity(table: &Table) -> Option<Finding> {
     (table.kind == 'r' && table.generated_identity == Some(true)).then(|| {
         Finding::refusal(
@@ -530,10 +521,6 @@ fn names(options: &SetupOptions) -> String {
     format!("publication {:?}", options.publication)
 }
 
-fn first_name(options: &SetupOptions) -> String {
-    quote_identifier(&options.publication)
-}
-
 fn quoted(table: &TableName) -> String {
     format!("{}.{}", quote_identifier(&table.schema), quote_identifier(&table.name))
 }
@@ -541,9 +528,8 @@ fn quoted(table: &TableName) -> String {
 /// The first few of a list that may be long.
 fn few(list: &[String]) -> String {
     const SHOWN: usize = 10;
-    let shown = list.iter().take(SHOWN).map(String::as_str).collect::<Vec<_>>().join(", ");
-    match list.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+    match list.split_at_checked(SHOWN) {
+        Some((shown, more @ [_, ..])) => format!("{} and {} more", shown.join(", "), more.len()),
+        _ => list.join(", "),
     }
 }

@@ -1,7 +1,7 @@
 //! Whether the tables that are captured still are those that set-up found. The server says nothing
 //! when one of them leaves the publication: its rows just do not come any more.
 
-use super::facts::{Answer, Record, Table};
+use super::facts::{Record, Table, read_all};
 use super::finding::{Finding, Level};
 use super::{SetupOptions, judge, sql};
 use crate::batch::{Custody, KnownTable};
@@ -48,13 +48,13 @@ impl Names<'_> {
 
     /// The first table whose rows do not come any more.
     pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
-        let found = Answer::new("captured tables", answer).read(|row| self.judge(row))?;
+        let found = read_all("captured tables", answer, |row| self.judge(row))?;
         Ok(found.into_iter().flatten().next())
     }
 
     /// The tables that have the configured names now, in a log that ends at `as_of`.
     pub fn holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
-        let found = Answer::new("captured tables", answer).read(|row| {
+        let found = read_all("captured tables", answer, |row| {
             let TableName { schema, name } = row.table("schema", "name")?;
             let (since, custody) = (as_of.0, Custody::Captured);
             Ok(row.optional("holder")?.map(|oid| KnownTable { oid, schema, name, since, custody }))
@@ -124,12 +124,8 @@ pub(super) fn missing(
     let Some(KnownTable { oid, custody, .. }) = known else {
         let fix = "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
                    it out";
-        return Finding::refusal(
-            "table_missing",
-            format!("there is no table {name}"),
-            expected,
-            fix,
-        );
+        let found = format!("there is no table {name}");
+        return Finding::refusal("table_missing", found, expected, fix);
     };
     // A name is watched only for as long as a table is owed under it.
     let is_owed =
@@ -143,13 +139,8 @@ pub(super) fn missing(
         "if it was renamed, name it as it is called now (SELECT {oid}::regclass); else {dropped} \
          once the capture has caught up: its last rows may not be delivered yet"
     );
-    Finding::new(
-        level,
-        "table_missing",
-        format!("there is no table {name} any more"),
-        expected,
-        fix,
-    )
+    let found = format!("there is no table {name} any more");
+    Finding::new(level, "table_missing", found, expected, fix)
 }
 
 /// For `tidegate check`: tables for which the capture has stopped, and that nobody asks for yet.

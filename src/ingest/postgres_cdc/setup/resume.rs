@@ -1,5 +1,5 @@
-//! Whether a saved position still means something: the same log, the same branch of it, and a
-//! slot that still has what comes next (P1).
+//! Checks that a saved position is still valid: the server must have the same system identifier
+//! and a history that contains the position, and the slot must still hold the changes after it.
 
 use super::SetupOptions;
 use super::facts::Slot;
@@ -32,19 +32,13 @@ pub struct Gap {
     pub why: String,
 }
 
-/// Findings, and what is given up to go on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
-    /// What was found.
-    pub findings: Vec<Finding>,
-    /// What is missing.
-    pub gap: Option<Gap>,
-}
+/// A finding about the saved position, with the gap that the operator has accepted.
+pub type Verdict = Option<(Finding, Option<Gap>)>;
 
 const ACCEPT: &str = "start with --accept-gap to go on without them (what is missing is recorded), \
                       or forget the position with `tidegate state reset`";
 
-/// The position against the server's log.
+/// Checks the saved position against the server's WAL.
 pub fn server(
     saved: &Saved,
     identity: &Identity,
@@ -53,16 +47,17 @@ pub fn server(
 ) -> Verdict {
     let at = saved.end_lsn;
     if saved.system_id != identity.system_id {
-        return Verdict::from(Finding::refusal(
+        let finding = Finding::refusal(
             "other_system",
             format!("the server's system identifier is {}", identity.system_id),
             format!("{}, of which the saved position {at} is", saved.system_id),
             "connect to that cluster; or forget the position with `tidegate state reset`, it \
              means nothing in another log",
-        ));
+        );
+        return Some((finding, None));
     }
     let Some(end) = timelines.end_of(saved.timeline) else {
-        return Verdict::from(Finding::refusal(
+        let finding = Finding::refusal(
             "timeline_unknown",
             format!(
                 "the server is on timeline {}, which never was timeline {}",
@@ -71,7 +66,8 @@ pub fn server(
             format!("a server whose history has the saved position {at}"),
             "connect to the server that was promoted from it; or forget the position with \
              `tidegate state reset`",
-        ));
+        );
+        return Some((finding, None));
     };
     if at > end {
         let finding = Finding::refusal(
@@ -84,11 +80,8 @@ pub fn server(
             ACCEPT,
         );
         let why = format!("the server left timeline {} before the position", saved.timeline);
-        return Verdict::decided(
-            finding,
-            accept_gap,
-            Gap { first: end, last: at, resume: end, why },
-        );
+        let gap = Gap { first: end, last: at, resume: end, why };
+        return refuse_or_accept(finding, accept_gap, gap);
     }
     if at > identity.wal_end {
         let finding = Finding::refusal(
@@ -99,37 +92,22 @@ pub fn server(
         );
         let why = "the server's log ended before the position".to_owned();
         let gap = Gap { first: identity.wal_end, last: at, resume: Lsn::INVALID, why };
-        return Verdict::decided(finding, accept_gap, gap);
+        return refuse_or_accept(finding, accept_gap, gap);
     }
-    if saved.timeline != identity.timeline {
-        return Verdict::from(Finding::new(
-            Level::Info,
-            "timeline_followed",
-            format!(
-                "timeline {} follows timeline {} at {end}, behind the saved position {at}",
-                identity.timeline, saved.timeline
-            ),
-            "",
-            "",
-        ));
-    }
-    Verdict::default()
+    let (old, new) = (saved.timeline, identity.timeline);
+    let found =
+        format!("timeline {new} follows timeline {old} at {end}, behind the saved position {at}");
+    (old != new).then(|| (Finding::new(Level::Info, "timeline_followed", found, "", ""), None))
 }
 
-/// The position against the slot.
+/// Checks the saved position against the slot. `gap_known`: [`server`] has found a gap.
 pub fn slot(options: &SetupOptions, slot: Option<&Slot>, wal_end: Lsn, gap_known: bool) -> Verdict {
     let name = &options.slot;
     let Some(saved) = &options.saved else {
-        let Some(confirmed) = slot.and_then(|slot| slot.confirmed) else {
-            return Verdict::default();
-        };
-        return Verdict::from(Finding::new(
-            Level::Info,
-            "slot_without_position",
-            format!("slot {name:?} exists and no position is saved: it starts at {confirmed}"),
-            "",
-            "",
-        ));
+        let confirmed = slot?.confirmed?;
+        let found =
+            format!("slot {name:?} exists and no position is saved: it starts at {confirmed}");
+        return Some((Finding::new(Level::Info, "slot_without_position", found, "", ""), None));
     };
     let at = saved.end_lsn;
     let Some(slot) = slot else {
@@ -140,41 +118,29 @@ pub fn slot(options: &SetupOptions, slot: Option<&Slot>, wal_end: Lsn, gap_known
             ACCEPT,
         );
         if gap_known {
-            return Verdict::default();
+            return None;
         }
         let why = format!("slot {name:?} was gone");
         let last = wal_end.max(Lsn(at.0.saturating_add(1)));
         let gap = Gap { first: at, last, resume: last, why };
-        return Verdict::decided(finding, options.accept_gap, gap);
+        return refuse_or_accept(finding, options.accept_gap, gap);
     };
-    match slot.confirmed {
-        Some(confirmed) if at < confirmed => {
-            let finding = Finding::refusal(
-                "confirmed_ahead",
-                format!("slot {name:?} was confirmed up to {confirmed}"),
-                format!("the saved position {at} at or behind that: changes between are gone"),
-                format!("find out who else reads the slot; {ACCEPT}"),
-            );
-            let why = format!("slot {name:?} was confirmed by somebody else");
-            let gap = Gap { first: at, last: confirmed, resume: confirmed, why };
-            Verdict::decided(finding, options.accept_gap, gap)
-        }
-        _ => Verdict::default(),
-    }
+    let confirmed = slot.confirmed.filter(|confirmed| at < *confirmed)?;
+    let finding = Finding::refusal(
+        "confirmed_ahead",
+        format!("slot {name:?} was confirmed up to {confirmed}"),
+        format!("the saved position {at} at or behind that: changes between are gone"),
+        format!("find out who else reads the slot; {ACCEPT}"),
+    );
+    let why = format!("slot {name:?} was confirmed by somebody else");
+    let gap = Gap { first: at, last: confirmed, resume: confirmed, why };
+    refuse_or_accept(finding, options.accept_gap, gap)
 }
 
-impl From<Finding> for Verdict {
-    fn from(finding: Finding) -> Verdict {
-        Verdict { findings: vec![finding], gap: None }
+/// Refuses a gap, or records it with a warning if the operator accepts it.
+fn refuse_or_accept(finding: Finding, accept_gap: bool, gap: Gap) -> Verdict {
+    if !accept_gap {
+        return Some((finding, None));
     }
-}
-
-impl Verdict {
-    fn decided(finding: Finding, accept_gap: bool, gap: Gap) -> Verdict {
-        if !accept_gap {
-            return Verdict::from(finding);
-        }
-        let finding = Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding };
-        Verdict { findings: vec![finding], gap: Some(gap) }
-    }
+    Some((Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding }, Some(gap)))
 }

@@ -175,7 +175,7 @@ pub fn columns(which: Which<'_>) -> String {
 }
 
 /// Makes a publication of these tables and their partitions. Not of tables that inherit from them:
-/// those have no key of their parent, and their UPDATE would begin to fail (H20).
+/// those have no key of their parent, and their UPDATE would begin to fail.
 pub fn create_publication(
     name: &str,
     tables: &[TableName],
@@ -225,9 +225,8 @@ pub fn abort_creation(slot: &str) -> String {
 pub const WAL_END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END";
 
-/// How much log a slot keeps, for how long it may, and who is oldest of those that may be why
-/// (P11).
-pub fn watch(slot: &str, version: u32) -> String {
+/// Queries how much WAL a slot retains, how much more it may, and the oldest open transaction.
+pub fn watch_sql(slot: &str, version: u32) -> String {
     let reason = if version >= 170_000 { "invalidation_reason" } else { "NULL" };
     format!(
         "SELECT {WAL_END} AS wal_end, \

@@ -212,24 +212,17 @@ pub struct SetupDone {
 /// Options of START_REPLICATION, as far as this version knows them and they differ from its own
 /// choice.
 pub(super) fn start_options(options: &SetupOptions, version: u32) -> Vec<(String, String)> {
-    let own = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-    };
+    let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     if options.decoder == Decoder::TestDecoding {
-        let on = "on";
-        return own(&[("include-xids", on), ("include-timestamp", on), ("skip-empty-xacts", on)]);
+        let flags = ["include-xids", "include-timestamp", "skip-empty-xacts"];
+        return flags.map(|name| pair(name, "on")).into();
     }
     let streaming = options.streaming && version >= 140_000;
-    let publications = publication_list(&[&options.publication]);
-    let mut pairs = own(&[
-        ("proto_version", if streaming { "2" } else { "1" }),
-        ("publication_names", &publications),
-    ]);
-    if streaming {
-        pairs.extend(own(&[("streaming", "on")]));
-    }
-    if options.binary && version >= 140_000 {
-        pairs.extend(own(&[("binary", "true")]));
-    }
+    let mut pairs = vec![
+        pair("proto_version", if streaming { "2" } else { "1" }),
+        pair("publication_names", &publication_list(&[&options.publication])),
+    ];
+    pairs.extend(streaming.then(|| pair("streaming", "on")));
+    pairs.extend((options.binary && version >= 140_000).then(|| pair("binary", "true")));
     pairs
 }

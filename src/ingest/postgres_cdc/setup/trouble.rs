@@ -3,7 +3,7 @@
 //! Messages come in the language of `lc_messages`, which only a superuser may set: what matters is
 //! told by SQLSTATE and routine.
 
-use super::finding::{Finding, Level, is_in_recovery};
+use super::finding::{Finding, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
 /// What helps against a row that the server cannot send.
@@ -103,8 +103,7 @@ impl Poison {
         if self.times < POISON_TIMES || passes {
             return None;
         }
-        Some(Finding::new(
-            Level::Refusal,
+        Some(Finding::refusal(
             "poison_row",
             format!("{} times the same error behind {at}: {error}", self.times),
             "a transaction that the server can send",

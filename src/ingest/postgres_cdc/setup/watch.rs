@@ -1,8 +1,7 @@
-//! How much log the slot keeps on the server, and how near it is to losing it (P11).
+//! How much log the slot keeps on the server, and how near it is to losing it.
 
-use super::facts::Answer;
+use super::facts::records;
 use super::finding::{Finding, Level};
-use super::sql;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 
@@ -25,16 +24,10 @@ pub struct Watch {
     pub oldest: Option<String>,
 }
 
-/// The question, for a server of `version`.
-pub fn watch_sql(slot: &str, version: u32) -> String {
-    sql::watch(slot, version)
-}
-
 impl Watch {
     /// From the answer; `None` if the slot is gone.
     pub fn read(answer: &[Rows]) -> Result<Option<Watch>, Finding> {
-        let answer = Answer::new("the slot's log", answer);
-        let Some(row) = answer.records().next() else { return Ok(None) };
+        let Some(row) = records("the slot's log", answer).next() else { return Ok(None) };
         let wal_end: Lsn = row.parsed("wal_end")?;
         let behind = |lsn: Option<Lsn>| lsn.map_or(0, |lsn| wal_end.bytes_since(lsn));
         Ok(Some(Watch {

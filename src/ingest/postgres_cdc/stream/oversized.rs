@@ -1,4 +1,4 @@
-//! Changes that no message of Iggy holds (A7). Only their head is read, which names table and
+//! Changes that no message of Iggy holds. Only their head is read, which names table and
 //! operation: enough to count and filter them like any row, and to refuse those that are wanted.
 //!
 //! Before its commit a head waits in the spool, as `'!' size:4 head`.
