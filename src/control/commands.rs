@@ -119,7 +119,7 @@ impl AdminCommands {
         };
         control.broadcast(|| FromControl::Pause { source: key.clone(), paused });
         for mirror in control.mirrors.borrow().iter().filter(|mirror| mirror.plan.key == *key) {
-            mirror.rest(control.clock.now(), paused);
+            mirror.set_paused(control.clock.now(), paused);
         }
         control.changed();
     }
@@ -152,7 +152,7 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
     }
     control.broadcast(|| FromControl::Restart { source: key.clone() });
     for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
-        source.begin_again(control.clock.now());
+        source.update(|provisioner| provisioner.begin_again(control.clock.now()));
     }
     Ok("restarting from the saved positions".into())
 }

@@ -491,12 +491,12 @@ impl Control {
             ToControl::Drained => self.shards.mark_drained(shard),
             ToControl::EnsureDestination { feed } => {
                 if let Some((source, topic)) = self.mirror_of(feed) {
-                    source.ensure(self.clock.now(), topic, feed);
+                    source.update(|it| it.ensure(self.clock.now(), topic, feed));
                 }
             }
             ToControl::DestinationReleased { feed, began_in } => {
                 if let Some((source, topic)) = self.mirror_of(feed) {
-                    source.released(self.clock.now(), topic, feed, began_in);
+                    source.update(|it| it.released(self.clock.now(), topic, feed, began_in));
                 }
             }
             ToControl::LargeSlotWanted { feed } => {

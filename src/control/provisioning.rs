@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Control;
-use crate::batch::{FeedId, TopicName};
+use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
 use crate::config::MirrorPlan;
 use crate::control::provision::{Next, Notice, Output, Provisioner, Side};
@@ -19,10 +19,10 @@ use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::log_limit::LogLimit;
 use crate::shard::driver::notify::Notify;
-use crate::shard::event::SaveError;
+use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::{SourceState, format};
-use crate::status::{Condition, Status, condition, reason};
+use crate::status::Status;
 use crate::time::{Millis, Now};
 
 /// One source on the control thread.
@@ -57,37 +57,17 @@ impl Source {
         self.poked.notify();
     }
 
-    /// Pauses or resumes the source.
-    pub(crate) fn rest(&self, now: Now, paused: bool) {
+    /// Hands an event to the provisioner, if it exists yet, and wakes the source's task.
+    pub(crate) fn update(&self, event: impl FnOnce(&mut Provisioner)) {
+        if let Some(machine) = self.machine.borrow_mut().as_mut() {
+            event(machine);
+        }
+        self.poke();
+    }
+
+    pub(crate) fn set_paused(&self, now: Now, paused: bool) {
         self.paused.set(paused);
-        if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.rest(now, paused);
-        }
-        self.poke();
-    }
-
-    /// Restarts the source.
-    pub(crate) fn begin_again(&self, now: Now) {
-        if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.begin_again(now);
-        }
-        self.poke();
-    }
-
-    /// A feed requests that its destination be created again.
-    pub(crate) fn ensure(&self, now: Now, topic: usize, feed: FeedId) {
-        if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.ensure(now, topic, feed);
-        }
-        self.poke();
-    }
-
-    /// A feed has released its destination.
-    pub(crate) fn released(&self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
-        if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.released(now, topic, feed, began_in);
-        }
-        self.poke();
+        self.update(|provisioner| provisioner.rest(now, paused));
     }
 
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
@@ -154,9 +134,7 @@ pub(crate) async fn run(control: Rc<Control>, source: Rc<Source>, saved: SavedSo
     control.carry(&source, &saved);
     let now = control.clock.now();
     let mut machine = Provisioner::new(now, source.plan.clone(), &saved.feeds, fastrand::u64(..));
-    if source.paused.get() {
-        machine.rest(now, true);
-    }
+    machine.rest(now, source.paused.get());
     source.machine.replace(Some(machine));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
@@ -228,11 +206,7 @@ async fn write_moved(control: &Control, source: &Source, state: &SourceState) ->
         let Err(error) = files::save(&control.state_dir, save, &control.faults).await else {
             return true;
         };
-        let reason = match error {
-            SaveError::DiskFull { .. } => reason::DISK_FULL,
-            SaveError::Io { .. } => reason::SAVE_FAILED,
-        };
-        let condition: Condition = condition(reason, error.to_string(), control.clock.now());
+        let condition = save_failed(&error, control.clock.now());
         let key = source.plan.key.clone();
         source.set_findings(vec![SourceFinding { source: key, topic: None, condition }]);
         control.changed();

@@ -32,6 +32,11 @@ pub fn end_of_log_read(polled: &Polled, cursor: u64) -> u64 {
     if polled.current_offset == 0 && cursor == 1 { 1 } else { end_of_empty_reply(polled) }
 }
 
+/// Where the log ends, from a poll of its last message and the records of that reply.
+pub(crate) fn end_of_last_poll(polled: &Polled, records: &[Record]) -> u64 {
+    records.last().map_or_else(|| end_of_empty_reply(polled), Record::next_offset)
+}
+
 /// Next offset the log will give out, from a reply that carries messages.
 pub fn end_of_reply(polled: &Polled, last: &Record) -> u64 {
     polled.current_offset.saturating_add(1).max(last.next_offset())

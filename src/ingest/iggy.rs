@@ -284,7 +284,11 @@ impl Reader {
         };
         self.end = polled.current_offset.saturating_add(1).max(run.next_offset());
         match self.accept(asked, run) {
-            Ok((run, proven)) => self.advance(now, ask, polled.count, run, proven, size),
+            Ok(run) => {
+                // A poll from below the cursor has proven the history.
+                self.prove &= asked == self.cursor;
+                self.advance(now, ask, polled.count, run, size)
+            }
             Err(outcome) => outcome,
         }
     }
@@ -326,7 +330,7 @@ impl Reader {
 
     /// Checks where a reply begins and removes the message that proves the history. Messages before
     /// a hole are kept, and the next poll finds the hole.
-    fn accept(&self, asked: u64, run: Run) -> Result<(Option<Run>, bool), Outcome> {
+    fn accept(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
             return Err(Outcome::Wrong(format!("asked for offset {asked}, got {first}")));
@@ -335,7 +339,7 @@ impl Reader {
             return Err(Outcome::Jump { found: first });
         }
         if asked == self.cursor {
-            return Ok((Some(run), false));
+            return Ok(Some(run));
         }
         let Some(expected) = self.last else {
             return Err(Outcome::Wrong(format!("asked {asked} without a message to compare")));
@@ -349,7 +353,7 @@ impl Reader {
                 seen.map_or_else(|| "none".to_owned(), |seen| seen.to_string())
             )));
         }
-        Ok((run.from_offset(self.cursor), true))
+        Ok(run.from_offset(self.cursor))
     }
 
     fn advance(
@@ -358,13 +362,9 @@ impl Reader {
         ask: PollRequest,
         count: u32,
         run: Option<Run>,
-        proven: bool,
         size: u64,
     ) -> Outcome {
         self.not_ready_since = None;
-        if proven {
-            self.prove = false;
-        }
         self.learn(count, size);
         // All that was asked for came and there is more: the last record may be cut.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);

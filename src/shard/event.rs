@@ -15,6 +15,7 @@ use crate::ingest::postgres_cdc::Spill;
 use crate::shard::admin_command::{Abandon, Answer};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
+use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
 /// A connection slot of one shard. The pipeline numbers them; a slot is dialled again after it
@@ -240,6 +241,22 @@ pub enum ConnError {
     /// Closed by [`Command::Close`].
     #[error("closed")]
     Closed,
+}
+
+impl ConnError {
+    /// Whether the connection ended without our closing it.
+    pub(crate) fn is_fault(&self) -> bool {
+        !matches!(self, ConnError::Closed | ConnError::TooLarge { .. })
+    }
+
+    /// The status reason. `unreachable` stands for every cause without a reason of its own.
+    pub(crate) fn reason(&self, unreachable: Reason) -> Reason {
+        match self {
+            ConnError::Login { .. } => reason::LOGIN_REFUSED,
+            ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
+            _ => unreachable,
+        }
+    }
 }
 
 /// From the control thread to a shard.

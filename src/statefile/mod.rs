@@ -149,4 +149,10 @@ impl FeedState {
         self.gaps.push(gap);
         self.gaps.drain(..self.gaps.len().saturating_sub(MAX_GAPS));
     }
+
+    /// Adds a repeat record. The oldest ones beyond [`MAX_GAPS`] are dropped.
+    pub(crate) fn record_repeat(&mut self, repeat: Repeat) {
+        self.repeats.push(repeat);
+        self.repeats.drain(..self.repeats.len().saturating_sub(MAX_GAPS));
+    }
 }

@@ -51,6 +51,15 @@ pub struct Condition {
     pub since: u64,
 }
 
+impl Condition {
+    /// Replaces the condition. It keeps its `since` as long as the reason stays the same.
+    pub(crate) fn update(&mut self, reason: Reason, detail: String, now: Now) {
+        let is_same = (self.reason, self.status) == (reason.code, reason.status);
+        let since = if is_same { self.since } else { now.wall.0 };
+        *self = Condition { since, ..condition(reason, detail, now) };
+    }
+}
+
 /// A condition that begins now.
 pub fn condition(reason: Reason, detail: String, now: Now) -> Condition {
     let Reason { code, status, advice } = reason;

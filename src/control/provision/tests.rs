@@ -4,16 +4,17 @@ mod first_start;
 mod growth;
 mod lost;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
 use crate::batch::{DeltaPiece, TopicName};
 use crate::config::{
-    Credentials, InitialOffset, OnBadRecord, OnCorruptState, OnHistoryChanged,
-    OnNonemptyDestination, OnOffsetExpired, Settle,
+    ClusterPlan, Credentials, InitialOffset, OnBadRecord, OnCorruptState, OnHistoryChanged,
+    OnMissingUpstream, OnNonemptyDestination, OnOffsetExpired, Partitions, Settle,
 };
-use crate::iggy_wire::{Node, OptionInfo, TopicOption};
+use crate::iggy_wire::{Node, OptionInfo, TopicInfo, TopicOption};
+use crate::shard::event::{ConnError, Failure};
 use crate::statefile::Counters;
 use crate::time::UnixMicros;
 

@@ -14,7 +14,7 @@
 use super::nodes::{Heard, Nodes};
 use crate::batch::TopicName;
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo, Verify, record};
-use crate::ingest::history::end_of_empty_reply;
+use crate::ingest::history::end_of_last_poll;
 use crate::shard::event::{Failure, Place};
 
 /// An offset beyond every log, where a poll returns the end and no message. It leaves room for a
@@ -66,16 +66,12 @@ impl EndOffsetQuery {
     /// The next question.
     pub fn request(&self) -> Request {
         let TopicName { stream, topic } = self.topic.clone();
-        let partition = self.partition;
-        let poll = |from| {
-            let (stream, topic) = (stream.clone(), topic.clone());
-            Request::Poll { stream, topic, partition, from, count: 1 }
+        let from = match self.question {
+            Question::Identity => return Request::Topic { stream, topic },
+            Question::End => PollFrom::Offset(BEYOND),
+            Question::Last => PollFrom::Last,
         };
-        match self.question {
-            Question::Identity => Request::Topic { stream, topic },
-            Question::End => poll(PollFrom::Offset(BEYOND)),
-            Question::Last => poll(PollFrom::Last),
-        }
+        Request::Poll { stream, topic, partition: self.partition, from, count: 1 }
     }
 
     /// Takes an answer. `None`: there is one more question.
@@ -98,7 +94,7 @@ impl EndOffsetQuery {
             (Question::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
             // A message exists, and the previous poll reported offset 0 as the last one.
             (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
-            (_, Err(failure)) => Some(Err(Silence::Mute(words(failure)))),
+            (_, Err(failure)) => Some(Err(Silence::Mute(describe_failure(failure)))),
             (_, Ok(_)) => Some(Err(Silence::Mute("another kind of reply".into()))),
         }
     }
@@ -111,7 +107,7 @@ impl EndOffsetQuery {
         }
         let records = record::scan(&polled.records, Verify::FramingOnly);
         let records = records.map_err(|error| Silence::Mute(error.to_string()))?;
-        Ok(records.last().map_or_else(|| end_of_empty_reply(polled), |last| last.next_offset()))
+        Ok(end_of_last_poll(polled, &records))
     }
 }
 
@@ -125,8 +121,8 @@ pub fn stranger(info: Option<&TopicInfo>, name: &TopicName, created_at: u64) -> 
     Some(format!("{seen}, the one at the configured address was created at {created_at} us"))
 }
 
-/// A failure in words.
-fn words(failure: &Failure) -> String {
+/// The server's error text for a refusal, and the variant for any other failure.
+pub(crate) fn describe_failure(failure: &Failure) -> String {
     match failure {
         Failure::Refused(code) => ServerError { code: *code }.to_string(),
         other => format!("{other:?}"),

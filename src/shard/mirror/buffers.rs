@@ -34,26 +34,21 @@ enum LargeSlot {
 
 pub(super) struct Buffers {
     feed: FeedId,
-    reservation: Reservation,
+    /// The poll buffers, as the shard's budget books them.
+    pub polls: Reservation,
     slot: LargeSlot,
     /// Everything is to be released as soon as no request is in flight.
-    is_abandoned: bool,
+    pub is_abandoned: bool,
 }
 
 impl Buffers {
     pub fn new(feed: FeedId) -> Buffers {
-        let reservation = Reservation::default();
-        Buffers { feed, reservation, slot: LargeSlot::None, is_abandoned: false }
-    }
-
-    /// The poll buffers, for calls to the shard's budget.
-    pub fn polls(&mut self) -> &mut Reservation {
-        &mut self.reservation
+        Buffers { feed, polls: Reservation::default(), slot: LargeSlot::None, is_abandoned: false }
     }
 
     /// Whether the feed holds memory that other feeds may need: pool bytes or the large slot.
     pub fn exceeds_share(&self) -> bool {
-        self.reservation.total() > FEED_SHARE || self.has_slot()
+        self.polls.total() > FEED_SHARE || self.has_slot()
     }
 
     /// Borrows room for replies of up to [`Buffers::query_limit`].
@@ -73,17 +68,9 @@ impl Buffers {
         if self.has_slot() { LARGE_SLOT } else { QUERY_BYTES }
     }
 
-    pub fn abandon(&mut self) {
-        self.is_abandoned = true;
-    }
-
-    pub fn is_abandoned(&self) -> bool {
-        self.is_abandoned
-    }
-
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
         self.is_abandoned = false;
-        ctx.budget.release(&mut self.reservation);
+        ctx.budget.release(&mut self.polls);
         self.return_loan(ctx);
         self.release_slot(ctx);
     }
@@ -103,11 +90,11 @@ impl Buffers {
 
     /// The slot was granted. Returns whether the feed keeps it.
     pub fn handle_grant(&mut self, ctx: &mut Ctx<'_>, can_use: bool) -> bool {
-        let is_empty = self.reservation.total() == 0 && !self.is_abandoned;
+        let is_empty = self.polls.total() == 0 && !self.is_abandoned;
         let keeps = can_use && is_empty && self.slot == LargeSlot::Requested;
         self.slot = LargeSlot::Held;
         if keeps {
-            ctx.budget.hold_slot(&mut self.reservation, Some(u64::MAX));
+            ctx.budget.hold_slot(&mut self.polls, Some(u64::MAX));
         } else {
             self.release_slot(ctx);
         }
@@ -118,7 +105,7 @@ impl Buffers {
     pub fn release_slot(&mut self, ctx: &mut Ctx<'_>) {
         match self.slot {
             LargeSlot::Held => {
-                ctx.budget.hold_slot(&mut self.reservation, None);
+                ctx.budget.hold_slot(&mut self.polls, None);
                 ctx.out.push(Command::Control(ToControl::LargeSlotReleased { feed: self.feed }));
                 self.slot = LargeSlot::None;
             }
@@ -129,7 +116,7 @@ impl Buffers {
 
     /// Returns the slot if it holds no message and no poll can bring one.
     pub fn release_empty_slot(&mut self, ctx: &mut Ctx<'_>, is_polling: bool) {
-        if self.has_slot() && self.reservation.total() == 0 && !is_polling {
+        if self.has_slot() && self.polls.total() == 0 && !is_polling {
             self.release_slot(ctx);
         }
     }

@@ -77,7 +77,7 @@ impl Feed {
 
     /// Whether the feed has ended and has returned its memory.
     pub fn is_released(&self) -> bool {
-        self.is_ended() && !self.parts.buffers.is_abandoned()
+        self.is_ended() && !self.parts.buffers.is_abandoned
     }
 
     pub fn buffer_wait(&self) -> &BufferWait {
@@ -86,7 +86,7 @@ impl Feed {
 
     /// The feed as the topic watches see it.
     pub fn watched(&mut self) -> Watched<'_> {
-        Watched::new(&mut self.parts, self.stage == Stage::Copying)
+        Watched { parts: &mut self.parts, is_copying: self.stage == Stage::Copying }
     }
 
     /// Does whatever the stage allows now.
@@ -128,7 +128,7 @@ impl Feed {
     fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
         self.stage = Stage::Waiting;
         let parts = &mut self.parts;
-        if parts.buffers.is_abandoned() {
+        if parts.buffers.is_abandoned {
             return;
         }
         parts.leader.begin_resume(ctx);
@@ -224,8 +224,7 @@ impl Feed {
                 ctx.conns.close(conn, ctx.out);
             }
             Transition::Yield => {
-                parts.poison.begin_outage();
-                let until = parts.poison.retry_at(ctx);
+                let until = parts.poison.back_off(ctx);
                 self.leave(ctx, Stage::Held(until));
             }
             Transition::Recreate => {
@@ -285,7 +284,7 @@ impl Feed {
             Purpose::Identity | Purpose::Earliest => self.parts.buffers.return_loan(ctx),
             // A resume keeps its loan for the requests that follow.
             Purpose::UpstreamRoster if self.stage == Stage::Copying => {
-                self.poller.end_lookup();
+                self.poller.is_looking_up = false;
                 self.parts.buffers.return_loan(ctx);
             }
             _ => {}
@@ -339,20 +338,19 @@ impl Feed {
         if self.is_ended() {
             return;
         }
-        let is_up = conn == self.parts.up;
-        let is_fault = !matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
+        let (is_up, is_fault) = (conn == self.parts.up, cause.is_fault());
         if is_fault {
             self.parts.ledger.error(cause.to_string());
             self.forget_lag(conn);
         }
         if is_up {
-            self.parts.history.set_verified(false);
+            self.parts.history.is_verified = false;
             self.parts.reader.reconnected();
             self.poller.forget_queries();
         }
         if is_up && self.has_resumed() {
             // The queued messages are still sent, and the poll in flight is repeated.
-            ctx.budget.arrived(self.parts.buffers.polls(), 0, 0);
+            ctx.budget.arrived(&mut self.parts.buffers.polls, 0, 0);
             self.parts.buffers.return_loan(ctx);
             self.parts.buffers.release_empty_slot(ctx, false);
         } else if !matches!(self.stage, Stage::Closing(_) | Stage::Held(_)) {
@@ -365,13 +363,9 @@ impl Feed {
             }
         }
         if is_fault && !ctx.draining {
-            let reason = match cause {
-                ConnError::Login { .. } => reason::LOGIN_REFUSED,
-                ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
-                _ if is_up => reason::UPSTREAM_UNREACHABLE,
-                _ => reason::DESTINATION_UNREACHABLE,
-            };
-            self.parts.report(ctx, reason, cause.to_string());
+            let silent =
+                if is_up { reason::UPSTREAM_UNREACHABLE } else { reason::DESTINATION_UNREACHABLE };
+            self.parts.report(ctx, cause.reason(silent), cause.to_string());
         }
     }
 

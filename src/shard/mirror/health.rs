@@ -21,13 +21,8 @@ impl Health {
         Health { condition, failures: 0, moved_at: now.mono }
     }
 
-    /// The condition keeps its `since` as long as the reason stays the same.
     pub fn set(&mut self, reason: Reason, detail: String, now: Now) {
-        if self.is(reason) && self.condition.status == reason.status {
-            self.condition.detail = detail;
-        } else {
-            self.condition = condition(reason, detail, now);
-        }
+        self.condition.update(reason, detail, now);
     }
 
     pub fn is(&self, reason: Reason) -> bool {

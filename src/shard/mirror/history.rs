@@ -31,9 +31,9 @@ pub(super) struct History {
     plan: Arc<MirrorPlan>,
     topic: TopicName,
     conn: ConnId,
-    reset: Option<Reset>,
+    pub reset: Option<Reset>,
     /// The topic's identity was checked on the current connection.
-    is_verified: bool,
+    pub is_verified: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
     created_at: u64,
     /// The partition's message count at the latest lookup.
@@ -57,22 +57,6 @@ impl History {
             short_since: None,
             older_since: None,
         }
-    }
-
-    pub fn reset(&self) -> Option<Reset> {
-        self.reset
-    }
-
-    pub fn set_reset(&mut self, reset: Option<Reset>) {
-        self.reset = reset;
-    }
-
-    pub fn is_verified(&self) -> bool {
-        self.is_verified
-    }
-
-    pub fn set_verified(&mut self, is_verified: bool) {
-        self.is_verified = is_verified;
     }
 
     pub fn created_at(&self) -> u64 {

@@ -19,7 +19,7 @@ use crate::iggy_wire::Batch;
 use crate::ingest::history::fingerprint;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
-use crate::statefile::{Counters, FeedState, LastMessage, MAX_GAPS};
+use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::time::Millis;
 
 /// A copy starts at destination offset `end`. Removes repeat records that would pass for an open
@@ -200,9 +200,8 @@ impl Ledger {
         // Counts use destination offsets, because upstream offsets may span a gap.
         let known = self.known_end().unwrap_or(end);
         if end == 0 && known == 1 {
-            let repeats = &mut self.entry.repeats;
-            repeats.push(Repeat { first: position, last: position, found_at: ctx.now.wall.0 });
-            repeats.drain(..repeats.len().saturating_sub(MAX_GAPS));
+            let found_at = ctx.now.wall.0;
+            self.entry.record_repeat(Repeat { first: position, last: position, found_at });
         }
         if position < self.entry.position {
             self.error(format!(

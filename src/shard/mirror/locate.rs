@@ -16,7 +16,7 @@ use crate::status::reason;
 #[derive(Debug)]
 pub(super) struct StartSearch {
     /// Where the destination ends.
-    end: u64,
+    pub end: u64,
     /// The result of the first poll, which the second must confirm.
     candidate: Option<u64>,
 }
@@ -24,7 +24,7 @@ pub(super) struct StartSearch {
 impl StartSearch {
     pub fn begin(parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Flow<StartSearch> {
         let is_foreign =
-            end > 0 && !parts.is_balanced() && parts.history.reset() != Some(Reset::History);
+            end > 0 && !parts.is_balanced() && parts.history.reset != Some(Reset::History);
         if is_foreign && parts.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
                 "destination {} partition {} already ends at offset {end} and nothing is known \
@@ -40,10 +40,6 @@ impl StartSearch {
         };
         parts.poll(ctx, Purpose::Locate, from, 1);
         Ok(StartSearch { end, candidate: None })
-    }
-
-    pub fn end(&self) -> u64 {
-        self.end
     }
 
     /// Returns the start once it is certain.
@@ -84,7 +80,7 @@ impl StartSearch {
 /// Partitions that were added later, refills and new histories start at the first message.
 fn initial_offset(parts: &Parts) -> InitialOffset {
     let is_late = parts.ledger.entry().first_count.is_some_and(|count| parts.partition >= count);
-    if is_late || parts.history.reset().is_some() {
+    if is_late || parts.history.reset.is_some() {
         InitialOffset::Earliest
     } else {
         parts.plan.initial_offset

@@ -206,15 +206,13 @@ impl Parts {
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
     pub fn next_round(&mut self, ctx: &mut Ctx<'_>) {
         self.round += 1;
-        self.buffers.abandon();
+        self.buffers.is_abandoned = true;
         self.release_abandoned(ctx);
     }
 
     /// Releases abandoned memory, unless a reply is due or a closing connection may still write.
     pub fn release_abandoned(&mut self, ctx: &mut Ctx<'_>) {
-        if self.buffers.is_abandoned()
-            && self.outstanding == 0
-            && !ctx.conns.is_closing(self.down())
+        if self.buffers.is_abandoned && self.outstanding == 0 && !ctx.conns.is_closing(self.down())
         {
             self.buffers.release(ctx);
         }
@@ -243,7 +241,7 @@ impl Parts {
     pub fn report(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
         let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
         let is_masked = (is_good && self.leader.is_refusing())
-            || ((is_good || reason == reason::SETTLING) && self.poison.is_outage());
+            || ((is_good || reason == reason::SETTLING) && self.poison.is_outage);
         if !is_masked {
             self.health.set(reason, detail.into(), ctx.now);
         }

@@ -19,14 +19,14 @@ use crate::time::Millis;
 
 pub(super) struct PoisonDetector {
     /// The source's latest ack when the latest send went out.
-    acked_before: Option<Millis>,
+    pub acked_before: Option<Millis>,
     /// The send with an unknown outcome: first offset, next offset and message count.
     lost: Option<(u64, u64, u32)>,
     /// The destination had its chance to answer that send. A connection that ended for another
     /// reason says nothing about the message.
     is_unanswered: bool,
     /// The destination has accepted nothing for a while.
-    is_outage: bool,
+    pub is_outage: bool,
     backoff: Backoff,
 }
 
@@ -34,10 +34,6 @@ impl PoisonDetector {
     pub fn new(backoff: Backoff) -> PoisonDetector {
         let (acked_before, lost) = (None, None);
         PoisonDetector { acked_before, lost, is_unanswered: false, is_outage: false, backoff }
-    }
-
-    pub fn handle_send(&mut self, acked_at: Option<Millis>) {
-        self.acked_before = acked_at;
     }
 
     pub fn set_lost(&mut self, lost: Option<(u64, u64, u32)>, is_unanswered: bool) {
@@ -48,16 +44,9 @@ impl PoisonDetector {
         self.lost.is_some()
     }
 
-    pub fn is_outage(&self) -> bool {
-        self.is_outage
-    }
-
-    pub fn begin_outage(&mut self) {
+    /// Begins an outage and returns when to try again. The pause grows until the outage ends.
+    pub fn back_off(&mut self, ctx: &mut Ctx<'_>) -> Millis {
         self.is_outage = true;
-    }
-
-    /// When to try again. The pause grows until the outage ends.
-    pub fn retry_at(&mut self, ctx: &mut Ctx<'_>) -> Millis {
         ctx.now.mono + self.backoff.failed(ctx.rng)
     }
 

@@ -40,7 +40,7 @@ pub(super) struct Poller {
     pub wait: BufferWait,
     gaps: GapDetector,
     /// A lookup of the topic or of the nodes is in flight.
-    is_looking_up: bool,
+    pub is_looking_up: bool,
     bad: Option<BadRecord>,
     /// The next message is larger than the shard's budget allows.
     needs_slot: bool,
@@ -72,10 +72,6 @@ impl Poller {
         self.bad = None;
     }
 
-    pub fn end_lookup(&mut self) {
-        self.is_looking_up = false;
-    }
-
     pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         self.gaps.skip_when_acked(parts, ctx)?;
         if !ctx.conns.is_up(parts.up) || self.gaps.has_gap() {
@@ -83,7 +79,7 @@ impl Poller {
         }
         if self.gaps.has_jump() {
             self.explain_jump(parts, ctx);
-        } else if !parts.history.is_verified() {
+        } else if !parts.history.is_verified {
             self.look_up_topic(parts, ctx);
         } else if let Some(bad) = self.bad.as_ref().filter(|bad| bad.seen > 1) {
             if parts.writer.is_empty() {
@@ -119,9 +115,9 @@ impl Poller {
         if self.needs_slot && !parts.buffers.has_slot() {
             return request_slot(parts, ctx);
         }
-        let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage());
+        let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage);
         // During an outage one message is enough to see whether it has ended.
-        let room = if is_outage { 0 } else { ctx.budget.available(parts.buffers.polls(), moving) };
+        let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
         let target = u64::from(parts.plan.max_batch_bytes).min(room / 2);
         let Some(mut poll) = parts.reader.ask(now, target) else {
             return ctx.wake(Some(parts.reader.next_at()));
@@ -146,7 +142,7 @@ impl Poller {
             && self.wait.queue_up(ctx, (parts.id, &parts.plan), conns, backlog, target)
         {
             return;
-        } else if !ctx.budget.reserve(parts.buffers.polls(), poll.reserve, moving) {
+        } else if !ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {
             return self.wait.starve();
         }
         parts.reader.asked(poll);
@@ -170,7 +166,7 @@ impl Poller {
             return Err(Transition::Restart);
         }
         parts.history.check_partition(info, parts.partition)?;
-        parts.history.set_verified(true);
+        parts.history.is_verified = true;
         if parts.reader.not_ready_since().is_none() {
             parts.report(ctx, reason::RUNNING, "");
         }
@@ -199,7 +195,7 @@ impl Poller {
         };
         let has_records = matches!(outcome, Outcome::Records(_));
         if !has_records {
-            ctx.budget.arrived(parts.buffers.polls(), 0, 0);
+            ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
         }
         let has_more = parts.reader.reported_end() > parts.reader.cursor();
         let keeps_slot =
@@ -212,7 +208,7 @@ impl Poller {
         }
         match outcome {
             Outcome::Records(run) => {
-                ctx.budget.arrived(parts.buffers.polls(), bytes, run.next_offset());
+                ctx.budget.arrived(&mut parts.buffers.polls, bytes, run.next_offset());
                 self.bad.take_if(|bad| bad.offset < run.next_offset());
                 if parts.writer.is_empty() {
                     parts.health.moved(ctx.now.mono);
@@ -283,7 +279,7 @@ impl Poller {
         }
         parts.report(ctx, reason, detail);
         parts.reader.sleep_until(now + NOT_READY_PAUSE);
-        parts.history.set_verified(false);
+        parts.history.is_verified = false;
         Ok(())
     }
 
@@ -322,7 +318,7 @@ impl Poller {
         parts.ledger.error(format!("{purpose:?}: {failure:?}"));
         let is_poll = purpose == Purpose::Poll;
         if is_poll {
-            ctx.budget.arrived(parts.buffers.polls(), 0, 0);
+            ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
         } else {
             self.forget_queries();
         }
@@ -350,7 +346,7 @@ impl Poller {
             let reason = if is_denied { reason::UNAUTHORIZED } else { reason::WAITING_UPSTREAM };
             parts.report(ctx, reason, format!("upstream refused with code {code}"));
             parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-            parts.history.set_verified(false);
+            parts.history.is_verified = false;
             if code == ServerError::UNAUTHENTICATED {
                 ctx.conns.close(parts.up, ctx.out);
             }
@@ -360,14 +356,14 @@ impl Poller {
 }
 
 /// Whether enough is read, or being read, for the next send.
-fn has_read_ahead(parts: &mut Parts) -> bool {
+fn has_read_ahead(parts: &Parts) -> bool {
     let has_batch = parts.writer.waiting() >= u64::from(parts.plan.max_batch_bytes);
     let most = match parts.rtt.is_far() && !has_batch {
         _ if parts.buffers.has_slot() => 1,
         true => REPLIES_FAR_AHEAD,
         false => REPLIES_AHEAD,
     };
-    parts.reader.is_waiting() || parts.buffers.polls().replies() >= most
+    parts.reader.is_waiting() || parts.buffers.polls.replies() >= most
 }
 
 fn request_slot(parts: &mut Parts, ctx: &mut Ctx<'_>) {

@@ -16,8 +16,8 @@ use super::locate::StartSearch;
 use super::parts::{Flow, Parts, Transition, fail, hold, records_of};
 use super::poison;
 use crate::config::OnDestinationLost;
-use crate::iggy_wire::{PollFrom, Polled, Record, Reply, ServerError, TopicInfo};
-use crate::ingest::history::end_of_empty_reply;
+use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
+use crate::ingest::history::end_of_last_poll;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
@@ -150,9 +150,9 @@ impl Resume {
             }
             (Purpose::Locate, Ok(Reply::Polled(polled)), Step::Locating(search)) => {
                 let Some(start) = search.handle_reply(parts, ctx, polled)? else { return Ok(()) };
-                let end = search.end();
+                let end = search.end;
                 parts.history.clear_short();
-                parts.history.set_reset(None);
+                parts.history.reset = None;
                 parts.ledger.start(start, end, (parts.history.created_at(), self.created_at));
                 self.finish(end)
             }
@@ -212,10 +212,10 @@ impl Resume {
             return hold(reason::DESTINATION_NOT_READY, detail);
         }
         (self.created_at, self.absent_since) = (seen, None);
-        let is_refill = |parts: &Parts| parts.history.reset() == Some(Reset::Refill);
+        let is_refill = |parts: &Parts| parts.history.reset == Some(Reset::Refill);
         if seen == saved && is_refill(parts) {
             // The topic was unavailable, not lost.
-            parts.history.set_reset(None);
+            parts.history.reset = None;
         } else if seen != saved && !is_refill(parts) && parts.ledger.started().is_some() {
             let detail = format!(
                 "destination topic {name} was created at {seen} us, messages were copied to the \
@@ -265,7 +265,7 @@ impl Resume {
         if *left > 0 {
             return Ok(());
         }
-        parts.history.set_verified(true);
+        parts.history.is_verified = true;
         if !parts.is_balanced() {
             let search = leader_discovery::begin(parts, ctx)?;
             return self.search(parts, ctx, search);
@@ -296,8 +296,7 @@ impl Resume {
         polled: &Polled,
         highest: Option<Shown>,
     ) -> Flow {
-        let end = records_of(polled)?.last().map(Record::next_offset);
-        let end = end.unwrap_or_else(|| end_of_empty_reply(polled));
+        let end = end_of_last_poll(polled, &records_of(polled)?);
         if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
             let why = format!("has the partition up to offset {higher}, this one up to {end}");
             return Err(parts.leader.hop(ctx, place.address, &why));
@@ -404,7 +403,7 @@ impl Resume {
 }
 
 fn is_new_copy(parts: &Parts) -> bool {
-    parts.ledger.started().is_none() || parts.history.reset().is_some()
+    parts.ledger.started().is_none() || parts.history.reset.is_some()
 }
 
 fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
@@ -425,7 +424,7 @@ fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) ->
 fn destination_lost(parts: &mut Parts, detail: String) -> Flow {
     match parts.plan.on_destination_lost {
         OnDestinationLost::Fail => return fail(reason::DESTINATION_LOST, detail),
-        OnDestinationLost::Refill => parts.history.set_reset(Some(Reset::Refill)),
+        OnDestinationLost::Refill => parts.history.reset = Some(Reset::Refill),
     }
     parts.ledger.error(detail);
     Ok(())

@@ -20,7 +20,7 @@ const MOVING: Duration = Duration::from_secs(2);
 
 /// Whether the feed may draw from the shard's pool.
 pub(super) fn is_moving(parts: &Parts, now: Millis) -> bool {
-    parts.writer.is_empty() || (parts.health.since_moved(now) < MOVING && !parts.poison.is_outage())
+    parts.writer.is_empty() || (parts.health.since_moved(now) < MOVING && !parts.poison.is_outage)
 }
 
 /// Sends the next batch, if there is one and none is in flight.
@@ -40,7 +40,7 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     match parts.writer.next(ctx.now.mono, limits) {
         Ok(None) => ctx.wake(parts.writer.next_at()),
         Ok(Some(record)) => {
-            parts.poison.handle_send(*ctx.acked_at);
+            parts.poison.acked_before = *ctx.acked_at;
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let send = Request::Send { stream, topic, to, record };
             parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
@@ -122,7 +122,7 @@ fn advance(parts: &mut Parts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
     parts.health.clear_failures();
     parts.leader.handle_accepted();
     *ctx.acked_at = Some(ctx.now.mono);
-    ctx.budget.acked(parts.buffers.polls(), batch.next_offset());
+    ctx.budget.acked(&mut parts.buffers.polls, batch.next_offset());
     parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
     if parts.poison.end_outage() || parts.health.is(reason::NOT_ACCEPTED) {
         parts.report(ctx, reason::RUNNING, "");
@@ -185,7 +185,7 @@ fn not_accepted(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     let here = ctx.conns.slot(parts.down()).address();
     parts.report(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
     if let Some(transition) = parts.leader.handle_refusal(ctx) {
-        parts.poison.begin_outage();
+        parts.poison.is_outage = true;
         return Err(transition);
     }
     if parts.is_balanced() { Ok(()) } else { Err(Transition::Recheck) }

@@ -43,15 +43,11 @@ type StreamKey = (SourceKey, Arc<str>);
 
 /// A mirror feed as the watches see it.
 pub(crate) struct Watched<'a> {
-    parts: &'a mut Parts,
-    is_copying: bool,
+    pub(super) parts: &'a mut Parts,
+    pub(super) is_copying: bool,
 }
 
 impl Watched<'_> {
-    pub(super) fn new(parts: &mut Parts, is_copying: bool) -> Watched<'_> {
-        Watched { parts, is_copying }
-    }
-
     fn key(&self) -> TopicKey {
         (self.parts.plan.key.clone(), self.parts.topic.upstream.clone())
     }
@@ -61,7 +57,7 @@ impl Watched<'_> {
         let Parts { history, reader, writer, .. } = &*self.parts;
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
-        self.is_copying && history.is_verified() && is_idle && writer.is_empty()
+        self.is_copying && history.is_verified && is_idle && writer.is_empty()
     }
 
     /// Neither watched nor polling, so its lag is out of date.
@@ -333,7 +329,7 @@ impl Watches {
                 let end =
                     if row.messages_count == 0 { 0 } else { row.current_offset.saturating_add(1) };
                 if info.created_at != parts.ledger.entry().upstream_created_at {
-                    parts.history.set_verified(false);
+                    parts.history.is_verified = false;
                 } else if end <= parts.reader.cursor() {
                     continue;
                 }

@@ -399,7 +399,7 @@ impl Conns {
     /// A slot went down. It is dialled again at once only if we closed a working connection.
     pub fn down(&mut self, conn: ConnId, cause: ConnError, now: Millis, rng: &mut fastrand::Rng) {
         let slot = &mut self.slots[conn.0 as usize];
-        let ours = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
+        let ours = !cause.is_fault();
         let proven =
             matches!(slot.state, State::Up { proven: true } | State::Closing { proven: true });
         let wait = if ours && proven { Duration::ZERO } else { slot.backoff.failed(rng) };

@@ -13,7 +13,7 @@ pub mod conns;
 pub(crate) mod context;
 pub(crate) mod feeds;
 pub mod reserve;
-mod source;
+pub(crate) mod source;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -26,8 +26,7 @@ use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::source::Source;
 use super::event::{
-    Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket,
-    ToControl, Wake,
+    Command, Event, Failure, FeedSpec, FromControl, SaveError, Ticket, ToControl, Wake,
 };
 use super::snapshot::{FeedSnapshot, RoutedSnapshot};
 use crate::batch::{FeedId, SourceKey};
@@ -183,7 +182,15 @@ impl Pipeline {
                 let slot = self.conns.slot(conn);
                 self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
             }
-            Event::ConnDown { conn, cause } => self.connection_down(now, conn, cause, out),
+            Event::ConnDown { conn, cause } => {
+                self.conns.down(conn, cause.clone(), now.mono, &mut self.rng);
+                for id in self.conns.slot(conn).feeds.clone() {
+                    self.deliver(now, id, out, |feed, ctx| {
+                        feed.handle_conn_down(ctx, conn, &cause)
+                    });
+                }
+                self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
+            }
             Event::Replied { ticket, result } => self.replied(now, ticket, result, out),
             Event::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
                 feed.handle_event(ctx, SourceEvent::Pg(conn, event));
@@ -203,7 +210,7 @@ impl Pipeline {
             FromControl::Carry { plan, generation, entries } => {
                 self.source(&plan, generation).carried = entries;
             }
-            FromControl::AddFeed(spec) => self.add_feed(now, *spec, out),
+            FromControl::AddFeed(spec) => self.add_feed(now, *spec),
             FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec)),
             FromControl::Abandon { feed, order, range } => {
                 self.with_routed(now, feed, out, |feed, ctx| {
@@ -253,10 +260,10 @@ impl Pipeline {
         self.sources.get(source).map(|source| source.feeds.clone()).unwrap_or_default()
     }
 
-    fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Command>) {
+    fn add_feed(&mut self, now: Now, mut spec: FeedSpec) {
         let (id, key) = (spec.id, spec.plan.key.clone());
         self.source(&spec.plan, spec.generation).reclaim(&mut spec);
-        self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
+        self.insert(now, id, key, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
     /// Runs a routed source from now on. After [`Pipeline::remove_feed`], `spec` must be built from
@@ -267,9 +274,7 @@ impl Pipeline {
         let new = || Source::new(Duration::ZERO, spec.generation);
         let source = self.sources.entry(key.clone()).or_insert_with(new);
         source.carried_routed = std::mem::take(&mut spec.carried);
-        let create = |ctx: &mut Ctx<'_>| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx)));
-        // A new feed issues no command before its first turn.
-        self.insert(now, id, key, &mut Vec::new(), create);
+        self.insert(now, id, key, |ctx| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx))));
     }
 
     fn insert(
@@ -277,12 +282,13 @@ impl Pipeline {
         now: Now,
         id: FeedId,
         key: SourceKey,
-        out: &mut Vec<Command>,
         create: impl FnOnce(&mut Ctx<'_>) -> AnyFeed,
     ) {
         let Some(source) = self.sources.get_mut(&key) else { return };
         source.feeds.push(id);
         self.budget.add_feed();
+        // A new feed issues no command before its first turn.
+        let out = &mut Vec::new();
         let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
         self.feeds.insert(id, key, create(&mut ctx));
         self.ready.push_back(id);
@@ -328,20 +334,6 @@ impl Pipeline {
             Partitions::Balanced => Duration::ZERO,
         };
         self.sources.entry(plan.key.clone()).or_insert_with(|| Source::new(interval, generation))
-    }
-
-    fn connection_down(
-        &mut self,
-        now: Now,
-        conn: ConnId,
-        cause: ConnError,
-        out: &mut Vec<Command>,
-    ) {
-        self.conns.down(conn, cause.clone(), now.mono, &mut self.rng);
-        for feed in self.conns.slot(conn).feeds.clone() {
-            self.deliver(now, feed, out, |feed, ctx| feed.handle_conn_down(ctx, conn, &cause));
-        }
-        self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
     }
 
     fn replied(

@@ -11,7 +11,7 @@ use crate::commit::lane::Lane;
 use crate::shard::event::{Command, FeedSpec, SaveError};
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
-use crate::status::{Condition, reason};
+use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
 /// One source on this shard.
@@ -102,10 +102,12 @@ impl Source {
     /// A feed's condition for status. A failing save takes precedence over the feed's own.
     pub fn condition(&self, own: Condition, now: Now) -> Condition {
         let Some(problem) = &self.problem else { return own };
-        let reason = match problem {
-            SaveError::DiskFull { .. } => reason::DISK_FULL,
-            SaveError::Io { .. } => reason::SAVE_FAILED,
-        };
-        Condition { since: own.since, ..crate::status::condition(reason, problem.to_string(), now) }
+        Condition { since: own.since, ..save_failed(problem, now) }
     }
+}
+
+/// The condition of a source whose state file cannot be written.
+pub(crate) fn save_failed(error: &SaveError, now: Now) -> Condition {
+    let is_full = matches!(error, SaveError::DiskFull { .. });
+    condition(if is_full { reason::DISK_FULL } else { reason::SAVE_FAILED }, error.to_string(), now)
 }

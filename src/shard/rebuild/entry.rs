@@ -9,7 +9,7 @@
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
 use crate::shard::mirror::ledger::forget_sole_message;
-use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
+use crate::statefile::{FeedState, LastMessage};
 
 /// A feed and the current identities of its topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,9 +106,7 @@ pub fn accepted(
     let repeats =
         (position < known).then(|| Repeat { first: position, last: known - 1, found_at: now });
     if let Some(repeats) = repeats {
-        entry.repeats.push(repeats);
-        let above = entry.repeats.len().saturating_sub(MAX_GAPS);
-        entry.repeats.drain(..above);
+        entry.record_repeat(repeats);
     }
     entry.deltas = OffsetMap::starting(position, end).pieces().to_vec();
     entry.position = position;
@@ -127,7 +125,9 @@ impl Identity {
 
     /// The saved entry, or an empty one, in a new epoch.
     fn next_epoch(&self, saved: Option<&FeedState>) -> FeedState {
-        let mut entry = saved.cloned().unwrap_or_else(|| self.nothing_known());
+        let fresh =
+            || FeedState::fresh(self.upstream.clone(), self.downstream.clone(), self.partition);
+        let mut entry = saved.cloned().unwrap_or_else(fresh);
         entry.epoch += 1;
         entry.sequence += 1;
         entry.clean_stop = false;
@@ -135,9 +135,5 @@ impl Identity {
         entry.upstream_created_at = self.upstream_created_at;
         entry.downstream_created_at = self.downstream_created_at;
         entry
-    }
-
-    fn nothing_known(&self) -> FeedState {
-        FeedState::fresh(self.upstream.clone(), self.downstream.clone(), self.partition)
     }
 }

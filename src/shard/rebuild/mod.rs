@@ -25,7 +25,7 @@ use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
 pub use crate::compat::paths::shard_rebuild::*;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
-use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 
@@ -248,7 +248,7 @@ impl Search {
     }
 
     fn destination_end(&mut self, polled: &Polled, records: &[Record]) -> Step {
-        self.end = end(polled, records);
+        self.end = end_of_last_poll(polled, records);
         if self.end == 0 && self.counted.destination > 0 {
             let counted = self.counted.destination;
             return self.again(format!("no message in a partition that counts {counted}"));
@@ -286,7 +286,7 @@ impl Search {
     }
 
     fn upstream_end(&mut self, polled: &Polled, records: &[Record]) -> Step {
-        self.upstream_end = end(polled, records);
+        self.upstream_end = end_of_last_poll(polled, records);
         if self.upstream_end == 0 && self.counted.upstream > 0 {
             let counted = self.counted.upstream;
             return self.again(format!("no message in a partition that counts {counted}"));
@@ -507,14 +507,7 @@ impl Search {
 
 /// Where a partition ends, from a poll of its last message.
 pub fn end_of(polled: &Polled) -> Result<u64, RecordError> {
-    polled.scan(Verify::FramingOnly).map(|records| end(polled, &records))
-}
-
-fn end(polled: &Polled, records: &[Record]) -> u64 {
-    match records.last() {
-        Some(last) => last.next_offset(),
-        None => end_of_empty_reply(polled),
-    }
+    polled.scan(Verify::FramingOnly).map(|records| end_of_last_poll(polled, &records))
 }
 
 #[cfg(test)]

@@ -117,10 +117,7 @@ impl Runner {
 
     /// Sets the condition. Its start time changes only with its reason.
     pub fn report(&mut self, reason: Reason, detail: String, now: Now) {
-        let is_same =
-            (reason.status, reason.code) == (self.condition.status, self.condition.reason);
-        let since = if is_same { self.condition.since } else { now.wall.0 };
-        self.condition = Condition { since, ..condition(reason, detail, now) };
+        self.condition.update(reason, detail, now);
     }
 
     /// Polls the source until it is idle or the buffers are full.

@@ -1,29 +1,35 @@
-//! Asks both clusters what the searches want to know. Decides nothing.
+//! Performs the requests of the rebuild searches on both clusters. It decides nothing.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::authority::AuthoritySearch;
 use crate::batch::TopicName;
 use crate::cli::report;
 use crate::cli::state::forget::Selection;
 use crate::config::{MirrorPlan, TopicPlan};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo};
+use crate::shard::cluster::nodes::Nodes;
+use crate::shard::cluster::quorum::describe_failure;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::event::{Failure, RequestError};
+use crate::shard::pipeline::conns::look_up;
 use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::{Counted, ReadRequest, Search, Side, Step, Verdict, end_of};
+use crate::shard::rebuild::{
+    Counted, LARGEST_REPLY, ReadRequest, Search, Side, Step, Verdict, end_of,
+};
 use crate::statefile::FeedState;
 
 /// Pause before a question is repeated.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 /// Time between two lines about a long search.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
-/// What is asked.
+/// The partitions to search, and what is known of them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted<'a> {
     pub source: &'a MirrorPlan,
@@ -33,7 +39,7 @@ pub(super) struct Wanted<'a> {
     pub accept: &'a BTreeMap<u32, u64>,
     /// The newest entry of every partition.
     pub saved: &'a [FeedState],
-    /// Nobody watches.
+    /// Progress is not reported.
     pub quiet: bool,
 }
 
@@ -55,21 +61,21 @@ pub(super) enum Answer {
     Verdict(Identity, Verdict),
 }
 
-/// Both clusters.
-pub(super) struct Links {
+/// The connections to both clusters of a source.
+struct Links<'a> {
+    source: &'a MirrorPlan,
     up: Link,
-    pub(super) down: Link,
-    /// The node of the destination whose word counts for the partition that is looked at; none
-    /// where there is one server.
-    pub(super) authority: Option<Link>,
-    pub(super) resolver: Rc<Resolver>,
+    down: Link,
+    /// The destination node that is read for the current partition. A single server needs none.
+    authority: Option<Link>,
+    resolver: Rc<Resolver>,
 }
 
 /// Looks at every wanted partition, one after the other. The error is that of a cluster.
 pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
     with_links(wanted.source, async |links| {
         // What a daemon that died just now had sent may still be appended.
-        let several = links.nodes(wanted.source).await?.are_several();
+        let several = links.nodes().await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
         let mut looked = Vec::new();
         for (index, topic) in wanted.source.topics.iter().enumerate() {
@@ -86,14 +92,13 @@ pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u
     with_links(source, async |links| {
         let mut ends = Vec::new();
         for (topic, partition) in of {
-            let down = describe(&mut links.down, &source.to.key, topic).await?;
-            if let Some(down) = down {
-                links.go_to_authority(source, topic, *partition, down.created_at).await?;
+            if let Some(down) = links.describe(Side::Destination, topic).await? {
+                links.go_to_authority(topic, *partition, down.created_at).await?;
             }
-            let (from, count, limit) = (PollFrom::Last, 1, crate::shard::rebuild::LARGEST_REPLY);
-            let ask = ReadRequest { side: Side::Destination, from, count, limit };
+            let (side, from) = (Side::Destination, PollFrom::Last);
+            let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
             let polled = links.poll(ask, topic, *partition).await;
-            let polled = polled.map_err(|trouble| words(&cluster(&source.to.key), trouble))?;
+            let polled = polled.map_err(|error| links.explain(side, error))?;
             ends.push(end_of(&polled).map_err(|error| error.to_string())?);
         }
         Ok(ends)
@@ -102,7 +107,7 @@ pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u
 
 fn with_links<T>(
     source: &MirrorPlan,
-    work: impl AsyncFnOnce(&mut Links) -> Result<T, String>,
+    work: impl AsyncFnOnce(&mut Links<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
     let failed = |error: io::Error| format!("no way to the clusters: {error}");
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
@@ -110,7 +115,7 @@ fn with_links<T>(
         let resolver = ResolverThread::start().and_then(Resolver::new).map_err(failed)?;
         let up = Link::new(source.from.clone(), resolver.clone());
         let down = Link::new(source.to.clone(), resolver.clone());
-        let mut links = Links { up, down, authority: None, resolver };
+        let mut links = Links { source, up, down, authority: None, resolver };
         let done = work(&mut links).await;
         links.leave_authority().await;
         links.up.close().await;
@@ -119,7 +124,7 @@ fn with_links<T>(
     })
 }
 
-impl Links {
+impl Links<'_> {
     async fn topic(
         &mut self,
         wanted: Wanted<'_>,
@@ -128,8 +133,8 @@ impl Links {
         looked: &mut Vec<Looked>,
     ) -> Result<(), String> {
         let source = wanted.source;
-        let up = describe(&mut self.up, &source.from.key, &topic.upstream).await?;
-        let down = describe(&mut self.down, &source.to.key, &topic.downstream).await?;
+        let up = self.describe(Side::Upstream, &topic.upstream).await?;
+        let down = self.describe(Side::Destination, &topic.downstream).await?;
         let only = wanted.selection.and_then(|selection| selection.partition);
         let missing = |name: &TopicName, key: &str, to_do| Looked {
             topic: index,
@@ -191,11 +196,9 @@ impl Links {
         }
         let counted =
             Counted { upstream: messages(up, partition), destination: messages(down, partition) };
-        let name = &topic.downstream;
-        self.go_to_authority(wanted.source, name, partition, down.created_at).await?;
+        self.go_to_authority(&topic.downstream, partition, down.created_at).await?;
         let saved = wanted.saved.iter().find(|saved| identity.is_of(saved));
-        let map = saved.map(FeedState::map);
-        let search = Search::new(accept, counted, map);
+        let search = Search::new(accept, counted, saved.map(FeedState::map));
         let verdict = self.search(wanted, topic, partition, search).await?;
         Ok(Answer::Verdict(identity, verdict))
     }
@@ -207,17 +210,14 @@ impl Links {
         partition: u32,
         mut search: Search,
     ) -> Result<Verdict, String> {
-        let mut told_at = Instant::now();
+        let mut reported_at = Instant::now();
         let mut ask = search.ask();
         loop {
-            let (name, key) = match ask.side {
-                Side::Upstream => (&topic.upstream, &wanted.source.from.key),
-                Side::Destination => (&topic.downstream, &wanted.source.to.key),
-            };
+            let name = if ask.side == Side::Upstream { &topic.upstream } else { &topic.downstream };
             let step = match self.poll(ask, name, partition).await {
                 Ok(polled) => search.polled(&polled),
                 Err(RequestError::Failed(failure)) => search.failed(&failure),
-                Err(unreachable) => return Err(words(&cluster(key), unreachable)),
+                Err(unreachable) => return Err(self.explain(ask.side, unreachable)),
             };
             ask = match step {
                 Step::Ask(next) => next,
@@ -230,9 +230,9 @@ impl Links {
             };
             if let Some((read, end)) = search.progress()
                 && !wanted.quiet
-                && told_at.elapsed() >= TELL_EVERY
+                && reported_at.elapsed() >= PROGRESS_EVERY
             {
-                told_at = Instant::now();
+                reported_at = Instant::now();
                 let name = &topic.upstream;
                 report::complain(&format!("{name} partition {partition}: read {read} of {end}"));
             }
@@ -261,40 +261,78 @@ impl Links {
             Side::Destination => self.authority.as_mut().unwrap_or(&mut self.down),
         }
     }
+
+    /// Looks up a topic at a configured address.
+    async fn describe(
+        &mut self,
+        side: Side,
+        name: &TopicName,
+    ) -> Result<Option<TopicInfo>, String> {
+        let link = if side == Side::Upstream { &mut self.up } else { &mut self.down };
+        match link.ask(&look_up(name)).await {
+            Ok(Reply::Topic(info)) => Ok(info),
+            Ok(_) => Ok(None),
+            Err(error) if refusal(&error).is_some_and(ServerError::is_not_found) => Ok(None),
+            Err(error) => Err(self.explain(side, error)),
+        }
+    }
+
+    /// The destination's nodes. If its server will never tell, they are the configured addresses.
+    async fn nodes(&mut self) -> Result<Nodes, String> {
+        let to = &self.source.to;
+        let roster = match self.down.ask(&Request::ClusterMetadata).await {
+            Ok(Reply::Cluster(roster)) => roster,
+            Ok(_) => return Err(format!("cluster {}: another kind of reply", to.key)),
+            Err(error) if refusal(&error).is_some_and(|it| !it.is_passing()) => Vec::new(),
+            Err(error) => return Err(self.explain(Side::Destination, error)),
+        };
+        let place =
+            self.down.place().ok_or_else(|| format!("cluster {}: not connected", to.key))?;
+        Ok(Nodes::new(&to.addresses, &roster, place))
+    }
+
+    /// From now on, reads the destination at a node that shows the true end of this partition.
+    async fn go_to_authority(
+        &mut self,
+        topic: &TopicName,
+        partition: u32,
+        created_at: u64,
+    ) -> Result<(), String> {
+        self.leave_authority().await;
+        let nodes = &self.nodes().await?;
+        if nodes.are_several() {
+            let (cluster, resolver) = (&self.source.to, &self.resolver);
+            let search = AuthoritySearch { cluster, resolver, nodes, topic, partition, created_at };
+            self.authority = match search.primary(self.down.place()).await {
+                None => Some(search.highest().await?),
+                primary => primary,
+            };
+        }
+        Ok(())
+    }
+
+    async fn leave_authority(&mut self) {
+        if let Some(mut link) = self.authority.take() {
+            link.close().await;
+        }
+    }
+
+    fn explain(&self, side: Side, error: RequestError) -> String {
+        let cluster = if side == Side::Upstream { &self.source.from } else { &self.source.to };
+        let why = match error {
+            RequestError::Unreachable(error) => error.to_string(),
+            RequestError::Failed(failure) => describe_failure(&failure),
+        };
+        format!("cluster {}: {why}", cluster.key)
+    }
 }
 
-async fn describe(
-    link: &mut Link,
-    key: &str,
-    name: &TopicName,
-) -> Result<Option<TopicInfo>, String> {
-    let (stream, topic) = (name.stream.clone(), name.topic.clone());
-    match link.ask(&Request::Topic { stream, topic }).await {
-        Ok(Reply::Topic(info)) => Ok(info),
-        Ok(_) => Ok(None),
-        Err(RequestError::Failed(Failure::Refused(code)))
-            if (ServerError { code }).is_not_found() =>
-        {
-            Ok(None)
-        }
-        Err(trouble) => Err(words(&cluster(key), trouble)),
-    }
+fn refusal(error: &RequestError) -> Option<ServerError> {
+    let RequestError::Failed(Failure::Refused(code)) = *error else { return None };
+    Some(ServerError { code })
 }
 
 fn messages(info: &TopicInfo, partition: u32) -> u64 {
     let row = info.partitions.iter().find(|row| row.id == partition);
     row.map_or(0, |row| row.messages_count)
-}
-
-pub(super) fn cluster(key: &str) -> String {
-    format!("cluster {key}")
-}
-
-pub(super) fn words(peer: &str, trouble: RequestError) -> String {
-    let why = match trouble {
-        RequestError::Unreachable(error) => error.to_string(),
-        RequestError::Failed(Failure::Refused(code)) => ServerError { code }.to_string(),
-        RequestError::Failed(failure) => format!("{failure:?}"),
-    };
-    format!("{peer}: {why}")
 }

@@ -31,8 +31,8 @@ pub(super) struct Outcome {
     compared: Option<(u64, u64)>,
     gap: Option<Gap>,
     repeats: Option<Repeat>,
-    /// What else there is to say.
-    said: String,
+    /// An explanation for the operator, or nothing.
+    detail: String,
     /// What to do about it.
     advice: String,
     /// Upstream offsets that could be meant, each the next one to copy.
@@ -87,14 +87,14 @@ impl Outcome {
             compared: None,
             gap: None,
             repeats: None,
-            said: String::new(),
+            detail: String::new(),
             advice: String::new(),
             candidates: Vec::new(),
             agreed: None,
         };
         match looked.answer {
             Answer::Missing(why, to_do) => {
-                outcome.said = why;
+                outcome.detail = why;
                 outcome.advice = to_do.to_owned();
             }
             Answer::Verdict(identity, verdict) => outcome.judge(&identity, verdict, saved, now),
@@ -115,7 +115,7 @@ impl Outcome {
                 self.end = Some(end);
                 self.compared = Some((place.compared, tail));
                 if let Some(missing) = missing(identity, saved, end, place.offset + 1) {
-                    self.said = format!(
+                    self.detail = format!(
                         "the last messages are those up to upstream offset {}, and {missing} that \
                          were copied before them are not there any more",
                         place.offset
@@ -128,11 +128,8 @@ impl Outcome {
                     return;
                 }
                 self.entry = found(identity, saved, end, place, last);
-                self.kind = match self.entry {
-                    Some(_) => Kind::Found,
-                    None => Kind::Unchanged,
-                };
-                self.said = thin(place, tail);
+                self.kind = if self.entry.is_some() { Kind::Found } else { Kind::Unchanged };
+                self.detail = thin(place, tail);
             }
             Verdict::Accepted { end, position, agreed } => {
                 let Accepted { entry, gap, repeats } =
@@ -140,7 +137,7 @@ impl Outcome {
                 self.end = Some(end);
                 (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
                 self.kind = Kind::Accepted;
-                self.said = match saved {
+                self.detail = match saved {
                     None => "no saved position to compare with".to_owned(),
                     Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
                         "the saved position belongs to an upstream topic that is no more".to_owned()
@@ -148,32 +145,41 @@ impl Outcome {
                     Some(_) => skipped(gap, repeats),
                 };
             }
-            Verdict::Refused(refusal) => {
-                self.said = refusal.to_string();
-                self.advice = refusal.advice();
-                self.end = end_in(&refusal);
-                self.candidates = candidates(&refusal);
-                if let Refusal::Forked { position, .. } | Refusal::Mingled { position, .. } =
-                    refusal
-                {
-                    self.agreed = Some(position);
-                }
-            }
+            Verdict::Refused(refusal) => self.refuse(&refusal),
         }
+    }
+
+    fn refuse(&mut self, refusal: &Refusal) {
+        (self.detail, self.advice) = (refusal.to_string(), refusal.advice());
+        let (end, candidates) = match *refusal {
+            Refusal::Nowhere { end, nearest, .. } => {
+                (end, nearest.iter().map(|nearest| nearest.offset + 1).collect())
+            }
+            Refusal::Forked { end, position, .. } | Refusal::Mingled { end, position, .. } => {
+                self.agreed = Some(position);
+                (end, vec![position])
+            }
+            Refusal::TwoPlaces { end, first, second } => {
+                (end, vec![first.offset + 1, second.offset + 1])
+            }
+            Refusal::TooFew { end, place } => (end, vec![place.offset + 1]),
+            Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => return,
+        };
+        (self.end, self.candidates) = (Some(end), candidates);
     }
 
     fn empty(&mut self, saved: Option<&FeedState>) {
         self.end = Some(0);
         let known = saved.and_then(|saved| saved.map().downstream(saved.position)).unwrap_or(0);
         if known > 0 {
-            self.said = format!("the destination is empty; saved is that it ends at {known}");
+            self.detail = format!("the destination is empty; saved is that it ends at {known}");
             self.advice = "restore it, or set on_destination_lost; or name the next upstream \
                            offset to copy with --accept-tail"
                 .to_owned();
             return;
         }
         self.kind = Kind::Empty;
-        self.said =
+        self.detail =
             "nothing was copied yet: a start begins where the configuration says".to_owned();
     }
 
@@ -243,7 +249,7 @@ impl Outcome {
             "compared": self.compared.map(|(compared, _)| compared),
             "gap": gap,
             "repeats": self.repeats.map(|it| span(it.first, it.last)),
-            "detail": self.said,
+            "detail": self.detail,
             "advice": self.advice,
             "candidates": self.candidates,
         })
@@ -255,8 +261,8 @@ pub(super) fn text(outcomes: &[Outcome]) -> String {
     let head = ["partition", "end", "saved", "position", "delta", "compared", "result", "topic"];
     let rows: Vec<_> = outcomes.iter().map(Outcome::row).collect();
     let mut text = table(&head, &rows);
-    for outcome in outcomes.iter().filter(|outcome| !outcome.said.is_empty()) {
-        text.push_str(&format!("{}: {}\n", outcome.name(), outcome.said));
+    for outcome in outcomes.iter().filter(|outcome| !outcome.detail.is_empty()) {
+        text.push_str(&format!("{}: {}\n", outcome.name(), outcome.detail));
         if !outcome.advice.is_empty() {
             text.push_str(&format!("  to do: {}\n", outcome.advice));
         }
@@ -318,28 +324,5 @@ fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> String {
             it.len()
         ),
         (None, None) => "nothing is skipped or copied twice".to_owned(),
-    }
-}
-
-fn end_in(refusal: &Refusal) -> Option<u64> {
-    match refusal {
-        Refusal::Nowhere { end, .. }
-        | Refusal::Forked { end, .. }
-        | Refusal::Mingled { end, .. }
-        | Refusal::TwoPlaces { end, .. }
-        | Refusal::TooFew { end, .. } => Some(*end),
-        Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => None,
-    }
-}
-
-fn candidates(refusal: &Refusal) -> Vec<u64> {
-    match refusal {
-        Refusal::Nowhere { nearest, .. } => {
-            nearest.iter().map(|nearest| nearest.offset + 1).collect()
-        }
-        Refusal::Forked { position, .. } | Refusal::Mingled { position, .. } => vec![*position],
-        Refusal::TwoPlaces { first, second, .. } => vec![first.offset + 1, second.offset + 1],
-        Refusal::TooFew { place, .. } => vec![place.offset + 1],
-        Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => Vec::new(),
     }
 }

@@ -1,0 +1,71 @@
+//! The provisioner's knowledge of one cluster: whether it answers, and its settle time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Side;
+use super::round::describe_failure;
+use crate::commit::policy::Backoff;
+use crate::config::{ClusterPlan, MirrorPlan};
+use crate::iggy_wire::{Reply, ServerError};
+use crate::shard::event::{ConnError, Failure};
+use crate::status::reason::{self, Reason};
+use crate::status::{Condition, condition};
+use crate::time::{Millis, Now};
+
+pub(super) struct Link {
+    cluster: Arc<ClusterPlan>,
+    /// The status reason for when the cluster does not answer.
+    pub silent: Reason,
+    backoff: Backoff,
+    pub retry_at: Millis,
+    /// Whether the cluster has several nodes, once its roster was queried.
+    pub several: Option<bool>,
+    /// Why the cluster cannot be reached.
+    pub condition: Option<Condition>,
+}
+
+impl Link {
+    pub fn new(plan: &MirrorPlan, side: Side) -> Link {
+        let (cluster, silent) = match side {
+            Side::Upstream => (plan.from.clone(), reason::UPSTREAM_UNREACHABLE),
+            Side::Downstream => (plan.to.clone(), reason::DESTINATION_UNREACHABLE),
+        };
+        let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
+        Link { cluster, silent, backoff, retry_at: Millis(0), several: None, condition: None }
+    }
+
+    /// How long a change may still take effect. Without a roster, the longer time applies.
+    pub fn settle(&self) -> Duration {
+        self.cluster.settle.among(self.several.unwrap_or(true))
+    }
+
+    /// A request has reached the cluster.
+    pub fn handle_contact(&mut self) {
+        self.backoff.reset();
+        self.condition = None;
+    }
+
+    pub fn handle_unreachable(&mut self, now: Now, error: &ConnError, rng: &mut fastrand::Rng) {
+        (self.retry_at, self.several) = (now.mono + self.backoff.failed(rng), None);
+        let reason = error.reason(self.silent);
+        let known = self.condition.get_or_insert_with(|| condition(reason, String::new(), now));
+        known.update(reason, error.to_string(), now);
+    }
+
+    /// Takes the roster. A cluster that cannot tell has one node per configured address.
+    pub fn handle_roster(&mut self, reply: Result<Reply, Failure>) -> Result<(), String> {
+        let configured = self.cluster.addresses.len();
+        let nodes = match reply {
+            Ok(Reply::Cluster(nodes)) if !nodes.is_empty() => nodes.len(),
+            Ok(_) => configured,
+            Err(Failure::Refused(code)) if !ServerError { code }.is_passing() => configured,
+            Err(failure) => {
+                let (cluster, why) = (&self.cluster.key, describe_failure(&failure));
+                return Err(format!("asking which nodes cluster {cluster} has: {why}"));
+            }
+        };
+        self.several = Some(nodes > 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,318 @@
+//! Decides the next step of a topic's round from the answer to its current step.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::link::Link;
+use super::topic::{Step, Topic};
+use super::{Notice, Output, Side, options};
+use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
+use crate::iggy_wire::{Reply, ServerError, TopicInfo};
+use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::status::reason::{self, Reason};
+use crate::time::Now;
+
+/// The state that the rounds of all topics share.
+pub(super) struct Rounds {
+    plan: Arc<MirrorPlan>,
+    rng: fastrand::Rng,
+    /// Indexed by [`Side`].
+    pub links: [Link; 2],
+    /// The topic options that the destination supports, once queried.
+    pub catalogue: Option<BTreeSet<String>>,
+    logged_options: BTreeSet<String>,
+    pub outputs: Vec<Output>,
+}
+
+impl Rounds {
+    pub fn new(plan: Arc<MirrorPlan>, seed: u64) -> Rounds {
+        let links = [Side::Upstream, Side::Downstream].map(|side| Link::new(&plan, side));
+        let (catalogue, logged_options, outputs) = Default::default();
+        let rng = fastrand::Rng::with_seed(seed);
+        Rounds { plan, rng, links, catalogue, logged_options, outputs }
+    }
+
+    pub fn link(&self, side: Side) -> &Link {
+        &self.links[side as usize]
+    }
+
+    /// Takes the answer to the topic's step, or with `is_roster` to the roster query before it.
+    pub fn handle_answer(
+        &mut self,
+        now: Now,
+        topic: &mut Topic,
+        is_roster: bool,
+        answer: Result<Reply, RequestError>,
+    ) {
+        let side = topic.step.side() as usize;
+        let link = &mut self.links[side];
+        let reply = match answer {
+            Ok(reply) => Ok(reply),
+            Err(RequestError::Failed(failure)) => Err(failure),
+            Err(RequestError::Unreachable(error)) => return self.unreachable(now, topic, &error),
+        };
+        link.handle_contact();
+        let (silent, is_lost) = (link.silent, matches!(reply, Err(Failure::Lost)));
+        match reply {
+            reply if is_roster => {
+                if let Err(detail) = link.handle_roster(reply) {
+                    self.retry(now, topic, silent, detail);
+                }
+            }
+            Ok(reply) => self.replied(now, topic, reply),
+            Err(Failure::Refused(code)) => self.refused(now, topic, ServerError { code }),
+            Err(failure) => {
+                let detail = topic.describe(describe_failure(&failure));
+                self.unknown(now, topic, silent, detail);
+            }
+        }
+        if is_lost {
+            // The next connection may lead to another server.
+            self.links[side].several = None;
+        }
+    }
+
+    fn replied(&mut self, now: Now, topic: &mut Topic, reply: Reply) {
+        match (topic.step, reply) {
+            (Step::FindUpstream, Reply::Topic(Some(info))) => {
+                topic.found_upstream(info);
+                topic.go(Step::FindDownstream, now.mono);
+            }
+            (Step::FindUpstream, Reply::Topic(None)) => self.upstream_missing(now, topic),
+            (Step::FindDownstream, Reply::Topic(Some(info))) => self.downstream(now, topic, &info),
+            (Step::FindDownstream, Reply::Topic(None)) => self.downstream_missing(now, topic),
+            (Step::AskOptions, Reply::Options(options)) => {
+                self.catalogue = Some(options.into_iter().map(|option| option.key).collect());
+                topic.go(Step::CreateStream, now.mono);
+            }
+            (step, _) if step.changes_something() => self.changed(now, topic),
+            _ => {
+                let detail = topic.describe("a reply of another kind");
+                self.retry(now, topic, reason::NOT_ACCEPTED, detail);
+            }
+        }
+    }
+
+    /// A creation or growth is done, by this request or by an earlier one.
+    fn changed(&mut self, now: Now, topic: &mut Topic) {
+        if matches!(topic.step, Step::Grow { .. }) {
+            topic.grow_at = now.mono + self.link(Side::Downstream).settle();
+        }
+        let next = match topic.step {
+            Step::CreateUpstreamStream => Step::CreateUpstreamTopic,
+            Step::CreateStream => Step::CreateTopic,
+            step => {
+                topic.changed = true;
+                self.log_change(topic);
+                step.look_up()
+            }
+        };
+        topic.go(next, now.mono);
+    }
+
+    fn upstream_missing(&mut self, now: Now, topic: &mut Topic) {
+        let detail = format!("upstream topic {} does not exist", topic.name.upstream);
+        topic.missing_at.get_or_insert(now.wall);
+        let created = std::mem::take(&mut topic.changed);
+        // A topic that was copied from is never created again: its history is gone.
+        let is_new = topic.added.is_empty();
+        match self.plan.on_missing_upstream {
+            OnMissingUpstream::Create if is_new && !created => {
+                topic.go(Step::CreateUpstreamStream, now.mono);
+            }
+            OnMissingUpstream::Fail if is_new => topic.end(reason::MISSING_UPSTREAM, detail, now),
+            _ => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
+        }
+    }
+
+    /// Decides whether an absent destination is created, awaited or reported as lost.
+    fn downstream_missing(&mut self, now: Now, topic: &mut Topic) {
+        let detail = format!("destination topic {} does not exist", topic.name.downstream);
+        if topic.changed {
+            let detail = format!("{detail} right after it was created");
+            return self.retry(now, topic, reason::WAITING_DESTINATION, detail);
+        }
+        if topic.is_untouched() {
+            topic.downstream_created_at = 0;
+        } else if topic.ensuring.is_empty() {
+            if topic.becomes_absent() {
+                // An idle feed would not notice before its next message.
+                self.outputs.push(Output::LookAgain { topic: topic.index, created_at: 0 });
+            }
+            let reason = match self.plan.on_destination_lost {
+                OnDestinationLost::Fail => reason::DESTINATION_LOST,
+                OnDestinationLost::Refill => reason::WAITING_DESTINATION,
+            };
+            return self.retry(now, topic, reason, detail);
+        }
+        if !topic.may_create(now.mono) {
+            if !topic.is_released() {
+                self.outputs.push(Output::Release { topic: topic.index });
+                topic.create_at = now.mono + self.plan.max_retry_interval;
+            }
+            topic.go(Step::FindUpstream, topic.create_at);
+            let detail = format!("{detail}; what is on its way there is waited for");
+            topic.condition.update(reason::WAITING_DESTINATION, detail, now);
+        } else if self.plan.auto_create {
+            let is_known = self.catalogue.is_some();
+            topic.go(if is_known { Step::CreateStream } else { Step::AskOptions }, now.mono);
+        } else {
+            self.retry(now, topic, reason::WAITING_DESTINATION, detail);
+        }
+    }
+
+    fn downstream(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+        let name = topic.name.downstream.clone();
+        let is_old = std::mem::take(&mut topic.changed) || now.mono < topic.grow_at;
+        topic.released.clear();
+        if topic.name.is_one() && topic.is_upstream(info) {
+            let detail = format!(
+                "{name} would be copied onto itself: the topics of both clusters were created at \
+                 the same microsecond"
+            );
+            return topic.end(reason::ONTO_ITSELF, detail, now);
+        }
+        let fails_on_loss = self.plan.on_destination_lost == OnDestinationLost::Fail;
+        if topic.is_another(info.created_at) {
+            let created_at = info.created_at;
+            self.outputs.push(Output::LookAgain { topic: topic.index, created_at });
+            if !topic.has_begun && fails_on_loss {
+                // The feeds then report which topic they began in, if any.
+                self.outputs.push(Output::Release { topic: topic.index });
+            }
+        }
+        let is_balanced = self.plan.partitions == Partitions::Balanced;
+        if fails_on_loss && let Some(detail) = topic.lost(info, !is_old && !is_balanced) {
+            return self.retry(now, topic, reason::DESTINATION_LOST, detail);
+        }
+        let wanted = topic.upstream.as_ref().map_or(0, |info| info.partitions_count);
+        let have = info.partitions_count;
+        if have >= wanted || is_balanced {
+            return self.found(now, topic, info.created_at, wanted);
+        }
+        let detail =
+            format!("destination topic {name} has {have} partitions, upstream has {wanted}");
+        if !self.plan.auto_create {
+            self.found(now, topic, info.created_at, have);
+            topic.condition.update(reason::WAITING_DESTINATION, detail, now);
+        } else if is_old {
+            self.retry(now, topic, reason::WAITING_DESTINATION, detail);
+        } else {
+            topic.go(Step::Grow { add: wanted - have }, now.mono);
+        }
+    }
+
+    /// Both topics exist. Adds feeds for the first `partitions` partitions and ends the round.
+    fn found(&mut self, now: Now, topic: &mut Topic, created_at: u64, partitions: u32) {
+        let upstream_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
+        for partition in 0..partitions {
+            if topic.added.insert(partition) {
+                self.outputs.push(topic.add(partition, None, upstream_created_at, created_at));
+            }
+        }
+        self.answer_feeds(topic, Ok(created_at));
+        topic.downstream_created_at = created_at;
+        topic.backoff.reset();
+        topic.go(Step::FindUpstream, now.mono + self.plan.discovery_interval);
+        topic.condition.update(reason::RUNNING, String::new(), now);
+    }
+
+    fn refused(&mut self, now: Now, topic: &mut Topic, error: ServerError) {
+        let is_change = topic.step.changes_something();
+        if is_change && (error.is_exists() || error.is_already_applied()) {
+            return self.changed(now, topic);
+        }
+        if topic.step == Step::AskOptions && error.is_unsupported() {
+            return self.replied(now, topic, Reply::Options(Vec::new()));
+        }
+        let detail = topic.describe(error);
+        if error.is_unknown_outcome() {
+            self.unknown(now, topic, reason::NOT_ACCEPTED, detail);
+        } else if error.is_unauthorized() {
+            self.retry(now, topic, reason::UNAUTHORIZED, detail);
+        } else if is_change && !error.is_passing() {
+            self.retry(now, topic, reason::CREATE_REFUSED, detail);
+        } else {
+            self.retry(now, topic, reason::NOT_ACCEPTED, detail);
+        }
+    }
+
+    /// The outcome of a change is unknown, so the settle time passes before the lookup.
+    fn unknown(&mut self, now: Now, topic: &mut Topic, reason: Reason, detail: String) {
+        if topic.step.changes_something() {
+            topic.quiet_until = now.mono + self.link(topic.step.side()).settle();
+            topic.grow_at = topic.quiet_until;
+        }
+        self.retry(now, topic, reason, detail);
+    }
+
+    /// The round has failed. It starts again from the lookups after a back-off.
+    fn retry(&mut self, now: Now, topic: &mut Topic, reason: Reason, detail: String) {
+        self.answer_feeds(topic, Err(&detail));
+        topic.changed = false;
+        let due = now.mono + topic.backoff.failed(&mut self.rng);
+        topic.go(Step::FindUpstream, due);
+        topic.condition.update(reason, detail, now);
+    }
+
+    fn unreachable(&mut self, now: Now, topic: &mut Topic, error: &ConnError) {
+        let side = topic.step.side();
+        self.links[side as usize].handle_unreachable(now, error, &mut self.rng);
+        if side == Side::Downstream {
+            // It may come back as another server.
+            self.catalogue = None;
+        }
+        self.answer_feeds(topic, Err(&error.to_string()));
+        topic.step = topic.step.look_up();
+    }
+
+    /// Answers the feeds that have requested the destination.
+    fn answer_feeds(&mut self, topic: &mut Topic, result: Result<u64, &str>) {
+        let ready = |feed| Output::Ready { feed, result: result.map_err(str::to_owned) };
+        self.outputs.extend(topic.ensuring.drain(..).map(ready));
+    }
+
+    fn log_change(&mut self, topic: &Topic) {
+        let TopicPlan { upstream, downstream } = &topic.name;
+        let notice = match topic.step {
+            Step::CreateUpstreamTopic => Notice::Unusual(format!(
+                "upstream topic {upstream} was missing and is created with one partition \
+                 (on_missing_upstream = \"create\")"
+            )),
+            Step::Grow { add } => {
+                Notice::Done(format!("destination topic {downstream} is grown by {add} partitions"))
+            }
+            _ => {
+                let count = topic.upstream.as_ref().map_or(1, |info| info.partitions_count);
+                Notice::Done(format!(
+                    "destination topic {downstream} is created with {count} partitions"
+                ))
+            }
+        };
+        self.outputs.push(Output::Notice(notice));
+        let (Step::CreateTopic, Some(info), Some(known)) =
+            (topic.step, &topic.upstream, &self.catalogue)
+        else {
+            return;
+        };
+        for key in options::options_for(info, known).1 {
+            if self.logged_options.insert(key.to_owned()) {
+                let text = format!(
+                    "topic option {key} of {upstream} is left out: cluster {} does not know it",
+                    self.plan.to.key
+                );
+                self.outputs.push(Output::Notice(Notice::Unusual(text)));
+            }
+        }
+    }
+}
+
+pub(super) fn describe_failure(failure: &Failure) -> String {
+    match failure {
+        Failure::Refused(code) => ServerError { code: *code }.to_string(),
+        Failure::TimedOut => "no answer in time".into(),
+        Failure::Lost => "the connection was lost".into(),
+        Failure::TooLarge { size } => format!("a reply of {size} bytes is too large"),
+        Failure::Malformed(why) => why.clone(),
+    }
+}
