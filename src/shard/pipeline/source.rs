@@ -93,7 +93,7 @@ impl Source {
         let names = (&topic.upstream, &topic.downstream, spec.partition);
         let is_own = |it: &mut FeedState| (&it.upstream, &it.downstream, it.partition) == names;
         for entry in self.carried.extract_if(.., is_own) {
-            if spec.saved.as_ref().is_none_or(|saved| saved.sequence < entry.sequence) {
+            if spec.saved.as_ref().is_none_or(|saved| saved.version() < entry.version()) {
                 spec.saved = Some(entry);
             }
         }

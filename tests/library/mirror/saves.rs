@@ -1,5 +1,9 @@
 //! Positions on a disk that is full, slow or fails.
 
+use tidegate::batch::FeedId;
+use tidegate::shard::event::FeedSpec;
+use tidegate::statefile::FeedState;
+
 use super::*;
 
 #[test]
@@ -32,6 +36,33 @@ fn saves_keep_the_entries_of_feeds_that_do_not_run_here_yet_or_any_more() {
     w.start(2);
     w.until("resumed", |w| w.feed(1).condition.status == Status::Running && copied(w, 0, 25));
     w.assert_equal(2);
+}
+
+#[test]
+fn a_carried_entry_of_an_older_epoch_does_not_replace_the_saved_one() {
+    let mut w = world(1);
+    w.write(true, 0, 0, 20);
+    w.start(1);
+    w.until("saved", |w| w.feed(0).durable_position == 20);
+    w.kill();
+    let file = w.saved().expect("a file");
+    let (plan, generation, older) = (w.plan.clone(), file.generation, file.feeds[0].clone());
+    let newer = FeedState { epoch: older.epoch + 1, sequence: 0, ..older.clone() };
+    let epoch = newer.epoch;
+    w.tell(FromControl::Carry { plan: plan.clone(), generation, entries: vec![older] });
+    w.tell(FromControl::AddFeed(Box::new(FeedSpec {
+        id: FeedId(0),
+        plan,
+        topic: 0,
+        partition: 0,
+        first_count: 1,
+        generation,
+        upstream_created_at: newer.upstream_created_at,
+        downstream_created_at: newer.downstream_created_at,
+        saved: Some(newer),
+    })));
+    w.run(SECOND);
+    assert_eq!(w.feed(0).epoch, epoch);
 }
 
 #[test]
