@@ -7,7 +7,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use iggy_binary_protocol::responses::users::LoginRegisterResponse;
 use iggy_binary_protocol::{
-    EvictionReason, IGGY_PROTOCOL_VERSION, Operation, WireEncode, WireName,
+    COMMAND_TABLE, EvictionReason, IGGY_PROTOCOL_VERSION, Operation, WireEncode, WireName,
 };
 
 use super::core::{Core, NON_REPLICATED, REGISTER, SEND};
@@ -124,19 +124,6 @@ impl Core {
         with_result_section(&response)
     }
 
-    pub(super) fn logout_frame(&self, call: &Call, bound: Bound) -> Frame {
-        let head = ReplyHead {
-            checksum: call.head.checksum,
-            client: bound.client,
-            op: bound.session,
-            commit: self.commit,
-            request: call.head.request,
-            operation: call.head.operation,
-            ..ReplyHead::default()
-        };
-        head.frame(Vec::new())
-    }
-
     /// An error by the road the operation uses: the result section, or the status.
     pub(super) fn rejection(&self, operation: u8, code: u32) -> Answer {
         let framed = (Operation::METADATA_START..SEND).contains(&operation);
@@ -144,22 +131,16 @@ impl Core {
         if operation == REGISTER || (framed && transient) {
             Answer::Committed { operation: reply_operation(operation), body: vec![result(code)] }
         } else if operation == NON_REPLICATED {
-            Answer::Local { status: code, body: Vec::new() }
+            local_status(code)
         } else {
             Answer::Denied(code)
         }
     }
 
-    pub(super) fn empty_confirmation(&self, call: &Call) -> Frame {
-        let answer = Answer::Partition { op: 0, commit: 0, status: 0, body: Vec::new() };
-        let mut frame = self.frame(call, answer).unwrap_or_default();
-        frame.answers_send = true;
-        frame
-    }
-
     /// A copy of the true reply under a number nobody asked with. A confirmation names an offset
     /// far off, so that taking it for the answer shows.
-    pub(super) fn stray(&self, call: &Call, operation: u8, truth: &Frame) -> Frame {
+    pub(super) fn stray(&self, call: &Call, truth: &Frame) -> Frame {
+        let operation = call.head.operation;
         let head = ReplyHead {
             cluster: self.settings.cluster,
             client: u128::from(call.connection),
@@ -194,24 +175,22 @@ pub(super) fn with_result_section(payload: &impl WireEncode) -> Bytes {
 
 /// A result section that says `code`, or success for 0.
 pub(super) fn result(code: u32) -> Bytes {
-    let mut body = BytesMut::with_capacity(12);
-    body.put_u32_le(u32::from(code != 0));
-    if code != 0 {
-        body.put_u32_le(0);
-        body.put_u32_le(code);
-    }
-    body.freeze()
+    let words: &[u32] = if code == 0 { &[0] } else { &[1, 0, code] };
+    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
+/// The operation of a client's command with this operation byte.
+pub(super) fn operation_of(byte: u8) -> Option<Operation> {
+    let mut operations = COMMAND_TABLE.iter().filter_map(|command| command.operation);
+    operations.find(|operation| *operation as u8 == byte)
 }
 
 /// The operation byte a committed reply shows.
 pub(super) fn reply_operation(operation: u8) -> u8 {
-    const CREATE_TOPIC: u8 = Operation::CreateTopic as u8;
-    const CREATE_PARTITIONS: u8 = Operation::CreatePartitions as u8;
-    const DELETE_SEGMENTS: u8 = Operation::DeleteSegments as u8;
-    match operation {
-        CREATE_TOPIC => Operation::CreateTopicWithAssignments as u8,
-        CREATE_PARTITIONS => Operation::CreatePartitionsWithAssignments as u8,
-        DELETE_SEGMENTS => Operation::TruncatePartition as u8,
-        other => other,
+    match operation_of(operation) {
+        Some(Operation::CreateTopic) => Operation::CreateTopicWithAssignments as u8,
+        Some(Operation::CreatePartitions) => Operation::CreatePartitionsWithAssignments as u8,
+        Some(Operation::DeleteSegments) => Operation::TruncatePartition as u8,
+        _ => operation,
     }
 }

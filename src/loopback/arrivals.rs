@@ -1,9 +1,10 @@
-//! How many messages were acked, when the last one was, and for whoever asks, the way of each:
-//! from its origin timestamp to the moment its ack was written. For benchmarks.
+//! Counts acked messages for the benchmarks. On request it also records the origin timestamp of
+//! each message and the time at which its ack was written.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
+use super::frame::Acks;
 use super::outbox::lock;
 
 /// Messages remembered one by one; later ones are only counted.
@@ -29,9 +30,12 @@ pub struct Acked {
     pub last: u64,
 }
 
-/// What all connections share.
+/// The acks of a broker so far. Clones share the counts, and any thread may read them.
+#[derive(Clone, Debug, Default)]
+pub struct Tally(Arc<Counts>);
+
 #[derive(Debug, Default)]
-pub(super) struct Arrivals {
+struct Counts {
     messages: AtomicU64,
     sends: AtomicU64,
     last: AtomicU64,
@@ -39,37 +43,38 @@ pub(super) struct Arrivals {
     seen: Mutex<Vec<Arrival>>,
 }
 
-impl Arrivals {
-    /// Remembers every message from now on, or none.
-    pub(super) fn watch(&self, on: bool) {
-        self.watching.store(on, Ordering::Release);
+impl Tally {
+    /// Turns the recording of each message's latency on or off.
+    pub fn watch(&self, on: bool) {
+        self.0.watching.store(on, Ordering::Release);
+    }
+
+    /// How many messages, in how many sends, and when the last was.
+    pub fn acked(&self) -> Acked {
+        let messages = self.0.messages.load(Ordering::Acquire);
+        let sends = self.0.sends.load(Ordering::Acquire);
+        Acked { messages, sends, last: self.0.last.load(Ordering::Acquire) }
+    }
+
+    /// Takes the recorded messages.
+    pub fn take(&self) -> Vec<Arrival> {
+        std::mem::take(&mut *lock(&self.0.seen))
     }
 
     pub(super) fn is_watching(&self) -> bool {
-        self.watching.load(Ordering::Acquire)
+        self.0.watching.load(Ordering::Acquire)
     }
 
-    /// The ack of so many messages was written at `now`; `origins`, if they are being watched.
-    pub(super) fn acked(&self, count: u32, origins: &[u64], now: u64) {
-        if !origins.is_empty() {
-            let mut seen = lock(&self.seen);
-            let room = MOST.saturating_sub(seen.len());
-            let new = origins.iter().take(room).map(|&origin| Arrival { origin, acked: now });
-            seen.extend(new);
+    /// Counts a confirmation that was written at `now`.
+    pub(super) fn record(&self, acks: &Acks, now: u64) {
+        if !acks.origins.is_empty() {
+            let mut seen = lock(&self.0.seen);
+            let origins = acks.origins.iter().take(MOST.saturating_sub(seen.len()));
+            seen.extend(origins.map(|&origin| Arrival { origin, acked: now }));
         }
-        // The count last: whoever sees it sees the rest.
-        self.last.fetch_max(now, Ordering::AcqRel);
-        self.sends.fetch_add(1, Ordering::AcqRel);
-        self.messages.fetch_add(u64::from(count), Ordering::AcqRel);
-    }
-
-    pub(super) fn so_far(&self) -> Acked {
-        let messages = self.messages.load(Ordering::Acquire);
-        let sends = self.sends.load(Ordering::Acquire);
-        Acked { messages, sends, last: self.last.load(Ordering::Acquire) }
-    }
-
-    pub(super) fn take(&self) -> Vec<Arrival> {
-        std::mem::take(&mut *lock(&self.seen))
+        // The count comes last, so that a reader that sees it sees the rest.
+        self.0.last.fetch_max(now, Ordering::AcqRel);
+        self.0.sends.fetch_add(1, Ordering::AcqRel);
+        self.0.messages.fetch_add(u64::from(acks.count), Ordering::AcqRel);
     }
 }

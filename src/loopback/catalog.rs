@@ -134,6 +134,17 @@ impl<T> Slots<T> {
         self.slots.get_mut(id as usize)?.as_mut().map(|(_, value)| value)
     }
 
+    /// Id, name and value behind a name or number.
+    pub(super) fn entry(&self, id: &WireIdentifier) -> Option<(u32, &WireName, &T)> {
+        let id = self.find(id)?;
+        Some((id, self.name(id)?, self.get(id)?))
+    }
+
+    /// By name, mutably.
+    pub(super) fn named_mut(&mut self, name: &str) -> Option<&mut T> {
+        self.at_mut(self.id_of(name)?)
+    }
+
     /// The name in a slot.
     pub fn name(&self, id: u32) -> Option<&WireName> {
         self.slots.get(id as usize)?.as_ref().map(|(name, _)| name)
@@ -195,13 +206,9 @@ impl Stream {
 impl Topic {
     /// A topic without messages.
     pub fn new(created_at: u64, partitions: u32, options: TopicOptions) -> Topic {
-        let mut topic = Topic {
-            created_at,
-            options,
-            partitions: Vec::new(),
-            groups: Slots::default(),
-            round_robin: 0,
-        };
+        let groups = Slots::default();
+        let mut topic =
+            Topic { created_at, options, partitions: Vec::new(), groups, round_robin: 0 };
         topic.add_partitions(partitions, created_at);
         topic
     }
@@ -240,10 +247,7 @@ impl Topic {
 
     /// Empties every partition; offsets start at 0 again.
     pub fn purge(&mut self) {
-        for partition in &mut self.partitions {
-            partition.log.clear();
-            partition.offsets.clear();
-        }
+        self.partitions.iter_mut().for_each(Partition::clear);
     }
 
     /// Drops oldest sealed segments until the topic fits `limit`.
@@ -295,6 +299,24 @@ impl Topic {
             }
         };
         (0u32..).zip(&self.partitions).map(row).collect()
+    }
+}
+
+impl Partition {
+    /// Removes all messages and consumer offsets.
+    pub(super) fn clear(&mut self) {
+        self.log.clear();
+        self.offsets.clear();
+    }
+
+    /// Loses the last messages. Consumer offsets behind the new end are pulled back to it.
+    pub(super) fn lose_tail(&mut self, count: u64) {
+        if count == 0 {
+            return;
+        }
+        self.log.lose_tail(count);
+        let current = self.log.current();
+        self.offsets.values_mut().for_each(|offset| *offset = current.min(*offset));
     }
 }
 

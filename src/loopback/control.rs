@@ -21,14 +21,14 @@ use super::faults::{AppliedFault, Fault, FaultId, Scope, Times};
 use super::log::VerifiedBatch;
 use super::messages::SendBody;
 use super::nodes::Nodes;
-use super::options::TopicOptions;
+use super::options::{TEXT, TopicOptions};
 use super::outbox::lock;
 use super::server::{Shared, unix_micros};
 
 /// Looks into a running broker and makes it misbehave. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 /// A message to append past the wire.
@@ -86,44 +86,46 @@ pub enum ControlError {
 
 /// The messages as a batch that a server takes.
 fn verified(partition: u32, messages: &[Message]) -> Result<VerifiedBatch, ControlError> {
-    let raw: Vec<_> = messages.iter().map(Message::raw).collect();
+    let raw = messages.iter().map(|message| RawMessage {
+        id: message.id,
+        origin_timestamp: message.origin_timestamp,
+        headers: (!message.user_headers.is_empty()).then_some(&message.user_headers[..]),
+        payload: &message.payload,
+    });
+    let raw: Vec<_> = raw.collect();
     let (id, to) = (WireIdentifier::numeric(0), WirePartitioning::PartitionId(partition));
     let mut body = BytesMut::new();
     SendMessagesEncoder::encode(&mut body, &id, &id, &to, &raw)
         .map_err(|error| ControlError::Batch(error.to_string()))?;
-    let batch = SendBody::decode(body.into()).into_batch();
+    let batch = SendBody::decode(body.into(), VerifiedBatch::check).batch;
     batch.map_err(|error| ControlError::Batch(error.to_string()))
 }
 
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Control").field("address", &self.shared.address()).finish()
+        f.debug_struct("Control").field("address", &self.shared.address).finish()
     }
 }
 
 impl Control {
-    pub(super) fn new(shared: Arc<Shared>) -> Control {
-        Control { shared }
-    }
-
     /// Where the broker listens.
     pub fn address(&self) -> SocketAddr {
-        self.shared.address()
+        self.shared.address
     }
 
     /// Messages acked so far, by all connections.
     pub fn acked(&self) -> Acked {
-        self.shared.arrivals.so_far()
+        self.shared.tally.acked()
     }
 
     /// Remembers every acked message from now on, or none; see [`Control::take_arrivals`].
     pub fn watch_arrivals(&self, on: bool) {
-        self.shared.arrivals.watch(on);
+        self.shared.tally.watch(on);
     }
 
     /// Messages acked since the last call, as far as they were watched.
     pub fn take_arrivals(&self) -> Vec<Arrival> {
-        self.shared.arrivals.take()
+        self.shared.tally.take()
     }
 
     /// Sets a fault.
@@ -218,7 +220,12 @@ impl Control {
     /// downtime.
     pub fn restart(&self, restart: Restart) -> io::Result<()> {
         self.stop();
-        self.core().lose_tails(restart.lose_tail);
+        for topic in self.core().topics_mut() {
+            topic
+                .partitions
+                .iter_mut()
+                .for_each(|partition| partition.lose_tail(restart.lose_tail));
+        }
         std::thread::sleep(restart.downtime);
         let starting = u64::try_from(restart.starting_for.as_micros()).unwrap_or(u64::MAX);
         self.core().starting_until = unix_micros().saturating_add(starting);
@@ -254,15 +261,12 @@ impl Control {
             .merge(&text_options(options), core.settings.flavour, core.settings.segment_bytes)
             .map_err(|code| ControlError::Refused(format!("error {code} for {options:?}")))?;
         let now = unix_micros();
-        if core.streams.id_of(stream.as_str()).is_none() {
-            let (options, topics) = (WireOptions::empty(), Slots::default());
-            core.streams.insert(stream.clone(), Stream { created_at: now, options, topics });
-        }
-        let id = core.streams.id_of(stream.as_str());
-        let stream = id.and_then(|id| core.streams.at_mut(id));
-        let made = stream
-            .and_then(|stream| stream.topics.insert(topic, Topic::new(now, partitions, chosen)));
-        Ok(made.is_some())
+        // The insert changes nothing if the stream exists.
+        let fresh =
+            Stream { created_at: now, options: WireOptions::empty(), topics: Slots::default() };
+        core.streams.insert(stream.clone(), fresh);
+        let Some(stream) = core.streams.named_mut(stream.as_str()) else { return Ok(false) };
+        Ok(stream.topics.insert(topic, Topic::new(now, partitions, chosen)).is_some())
     }
 
     /// Adds partitions.
@@ -403,10 +407,7 @@ impl Control {
 
     /// Back to empty with the same creation time, as a server that lost the partition's files.
     pub fn reset_log(&self, stream: &str, topic: &str, partition: u32) -> Result<(), ControlError> {
-        self.with_partition(stream, topic, partition, |partition| {
-            partition.log.clear();
-            partition.offsets.clear();
-        })
+        self.with_partition(stream, topic, partition, Partition::clear)
     }
 
     /// Loses the last messages of one partition while running.
@@ -431,9 +432,7 @@ impl Control {
         act: impl FnOnce(&mut Topic) -> T,
     ) -> Result<T, ControlError> {
         let mut core = self.core();
-        let id = core.streams.id_of(stream);
-        let topics = id.and_then(|id| core.streams.at_mut(id)).map(|stream| &mut stream.topics);
-        let found = topics.and_then(|topics| topics.id_of(topic).and_then(|id| topics.at_mut(id)));
+        let found = core.streams.named_mut(stream).and_then(|found| found.topics.named_mut(topic));
         found.map(act).ok_or_else(|| unknown(stream, topic, None))
     }
 
@@ -449,39 +448,7 @@ impl Control {
     }
 }
 
-impl Core {
-    /// What a crash before a flush does to every partition.
-    fn lose_tails(&mut self, count: u64) {
-        let topics = self.streams.values_mut().flat_map(|stream| stream.topics.values_mut());
-        topics.flat_map(|topic| &mut topic.partitions).for_each(|p| p.lose_tail(count));
-    }
-}
-
-impl Partition {
-    /// Consumer offsets behind the new end are pulled back to it.
-    fn lose_tail(&mut self, count: u64) {
-        if count == 0 {
-            return;
-        }
-        self.log.lose_tail(count);
-        let current = self.log.current();
-        self.offsets.values_mut().for_each(|offset| *offset = current.min(*offset));
-    }
-}
-
-impl Message {
-    fn raw(&self) -> RawMessage<'_> {
-        RawMessage {
-            id: self.id,
-            origin_timestamp: self.origin_timestamp,
-            headers: (!self.user_headers.is_empty()).then_some(&self.user_headers[..]),
-            payload: &self.payload,
-        }
-    }
-}
-
 fn text_options(options: &[(&str, &str)]) -> WireOptions {
-    const TEXT: u8 = 2;
     let mut block = BytesMut::new();
     for (key, value) in options {
         encode_user_headers(&[(TEXT, key.as_bytes(), TEXT, value.as_bytes())], &mut block);

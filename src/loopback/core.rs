@@ -10,11 +10,11 @@ use iggy_binary_protocol::requests::messages::PollMessagesRequest;
 use iggy_binary_protocol::{EvictionReason, Operation, WireDecode, WireName, WirePollingStrategy};
 use twox_hash::XxHash3_64;
 
-use super::answer::{Answer, Call, INVALID_FORMAT, UNAUTHENTICATED};
+use super::answer::{Answer, Call, INVALID_COMMAND, INVALID_FORMAT, UNAUTHENTICATED, local_status};
 use super::catalog::{Slots, Stream, Topic};
 use super::faults::{Fault, FaultTable, Op, Stage, Subject};
-use super::frame::{Frame, RequestHead, eviction};
-use super::log::{Log, VerifiedBatch};
+use super::frame::{Acks, Frame, RequestHead, eviction};
+use super::log::{BatchError, Log, VerifiedBatch};
 use super::messages::{LateSend, SendBody, Target, corrupt_checksum, corrupt_message};
 use super::nodes::Nodes;
 use super::session::{Connection, Session};
@@ -133,24 +133,24 @@ impl Default for Settings {
 impl Inbound {
     /// Decodes a request. A batch is checked here, so that the core's lock is not held for it.
     pub fn decode(head: RequestHead, body: Vec<u8>) -> Inbound {
-        Inbound::decode_with(head, body, SendBody::decode)
+        Inbound::decode_with(head, body, VerifiedBatch::check)
     }
 
     /// The same for a core that discards: a batch is counted and not checked. `beyond`: bytes at
     /// the end of a send's body that were left out of `body`.
     pub fn counted(head: RequestHead, body: Vec<u8>, beyond: usize) -> Inbound {
-        Inbound::decode_with(head, body, |body| SendBody::counted(body, beyond))
+        Inbound::decode_with(head, body, |body, at| VerifiedBatch::trusted(body, at, beyond))
     }
 
     fn decode_with(
         head: RequestHead,
         body: Vec<u8>,
-        send: impl Fn(Vec<u8>) -> SendBody,
+        check: impl Fn(Vec<u8>, usize) -> Result<VerifiedBatch, BatchError>,
     ) -> Inbound {
         let stamp_matches =
             head.checksum == 0 || head.checksum == u128::from(XxHash3_64::oneshot(&body));
         let action = match (head.operation, head.code) {
-            (SEND, _) => Action::Send(Box::new(send(body))),
+            (SEND, _) => Action::Send(Box::new(SendBody::decode(body, check))),
             (NON_REPLICATED, POLL | POLL_ON_PRIMARY) => {
                 Action::Poll(PollMessagesRequest::decode_from(&body).ok())
             }
@@ -167,9 +167,16 @@ impl Inbound {
     /// The messages of a send whose batch is right.
     pub fn batch(&self) -> Option<&VerifiedBatch> {
         match &self.action {
-            Action::Send(send) => send.batch(),
+            Action::Send(send) => send.batch.as_ref().ok(),
             Action::Poll(_) | Action::Other(_) => None,
         }
+    }
+
+    /// What a confirmation of this request would ack; origin timestamps only if `watched`.
+    pub(super) fn acks(&self, watched: bool) -> Option<Acks> {
+        let batch = self.batch()?;
+        let origins = if watched { batch.origins() } else { Vec::new() };
+        Some(Acks { count: batch.count(), origins })
     }
 
     fn op(&self) -> Op {
@@ -184,7 +191,7 @@ impl Inbound {
 
 pub(super) const REGISTER: u8 = Operation::Register as u8;
 pub(super) const NON_REPLICATED: u8 = Operation::NonReplicated as u8;
-pub(super) const LOGOUT: u8 = Operation::Logout as u8;
+const LOGOUT: u8 = Operation::Logout as u8;
 pub(super) const SEND: u8 = Operation::SendMessages as u8;
 const STORE_OFFSET: u8 = Operation::StoreConsumerOffset as u8;
 const DELETE_OFFSET: u8 = Operation::DeleteConsumerOffset as u8;
@@ -222,7 +229,7 @@ impl Core {
     /// A peer connected to this node.
     pub fn connect_to(&mut self, node: usize, peer: String) -> u64 {
         self.last_connection += 1;
-        self.connections.insert(self.last_connection, Connection::new(node, peer));
+        self.connections.insert(self.last_connection, Connection { node, peer, bound: None });
         self.last_connection
     }
 
@@ -233,7 +240,7 @@ impl Core {
 
     /// The node a connection is to.
     pub(super) fn node_of(&self, connection: u64) -> usize {
-        self.connections.get(&connection).map_or(0, Connection::node)
+        self.connections.get(&connection).map_or(0, |connection| connection.node)
     }
 
     /// The connection is gone: its session and its group memberships end.
@@ -251,21 +258,20 @@ impl Core {
             return frame.map(|frame| Effect::Reply(frame, Delivery::Now)).into_iter().collect();
         }
         let op = inbound.op();
-        let Inbound { action, .. } = inbound;
-        let target = match &action {
-            Action::Send(send) => Some(self.route_send(send)),
-            Action::Poll(Some(poll)) => Some(self.route_poll(poll)),
-            _ => None,
+        let target = match &inbound.action {
+            Action::Send(send) => self.route_send(send),
+            Action::Poll(Some(poll)) => self.route_poll(poll),
+            _ => Err(INVALID_COMMAND),
         };
-        if let Some(Ok(target)) = target {
+        if let Ok(target) = target {
             self.count_arrival(op, target);
         }
         // Only faults need the names.
-        let named = target.and_then(Result::ok).filter(|_| !self.faults.is_empty());
+        let named = target.ok().filter(|_| !self.faults.is_empty());
         let place = named.and_then(|target| self.place(target));
         let place = place.as_ref().map(|(s, t, p)| (s.as_str(), t.as_str(), *p));
         let subject = Subject { op, place, connection, request: call.head.request, now };
-        self.act(&call, action, target, &subject)
+        self.act(&call, inbound.action, target, &subject)
     }
 
     /// The faults to come and the faults applied.
@@ -286,14 +292,13 @@ impl Core {
 
     /// Takes a topic out, for [`Core::put_topic`].
     pub fn take_topic(&mut self, stream: &str, topic: &str) -> Option<Topic> {
-        let stream = self.streams.id_of(stream)?;
-        let topics = &mut self.streams.at_mut(stream)?.topics;
+        let topics = &mut self.streams.named_mut(stream)?.topics;
         topics.remove(topics.id_of(topic)?)
     }
 
     /// Puts a topic back as it was; false when there is no such stream.
     pub fn put_topic(&mut self, stream: &str, topic: &str, content: Topic) -> bool {
-        let stream = self.streams.id_of(stream).and_then(|id| self.streams.at_mut(id));
+        let stream = self.streams.named_mut(stream);
         let (Some(stream), Ok(name)) = (stream, WireName::new(topic)) else { return false };
         stream.topics.insert(name, content).is_some()
     }
@@ -320,7 +325,7 @@ impl Core {
         &mut self,
         call: &Call,
         mut action: Action,
-        target: Option<Result<Target, u32>>,
+        target: Result<Target, u32>,
         subject: &Subject<'_>,
     ) -> Vec<Effect> {
         let mut rejected = None;
@@ -334,8 +339,7 @@ impl Core {
                 }
             }
             Some(Fault::Evict(reason)) => {
-                let answer = Answer::Evict(reason);
-                let frame = self.frame(call, answer);
+                let frame = self.frame(call, Answer::Evict(reason));
                 self.unbind(call.connection);
                 return frame.map(|f| Effect::Reply(f, Delivery::Now)).into_iter().collect();
             }
@@ -356,20 +360,16 @@ impl Core {
             _ => {}
         }
         let answer = match action {
-            Action::Send(send) => self.send(call, *send, target),
-            Action::Poll(poll) => self.poll(call, poll, target),
+            Action::Send(send) => self.send(call, *send, target).unwrap_or_else(Answer::Denied),
+            Action::Poll(poll) => self.poll(call, poll, target).unwrap_or_else(local_status),
             Action::Other(body) => self.other(call, &body),
         };
-        let answer = match rejected {
-            Some(code) => self.rejection(call.head.operation, code),
-            None => answer,
-        };
+        let answer = rejected.map_or(answer, |code| self.rejection(call.head.operation, code));
         self.deliver(call, answer, subject)
     }
 
     /// The result and delivery stages.
     fn deliver(&mut self, call: &Call, answer: Answer, subject: &Subject<'_>) -> Vec<Effect> {
-        let operation = call.head.operation;
         let Some(mut frame) = self.frame(call, answer) else { return Vec::new() };
         frame.answers_send = subject.op == Op::Send;
         if self.faults.is_empty() {
@@ -384,15 +384,15 @@ impl Core {
         };
         match self.faults.take(Stage::Result, subject, fits) {
             Some(Fault::EmptyConfirmation) => {
-                frame = self.empty_confirmation(call);
+                let empty = Answer::Partition { op: 0, commit: 0, status: 0, body: Vec::new() };
+                frame.pieces = self.frame(call, empty).unwrap_or_default().pieces;
             }
             Some(Fault::CorruptRecord { offset }) => {
                 frame = corrupt_message(&frame, offset).unwrap_or(frame);
             }
             Some(Fault::CorruptChecksum) => frame = corrupt_checksum(&frame).unwrap_or(frame),
             Some(Fault::StrayReply) => {
-                let stray = self.stray(call, operation, &frame);
-                effects.push(Effect::Reply(stray, Delivery::Now));
+                effects.push(Effect::Reply(self.stray(call, &frame), Delivery::Now));
             }
             _ => {}
         }
@@ -435,16 +435,7 @@ impl Core {
     fn other(&mut self, call: &Call, body: &[u8]) -> Answer {
         match call.head.operation {
             REGISTER => self.login(call, body),
-            LOGOUT => {
-                let bound = self.bound(call.connection);
-                self.commit += 1;
-                self.unbind_silently(call.connection);
-                // The reply still shows the session that ended.
-                match bound {
-                    Some(bound) => Answer::Again(self.logout_frame(call, bound)),
-                    None => Answer::Silence,
-                }
-            }
+            LOGOUT => self.logout(call),
             NON_REPLICATED => self.query(call, body),
             STORE_OFFSET => self.store_offset(call, body).unwrap_or_else(Answer::Denied),
             DELETE_OFFSET => self.delete_offset(call, body).unwrap_or_else(Answer::Denied),

@@ -8,7 +8,7 @@
 //! eviction 32 cluster  48 size=256  60 command=13  128 client  144 max  148 min  255 reason
 //! ```
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use iggy_binary_protocol::{Command, HEADER_SIZE, IGGY_PROTOCOL_VERSION};
 use iggy_binary_protocol::{EvictionReason, IGGY_PROTOCOL_VERSION_MIN};
 
@@ -94,7 +94,7 @@ pub struct ReplyHead {
 
 /// Judges a header by size and command.
 pub fn framing(header: &Header) -> Framing {
-    let size = u32_at(header, 48) as usize;
+    let size = (&header[48..]).get_u32_le() as usize;
     let command = header[60];
     if !(HEADER_SIZE..=MAX_REQUEST_SIZE).contains(&size) || command > MAX_COMMAND {
         return Framing::Close;
@@ -107,12 +107,12 @@ impl RequestHead {
     /// Reads the fields of a request header.
     pub fn read(header: &Header) -> RequestHead {
         RequestHead {
-            client: u128_at(header, 128),
-            checksum: u128_at(header, 144),
-            request: u64_at(header, 168),
+            client: (&header[128..]).get_u128_le(),
+            checksum: (&header[144..]).get_u128_le(),
+            request: (&header[168..]).get_u64_le(),
             operation: header[176],
-            session: u64_at(header, 184),
-            code: u32_at(header, 196),
+            session: (&header[184..]).get_u64_le(),
+            code: (&header[196..]).get_u32_le(),
         }
     }
 }
@@ -133,9 +133,7 @@ impl ReplyHead {
         put(&mut header, 200, &self.request.to_le_bytes());
         header[208] = self.operation;
         put(&mut header, 216, &self.status.to_le_bytes());
-        let mut pieces = Vec::with_capacity(1 + body.len());
-        pieces.push(Bytes::from(header));
-        pieces.extend(body);
+        let pieces = [Bytes::from(header)].into_iter().chain(body).collect();
         Frame { pieces, ..Frame::default() }
     }
 }
@@ -169,18 +167,6 @@ pub fn eviction(cluster: u128, client: u128, reason: EvictionReason) -> Frame {
 
 fn put(header: &mut [u8], at: usize, bytes: &[u8]) {
     header[at..at + bytes.len()].copy_from_slice(bytes);
-}
-
-fn u32_at(header: &Header, at: usize) -> u32 {
-    u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes inside the header"))
-}
-
-fn u64_at(header: &Header, at: usize) -> u64 {
-    u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes inside the header"))
-}
-
-fn u128_at(header: &Header, at: usize) -> u128 {
-    u128::from_le_bytes(header[at..at + 16].try_into().expect("sixteen bytes inside the header"))
 }
 
 #[cfg(test)]

@@ -4,44 +4,20 @@
 //! counted from its header; its messages are decoded only if latencies are recorded. The counts go
 //! into a [`Tally`], which other threads may read.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use iggy_binary_protocol::HEADER_SIZE;
 
-use super::arrivals::{Acked, Arrival, Arrivals};
+use super::arrivals::Tally;
 use super::core::{Core, Delivery, Effect, Inbound, Settings};
 use super::frame::{Framing, RequestHead, framing};
-use super::log::VerifiedBatch;
 use super::server::unix_micros;
 use crate::iggy_wire::session::Outgoing;
-
-/// The acks of in-process brokers so far.
-#[derive(Clone, Debug, Default)]
-pub struct Tally(Arc<Arrivals>);
 
 /// A broker that belongs to one thread.
 #[derive(Debug)]
 pub struct InProcessBroker {
     core: Core,
     tally: Tally,
-}
-
-impl Tally {
-    /// Turns the recording of each message's latency on or off.
-    pub fn watch(&self, on: bool) {
-        self.0.watch(on);
-    }
-
-    /// How many messages, in how many sends, and when the last was.
-    pub fn acked(&self) -> Acked {
-        self.0.so_far()
-    }
-
-    /// Takes the recorded messages.
-    pub fn take(&self) -> Vec<Arrival> {
-        self.0.take()
-    }
 }
 
 impl InProcessBroker {
@@ -69,31 +45,28 @@ impl InProcessBroker {
         if HEADER_SIZE + length != request.len() {
             return None;
         }
-        let watching = self.tally.0.is_watching();
+        let watching = self.tally.is_watching();
         let mut body = request.head[HEADER_SIZE..].to_vec();
         let beyond = if watching { 0 } else { request.len() - request.head.len() };
         if watching {
             request.parts().skip(1).for_each(|part| body.extend_from_slice(part));
         }
         let inbound = Inbound::counted(RequestHead::read(header), body, beyond);
-        let batch = inbound.batch();
-        let count = batch.map_or(0, VerifiedBatch::count);
-        let watched = batch.filter(|_| watching);
-        let origins = watched.map(VerifiedBatch::origins).unwrap_or_default();
-        let now = unix_micros();
-        let effect = self.core.handle(connection, inbound, now).pop();
+        let acks = inbound.acks(watching);
+        let effect = self.core.handle(connection, inbound, unix_micros()).pop();
         // Other effects need a fault, and none can be set on this broker.
         let Some(Effect::Reply(frame, Delivery::Now)) = effect else { return None };
-        if frame.answers_send && frame.is_ok() && count > 0 {
-            self.tally.0.acked(count, &origins, unix_micros());
+        if let Some(acks) = acks.filter(|_| frame.answers_send && frame.is_ok()) {
+            self.tally.record(&acks, unix_micros());
         }
         Some(frame.pieces)
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "a socket to compare with")]
 mod tests {
+    #![allow(clippy::disallowed_methods, reason = "a socket to compare with")]
+
     use std::io::{Read, Write};
     use std::net::TcpStream;
 

@@ -181,9 +181,7 @@ impl Log {
         let shared = Bytes::copy_from_slice(frames);
         for _ in 0..copies {
             let header = self.stamped(batch, partition, now);
-            let mut bytes = vec![0; BATCH_HEADER_SIZE];
-            header.encode_into(&mut bytes);
-            self.push(Bytes::from(bytes), shared.clone(), &header, segment_bytes);
+            self.push(encoded(&header), shared.clone(), &header, segment_bytes);
         }
     }
 
@@ -216,9 +214,7 @@ impl Log {
             }
             if record.base >= from && record.count <= left {
                 found.pieces.push(record.bytes.clone());
-                found
-                    .pieces
-                    .extend(Some(record.shared.clone()).filter(|frames| !frames.is_empty()));
+                found.pieces.extend((!record.shared.is_empty()).then(|| record.shared.clone()));
                 found.count += record.count;
                 found.last = Some(record.next() - 1);
             } else if let Some(cut) = record.cut(from, left) {
@@ -283,12 +279,10 @@ impl Log {
 
     /// Drops up to `count` sealed segments, oldest first, and says how many went.
     pub fn drop_segments(&mut self, count: u32) -> u32 {
-        let mut dropped = 0;
-        while dropped < count && self.segments.len() > 1 {
-            let segment = self.segments.pop_front().unwrap_or_default();
+        let dropped = count.min(self.segments() - 1);
+        for segment in self.segments.drain(..dropped as usize) {
             self.records.drain(..segment.records);
             self.bytes -= segment.bytes;
-            dropped += 1;
         }
         dropped
     }
@@ -327,16 +321,13 @@ impl Log {
                 self.push(bytes, Bytes::new(), &header, u64::MAX);
             }
         }
-        self.next = self.next.min(end.max(self.earliest_kept()));
+        let earliest = self.records.front().map_or(0, |record| record.base);
+        self.next = self.next.min(end.max(earliest));
     }
 
     /// Back to empty: offsets start at 0.
     pub fn clear(&mut self) {
         *self = Log::default();
-    }
-
-    fn earliest_kept(&self) -> u64 {
-        self.records.front().map_or(0, |record| record.base)
     }
 
     fn push(&mut self, bytes: Bytes, shared: Bytes, header: &BatchHeader, segment_bytes: u64) {
@@ -387,31 +378,24 @@ impl Record {
         let mut header = BatchHeader::decode(&self.bytes).expect("checked when it was appended");
         let frames = self.frames();
         let batch = BatchRef::new(header, &frames);
-        let mut range = None;
-        let mut count = 0;
-        let mut last = 0;
-        for framed in batch.iter_with_offsets() {
-            let offset = self.base + u64::from(framed.message.header.offset_delta);
-            if offset < from {
-                continue;
-            }
-            if count == limit {
-                break;
-            }
-            let start = range.map_or(framed.start, |(start, _)| start);
-            range = Some((start, framed.end));
-            count += 1;
-            last = offset;
-        }
-        let (start, end) = range?;
-        let blob = frames.slice(start..end);
+        let offset = |delta: u32| self.base + u64::from(delta);
+        let wanted =
+            batch.iter_with_offsets().filter(|at| offset(at.message.header.offset_delta) >= from);
+        let mut wanted = (1..=limit).zip(wanted).peekable();
+        let start = wanted.peek()?.1.start;
+        let (count, end) = wanted.last()?;
+        let (blob, last) = (frames.slice(start..end.end), offset(end.message.header.offset_delta));
         header.batch_length = (BATCH_HEADER_SIZE + blob.len()) as u64;
         header.message_count = count;
         header.batch_checksum = calculate_batch_checksum(&header, &blob);
-        let mut bytes = vec![0; BATCH_HEADER_SIZE];
-        header.encode_into(&mut bytes);
-        Some(Cut { header: Bytes::from(bytes), blob, count, last })
+        Some(Cut { header: encoded(&header), blob, count, last })
     }
+}
+
+fn encoded(header: &BatchHeader) -> Bytes {
+    let mut bytes = vec![0; BATCH_HEADER_SIZE];
+    header.encode_into(&mut bytes);
+    bytes.into()
 }
 
 /// XXH3-64 over the six header fields and the frames' checksum fields.

@@ -1,7 +1,5 @@
 //! Sends, polls and consumer offsets.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 use iggy_binary_protocol::batch::{BATCH_CHECKSUM_OFFSET, BATCH_HEADER_SIZE, BatchHeader};
 use iggy_binary_protocol::batch::{BATCH_MESSAGE_HEADER_SIZE, BatchRef};
@@ -18,12 +16,12 @@ use iggy_binary_protocol::{
     WirePollingStrategy,
 };
 
-use super::answer::{Answer, Call, INVALID_COMMAND, local_status, result};
+use super::answer::{Answer, Call, INVALID_COMMAND, result};
 use super::catalog::{ConsumerKey, Partition, Topic};
-use super::core::{Action, Core, Flavour, POLL_ON_PRIMARY};
+use super::core::{Action, Core, Flavour, POLL_ON_PRIMARY, Settings};
 use super::faults::Op;
 use super::frame::Frame;
-use super::log::{BatchError, Log, VerifiedBatch};
+use super::log::{BatchError, Found, Log, VerifiedBatch};
 use super::nodes::NOT_ACCEPTED;
 
 pub(super) const RESOURCE_NOT_FOUND: u32 = 20;
@@ -44,7 +42,7 @@ const POLL_HEAD: usize = 16;
 #[derive(Debug)]
 pub(super) struct SendBody {
     head: Option<SendMessagesHeader>,
-    batch: Result<VerifiedBatch, BatchError>,
+    pub batch: Result<VerifiedBatch, BatchError>,
 }
 
 /// Where a send or poll goes, by ids.
@@ -65,18 +63,8 @@ pub struct LateSend {
 }
 
 impl SendBody {
-    /// Splits `metadata length | metadata | batch` and checks the batch.
-    pub(super) fn decode(body: Vec<u8>) -> SendBody {
-        SendBody::decode_with(body, VerifiedBatch::check)
-    }
-
-    /// The same for a broker that keeps nothing: the messages are only counted. `beyond`: bytes
-    /// at the end of the batch that were left out.
-    pub(super) fn counted(body: Vec<u8>, beyond: usize) -> SendBody {
-        SendBody::decode_with(body, |body, end| VerifiedBatch::trusted(body, end, beyond))
-    }
-
-    fn decode_with(
+    /// Splits `metadata length | metadata | batch`. `check` gets the body and the batch's start.
+    pub(super) fn decode(
         body: Vec<u8>,
         check: impl Fn(Vec<u8>, usize) -> Result<VerifiedBatch, BatchError>,
     ) -> SendBody {
@@ -94,16 +82,6 @@ impl SendBody {
             }),
         };
         SendBody { head, batch }
-    }
-
-    /// The batch, if there is a right one.
-    pub(super) fn batch(&self) -> Option<&VerifiedBatch> {
-        self.batch.as_ref().ok()
-    }
-
-    /// The checked batch alone.
-    pub(super) fn into_batch(self) -> Result<VerifiedBatch, BatchError> {
-        self.batch
     }
 }
 
@@ -149,38 +127,29 @@ impl Core {
         Some((stream, topics.name(target.topic)?.as_str().to_owned(), target.partition))
     }
 
+    /// An error is the status of a denial.
     pub(super) fn send(
         &mut self,
         call: &Call,
         send: SendBody,
-        target: Option<Result<Target, u32>>,
-    ) -> Answer {
-        let target = match target {
-            Some(Ok(target)) => target,
-            Some(Err(status)) => return Answer::Denied(status),
-            None => return Answer::Denied(INVALID_COMMAND),
-        };
+        target: Result<Target, u32>,
+    ) -> Result<Answer, u32> {
+        let target = target?;
         if !self.nodes.is_primary(self.node_of(call.connection)) {
-            return Answer::Denied(NOT_ACCEPTED);
+            return Err(NOT_ACCEPTED);
         }
         let Ok(batch) = send.batch else {
-            return match self.settings.invalid_batch_status {
-                Some(status) => Answer::Denied(status),
-                None => Answer::Silence,
-            };
+            return self.settings.invalid_batch_status.map_or(Ok(Answer::Silence), Err);
         };
-        let Some((base_offset, ops)) = self.append(target, batch, call.now) else {
-            return Answer::Denied(RESOURCE_NOT_FOUND);
-        };
-        let Target { stream, topic, partition } = target;
+        let (base_offset, ops) = self.append(target, batch, call.now).ok_or(RESOURCE_NOT_FOUND)?;
         let confirmation = SendMessagesConfirmationResponse {
-            stream_id: stream,
-            topic_id: topic,
-            partition_id: partition,
+            stream_id: target.stream,
+            topic_id: target.topic,
+            partition_id: target.partition,
             base_offset,
         };
         let body = SendMessagesResponse { confirmations: vec![confirmation] }.to_bytes();
-        Answer::Partition { op: ops, commit: ops, status: 0, body: vec![body] }
+        Ok(Answer::Partition { op: ops, commit: ops, status: 0, body: vec![body] })
     }
 
     /// Appends and applies the topic's size limit; the partition's operation count comes along.
@@ -190,12 +159,10 @@ impl Core {
         batch: VerifiedBatch,
         now: u64,
     ) -> Option<(u64, u64)> {
-        let default_segment = self.settings.segment_bytes;
-        let default_limit = self.settings.max_topic_bytes;
-        let discard = self.settings.discard;
+        let Settings { segment_bytes, max_topic_bytes, discard, .. } = self.settings;
         let topic = self.topic_mut(target.stream, target.topic)?;
-        let segment = topic.options.segment_size(default_segment);
-        let limit = topic.options.max_size().min(default_limit);
+        let segment = topic.options.segment_size(segment_bytes);
+        let limit = topic.options.max_size().min(max_topic_bytes);
         let partition = topic.partition_mut(target.partition)?;
         let base = match discard {
             true => partition.log.skip(batch.count()),
@@ -211,12 +178,8 @@ impl Core {
     }
 
     /// What is left of a send when its connection goes.
-    pub(super) fn late(
-        &self,
-        action: Action,
-        target: Option<Result<Target, u32>>,
-    ) -> Option<LateSend> {
-        let (Action::Send(send), Some(Ok(target))) = (action, target) else { return None };
+    pub(super) fn late(&self, action: Action, target: Result<Target, u32>) -> Option<LateSend> {
+        let (Action::Send(send), Ok(target)) = (action, target) else { return None };
         let (stream, topic, partition) = self.place(target)?;
         Some(LateSend { stream, topic, partition, batch: send.batch.ok()? })
     }
@@ -227,49 +190,37 @@ impl Core {
         target.and_then(|target| self.append(target, late.batch, now)).is_some()
     }
 
+    /// An error is the status of an empty reply.
     pub(super) fn poll(
         &mut self,
         call: &Call,
         poll: Option<PollMessagesRequest>,
-        target: Option<Result<Target, u32>>,
-    ) -> Answer {
-        if call.head.code == POLL_ON_PRIMARY && self.settings.flavour == Flavour::Edge5 {
-            return local_status(INVALID_COMMAND);
-        }
-        let Some(poll) = poll else {
-            return match self.settings.flavour {
-                Flavour::Edge5 => polled(0, 0, 0, Vec::new()),
-                Flavour::Release => local_status(INVALID_COMMAND),
-            };
+        target: Result<Target, u32>,
+    ) -> Result<Answer, u32> {
+        let is_edge = self.settings.flavour == Flavour::Edge5;
+        let poll = match poll {
+            _ if is_edge && call.head.code == POLL_ON_PRIMARY => return Err(INVALID_COMMAND),
+            None if is_edge => return Ok(polled(0, 0, Found::default())),
+            poll => poll.ok_or(INVALID_COMMAND)?,
         };
-        let mut target = match target {
-            Some(Ok(target)) => target,
-            Some(Err(status)) => return local_status(status),
-            None => return local_status(INVALID_COMMAND),
-        };
-        let key = match self.consumer(call, &poll.consumer, target, poll.partition_id) {
-            Some((key, partition)) => {
-                target.partition = partition;
-                key
-            }
-            None => return polled(RESYNC, 0, 0, Vec::new()),
+        let Some((key, target)) = self.consumer(call, &poll.consumer, target?, poll.partition_id)
+        else {
+            return Ok(polled(RESYNC, 0, Found::default()));
         };
         let starting = call.now < self.starting_until;
         let lag = self.nodes.lag(self.node_of(call.connection));
-        let Some(partition) = self.partition_mut(target) else {
-            return local_status(PARTITION_NOT_FOUND);
-        };
+        let partition = self.partition_mut(target).ok_or(PARTITION_NOT_FOUND)?;
         if starting {
-            return polled(target.partition, 0, 0, Vec::new());
+            return Ok(polled(target.partition, 0, Found::default()));
         }
         let seen = partition.log.without_last(lag);
-        let from = start(&seen, &partition.offsets, &poll.strategy, poll.count, key);
+        let from = start(&seen, &poll, partition.offsets.get(&key));
         let (found, current) = (seen.read(from, poll.count), seen.current());
         if let Some(last) = found.last.filter(|_| poll.auto_commit) {
             partition.offsets.insert(key, last);
             partition.ops += 1;
         }
-        polled(target.partition, current, found.count, found.pieces)
+        Ok(polled(target.partition, current, found))
     }
 
     /// Whose offsets count, and the partition read; `None` for a group poll by a stranger or of a
@@ -280,18 +231,15 @@ impl Core {
         consumer: &WireConsumer,
         target: Target,
         asked: Option<u32>,
-    ) -> Option<(ConsumerKey, u32)> {
+    ) -> Option<(ConsumerKey, Target)> {
         if consumer.kind != KIND_CONSUMER_GROUP {
-            return Some((ConsumerKey::consumer(&consumer.id), target.partition));
+            return Some((ConsumerKey::consumer(&consumer.id), target));
         }
         let topic = self.topic(target.stream, target.topic)?;
-        let id = topic.groups.find(&consumer.id)?;
-        let assigned = topic.groups.get(id)?.assigned(call.connection, topic.width())?;
-        let partition = match asked {
-            Some(partition) => partition,
-            None => *assigned.first()?,
-        };
-        assigned.contains(&partition).then_some((ConsumerKey::group(id), partition))
+        let (id, _, group) = topic.groups.entry(&consumer.id)?;
+        let assigned = group.assigned(call.connection, topic.width())?;
+        let partition = asked.or(assigned.first().copied()).filter(|id| assigned.contains(id))?;
+        Some((ConsumerKey::group(id), Target { partition, ..target }))
     }
 
     /// An error is the status of a denial, here and in [`Core::delete_offset`].
@@ -319,33 +267,26 @@ impl Core {
         })
     }
 
-    pub(super) fn stored_offset(&self, body: &[u8]) -> Answer {
-        let Ok(request) = GetConsumerOffsetRequest::decode_from(body) else {
-            return local_status(INVALID_COMMAND);
+    /// The body of the reply; `None` if no offset is stored.
+    pub(super) fn stored_offset(
+        &self,
+        request: &GetConsumerOffsetRequest,
+    ) -> Result<Option<Bytes>, u32> {
+        let topic = match self.topic_by(&request.stream_id, &request.topic_id) {
+            Err(_) if self.settings.flavour == Flavour::Edge5 => return Ok(None),
+            found => found?,
         };
-        let none = Answer::Local { status: 0, body: Vec::new() };
-        let (stream, topic) = match self.find_topic(&request.stream_id, &request.topic_id) {
-            Ok(found) => found,
-            Err(_) if self.settings.flavour == Flavour::Edge5 => return none,
-            Err(status) => return local_status(status),
-        };
-        let Some(found) = self.topic(stream, topic) else { return none };
-        let id = request.partition_id.unwrap_or(0);
-        let Some(partition) = found.partition(id) else {
-            return local_status(PARTITION_NOT_FOUND);
-        };
+        let partition_id = request.partition_id.unwrap_or(0);
+        let partition = topic.partition(partition_id).ok_or(PARTITION_NOT_FOUND)?;
         let key = if request.consumer.kind == KIND_CONSUMER_GROUP {
-            found.groups.find(&request.consumer.id).map(ConsumerKey::group)
+            topic.groups.find(&request.consumer.id).map(ConsumerKey::group)
         } else {
             Some(ConsumerKey::consumer(&request.consumer.id))
         };
-        let Some(&stored) = key.and_then(|key| partition.offsets.get(&key)) else { return none };
-        let response = ConsumerOffsetResponse {
-            partition_id: id,
-            current_offset: partition.log.current(),
-            stored_offset: stored,
-        };
-        Answer::Local { status: 0, body: vec![response.to_bytes()] }
+        let current_offset = partition.log.current();
+        Ok(key.and_then(|key| partition.offsets.get(&key)).map(|&stored_offset| {
+            ConsumerOffsetResponse { partition_id, current_offset, stored_offset }.to_bytes()
+        }))
     }
 
     /// Where an offset is written and under which key; group offsets need the member that owns
@@ -378,9 +319,22 @@ impl Core {
         stream: &WireIdentifier,
         topic: &WireIdentifier,
     ) -> Result<(u32, u32), u32> {
-        let stream = self.streams.find(stream).ok_or(STREAM_NOT_FOUND)?;
-        let topics = &self.streams.get(stream).ok_or(STREAM_NOT_FOUND)?.topics;
-        Ok((stream, topics.find(topic).ok_or(TOPIC_NOT_FOUND)?))
+        let (id, _, stream) = self.streams.entry(stream).ok_or(STREAM_NOT_FOUND)?;
+        Ok((id, stream.topics.find(topic).ok_or(TOPIC_NOT_FOUND)?))
+    }
+
+    /// The topic behind two identifiers, or the code of what is missing.
+    pub(super) fn topic_by(
+        &self,
+        stream: &WireIdentifier,
+        topic: &WireIdentifier,
+    ) -> Result<&Topic, u32> {
+        let (stream, topic) = self.find_topic(stream, topic)?;
+        self.topic(stream, topic).ok_or(TOPIC_NOT_FOUND)
+    }
+
+    pub(super) fn topics_mut(&mut self) -> impl Iterator<Item = &mut Topic> {
+        self.streams.values_mut().flat_map(|stream| stream.topics.values_mut())
     }
 
     /// A target by names.
@@ -405,36 +359,25 @@ impl Core {
     }
 }
 
-fn start(
-    log: &Log,
-    offsets: &HashMap<ConsumerKey, u64>,
-    strategy: &WirePollingStrategy,
-    count: u32,
-    key: ConsumerKey,
-) -> u64 {
+/// The first offset that a poll reads; `stored` is the offset of its consumer.
+fn start(log: &Log, poll: &PollMessagesRequest, stored: Option<&u64>) -> u64 {
     const OFFSET: u8 = WirePollingStrategy::offset(0).kind;
     const TIMESTAMP: u8 = WirePollingStrategy::timestamp(0).kind;
     const FIRST: u8 = WirePollingStrategy::first().kind;
     const LAST: u8 = WirePollingStrategy::last().kind;
-    match strategy.kind {
-        OFFSET => strategy.value,
-        TIMESTAMP => log.offset_at(strategy.value),
+    match poll.strategy.kind {
+        OFFSET => poll.strategy.value,
+        TIMESTAMP => log.offset_at(poll.strategy.value),
         FIRST => log.earliest(),
-        LAST => log.next().saturating_sub(u64::from(count)),
-        _ => offsets.get(&key).map_or(0, |stored| stored + 1),
+        LAST => log.next().saturating_sub(u64::from(poll.count)),
+        _ => stored.map_or(0, |stored| stored + 1),
     }
 }
 
-fn polled(partition: u32, current: u64, count: u32, pieces: Vec<Bytes>) -> Answer {
-    let head = PollMessagesResponseHeader {
-        partition_id: partition,
-        current_offset: current,
-        messages_count: count,
-    };
-    let mut body = Vec::with_capacity(1 + pieces.len());
-    body.push(head.to_bytes());
-    body.extend(pieces);
-    Answer::Local { status: 0, body }
+fn polled(partition_id: u32, current_offset: u64, found: Found) -> Answer {
+    let head =
+        PollMessagesResponseHeader { partition_id, current_offset, messages_count: found.count };
+    Answer::Local { status: 0, body: [head.to_bytes()].into_iter().chain(found.pieces).collect() }
 }
 
 fn done(partition: &mut Partition) -> Answer {

@@ -27,7 +27,7 @@ use iggy_binary_protocol::{Operation, WireDecode, WireIdentifier, WireName};
 use twox_hash::XxHash3_128;
 
 use super::answer::{
-    Answer, Call, FEATURE_UNAVAILABLE, INVALID_COMMAND, reply_operation, result,
+    Answer, Call, FEATURE_UNAVAILABLE, INVALID_COMMAND, operation_of, reply_operation, result,
     with_result_section,
 };
 use super::catalog::{ConsumerKey, Group, Slots, Stream, Topic};
@@ -52,72 +52,50 @@ enum Refusal {
 
 type Outcome = Result<Bytes, Refusal>;
 
-impl From<iggy_binary_protocol::WireError> for Refusal {
-    fn from(_: iggy_binary_protocol::WireError) -> Refusal {
-        Refusal::Denied(INVALID_COMMAND)
+/// A bare error code is one that the log decides.
+impl From<u32> for Refusal {
+    fn from(code: u32) -> Refusal {
+        Refusal::Committed(code)
     }
 }
 
 impl Core {
     /// A metadata operation: 128 to 149.
     pub(super) fn metadata(&mut self, call: &Call, body: &[u8]) -> Answer {
-        let operation = call.head.operation;
-        let outcome = self.apply_metadata(call, body);
-        let body = match outcome {
+        let body = match self.apply_metadata(call, body) {
             Err(Refusal::Denied(status)) => return Answer::Denied(status),
             Err(Refusal::Committed(code)) => result(code),
             Ok(body) => body,
         };
         self.commit += 1;
-        Answer::Committed { operation: reply_operation(operation), body: vec![body] }
+        Answer::Committed { operation: reply_operation(call.head.operation), body: vec![body] }
     }
 
     fn apply_metadata(&mut self, call: &Call, body: &[u8]) -> Outcome {
-        const CREATE_STREAM: u8 = Operation::CreateStream as u8;
-        const UPDATE_STREAM: u8 = Operation::UpdateStream as u8;
-        const DELETE_STREAM: u8 = Operation::DeleteStream as u8;
-        const PURGE_STREAM: u8 = Operation::PurgeStream as u8;
-        const CREATE_TOPIC: u8 = Operation::CreateTopic as u8;
-        const UPDATE_TOPIC: u8 = Operation::UpdateTopic as u8;
-        const DELETE_TOPIC: u8 = Operation::DeleteTopic as u8;
-        const PURGE_TOPIC: u8 = Operation::PurgeTopic as u8;
-        const CREATE_PARTITIONS: u8 = Operation::CreatePartitions as u8;
-        const DELETE_PARTITIONS: u8 = Operation::DeletePartitions as u8;
-        const DELETE_SEGMENTS: u8 = Operation::DeleteSegments as u8;
-        const CREATE_GROUP: u8 = Operation::CreateConsumerGroup as u8;
-        const DELETE_GROUP: u8 = Operation::DeleteConsumerGroup as u8;
-        const JOIN_GROUP: u8 = Operation::JoinConsumerGroup as u8;
-        const LEAVE_GROUP: u8 = Operation::LeaveConsumerGroup as u8;
-        const CREATE_TOKEN: u8 = Operation::CreatePersonalAccessToken as u8;
-        const DELETE_TOKEN: u8 = Operation::DeletePersonalAccessToken as u8;
-        match call.head.operation {
-            CREATE_STREAM => self.create_stream(CreateStreamRequest::decode_from(body)?, call.now),
-            UPDATE_STREAM => self.update_stream(UpdateStreamRequest::decode_from(body)?),
-            DELETE_STREAM => self.delete_stream(&DeleteStreamRequest::decode_from(body)?.stream_id),
-            PURGE_STREAM => self.purge_stream(&PurgeStreamRequest::decode_from(body)?.stream_id),
-            CREATE_TOPIC => self.create_topic(CreateTopicRequest::decode_from(body)?, call.now),
-            UPDATE_TOPIC => self.update_topic(UpdateTopicRequest::decode_from(body)?),
-            DELETE_TOPIC => self.delete_topic(&DeleteTopicRequest::decode_from(body)?),
-            PURGE_TOPIC => self.purge_topic(&PurgeTopicRequest::decode_from(body)?),
-            CREATE_PARTITIONS => {
-                self.create_partitions(&CreatePartitionsRequest::decode_from(body)?, call.now)
-            }
-            DELETE_PARTITIONS => {
-                self.delete_partitions(&DeletePartitionsRequest::decode_from(body)?)
-            }
-            DELETE_SEGMENTS => self.delete_segments(&DeleteSegmentsRequest::decode_from(body)?),
-            CREATE_GROUP => self.create_group(CreateConsumerGroupRequest::decode_from(body)?),
-            DELETE_GROUP => self.delete_group(&DeleteConsumerGroupRequest::decode_from(body)?),
-            JOIN_GROUP => self.join_group(&JoinConsumerGroupRequest::decode_from(body)?, call),
-            LEAVE_GROUP => self.leave_group(&LeaveConsumerGroupRequest::decode_from(body)?, call),
-            CREATE_TOKEN => {
-                self.create_token(CreatePersonalAccessTokenRequest::decode_from(body)?, call.now)
-            }
-            DELETE_TOKEN => {
-                let name = DeletePersonalAccessTokenRequest::decode_from(body)?.name;
-                let id = self.tokens.id_of(name.as_str());
-                let removed = id.and_then(|id| self.tokens.remove(id));
-                done(removed.is_some(), TOKEN_NOT_FOUND)
+        let Some(operation) = operation_of(call.head.operation) else {
+            return Err(Refusal::Denied(FEATURE_UNAVAILABLE));
+        };
+        match operation {
+            Operation::CreateStream => self.create_stream(decode(body)?, call.now),
+            Operation::UpdateStream => self.update_stream(decode(body)?),
+            Operation::DeleteStream => self.delete_stream(&decode(body)?),
+            Operation::PurgeStream => self.purge_stream(&decode(body)?),
+            Operation::CreateTopic => self.create_topic(decode(body)?, call.now),
+            Operation::UpdateTopic => self.update_topic(decode(body)?),
+            Operation::DeleteTopic => self.delete_topic(&decode(body)?),
+            Operation::PurgeTopic => self.purge_topic(&decode(body)?),
+            Operation::CreatePartitions => self.create_partitions(&decode(body)?, call.now),
+            Operation::DeletePartitions => self.delete_partitions(&decode(body)?),
+            Operation::DeleteSegments => self.delete_segments(&decode(body)?),
+            Operation::CreateConsumerGroup => self.create_group(decode(body)?),
+            Operation::DeleteConsumerGroup => self.delete_group(&decode(body)?),
+            Operation::JoinConsumerGroup => self.join_group(&decode(body)?, call),
+            Operation::LeaveConsumerGroup => self.leave_group(&decode(body)?, call),
+            Operation::CreatePersonalAccessToken => self.create_token(decode(body)?, call.now),
+            Operation::DeletePersonalAccessToken => {
+                let name = decode::<DeletePersonalAccessTokenRequest>(body)?.name;
+                self.tokens.remove(self.tokens.id_of(name.as_str()).ok_or(TOKEN_NOT_FOUND)?);
+                Ok(result(0))
             }
             _ => Err(Refusal::Denied(FEATURE_UNAVAILABLE)),
         }
@@ -126,30 +104,22 @@ impl Core {
     fn create_stream(&mut self, request: CreateStreamRequest, now: u64) -> Outcome {
         let CreateStreamRequest { name, options } = request;
         let stream = Stream { created_at: now, options, topics: Slots::default() };
-        let id = self.streams.insert(name.clone(), stream);
-        let id = id.ok_or(Refusal::Committed(STREAM_EXISTS))?;
-        let stream = self.streams.get(id).ok_or(Refusal::Committed(STREAM_NOT_FOUND))?;
-        Ok(with_result_section(&stream.row(id, &name)))
+        let id = self.streams.insert(name.clone(), stream).ok_or(STREAM_EXISTS)?;
+        Ok(with_result_section(&self.streams.get(id).ok_or(STREAM_NOT_FOUND)?.row(id, &name)))
     }
 
     fn update_stream(&mut self, request: UpdateStreamRequest) -> Outcome {
-        let id = self.stream_id(&request.stream_id)?;
-        if !self.streams.rename(id, request.name) {
-            return Err(Refusal::Committed(STREAM_EXISTS));
-        }
+        let id = self.streams.find(&request.stream_id).ok_or(STREAM_NOT_FOUND)?;
+        done(self.streams.rename(id, request.name), STREAM_EXISTS)
+    }
+
+    fn delete_stream(&mut self, request: &DeleteStreamRequest) -> Outcome {
+        self.streams.remove(self.streams.find(&request.stream_id).ok_or(STREAM_NOT_FOUND)?);
         Ok(result(0))
     }
 
-    fn delete_stream(&mut self, id: &WireIdentifier) -> Outcome {
-        let id = self.stream_id(id)?;
-        done(self.streams.remove(id).is_some(), STREAM_NOT_FOUND)
-    }
-
-    fn purge_stream(&mut self, id: &WireIdentifier) -> Outcome {
-        let id = self.stream_id(id)?;
-        if let Some(stream) = self.streams.at_mut(id) {
-            stream.topics.values_mut().for_each(Topic::purge);
-        }
+    fn purge_stream(&mut self, request: &PurgeStreamRequest) -> Outcome {
+        self.topics_of(&request.stream_id)?.values_mut().for_each(Topic::purge);
         Ok(result(0))
     }
 
@@ -161,12 +131,10 @@ impl Core {
         let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
         let mut options = TopicOptions::default();
         options.merge(&wire, flavour, segment).map_err(Refusal::Denied)?;
-        let stream = self.stream_id(&stream_id)?;
-        let stream = self.streams.at_mut(stream).ok_or(Refusal::Committed(STREAM_NOT_FOUND))?;
+        let topics = self.topics_of(&stream_id)?;
         let topic = Topic::new(now, partitions_count, options);
-        let id = stream.topics.insert(name.clone(), topic);
-        let id = id.ok_or(Refusal::Committed(TOPIC_EXISTS))?;
-        let topic = stream.topics.get(id).ok_or(Refusal::Committed(TOPIC_NOT_FOUND))?;
+        let id = topics.insert(name.clone(), topic).ok_or(TOPIC_EXISTS)?;
+        let topic = topics.get(id).ok_or(TOPIC_NOT_FOUND)?;
         let head = topic.head(id, &name, flavour, segment);
         let mut response = GetTopicResponse { topic: head, partitions: topic.rows(0) };
         // The partitions' first segments are made after the reply is built.
@@ -176,19 +144,17 @@ impl Core {
 
     fn update_topic(&mut self, request: UpdateTopicRequest) -> Outcome {
         let UpdateTopicRequest { stream_id, topic_id, name, options } = request;
-        let (stream, topic) = self.topic_ids(&stream_id, &topic_id)?;
         let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
-        let found = self.topic_mut(stream, topic).ok_or(Refusal::Committed(TOPIC_NOT_FOUND))?;
-        found.options.merge(&options, flavour, segment).map_err(Refusal::Denied)?;
-        let topics = self.streams.at_mut(stream).map(|stream| &mut stream.topics);
-        let renamed = topics.is_some_and(|topics| topics.rename(topic, name));
-        done(renamed, TOPIC_EXISTS)
+        let topic = self.named_topic(&stream_id, &topic_id)?;
+        topic.options.merge(&options, flavour, segment).map_err(Refusal::Denied)?;
+        let topics = self.topics_of(&stream_id)?;
+        done(topics.rename(topics.find(&topic_id).ok_or(TOPIC_NOT_FOUND)?, name), TOPIC_EXISTS)
     }
 
     fn delete_topic(&mut self, request: &DeleteTopicRequest) -> Outcome {
-        let (stream, topic) = self.topic_ids(&request.stream_id, &request.topic_id)?;
-        let stream = self.streams.at_mut(stream);
-        done(stream.and_then(|stream| stream.topics.remove(topic)).is_some(), TOPIC_NOT_FOUND)
+        let topics = self.topics_of(&request.stream_id)?;
+        topics.remove(topics.find(&request.topic_id).ok_or(TOPIC_NOT_FOUND)?);
+        Ok(result(0))
     }
 
     fn purge_topic(&mut self, request: &PurgeTopicRequest) -> Outcome {
@@ -216,24 +182,21 @@ impl Core {
 
     fn delete_segments(&mut self, request: &DeleteSegmentsRequest) -> Outcome {
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
-        let partition = topic.partition_mut(request.partition_id);
-        let partition = partition.ok_or(Refusal::Committed(PARTITION_NOT_FOUND))?;
+        let partition = topic.partition_mut(request.partition_id).ok_or(PARTITION_NOT_FOUND)?;
         partition.log.drop_segments(request.segments_count);
         Ok(result(0))
     }
 
     fn create_group(&mut self, request: CreateConsumerGroupRequest) -> Outcome {
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
-        let id = topic.groups.insert(request.name.clone(), Group::default());
-        let id = id.ok_or(Refusal::Committed(GROUP_EXISTS))?;
+        let id = topic.groups.insert(request.name.clone(), Group::default()).ok_or(GROUP_EXISTS)?;
         let row = Group::default().row(id, &request.name, topic.width());
         Ok(with_result_section(&row))
     }
 
     fn delete_group(&mut self, request: &DeleteConsumerGroupRequest) -> Outcome {
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
-        let id = topic.groups.find(&request.group_id);
-        let id = id.ok_or(Refusal::Committed(GROUP_NOT_FOUND))?;
+        let id = topic.groups.find(&request.group_id).ok_or(GROUP_NOT_FOUND)?;
         topic.groups.remove(id);
         let key = ConsumerKey::group(id);
         topic.partitions.iter_mut().for_each(|partition| {
@@ -260,45 +223,32 @@ impl Core {
         let half = |salt: u64| XxHash3_128::oneshot_with_seed(salt, seed.as_bytes());
         let token = format!("iggy{:032x}{:032x}", half(1), half(2));
         let expires_at = if expiry == u64::MAX { expiry } else { now.saturating_add(expiry) };
-        self.tokens
-            .insert(name, (token.clone(), expires_at))
-            .ok_or(Refusal::Committed(TOKEN_EXISTS))?;
-        Ok(with_result_section(&RawPersonalAccessTokenResponse { token: WireName::new(token)? }))
+        self.tokens.insert(name, (token.clone(), expires_at)).ok_or(TOKEN_EXISTS)?;
+        let token = WireName::new(token).expect("68 bytes fit a name");
+        Ok(with_result_section(&RawPersonalAccessTokenResponse { token }))
     }
 
-    /// Ends every membership of a connection.
-    pub(super) fn leave_all_groups(&mut self, connection: u64) {
-        let topics = self.streams.values_mut().flat_map(|stream| stream.topics.values_mut());
-        topics.flat_map(|topic| topic.groups.values_mut()).for_each(|group| {
-            group.leave(connection);
-        });
-    }
-
-    fn stream_id(&self, id: &WireIdentifier) -> Result<u32, Refusal> {
-        self.streams.find(id).ok_or(Refusal::Committed(STREAM_NOT_FOUND))
-    }
-
-    fn topic_ids(
-        &self,
-        stream: &WireIdentifier,
-        topic: &WireIdentifier,
-    ) -> Result<(u32, u32), Refusal> {
-        self.find_topic(stream, topic).map_err(Refusal::Committed)
+    fn topics_of(&mut self, stream: &WireIdentifier) -> Result<&mut Slots<Topic>, u32> {
+        let stream = self.streams.find(stream).and_then(|id| self.streams.at_mut(id));
+        Ok(&mut stream.ok_or(STREAM_NOT_FOUND)?.topics)
     }
 
     fn named_topic(
         &mut self,
         stream: &WireIdentifier,
         topic: &WireIdentifier,
-    ) -> Result<&mut Topic, Refusal> {
-        let (stream, topic) = self.topic_ids(stream, topic)?;
-        self.topic_mut(stream, topic).ok_or(Refusal::Committed(TOPIC_NOT_FOUND))
+    ) -> Result<&mut Topic, u32> {
+        let (stream, topic) = self.find_topic(stream, topic)?;
+        self.topic_mut(stream, topic).ok_or(TOPIC_NOT_FOUND)
     }
 }
 
-fn group_mut<'a>(topic: &'a mut Topic, id: &WireIdentifier) -> Result<&'a mut Group, Refusal> {
-    let id = topic.groups.find(id).ok_or(Refusal::Committed(GROUP_NOT_FOUND))?;
-    topic.groups.at_mut(id).ok_or(Refusal::Committed(GROUP_NOT_FOUND))
+fn group_mut<'a>(topic: &'a mut Topic, id: &WireIdentifier) -> Result<&'a mut Group, u32> {
+    topic.groups.find(id).and_then(|id| topic.groups.at_mut(id)).ok_or(GROUP_NOT_FOUND)
+}
+
+fn decode<T: WireDecode>(body: &[u8]) -> Result<T, Refusal> {
+    T::decode_from(body).map_err(|_| Refusal::Denied(INVALID_COMMAND))
 }
 
 fn done(ok: bool, otherwise: u32) -> Outcome {

@@ -18,8 +18,6 @@ mod control;
 pub mod core;
 pub mod faults;
 pub mod frame;
-#[cfg(test)]
-mod golden;
 mod in_process;
 pub mod log;
 mod messages;
@@ -37,12 +35,12 @@ mod tests;
 
 pub use iggy_binary_protocol::EvictionReason;
 
-pub use self::arrivals::{Acked, Arrival};
+pub use self::arrivals::{Acked, Arrival, Tally};
 pub use self::catalog::Counters;
 pub use self::control::{Control, ControlError, Message, Restart, StoredMessage};
 pub use self::core::Flavour;
 pub use self::faults::{AppliedFault, Fault, FaultId, Op, Scope, Times};
-pub use self::in_process::{InProcessBroker, Tally};
+pub use self::in_process::InProcessBroker;
 pub use self::messages::LateSend;
 pub use self::nodes::Nodes;
 pub use self::server::{Server, ServerOptions};

@@ -19,7 +19,7 @@ pub struct Nodes {
     routes: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Node {
     ip: String,
     port: u16,
@@ -32,13 +32,13 @@ struct Node {
 impl Nodes {
     /// One node, which leads.
     pub(super) fn single(ip: String, port: u16) -> Nodes {
-        let node = Node { ip, port, lag: 0, unaware: false, names: None };
+        let node = Node { ip, port, ..Node::default() };
         Nodes { nodes: vec![node], primary: Some(0), leader: 0, routes: true }
     }
 
     /// One more node; its number comes back.
     pub fn add(&mut self, ip: &str, port: u16) -> usize {
-        self.nodes.push(Node { ip: ip.to_owned(), port, lag: 0, unaware: false, names: None });
+        self.nodes.push(Node { ip: ip.to_owned(), port, ..Node::default() });
         self.nodes.len() - 1
     }
 

@@ -18,7 +18,8 @@ pub const BAD_KEY: u32 = 4041;
 /// Value that does not fit its key.
 pub const BAD_VALUE: u32 = 4042;
 
-const TEXT: u8 = 2;
+/// Type bytes of option values.
+pub const TEXT: u8 = 2;
 const BOOL: u8 = 3;
 const U32: u8 = 11;
 const U64: u8 = 12;
@@ -73,30 +74,30 @@ impl TopicOptions {
         default_segment: u64,
     ) -> Result<(), u32> {
         let mut merged = self.explicit.clone();
+        let accepts = |line| flavour == Flavour::Release || line != Line::Release;
         for entry in wire {
             let key = CATALOGUE
                 .iter()
-                .find(|key| key.name.as_bytes() == entry.key && accepts(flavour, key.line))
+                .find(|key| key.name.as_bytes() == entry.key && accepts(key.line))
                 .ok_or(BAD_KEY)?;
             let value = canonical(key, entry.value_kind.0, entry.value).ok_or(BAD_VALUE)?;
             merged.insert(key.name, value);
         }
         let merged = TopicOptions { explicit: merged };
-        merged.validate(default_segment)?;
-        *self = merged;
+        *self = merged.is_valid(default_segment).then_some(merged).ok_or(BAD_VALUE)?;
         Ok(())
     }
 
     /// The explicit block.
     pub fn explicit(&self) -> WireOptions {
-        let keys = sorted(|key| self.explicit.contains_key(key.name));
-        encode(keys.into_iter().map(|key| (key, self.explicit[key.name].clone())))
+        encode(|key| self.explicit.get(key.name).cloned())
     }
 
     /// The derived block: effective values of the keys that were not sent.
     pub fn derived(&self, flavour: Flavour, default_segment: u64) -> WireOptions {
-        let keys = sorted(|key| shown(flavour, key.line) && !self.explicit.contains_key(key.name));
-        encode(keys.into_iter().map(|key| (key, default_value(key, default_segment))))
+        let is_derived =
+            |key: &Key| shown(flavour, key.line) && !self.explicit.contains_key(key.name);
+        encode(|key| is_derived(key).then(|| default_value(key, default_segment)))
     }
 
     /// 1 none, 2 gzip.
@@ -127,21 +128,19 @@ impl TopicOptions {
         Some(u64::from_le_bytes(value.as_ref().try_into().ok()?))
     }
 
-    fn validate(&self, default_segment: u64) -> Result<(), u32> {
-        if let Some(segment) = self.number("segment_size") {
-            let fits = (MIN_SEGMENT..=MAX_SEGMENT).contains(&segment) && segment % 512 == 0;
-            fits.then_some(()).ok_or(BAD_VALUE)?;
-        }
-        let roomy = self.max_size() >= self.segment_size(default_segment);
-        roomy.then_some(()).ok_or(BAD_VALUE)?;
+    fn is_valid(&self, default_segment: u64) -> bool {
+        let fits = |segment: u64| {
+            (MIN_SEGMENT..=MAX_SEGMENT).contains(&segment) && segment.is_multiple_of(512)
+        };
         let one_of = |name: &str, allowed: &[&[u8]]| {
             self.explicit.get(name).is_none_or(|value| allowed.contains(&value.as_ref()))
         };
         let durability: &[&[u8]] = &[b"replicated", b"persisted"];
-        let known = one_of("compression_algorithm", &[b"none", b"gzip"])
+        self.number("segment_size").is_none_or(fits)
+            && self.max_size() >= self.segment_size(default_segment)
+            && one_of("compression_algorithm", &[b"none", b"gzip"])
             && one_of("durability", durability)
-            && one_of("consumer_offset_durability", durability);
-        known.then_some(()).ok_or(BAD_VALUE)
+            && one_of("consumer_offset_durability", durability)
     }
 }
 
@@ -157,10 +156,6 @@ pub fn describe(flavour: Flavour, default_segment: u64) -> DescribeOptionsRespon
     DescribeOptionsResponse { entries: entries.collect() }
 }
 
-fn accepts(flavour: Flavour, line: Line) -> bool {
-    flavour == Flavour::Release || line != Line::Release
-}
-
 fn shown(flavour: Flavour, line: Line) -> bool {
     match flavour {
         Flavour::Edge5 => line != Line::Release,
@@ -168,13 +163,10 @@ fn shown(flavour: Flavour, line: Line) -> bool {
     }
 }
 
-fn sorted(keep: impl Fn(&Key) -> bool) -> Vec<&'static Key> {
-    let mut keys: Vec<_> = CATALOGUE.iter().filter(|key| keep(key)).collect();
-    keys.sort_by_key(|key| key.name);
-    keys
-}
-
-fn encode(entries: impl Iterator<Item = (&'static Key, Bytes)>) -> WireOptions {
+/// A block of the keys that have a value, in order of name.
+fn encode(value: impl Fn(&Key) -> Option<Bytes>) -> WireOptions {
+    let mut entries: Vec<_> = CATALOGUE.iter().filter_map(|key| Some((key, value(key)?))).collect();
+    entries.sort_by_key(|(key, _)| key.name);
     let mut block = BytesMut::new();
     for (key, value) in entries {
         encode_user_headers(&[(TEXT, key.name.as_bytes(), key.kind, &value)], &mut block);

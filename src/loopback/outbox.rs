@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::arrivals::Arrivals;
+use super::arrivals::Tally;
 use super::core::Delivery;
 use super::frame::Frame;
 use super::server::unix_micros;
@@ -46,7 +46,7 @@ pub(super) struct Link {
     closed: AtomicBool,
     unacked_sends: AtomicUsize,
     /// Of the whole broker.
-    arrivals: Arc<Arrivals>,
+    tally: Tally,
 }
 
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl Gate {
         }
         let mut held = lock(&self.lock);
         while self.paused.load(Ordering::Acquire) && !give_up() {
-            held = self.changed.wait(held).unwrap_or_else(PoisonError::into_inner);
+            held = wait(&self.changed, held, None);
         }
     }
 
@@ -92,7 +92,7 @@ impl Gate {
 }
 
 impl Link {
-    pub(super) fn new(socket: TcpStream, arrivals: Arc<Arrivals>) -> Link {
+    pub(super) fn new(socket: TcpStream, tally: Tally) -> Link {
         Link {
             socket,
             outbox: Mutex::new(Outbox::default()),
@@ -100,7 +100,7 @@ impl Link {
             turn: Condvar::new(),
             closed: AtomicBool::new(false),
             unacked_sends: AtomicUsize::new(0),
-            arrivals,
+            tally,
         }
     }
 
@@ -134,25 +134,29 @@ impl Link {
 
     /// Takes a frame over. An error means that the connection is of no more use.
     pub(super) fn deliver(&self, gate: &Gate, frame: Frame, delivery: Delivery) -> io::Result<()> {
-        let mut trickle = None;
-        let mut due = Instant::now();
-        match delivery {
+        let now = Instant::now();
+        let timed = match delivery {
             Delivery::Now => return self.write_in_turn(gate, &frame, None),
             Delivery::Cut(after) => {
-                self.write_in_turn(gate, &cut(&frame, after), None)?;
+                let mut bytes = frame.to_vec();
+                bytes.truncate(after);
+                let cut = Frame { pieces: vec![bytes.into()], ..Frame::default() };
+                self.write_in_turn(gate, &cut, None)?;
                 self.close();
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            Delivery::After(delay) => due += delay,
-            Delivery::Trickle(piece, every) => trickle = Some((piece, every)),
+            Delivery::After(delay) => Timed { due: now + delay, frame, trickle: None },
+            Delivery::Trickle(piece, every) => {
+                Timed { due: now, frame, trickle: Some((piece, every)) }
+            }
             Delivery::Hold => {
                 let mut outbox = lock(&self.outbox);
                 outbox.held.push_back(frame);
                 return outbox.bounded();
             }
-        }
+        };
         let mut outbox = lock(&self.outbox);
-        outbox.timed.push(Timed { due, frame, trickle });
+        outbox.timed.push(timed);
         let bounded = outbox.bounded();
         drop(outbox);
         self.work.notify_all();
@@ -180,18 +184,11 @@ impl Link {
     pub(super) fn run_timed(&self, gate: &Gate) {
         let mut outbox = lock(&self.outbox);
         while !self.is_closed() {
-            let now = Instant::now();
-            let next = (0..outbox.timed.len()).min_by_key(|&index| outbox.timed[index].due);
-            let Some(next) = next else {
-                outbox = self.work.wait(outbox).unwrap_or_else(PoisonError::into_inner);
+            let next = outbox.timed.iter().map(|timed| timed.due).zip(0..).min();
+            let Some((_, next)) = next.filter(|(due, _)| *due <= Instant::now()) else {
+                outbox = wait(&self.work, outbox, next.map(|(due, _)| due));
                 continue;
             };
-            let due = outbox.timed[next].due;
-            if due > now {
-                let waited = self.work.wait_timeout(outbox, due - now);
-                outbox = waited.unwrap_or_else(PoisonError::into_inner).0;
-                continue;
-            }
             let Timed { frame, trickle, .. } = outbox.timed.remove(next);
             drop(outbox);
             if self.write_in_turn(gate, &frame, trickle).is_err() {
@@ -212,7 +209,7 @@ impl Link {
         let mut outbox = lock(&self.outbox);
         while outbox.busy && !self.is_closed() {
             outbox.waiting += 1;
-            outbox = self.turn.wait(outbox).unwrap_or_else(PoisonError::into_inner);
+            outbox = wait(&self.turn, outbox, None);
             outbox.waiting -= 1;
         }
         if self.is_closed() {
@@ -228,7 +225,7 @@ impl Link {
             self.unacked_sends.fetch_sub(1, Ordering::AcqRel);
         }
         if let Some(acks) = frame.acks.as_ref().filter(|_| written.is_ok()) {
-            self.arrivals.acked(acks.count, &acks.origins, unix_micros());
+            self.tally.record(acks, unix_micros());
         }
         let mut outbox = lock(&self.outbox);
         outbox.busy = false;
@@ -277,16 +274,14 @@ impl Outbox {
     }
 }
 
-/// The first `length` bytes of a frame.
-fn cut(frame: &Frame, length: usize) -> Frame {
-    let mut left = length;
-    let mut pieces = Vec::new();
-    for piece in &frame.pieces {
-        let part = piece.slice(..left.min(piece.len()));
-        left -= part.len();
-        pieces.push(part);
-    }
-    Frame { pieces, ..Frame::default() }
+/// Waits for a notification, and at most until `due`.
+pub(super) fn wait<'a, T>(
+    changed: &Condvar,
+    guard: MutexGuard<'a, T>,
+    due: Option<Instant>,
+) -> MutexGuard<'a, T> {
+    let left = due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+    changed.wait_timeout(guard, left).unwrap_or_else(PoisonError::into_inner).0
 }
 
 /// A lock that outlives a panic of its holder: the state behind it is only ever replaced whole.

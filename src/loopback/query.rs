@@ -26,25 +26,21 @@ use iggy_binary_protocol::responses::streams::{
 };
 use iggy_binary_protocol::responses::system::{DescribeOptionsResponse, StatsResponse};
 use iggy_binary_protocol::responses::topics::{GetTopicResponse, GetTopicsResponse};
-use iggy_binary_protocol::{
-    EvictionReason, WireDecode, WireEncode, WireIdentifier, WireName, lookup_command,
-};
+use iggy_binary_protocol::{EvictionReason, WireDecode, WireEncode, WireName, lookup_command};
 
 use super::answer::{Answer, Call, FEATURE_UNAVAILABLE, INVALID_COMMAND, local_status};
 use super::catalog::{Stream, Topic};
 use super::core::{Core, Flavour};
 use super::options::describe;
-use super::session::Bound;
+use super::session::Connection;
 
 impl Core {
     /// A read: operation 2.
     pub(super) fn query(&mut self, call: &Call, body: &[u8]) -> Answer {
-        match call.head.code {
-            codes::LOGIN_USER_CODE | codes::LOGIN_WITH_PERSONAL_ACCESS_TOKEN_CODE => {
-                return Answer::Evict(EvictionReason::MalformedLogin);
-            }
-            codes::GET_CONSUMER_OFFSET_CODE => return self.stored_offset(body),
-            _ => {}
+        if let codes::LOGIN_USER_CODE | codes::LOGIN_WITH_PERSONAL_ACCESS_TOKEN_CODE =
+            call.head.code
+        {
+            return Answer::Evict(EvictionReason::MalformedLogin);
         }
         match self.ask(call, body) {
             Ok(body) => Answer::Local { status: 0, body: body.into_iter().collect() },
@@ -54,43 +50,26 @@ impl Core {
 
     /// `Ok(None)` is an empty body: done, or nothing there.
     fn ask(&self, call: &Call, body: &[u8]) -> Result<Option<Bytes>, u32> {
-        let bad = |_| INVALID_COMMAND;
         let release = self.settings.flavour == Flavour::Release && self.nodes.knows_routes();
         let answer = match call.head.code {
             codes::PING_CODE => None,
             codes::GET_STATS_CODE => Some(self.stats().to_bytes()),
             codes::GET_CLUSTER_METADATA_CODE => Some(self.nodes.roster().to_bytes()),
-            codes::DESCRIBE_OPTIONS_CODE => {
-                Some(self.describe(&DescribeOptionsRequest::decode_from(body).map_err(bad)?))
-            }
+            codes::DESCRIBE_OPTIONS_CODE => Some(self.describe(&decode(body)?)),
             codes::GET_ME_CODE => self.client(call.connection),
             codes::GET_CLIENT_CODE => {
-                let id = GetClientRequest::decode_from(body).map_err(bad)?.client_id;
-                self.client(u64::from(id))
+                self.client(decode::<GetClientRequest>(body)?.client_id.into())
             }
             codes::GET_CLIENTS_CODE => Some(self.clients().to_bytes()),
             codes::GET_PERSONAL_ACCESS_TOKENS_CODE => Some(self.token_rows().to_bytes()),
-            codes::GET_STREAM_CODE => {
-                self.stream_row(&GetStreamRequest::decode_from(body).map_err(bad)?.stream_id)
-            }
+            codes::GET_STREAM_CODE => self.stream_row(&decode(body)?),
             codes::GET_STREAMS_CODE => Some(self.stream_rows().to_bytes()),
-            codes::GET_TOPIC_CODE => {
-                self.topic_row(&GetTopicRequest::decode_from(body).map_err(bad)?, call)
-            }
-            codes::GET_TOPICS_CODE => {
-                let stream = GetTopicsRequest::decode_from(body).map_err(bad)?.stream_id;
-                Some(self.topic_rows(&stream).to_bytes())
-            }
-            codes::GET_CONSUMER_GROUP_CODE => {
-                self.group_row(&GetConsumerGroupRequest::decode_from(body).map_err(bad)?)
-            }
-            codes::GET_CONSUMER_GROUPS_CODE => {
-                let request = GetConsumerGroupsRequest::decode_from(body).map_err(bad)?;
-                Some(self.group_rows(&request).to_bytes())
-            }
-            codes::SYNC_CONSUMER_GROUP_CODE => {
-                self.assignment(&SyncConsumerGroupRequest::decode_from(body).map_err(bad)?, call)
-            }
+            codes::GET_TOPIC_CODE => self.topic_row(&decode(body)?, call),
+            codes::GET_TOPICS_CODE => Some(self.topic_rows(&decode(body)?).to_bytes()),
+            codes::GET_CONSUMER_OFFSET_CODE => self.stored_offset(&decode(body)?)?,
+            codes::GET_CONSUMER_GROUP_CODE => self.group_row(&decode(body)?),
+            codes::GET_CONSUMER_GROUPS_CODE => Some(self.group_rows(&decode(body)?).to_bytes()),
+            codes::SYNC_CONSUMER_GROUP_CODE => self.assignment(&decode(body)?, call),
             codes::ATTACH_CONSUMER_SESSION_CODE if release => None,
             codes::GET_POLL_ROUTING_CODE | codes::GET_CONSUMER_OFFSET_ROUTING_CODE if release => {
                 Some(self.routing(call)?.to_bytes())
@@ -100,9 +79,8 @@ impl Core {
         Ok(answer)
     }
 
-    fn stream_row(&self, id: &WireIdentifier) -> Option<Bytes> {
-        let id = self.streams.find(id)?;
-        let (stream, name) = (self.streams.get(id)?, self.streams.name(id)?);
+    fn stream_row(&self, request: &GetStreamRequest) -> Option<Bytes> {
+        let (id, name, stream) = self.streams.entry(&request.stream_id)?;
         let topics = self.heads(stream);
         Some(GetStreamResponse { stream: stream.row(id, name), topics }.to_bytes())
     }
@@ -116,17 +94,17 @@ impl Core {
         if self.nodes.is_unaware(self.node_of(call.connection)) {
             return None;
         }
-        let (stream, id) = self.find_topic(&request.stream_id, &request.topic_id).ok()?;
-        let topics = &self.streams.get(stream)?.topics;
-        let (topic, name) = (topics.get(id)?, topics.name(id)?);
+        let (_, _, stream) = self.streams.entry(&request.stream_id)?;
+        let (id, name, topic) = stream.topics.entry(&request.topic_id)?;
         let head = topic.head(id, name, self.settings.flavour, self.settings.segment_bytes);
         let lag = self.nodes.lag(self.node_of(call.connection));
         Some(GetTopicResponse { topic: head, partitions: topic.rows(lag) }.to_bytes())
     }
 
-    fn topic_rows(&self, stream: &WireIdentifier) -> GetTopicsResponse {
-        let stream = self.streams.find(stream).and_then(|id| self.streams.get(id));
-        GetTopicsResponse { topics: stream.map(|stream| self.heads(stream)).unwrap_or_default() }
+    fn topic_rows(&self, request: &GetTopicsRequest) -> GetTopicsResponse {
+        let topics =
+            self.streams.entry(&request.stream_id).map(|(_, _, stream)| self.heads(stream));
+        GetTopicsResponse { topics: topics.unwrap_or_default() }
     }
 
     fn heads(&self, stream: &Stream) -> Vec<TopicHeader> {
@@ -137,10 +115,8 @@ impl Core {
     }
 
     fn group_row(&self, request: &GetConsumerGroupRequest) -> Option<Bytes> {
-        let (stream, topic) = self.find_topic(&request.stream_id, &request.topic_id).ok()?;
-        let topic = self.topic(stream, topic)?;
-        let id = topic.groups.find(&request.group_id)?;
-        let (group, name) = (topic.groups.get(id)?, topic.groups.name(id)?);
+        let topic = self.topic_by(&request.stream_id, &request.topic_id).ok()?;
+        let (id, name, group) = topic.groups.entry(&request.group_id)?;
         let member = |&connection: &u64| {
             let partitions = group.assigned(connection, topic.width()).unwrap_or_default();
             ConsumerGroupMemberResponse {
@@ -157,60 +133,51 @@ impl Core {
     }
 
     fn group_rows(&self, request: &GetConsumerGroupsRequest) -> GetConsumerGroupsResponse {
-        let found = self.find_topic(&request.stream_id, &request.topic_id).ok();
-        let topic = found.and_then(|(stream, topic)| self.topic(stream, topic));
-        let rows = topic.map(|topic| {
+        let rows = self.topic_by(&request.stream_id, &request.topic_id).map(|topic| {
             topic.groups.iter().map(|(id, name, group)| group.row(id, name, topic.width()))
         });
         GetConsumerGroupsResponse { groups: rows.into_iter().flatten().collect() }
     }
 
     fn assignment(&self, request: &SyncConsumerGroupRequest, call: &Call) -> Option<Bytes> {
-        let (stream, topic) = self.find_topic(&request.stream_id, &request.topic_id).ok()?;
-        let topic = self.topic(stream, topic)?;
-        let group = topic.groups.get(topic.groups.find(&request.group_id)?)?;
+        let topic = self.topic_by(&request.stream_id, &request.topic_id).ok()?;
+        let (_, _, group) = topic.groups.entry(&request.group_id)?;
         let partitions = group.assigned(call.connection, topic.width())?;
         let response = SyncConsumerGroupResponse { generation: group.generation, partitions };
         Some(response.to_bytes())
     }
 
     fn client(&self, connection: u64) -> Option<Bytes> {
-        let client = self.client_rows().into_iter().find(|row| row.client_id == low(connection))?;
-        let groups = self.streams.iter().flat_map(|(stream, _, s)| {
-            s.topics.iter().flat_map(move |(topic, _, t)| {
-                t.groups.iter().filter_map(move |(group, _, g)| {
-                    let info = ConsumerGroupInfoResponse {
-                        stream_id: stream,
-                        topic_id: topic,
-                        group_id: group,
-                    };
-                    g.members.contains(&connection).then_some(info)
-                })
-            })
-        });
-        Some(ClientDetailsResponse { client, consumer_groups: groups.collect() }.to_bytes())
+        let client =
+            self.clients().clients.into_iter().find(|row| row.client_id == low(connection))?;
+        let consumer_groups = self.memberships(connection);
+        Some(ClientDetailsResponse { client, consumer_groups }.to_bytes())
     }
 
     fn clients(&self) -> GetClientsResponse {
-        GetClientsResponse { clients: self.client_rows() }
+        let row = |(&id, connection): (&u64, &Connection)| ClientResponse {
+            client_id: low(id),
+            user_id: connection.bound.map_or(u32::MAX, |bound| bound.user),
+            transport: 1,
+            address: connection.peer.clone(),
+            consumer_groups_count: u32::try_from(self.memberships(id).len()).unwrap_or(u32::MAX),
+        };
+        let mut clients: Vec<_> = self.connections.iter().map(row).collect();
+        clients.sort_by_key(|row| row.client_id);
+        GetClientsResponse { clients }
     }
 
-    fn client_rows(&self) -> Vec<ClientResponse> {
-        let memberships = |connection: u64| {
-            let topics = self.streams.iter().flat_map(|(_, _, stream)| stream.topics.iter());
-            let groups = topics.flat_map(|(_, _, topic)| topic.groups.iter());
-            groups.filter(|(_, _, group)| group.members.contains(&connection)).count()
-        };
-        let row = |(id, peer, bound): (u64, &str, Option<Bound>)| ClientResponse {
-            client_id: low(id),
-            user_id: bound.map_or(u32::MAX, |bound| bound.user),
-            transport: 1,
-            address: peer.to_owned(),
-            consumer_groups_count: u32::try_from(memberships(id)).unwrap_or(u32::MAX),
-        };
-        let mut rows: Vec<_> = self.peers().map(row).collect();
-        rows.sort_by_key(|row| row.client_id);
-        rows
+    fn memberships(&self, connection: u64) -> Vec<ConsumerGroupInfoResponse> {
+        let mut found = Vec::new();
+        for (stream_id, _, stream) in self.streams.iter() {
+            for (topic_id, _, topic) in stream.topics.iter() {
+                let joined = topic.groups.iter().filter(|(.., g)| g.members.contains(&connection));
+                let info =
+                    |(group_id, _, _)| ConsumerGroupInfoResponse { stream_id, topic_id, group_id };
+                found.extend(joined.map(info));
+            }
+        }
+        found
     }
 
     fn token_rows(&self) -> GetPersonalAccessTokensResponse {
@@ -263,7 +230,7 @@ impl Core {
             partitions_count: count(logs().count()),
             segments_count: logs().map(|log| log.segments()).sum(),
             messages_count: logs().map(|log| log.messages()).sum(),
-            clients_count: count(self.peers().count()),
+            clients_count: count(self.connections.len()),
             consumer_groups_count: topics().map(|(_, _, topic)| topic.groups.count()).sum(),
             hostname: "loopback".to_owned(),
             os_name: "none".to_owned(),
@@ -292,6 +259,10 @@ fn unknown_code(code: u32, release: bool) -> u32 {
         Some(_) if release || !routing => FEATURE_UNAVAILABLE,
         _ => INVALID_COMMAND,
     }
+}
+
+fn decode<T: WireDecode>(body: &[u8]) -> Result<T, u32> {
+    T::decode_from(body).map_err(|_| INVALID_COMMAND)
 }
 
 fn low(connection: u64) -> u32 {

@@ -6,23 +6,22 @@
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::collections::HashMap;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use iggy_binary_protocol::HEADER_SIZE;
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::arrivals::Arrivals;
+use super::arrivals::Tally;
 use super::control::Control;
 use super::core::{Core, Effect, Flavour, Inbound, Settings};
-use super::frame::{Acks, Framing, RequestHead, framing};
-use super::log::VerifiedBatch;
+use super::frame::{Framing, RequestHead, framing};
 use super::messages::LateSend;
-use super::outbox::{Gate, Link, lock};
+use super::outbox::{Gate, Link, lock, wait};
 
 /// Bytes a connection reads ahead; larger bodies go straight into their own buffer.
 const READ_AHEAD: usize = 16 << 10;
@@ -67,14 +66,14 @@ pub(super) struct Shared {
     /// Which node of the core this is the door to.
     node: usize,
     pub(super) gate: Gate,
-    pub(super) arrivals: Arc<Arrivals>,
+    pub(super) tally: Tally,
     links: Mutex<HashMap<u64, Arc<Link>>>,
     links_changed: Condvar,
     listening: Mutex<Option<Listening>>,
     late: Mutex<Vec<(Instant, LateSend)>>,
     late_changed: Condvar,
     ending: AtomicBool,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     /// Bound and never listening: keeps the port ours while the broker is stopped.
     _reserved: Socket,
 }
@@ -154,7 +153,7 @@ impl Server {
         let shared = Arc::new(Shared {
             core,
             node,
-            arrivals: Arc::default(),
+            tally: Tally::default(),
             gate: Gate::default(),
             links: Mutex::new(HashMap::new()),
             links_changed: Condvar::new(),
@@ -180,15 +179,17 @@ impl Server {
 
     /// A handle to look into it and to make it misbehave.
     pub fn control(&self) -> Control {
-        Control::new(Arc::clone(&self.shared))
+        Control { shared: Arc::clone(&self.shared) }
     }
 
     /// Ends every connection and thread.
-    pub fn shutdown(mut self) {
-        self.end();
+    pub fn shutdown(self) {
+        drop(self);
     }
+}
 
-    fn end(&mut self) {
+impl Drop for Server {
+    fn drop(&mut self) {
         self.shared.ending.store(true, Ordering::Release);
         self.shared.gate.set(false);
         self.shared.silence();
@@ -201,17 +202,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.end();
-    }
-}
-
 impl Shared {
-    pub(super) fn address(&self) -> SocketAddr {
-        self.address
-    }
-
     /// Opens the port; nothing happens when it is open.
     pub(super) fn listen(self: &Arc<Shared>) -> io::Result<()> {
         let mut listening = lock(&self.listening);
@@ -244,7 +235,7 @@ impl Shared {
         self.disconnect_all();
         let mut links = lock(&self.links);
         while !links.is_empty() {
-            links = self.links_changed.wait(links).unwrap_or_else(PoisonError::into_inner);
+            links = wait(&self.links_changed, links, None);
         }
     }
 
@@ -290,7 +281,7 @@ impl Shared {
 
     fn adopt(self: &Arc<Shared>, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         socket.set_nodelay(true)?;
-        let link = Arc::new(Link::new(socket, Arc::clone(&self.arrivals)));
+        let link = Arc::new(Link::new(socket, self.tally.clone()));
         let writer = std::thread::Builder::new().name("loopback-later".to_owned());
         let writer = writer.spawn({
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
@@ -324,7 +315,8 @@ impl Shared {
             let body = match framing(&header) {
                 Framing::Close => return Ok(()),
                 Framing::Ignore(length) => {
-                    skip(&mut reader, length)?;
+                    // If the body is cut short, the read of the next header fails.
+                    io::copy(&mut reader.by_ref().take(length as u64), &mut io::sink())?;
                     continue;
                 }
                 Framing::Request(length) => {
@@ -337,23 +329,16 @@ impl Shared {
             if link.is_closed() {
                 return Ok(());
             }
-            let head = RequestHead::read(&header);
-            let inbound = Inbound::decode(head, body);
+            let inbound = Inbound::decode(RequestHead::read(&header), body);
             if inbound.is_send() {
                 link.send_arrived();
             }
-            let batch = inbound.batch();
-            let count = batch.map_or(0, VerifiedBatch::count);
-            let watched = batch.filter(|_| self.arrivals.is_watching());
-            let mut origins = watched.map(VerifiedBatch::origins).unwrap_or_default();
+            let mut acks = inbound.acks(self.tally.is_watching());
             let effects = lock(&self.core).handle(id, inbound, unix_micros());
             for effect in effects {
                 match effect {
                     Effect::Reply(mut frame, delivery) => {
-                        if count > 0 && frame.answers_send && frame.is_ok() {
-                            let origins = std::mem::take(&mut origins);
-                            frame.acks = Some(Acks { count, origins });
-                        }
+                        frame.acks = acks.take_if(|_| frame.answers_send && frame.is_ok());
                         link.deliver(&self.gate, frame, delivery)?;
                     }
                     Effect::Close => return Ok(()),
@@ -385,17 +370,11 @@ impl Shared {
     fn run_late_appends(&self) {
         let mut late = lock(&self.late);
         while !self.ending.load(Ordering::Acquire) {
-            let next = (0..late.len()).min_by_key(|&index| late[index].0);
-            let Some(next) = next else {
-                late = self.late_changed.wait(late).unwrap_or_else(PoisonError::into_inner);
+            let next = late.iter().map(|(due, _)| *due).zip(0..).min();
+            let Some((_, next)) = next.filter(|(due, _)| *due <= Instant::now()) else {
+                late = wait(&self.late_changed, late, next.map(|(due, _)| due));
                 continue;
             };
-            let left = late[next].0.saturating_duration_since(Instant::now());
-            if !left.is_zero() {
-                let waited = self.late_changed.wait_timeout(late, left);
-                late = waited.unwrap_or_else(PoisonError::into_inner).0;
-                continue;
-            }
             // Held until it is appended, so that "none pending" means "all appended".
             let (_, send) = late.remove(next);
             lock(&self.core).late_append(send, unix_micros());
@@ -425,9 +404,4 @@ fn bound_socket(address: SocketAddr) -> io::Result<Socket> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
-}
-
-fn skip(reader: &mut impl BufRead, length: usize) -> io::Result<()> {
-    let skipped = io::copy(&mut reader.take(length as u64), &mut io::sink())?;
-    if skipped < length as u64 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
 }

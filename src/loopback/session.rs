@@ -10,7 +10,7 @@ use iggy_binary_protocol::{
     ClientVersionInfo, EvictionReason, WireDecode, WireEncode, WireName, is_protocol_compatible,
 };
 
-use super::answer::{Answer, Call};
+use super::answer::{Answer, Call, local_status};
 use super::core::Core;
 use super::frame::Frame;
 use super::nodes::NOT_ACCEPTED;
@@ -21,9 +21,10 @@ const CACHED_REPLIES: usize = 5;
 /// One connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    node: usize,
-    peer: String,
-    bound: Option<Bound>,
+    pub node: usize,
+    pub peer: String,
+    /// `None` until the login.
+    pub bound: Option<Bound>,
 }
 
 /// Who a connection is logged in as.
@@ -40,18 +41,6 @@ pub(super) struct Session {
     connection: u64,
     watermark: u64,
     replies: VecDeque<(u64, u128, Frame)>,
-}
-
-impl Connection {
-    /// Nobody has logged in yet.
-    pub(super) fn new(node: usize, peer: String) -> Connection {
-        Connection { node, peer, bound: None }
-    }
-
-    /// The node it is to.
-    pub(super) fn node(&self) -> usize {
-        self.node
-    }
 }
 
 impl Core {
@@ -100,21 +89,18 @@ impl Core {
         if !is_protocol_compatible(version.protocol_version) {
             return Answer::Evict(EvictionReason::IncompatibleProtocol);
         }
-        match self.authenticate(body, call.now) {
-            Ok(user) => {
-                self.commit += 1;
-                let client = call.head.client;
-                let bound = Bound { client, session: self.commit, user };
-                let connection = call.connection;
-                let fresh = Session { connection, watermark: 0, replies: VecDeque::new() };
-                self.sessions.insert(client, fresh);
-                if let Some(connection) = self.connections.get_mut(&connection) {
-                    connection.bound = Some(bound);
-                }
-                Answer::LoggedIn(bound)
-            }
-            Err(reason) => Answer::Evict(reason),
+        let user = match self.authenticate(body, call.now) {
+            Ok(user) => user,
+            Err(reason) => return Answer::Evict(reason),
+        };
+        self.commit += 1;
+        let bound = Bound { client: call.head.client, session: self.commit, user };
+        let fresh = Session { connection: call.connection, watermark: 0, replies: VecDeque::new() };
+        self.sessions.insert(bound.client, fresh);
+        if let Some(connection) = self.connections.get_mut(&call.connection) {
+            connection.bound = Some(bound);
         }
+        Answer::LoggedIn(bound)
     }
 
     /// The password form is tried first, then the token form, as the server does. Secrets are
@@ -146,26 +132,29 @@ impl Core {
         self.connections.get(&connection)?.bound
     }
 
-    pub(super) fn peers(&self) -> impl Iterator<Item = (u64, &str, Option<Bound>)> {
-        self.connections
-            .iter()
-            .map(|(id, connection)| (*id, connection.peer.as_str(), connection.bound))
+    /// The reply shows the session that ends, and the commit that ends it.
+    pub(super) fn logout(&mut self, call: &Call) -> Answer {
+        self.commit += 1;
+        let frame = self.frame(call, local_status(0));
+        self.end_session(call.connection);
+        frame.map_or(Answer::Silence, Answer::Again)
     }
 
     /// Ends the session as a commit of its own.
     pub(super) fn unbind(&mut self, connection: u64) {
-        if self.unbind_silently(connection) {
-            self.commit += 1;
-        }
+        self.commit += u64::from(self.end_session(connection));
     }
 
-    pub(super) fn unbind_silently(&mut self, connection: u64) -> bool {
+    /// Ends the session and its group memberships; false if there is none.
+    fn end_session(&mut self, connection: u64) -> bool {
         let bound = self.connections.get_mut(&connection).and_then(|c| c.bound.take());
         let Some(bound) = bound else { return false };
         if self.sessions.get(&bound.client).is_some_and(|s| s.connection == connection) {
             self.sessions.remove(&bound.client);
         }
-        self.leave_all_groups(connection);
+        for group in self.topics_mut().flat_map(|topic| topic.groups.values_mut()) {
+            group.leave(connection);
+        }
         true
     }
 }

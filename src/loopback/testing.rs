@@ -62,7 +62,9 @@ pub(super) fn send_body(partition: u32, first_id: u64, count: u32) -> Vec<u8> {
 
 /// A checked batch of `count` messages with ids from `first_id` on.
 pub(super) fn batch(first_id: u64, count: u32) -> VerifiedBatch {
-    SendBody::decode(send_body(0, first_id, count)).into_batch().expect("a right batch")
+    SendBody::decode(send_body(0, first_id, count), VerifiedBatch::check)
+        .batch
+        .expect("a right batch")
 }
 
 pub(super) fn poll_body(partition: u32, from: u64, count: u32) -> Vec<u8> {

@@ -1,6 +1,8 @@
 //! The broker over sockets: every fault, and stop, pause and restart.
 #![allow(clippy::disallowed_methods)] // tests measure time and use threads
 
+mod golden;
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

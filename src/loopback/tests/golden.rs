@@ -12,8 +12,8 @@ use std::path::Path;
 use iggy_binary_protocol::responses::system::DescribeOptionsResponse;
 use iggy_binary_protocol::{Operation, WireDecode};
 
-use super::core::{Core, Delivery, Effect, Flavour, Inbound, Settings};
-use super::frame::{Framing, Header, RequestHead, framing};
+use crate::loopback::core::{Core, Delivery, Effect, Flavour, Inbound, Settings};
+use crate::loopback::frame::{Framing, Header, RequestHead, framing};
 
 const EXPECTED_EXCHANGES: usize = 52;
 
