@@ -16,12 +16,11 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{Figures, Side};
 use super::latency::{self, RATE};
+use super::null_sink::SLOTS;
 use super::testbed::{Testbed, create_slot};
 use super::wait::Waiter;
 use super::workload::Workload;
-use super::{drain, listed, postgres, procfs};
-use crate::bench::null_sink::SLOTS;
-use crate::bench::{finish, progress};
+use super::{drain, finish, listed, name_of, postgres, procfs, progress};
 use crate::cli::Exit;
 
 /// Rounds of the latency measurement for each side.
@@ -88,17 +87,19 @@ pub fn run(args: &CaptureArgs) -> Exit {
 }
 
 fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
+    let show = |line: String| progress(args.json, line);
     let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
     let limit = Duration::from_secs(WAIT + rows / SLOWEST);
     let waiter = Waiter::for_bench(limit)?;
     let bin = postgres::find(args.pg_bin.as_deref())?;
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
-    progress(args.json, args.workload.describe(rows));
+    show(args.workload.describe(rows));
     let mut testbed = Testbed::start(bin, args, rows, &slots, 2 * ROUNDS as usize, waiter)?;
-    let (machine, options) = (machine(&mut testbed)?, options(args, rows));
-    progress(args.json, format!("options: {}", listed(&options)));
-    progress(args.json, format!("machine: {}", listed(&machine)));
+    let (mut machine, options) = (procfs::machine(), options(args, rows));
+    machine["postgres"] = testbed.session.value("SHOW server_version")?.into();
+    show(format!("options: {}", listed(&options)));
+    show(format!("machine: {}", listed(&machine)));
     let mut figures = Figures { rows, ..Figures::default() };
     for run in 0..args.runs {
         drain_both(&testbed, run, &mut figures)?;
@@ -107,16 +108,10 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
             rows as f64 / last.as_secs_f64()
         };
         let (ours, theirs) = (speed(&figures.ours), speed(&figures.theirs));
-        progress(
-            args.json,
-            format!("run {}: {ours:.0} rows/s, pg_recvlogical {theirs:.0}", run + 1),
-        );
+        show(format!("run {}: {ours:.0} rows/s, pg_recvlogical {theirs:.0}", run + 1));
     }
     if args.latency > 0 {
-        progress(
-            args.json,
-            format!("{RATE} one-row transactions a second for {} s each", args.latency),
-        );
+        show(format!("{RATE} one-row transactions a second for {} s each", args.latency));
         measure_latency(&mut testbed, Duration::from_secs(args.latency), &mut figures)?;
     }
     Ok(match args.json {
@@ -161,22 +156,13 @@ fn slot(side: &str, run: u32) -> String {
     format!("{SLOTS}{side}{run}")
 }
 
-fn machine(testbed: &mut Testbed) -> Result<Value, BenchError> {
-    let (model, cpus, kernel) = procfs::machine();
-    let postgres = testbed.session.value("SHOW server_version")?;
-    Ok(json!({ "cpu": model, "cpus": cpus, "kernel": kernel, "postgres": postgres }))
-}
-
 /// The settings that influence the results.
 fn options(args: &CaptureArgs, rows: u64) -> Value {
-    let name = |value: &dyn Fn() -> Option<clap::builder::PossibleValue>| {
-        value().map_or_else(String::new, |value| value.get_name().to_owned())
-    };
     json!({
-        "workload": name(&|| args.workload.to_possible_value()),
+        "workload": name_of(args.workload),
         "rows": rows,
         "rows_per_transaction": args.workload.transaction(rows),
-        "sink": name(&|| args.sink.to_possible_value()),
+        "sink": name_of(args.sink),
         "latency_seconds": args.latency,
         "destinations": super::workload::DESTINATIONS.len(),
         "envelope": "record",

@@ -78,12 +78,10 @@ impl Destination {
     pub fn outcome(&self) -> Result<(Acked, Vec<Arrival>), BenchError> {
         match self {
             Destination::Broker(broker) => {
-                let control = broker.control();
-                Ok((control.acked(), control.take_arrivals()))
+                Ok((broker.control().acked(), broker.control().take_arrivals()))
             }
             Destination::InProcess { report, .. } => {
-                let report = read(report)?;
-                Ok((report.acked, report.arrivals))
+                read(report).map(|read| (read.acked, read.arrivals))
             }
         }
     }

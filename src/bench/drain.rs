@@ -3,12 +3,10 @@
 //! The clock starts when the server's log says that decoding began. It stops when the sink acks the
 //! last row, or when pg_recvlogical exits after receiving it. CPU time covers the whole process,
 //! including its start and graceful stop.
-#![allow(clippy::disallowed_methods)] // starts a thread
 
 use std::time::Duration;
 
 use super::error::BenchError;
-use super::joined;
 use super::latency::READ_TIMEOUT;
 use super::postgres::{DATABASE, USER};
 use super::procfs;
@@ -43,11 +41,11 @@ pub struct Drained {
 /// Drains `slot` with a daemon.
 pub fn ours(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
     let run = || {
-        let mut daemon = Daemon::start(&testbed.cluster, slot, testbed.sink, false)?;
+        let mut daemon = Daemon::start(testbed, slot, false)?;
         daemon.until_acked(&testbed.waiter, testbed.rows, "messages")?;
-        let peak_memory = daemon.peak_memory();
+        let peak_memory = procfs::peak_memory(daemon.process.id());
         let cpu = daemon.stop()?.cpu;
-        Ok((daemon.outcome()?.0, cpu, peak_memory))
+        Ok((daemon.destination.outcome()?.0, cpu, peak_memory))
     };
     let ((acked, cpu, peak_memory), server_cpu) = testbed.server_cpu(run)?;
     BenchError::check_count("messages of the backlog", acked.messages, testbed.rows)?;
@@ -88,14 +86,14 @@ pub fn pg_recvlogical(testbed: &Testbed, slot: &str) -> Result<Drained, BenchErr
 /// CPU time of a thread that reads `slot` as the daemon does and discards the rows: the floor for a
 /// capture.
 pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
-    let (address, login) = (testbed.cluster.address(), testbed.cluster.login(true));
-    let (mut left, slot, waiter) = (testbed.rows, slot.to_owned(), testbed.waiter.clone());
-    let read = move || -> Result<Duration, BenchError> {
+    let mut left = testbed.rows;
+    let read = || {
         let before = procfs::thread_cpu();
-        let mut session = Session::connect_paced(address, login)?;
-        subscribe(&mut session, &slot)?;
+        let mut session =
+            Session::connect_paced(testbed.cluster.address(), testbed.cluster.login(true))?;
+        subscribe(&mut session, slot)?;
         let mut backlog = Backlog::default();
-        waiter.until("the reader that only reads", || {
+        testbed.waiter.until("the reader that only reads", || {
             // All of the log was written before the first run.
             session.set_patience(backlog.patience(0));
             let turn = session.next(|tag, body| {
@@ -120,8 +118,7 @@ pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
         Ok(procfs::thread_cpu() - before)
     };
     // Also waits for the walsender to exit, so that its work does not count for the next run.
-    let (cpu, _) = testbed.server_cpu(|| joined(std::thread::spawn(read).join()))?;
-    Ok(cpu)
+    Ok(testbed.server_cpu(read)?.0)
 }
 
 /// Starts to stream `slot`. Reads then time out every [`READ_TIMEOUT`].

@@ -92,10 +92,6 @@ impl Side {
         Spread::of(self.runs.iter().map(|run| run.server_cpu.as_secs_f64() * 1e6 / rows as f64))
     }
 
-    fn memory(&self) -> Spread {
-        Spread::of(self.runs.iter().map(|run| run.peak_memory as f64 / MIB))
-    }
-
     fn json(&self, rows: u64) -> Value {
         json!({
             "rows_per_second": self.rows_per_second(rows).median.round(),
@@ -137,16 +133,11 @@ impl Figures {
     pub fn text(&self) -> String {
         let rows = self.rows;
         let line = |what: &str, digits: usize, of: &dyn Fn(&Side) -> Spread| {
-            let side = |side: &Side| of(side).shown(digits);
-            vec![what.to_owned(), side(&self.ours), side(&self.theirs)]
+            vec![what.to_owned(), of(&self.ours).shown(digits), of(&self.theirs).shown(digits)]
         };
         let latency = |percent: u32| {
-            let side = |side: &Side| {
-                percentile(&side.latencies, percent)
-                    .map_or_else(|| "-".to_owned(), |us| us.to_string())
-            };
-            let what = format!("commit to ack, p{percent} us");
-            vec![what, side(&self.ours), side(&self.theirs)]
+            let of = |side: &Side| or_dash(percentile(&side.latencies, percent));
+            vec![format!("commit to ack, p{percent} us"), of(&self.ours), of(&self.theirs)]
         };
         let sends =
             Spread::of(self.ours.runs.iter().map(|run| rows as f64 / run.sends.max(1) as f64));
@@ -155,7 +146,9 @@ impl Figures {
             line("CPU s per million rows", 3, &|side| side.cpu(rows)),
             vec!["of a reader that only reads".to_owned(), self.bare().shown(3), "-".to_owned()],
             line("walsender CPU s per million rows", 2, &|side| side.server_cpu(rows)),
-            line("largest memory, MiB", 1, &Side::memory),
+            line("largest memory, MiB", 1, &|side| {
+                Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB))
+            }),
             vec!["messages a send".to_owned(), sends.shown(0), "-".to_owned()],
             latency(50),
             latency(99),
@@ -187,6 +180,11 @@ pub fn json_report(mut report: Value, runs: usize, machine: Value) -> Value {
 /// Completes a text report with a note if the runs are few.
 pub fn text_report(text: &str, runs: usize) -> String {
     format!("{}\n{}", text.trim_end(), few(runs).unwrap_or_default()).trim_end().to_owned()
+}
+
+/// A table cell for a value that may be missing.
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Rounds to three decimals.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, rounded, text_report};
 use super::pace::{Latencies, Pace};
-use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
+use super::relay::{RUNS_WORTH, Setting, Shape, Upstream, Who};
 use super::wait::Waiter;
 use crate::bench::finish;
 use crate::cli::Exit;
@@ -74,17 +74,13 @@ fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
         return Err(BenchError::Refused(why));
     }
     let setting = Setting { shape, shards: args.shards, ..Setting::usual() };
-    let limit = Duration::from_secs(WAIT + args.seconds);
-    let waiter = Waiter::for_bench(limit)?;
+    let waiter = Waiter::for_bench(Duration::from_secs(WAIT + args.seconds))?;
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
         let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
-        direct.push(pace.direct(upstream.stream(), upstream.destination()?, &waiter)?);
-        let destination = upstream.destination()?;
-        let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
-        mirrored.push(pace.through(&mut side, &upstream, destination, &waiter)?);
-        side.stop()?;
+        direct.push(pace.direct(&upstream, &waiter)?);
+        mirrored.push(pace.through(Who::Ours, &upstream, &setting, &waiter)?);
     }
     Ok(match args.json {
         true => json(args, &direct, &mirrored).to_string(),
@@ -121,13 +117,10 @@ fn json(args: &LatencyArgs, direct: &[Latencies], mirrored: &[Latencies]) -> Val
 }
 
 fn text(direct: &[Latencies], mirrored: &[Latencies]) -> String {
-    let lines: Vec<Vec<String>> = PERCENTILES
-        .iter()
-        .map(|(name, percent)| {
-            let (direct, mirrored) = (spread(direct, *percent), spread(mirrored, *percent));
-            let added = mirrored.median - direct.median;
-            vec![(*name).to_owned(), direct.shown(0), mirrored.shown(0), format!("{added:.0}")]
-        })
-        .collect();
+    let lines = PERCENTILES.map(|(name, percent)| {
+        let (direct, mirrored) = (spread(direct, percent), spread(mirrored, percent));
+        let added = mirrored.median - direct.median;
+        vec![name.to_owned(), direct.shown(0), mirrored.shown(0), format!("{added:.0}")]
+    });
     text_report(&report::table(&[HEADING, "direct", "mirrored", "added"], &lines), direct.len())
 }

@@ -13,7 +13,7 @@ use super::drain::{now, subscribe};
 use super::error::BenchError;
 use super::joined;
 use super::session::{Session, SessionError};
-use super::testbed::{Daemon, Testbed};
+use super::testbed::{Daemon, Testbed, WHO};
 use super::workload::one_more;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
@@ -39,15 +39,14 @@ pub fn ours(
     span: Duration,
     from: u64,
 ) -> Result<Latencies, BenchError> {
-    let mut daemon = Daemon::start(&testbed.cluster, slot, testbed.sink, true)?;
-    daemon.until(&testbed.waiter, "the stream", || {
-        Ok(testbed.cluster.decoding_began(slot).is_some())
-    })?;
+    let mut daemon = Daemon::start(testbed, slot, true)?;
+    let has_begun = || Ok(testbed.cluster.decoding_began(slot).is_some());
+    testbed.waiter.while_running("the stream", WHO, &mut daemon.process, has_begun)?;
     std::thread::sleep(SETTLE);
     let written = write(testbed, span, from)?;
     daemon.until_acked(&testbed.waiter, written, "transactions")?;
     daemon.stop()?;
-    let (_, mut arrivals) = daemon.outcome()?;
+    let (_, mut arrivals) = daemon.destination.outcome()?;
     BenchError::check_count("transactions acked", arrivals.len() as u64, written)?;
     arrivals.sort_by_key(|arrival| arrival.origin);
     let counted = arrivals.iter().skip(WARM_UP);
@@ -99,36 +98,29 @@ fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError
 }
 
 fn read(mut session: Session, wanted: &AtomicU64) -> Result<Latencies, SessionError> {
-    enum Seen {
-        Commit(i64),
-        Question,
-    }
     let mut latencies = Latencies::new();
     let mut end = Lsn::INVALID;
     while (latencies.len() as u64) < wanted.load(Ordering::Acquire) {
-        let seen = session.next(|tag, body| {
+        let must_answer = session.next(|tag, body| {
             if tag != b'd' {
                 return Ok(None);
             }
-            match parse(body)? {
-                Replication::Data { data, .. } => match pgoutput::decode(data, false) {
-                    Ok(Message::Commit { end_lsn, commit_time, .. }) => {
-                        end = end_lsn;
-                        Ok(Some(Seen::Commit(commit_time)))
-                    }
-                    _ => Ok(None),
-                },
-                Replication::Keepalive { reply_requested, .. } => {
-                    Ok(reply_requested.then_some(Seen::Question))
-                }
-            }
+            let data = match parse(body)? {
+                Replication::Data { data, .. } => data,
+                Replication::Keepalive { reply_requested, .. } => return Ok(Some(reply_requested)),
+            };
+            let Ok(Message::Commit { end_lsn, commit_time, .. }) = pgoutput::decode(data, false)
+            else {
+                return Ok(None);
+            };
+            let committed = u64::try_from(commit_time + POSTGRES_EPOCH_US).unwrap_or(0);
+            latencies.push(now().saturating_sub(committed));
+            end = end_lsn;
+            Ok(Some(false))
         });
-        match seen {
-            Ok(Seen::Commit(time)) => {
-                let committed = u64::try_from(time + POSTGRES_EPOCH_US).unwrap_or(0);
-                latencies.push(now().saturating_sub(committed));
-            }
-            Ok(Seen::Question) => session.send(&status_update(end, end, end, 0, false))?,
+        match must_answer {
+            Ok(true) => session.send(&status_update(end, end, end, 0, false))?,
+            Ok(false) => {}
             Err(error) if error.is_timeout() => {}
             Err(error) => return Err(error),
         }

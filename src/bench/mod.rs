@@ -25,8 +25,8 @@ mod testbed;
 pub(crate) mod wait;
 mod workload;
 
-use clap::Subcommand;
-use serde_json::{Value, json};
+use clap::{Subcommand, ValueEnum};
+use serde_json::Value;
 
 use self::error::BenchError;
 use crate::cli::{Exit, report};
@@ -113,15 +113,18 @@ fn build() -> &'static str {
 
 /// The `machine` object of a report: the host, the build, and the members of `settings`.
 fn machine(settings: Value) -> Value {
-    let (model, cpus, kernel) = procfs::machine();
-    let version = env!("CARGO_PKG_VERSION");
-    let mut machine = json!({
-        "cpu": model, "cpus": cpus, "kernel": kernel, "build": build(), "version": version,
-    });
+    let mut machine = procfs::machine();
+    machine["build"] = build().into();
+    machine["version"] = env!("CARGO_PKG_VERSION").into();
     for (name, value) in settings.as_object().into_iter().flatten() {
         machine[name] = value.clone();
     }
     machine
+}
+
+/// The name of an argument's value on the command line.
+fn name_of(value: impl ValueEnum) -> Option<String> {
+    value.to_possible_value().map(|value| value.get_name().to_owned())
 }
 
 /// An object's members on one line.

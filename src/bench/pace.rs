@@ -14,7 +14,7 @@ use super::client::{Client, Endpoint, send_request};
 use super::drain::now;
 use super::error::BenchError;
 use super::joined;
-use super::relay::{Destination, Side, Upstream};
+use super::relay::{Destination, Setting, Side, Upstream, Who};
 use super::wait::Waiter;
 
 /// Microseconds of every counted message.
@@ -41,14 +41,16 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Produces upstream while `side` copies.
+    /// Produces at an empty `upstream` while a new copier runs.
     pub fn through(
         &self,
-        side: &mut Side,
+        who: Who,
         upstream: &Upstream,
-        mut destination: Destination,
+        setting: &Setting,
         waiter: &Waiter,
     ) -> Result<Latencies, BenchError> {
+        let mut destination = upstream.destination()?;
+        let mut side = Side::start(who, upstream, &destination, setting)?;
         // One message through every partition shows that the copier is running.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);
@@ -59,18 +61,16 @@ impl Pace {
         destination.watch();
         let sent = sent + self.produce(&endpoint, stream, topic)?;
         side.until(waiter, "the last message", || Ok(destination.acked()?.messages >= sent))?;
-        self.counted(&destination)
+        let latencies = self.counted(&destination)?;
+        side.stop()?;
+        Ok(latencies)
     }
 
-    /// Produces at the destination itself.
-    pub fn direct(
-        &self,
-        stream: &str,
-        mut destination: Destination,
-        waiter: &Waiter,
-    ) -> Result<Latencies, BenchError> {
+    /// Produces at a new destination of `upstream`, without a copier.
+    pub fn direct(&self, upstream: &Upstream, waiter: &Waiter) -> Result<Latencies, BenchError> {
+        let mut destination = upstream.destination()?;
         destination.watch();
-        let sent = self.produce(&destination.endpoint(), stream, destination.topic())?;
+        let sent = self.produce(&destination.endpoint(), upstream.stream(), destination.topic())?;
         // The broker counts an ack only after writing it.
         waiter.until("the last message", || Ok(destination.acked()?.messages >= sent))?;
         self.counted(&destination)

@@ -95,10 +95,7 @@ impl Owner {
 
 /// Makes the server's user the owner of `path`.
 pub fn give(path: &Path, owner: Option<Owner>) -> io::Result<()> {
-    match owner {
-        Some(Owner { uid, gid }) => chown(path, Some(uid), Some(gid)),
-        None => Ok(()),
-    }
+    owner.map_or(Ok(()), |Owner { uid, gid }| chown(path, Some(uid), Some(gid)))
 }
 
 /// Directory of the newest installed server's programs.
@@ -116,10 +113,7 @@ pub fn newest_installed() -> Option<PathBuf> {
 pub fn find(given: Option<&Path>) -> Result<PathBuf, PostgresError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path = || std::env::split_paths(&path).find(|dir| dir.join("initdb").exists());
-    let found = match given {
-        Some(given) => Some(given.to_owned()),
-        None => newest_installed().or_else(on_path),
-    };
+    let found = given.map(Path::to_owned).or_else(newest_installed).or_else(on_path);
     let programs = ["initdb", "postgres", "pg_recvlogical"];
     let is_whole = |dir: &PathBuf| programs.iter().all(|name| dir.join(name).exists());
     found.filter(is_whole).ok_or_else(|| {

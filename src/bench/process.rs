@@ -107,11 +107,8 @@ impl Process {
     /// Kills it and waits until it is gone.
     pub fn kill(&mut self) -> Ended {
         self.signal(Signal::Kill);
-        let ended = match self.ended {
-            Some(ended) => ended,
-            None => child::reap(self.pid).expect("only this handle reaps it"),
-        };
-        self.ended = Some(ended);
+        let reap = || child::reap(self.pid).expect("only this handle reaps it");
+        let ended = *self.ended.get_or_insert_with(reap);
         for reader in self.readers.drain(..) {
             // A panic of that thread has been printed; there is nothing to add.
             let _ = reader.join();
@@ -121,10 +118,7 @@ impl Process {
 
     /// Processor time used until now; exact once it has ended.
     pub fn cpu_so_far(&self) -> Duration {
-        match self.ended {
-            Some(ended) => ended.cpu,
-            None => procfs::own_cpu(self.pid),
-        }
+        self.ended.map_or_else(|| procfs::own_cpu(self.pid), |ended| ended.cpu)
     }
 
     /// The kept lines of output, oldest first.

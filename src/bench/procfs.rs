@@ -4,6 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
 /// Linux shows processor time in hundredths of a second, whatever its own clock does.
 const TICKS_PER_SECOND: u64 = 100;
 
@@ -45,15 +47,14 @@ pub fn peak_memory(pid: u32) -> u64 {
     kibibytes.unwrap_or(0) << 10
 }
 
-/// Model of the processors, how many of them we may use, and the kernel's release.
-pub fn machine() -> (String, usize, String) {
+/// A JSON object with the processor model, the number of usable CPUs and the kernel's release.
+pub fn machine() -> Value {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let model =
-        model.map_or_else(|| std::env::consts::ARCH.to_owned(), |(_, name)| name.to_owned());
+    let model = model.map_or(std::env::consts::ARCH, |(_, name)| name);
     let count = std::thread::available_parallelism().map_or(1, usize::from);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    (model, count, kernel.trim().to_owned())
+    json!({ "cpu": model, "cpus": count, "kernel": kernel.trim() })
 }
 
 /// The fields of `/proc/<pid>/stat` after the command name, which may contain any character.

@@ -6,7 +6,6 @@
 //! ```
 #![allow(clippy::disallowed_methods)] // reads the clock
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::error::BenchError;
 use super::figures::{Spread, rounded};
-use super::procfs;
 use super::rows::Rows;
+use super::{finish, procfs};
 use crate::cli::Exit;
 use crate::cli::report;
 use crate::config::{CapturePlan, Config, SystemSecrets};
@@ -59,98 +58,75 @@ struct Ran {
 
 /// Measures and prints.
 pub fn run(args: &RouteArgs) -> Exit {
-    match perform(args) {
-        Ok(text) => {
-            report::out(&text);
-            Exit::Ok
-        }
-        Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
-    }
+    finish(args.json, perform(args))
 }
 
 fn perform(args: &RouteArgs) -> Result<String, BenchError> {
-    let mut runs: Vec<Vec<Ran>> = args.destinations.iter().map(|_| Vec::new()).collect();
-    // Each number of destinations in every round: what the machine does meanwhile hits all.
+    let case =
+        |&destinations: &u32| Case { destinations, rows: args.rows as f64, runs: Vec::new() };
+    let mut cases: Vec<Case> = args.destinations.iter().map(case).collect();
+    // Every round runs every case, so that other load on the host affects all of them.
     for _ in 0..args.runs {
-        for (count, runs) in args.destinations.iter().zip(&mut runs) {
-            runs.push(measure(*count, args.rows)?);
+        for case in &mut cases {
+            case.runs.push(measure(case.destinations, args.rows)?);
         }
     }
-    let cases: Vec<Case> = args
-        .destinations
-        .iter()
-        .zip(&runs)
-        .map(|(destinations, runs)| Case::of(*destinations, args.rows, runs))
-        .collect();
-    let rounds = runs.first().into_iter().flatten().zip(runs.last().into_iter().flatten());
-    let ratio =
-        Spread::of(rounds.map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)));
-    Ok(match args.json {
-        true => json(args, &cases, ratio).to_string(),
-        false => text(&cases, ratio),
-    })
-}
-
-/// What the runs of one number of destinations come to.
-struct Case {
-    destinations: u32,
-    speed: Spread,
-    cpu: Spread,
-    sends: u64,
-}
-
-impl Case {
-    fn of(destinations: u32, rows: u64, runs: &[Ran]) -> Case {
-        let rows = rows as f64;
-        Case {
-            destinations,
-            speed: Spread::of(runs.iter().map(|run| rows / run.elapsed.as_secs_f64())),
-            cpu: Spread::of(runs.iter().map(|run| run.cpu.as_secs_f64() * 1e6 / rows)),
-            sends: runs.first().map_or(0, |run| run.sends),
-        }
+    let rounds =
+        cases.first().zip(cases.last()).map(|(first, last)| first.runs.iter().zip(&last.runs));
+    let ratio = Spread::of(
+        rounds
+            .into_iter()
+            .flatten()
+            .map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)),
+    );
+    if !args.json {
+        let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
+        let table = report::table(&heads, &cases.iter().map(Case::line).collect::<Vec<_>>());
+        return Ok(format!("{table}ratio: rows a second {}", ratio.shown(3)));
     }
-}
-
-fn json(args: &RouteArgs, cases: &[Case], ratio: Spread) -> Value {
-    let (model, cpus, kernel) = procfs::machine();
-    let cases: Vec<Value> = cases
-        .iter()
-        .map(|case| {
-            json!({
-                "destinations": case.destinations,
-                "rows_per_second": case.speed.median.round(),
-                "cpu_seconds_per_million": rounded(case.cpu.median),
-                "sends": case.sends,
-            })
-        })
-        .collect();
-    json!({
-        "cases": cases,
+    let report = json!({
+        "cases": cases.iter().map(Case::json).collect::<Vec<_>>(),
         "ratio": {
             "rows_per_second": rounded(ratio.median),
             "spread": [rounded(ratio.least), rounded(ratio.most)],
         },
         "rows": args.rows,
         "runs": args.runs,
-        "machine": { "cpu": model, "cpus": cpus, "kernel": kernel },
+        "machine": procfs::machine(),
         "build": super::build(),
-    })
+    });
+    Ok(report.to_string())
 }
 
-fn text(cases: &[Case], ratio: Spread) -> String {
-    let lines: Vec<Vec<String>> = cases
-        .iter()
-        .map(|case| {
-            vec![
-                case.destinations.to_string(),
-                case.speed.shown(0),
-                case.cpu.shown(3),
-                case.sends.to_string(),
-            ]
+/// The runs with one number of destinations.
+struct Case {
+    destinations: u32,
+    rows: f64,
+    runs: Vec<Ran>,
+}
+
+impl Case {
+    /// Rows a second, CPU seconds per million rows, and the sends of a run.
+    fn figures(&self) -> (Spread, Spread, u64) {
+        let speed = self.runs.iter().map(|run| self.rows / run.elapsed.as_secs_f64());
+        let cpu = self.runs.iter().map(|run| run.cpu.as_secs_f64() * 1e6 / self.rows);
+        (Spread::of(speed), Spread::of(cpu), self.runs.first().map_or(0, |run| run.sends))
+    }
+
+    fn json(&self) -> Value {
+        let (speed, cpu, sends) = self.figures();
+        json!({
+            "destinations": self.destinations,
+            "rows_per_second": speed.median.round(),
+            "cpu_seconds_per_million": rounded(cpu.median),
+            "sends": sends,
         })
-        .collect();
-    let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
-    format!("{}ratio: rows a second {}", report::table(&heads, &lines), ratio.shown(3))
+    }
+
+    fn line(&self) -> Vec<String> {
+        let (speed, cpu, sends) = self.figures();
+        vec![self.destinations.to_string(), speed.shown(0), cpu.shown(3), sends.to_string()]
+    }
 }
 
 /// One run: all rows through a fresh capture.
@@ -238,7 +214,7 @@ fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
         Rows::topic(0),
         names.join(", "),
     );
-    let plan = Config::parse(&text, Path::new("bench").to_string_lossy().as_ref(), &SystemSecrets);
+    let plan = Config::parse(&text, "bench", &SystemSecrets);
     let plan = plan.map_err(|error| BenchError::Refused(error.to_string()))?;
     plan.captures().next().cloned().ok_or_else(|| BenchError::Refused("no capture".to_owned()))
 }

@@ -1,5 +1,7 @@
 //! Generates pgoutput transactions for `bench route`: encoded once, then reused with new LSNs.
 
+use bytes::BufMut;
+
 use crate::pg_wire::pgoutput::TupleBuilder;
 
 /// Rows of a transaction.
@@ -19,8 +21,8 @@ pub struct Rows {
     bytes: Vec<u8>,
     /// Offsets of the begin, commit and end LSNs in `bytes`.
     places: [usize; 3],
-    /// End offset of each row in `bytes`.
-    ends: Vec<usize>,
+    /// Rows in `bytes`.
+    rows: u32,
     lsn: u64,
 }
 
@@ -35,8 +37,7 @@ impl Rows {
 
     /// Rows that go to `destinations` topics in round robin.
     pub fn new(destinations: u32) -> Rows {
-        let mut rows =
-            Rows { destinations, bytes: Vec::new(), places: [0; 3], ends: Vec::new(), lsn: STEP };
+        let mut rows = Rows { destinations, bytes: Vec::new(), places: [0; 3], rows: 0, lsn: STEP };
         rows.make(ROWS, true);
         rows
     }
@@ -44,14 +45,9 @@ impl Rows {
     /// The next transaction, of at most `most` rows, and how many it has.
     pub fn transaction(&mut self, most: u64) -> (&[u8], u64) {
         let rows = u32::try_from(most).unwrap_or(u32::MAX).min(ROWS);
-        if self.lsn > STEP {
-            // Only the first transaction carries the Relation message.
-            let is_another = self.ends.len() != rows as usize || self.lsn == 2 * STEP;
-            if is_another {
-                self.make(rows, false);
-            }
-        } else if rows < ROWS {
-            self.make(rows, true);
+        // Only the first transaction carries the Relation message.
+        if self.rows != rows || self.lsn == 2 * STEP {
+            self.make(rows, self.lsn == STEP);
         }
         let lsn = self.lsn;
         self.lsn += STEP;
@@ -67,13 +63,12 @@ impl Rows {
         let begin = copy_data(&mut out, |body| {
             body.push(b'B');
             body.extend_from_slice(&[0; 8]);
-            body.extend_from_slice(&800_000_000_000_000_u64.to_be_bytes());
-            body.extend_from_slice(&700_u32.to_be_bytes());
+            body.put_u64(800_000_000_000_000);
+            body.put_u32(700);
         });
         if first {
             copy_data(&mut out, relation);
         }
-        self.ends.clear();
         let mut tuple = TupleBuilder::new();
         for number in 0..rows {
             let topic = Rows::topic(number % self.destinations);
@@ -90,19 +85,18 @@ impl Rows {
             }
             copy_data(&mut out, |body| {
                 body.push(b'I');
-                body.extend_from_slice(&TABLE.to_be_bytes());
+                body.put_u32(TABLE);
                 body.push(b'N');
                 tuple.write(body);
             });
-            self.ends.push(out.len());
         }
         let commit = copy_data(&mut out, |body| {
             body.extend_from_slice(b"C\0");
             body.extend_from_slice(&[0; 16]);
-            body.extend_from_slice(&800_000_000_000_000_u64.to_be_bytes());
+            body.put_u64(800_000_000_000_000);
         });
         self.places = [begin + 1, commit + 2, commit + 10];
-        self.bytes = out;
+        (self.bytes, self.rows) = (out, rows);
     }
 }
 
@@ -120,14 +114,14 @@ fn copy_data(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
 
 fn relation(body: &mut Vec<u8>) {
     body.push(b'R');
-    body.extend_from_slice(&TABLE.to_be_bytes());
+    body.put_u32(TABLE);
     body.extend_from_slice(b"public\0events\0d");
-    body.extend_from_slice(&4_u16.to_be_bytes());
+    body.put_u16(4);
     for (index, (name, type_oid)) in COLUMNS.into_iter().enumerate() {
         body.push(u8::from(index == 0));
         body.extend_from_slice(name.as_bytes());
         body.push(0);
-        body.extend_from_slice(&type_oid.to_be_bytes());
-        body.extend_from_slice(&u32::MAX.to_be_bytes());
+        body.put_u32(type_oid);
+        body.put_u32(u32::MAX);
     }
 }

@@ -4,7 +4,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -77,7 +76,7 @@ fn perform(args: &CommitArgs) -> Result<String, BenchError> {
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
         alone.push(saves(args)?);
-        loaded.push(under_load(&waiter, || saves(args))?);
+        loaded.push(under_load(args, &waiter)?);
     }
     Ok(match args.json {
         true => json(args, &alone, &loaded).to_string(),
@@ -92,9 +91,7 @@ fn saves(args: &CommitArgs) -> Result<Run, BenchError> {
         None => Scratch::create("bench-commit"),
     };
     let dir = dir.map_err(BenchError::machine("a directory in --dir, or else in TMPDIR"))?;
-    let time = Duration::from_secs(args.seconds);
-    let path = dir.state_dir();
-    let feeds = args.feeds;
+    let (path, feeds, time) = (dir.state_dir(), args.feeds, Duration::from_secs(args.seconds));
     let work = std::thread::spawn(move || save_for(&path, feeds, time));
     joined(work.join()).map_err(BenchError::machine("a save"))
 }
@@ -121,11 +118,8 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Run> {
     })
 }
 
-/// Runs `work` while a mirror copies; fails if the mirror made no progress.
-fn under_load<T: Send>(
-    waiter: &Waiter,
-    work: impl FnOnce() -> Result<T, BenchError> + Send,
-) -> Result<T, BenchError> {
+/// Runs [`saves`] while a mirror copies; fails if the mirror made no progress.
+fn under_load(args: &CommitArgs, waiter: &Waiter) -> Result<Run, BenchError> {
     let setting = Setting { shape: LOAD, ..Setting::usual() };
     let mut upstream = Upstream::open(LOAD, None, Duration::ZERO)?;
     upstream.fill(AHEAD)?;
@@ -133,19 +127,14 @@ fn under_load<T: Send>(
     let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
     let mut copied = || Ok::<u64, BenchError>(destination.acked()?.messages);
     side.until(waiter, "the mirror to copy", || Ok(copied()? > 0))?;
-    let over = AtomicBool::new(false);
     let (result, before, after) = std::thread::scope(|scope| {
         let before = copied()?;
-        let work = scope.spawn(|| {
-            let result = work();
-            over.store(true, Ordering::Release);
-            result
-        });
+        let work = scope.spawn(|| saves(args));
         let waited = side.until(waiter, "the saves", || {
             if copied()? + AHEAD / 2 > upstream.messages() {
                 upstream.fill(upstream.messages() + AHEAD)?;
             }
-            Ok(over.load(Ordering::Acquire))
+            Ok(work.is_finished())
         });
         let result = joined(work.join())?;
         waited?;
@@ -160,6 +149,7 @@ fn under_load<T: Send>(
 
 /// A typical state of a running mirror.
 fn state(feeds: u32) -> SourceState {
+    let topic = || TopicName::new("orders", "events");
     let feed = |partition: u32| FeedState {
         epoch: 1,
         sequence: 1_000,
@@ -178,11 +168,7 @@ fn state(feeds: u32) -> SourceState {
         upstream_created_at: 1,
         downstream_created_at: 2,
         first_count: Some(feeds),
-        ..FeedState::fresh(
-            TopicName::new("orders", "events"),
-            TopicName::new("orders", "events"),
-            partition,
-        )
+        ..FeedState::fresh(topic(), topic(), partition)
     };
     SourceState {
         source: "bench".into(),
@@ -222,18 +208,13 @@ fn json(args: &CommitArgs, alone: &[Run], loaded: &[Run]) -> Value {
 }
 
 fn text(alone: &[Run], loaded: &[Run]) -> String {
+    let line = |what: &str, of: fn(&[Run]) -> Spread| {
+        vec![what.to_owned(), of(alone).shown(0), of(loaded).shown(0)]
+    };
     let lines = [
-        vec!["saves a second".to_owned(), rate(alone).shown(0), rate(loaded).shown(0)],
-        vec![
-            "one save, p50 us".to_owned(),
-            latency(alone, 50.0).shown(0),
-            latency(loaded, 50.0).shown(0),
-        ],
-        vec![
-            "one save, p99 us".to_owned(),
-            latency(alone, 99.0).shown(0),
-            latency(loaded, 99.0).shown(0),
-        ],
+        line("saves a second", rate),
+        line("one save, p50 us", |runs| latency(runs, 50.0)),
+        line("one save, p99 us", |runs| latency(runs, 99.0)),
     ];
     let table = report::table(&[HEADING, "alone", "beside a mirror"], &lines);
     let first = alone.first();

@@ -16,10 +16,9 @@ use super::wait::Waiter;
 use super::workload::DESTINATIONS;
 use crate::bench::process::{Ended, Process, daemon_command};
 use crate::bench::scratch::Scratch;
-use crate::loopback::{Acked, Arrival};
 
 /// The daemon in error messages.
-const WHO: &str = "tidegate run";
+pub const WHO: &str = "tidegate run";
 
 /// The server, with the backlog in its WAL.
 pub struct Testbed {
@@ -34,8 +33,7 @@ pub struct Testbed {
 
 /// Creates a slot at the current LSN.
 pub fn create_slot(session: &mut Session, slot: &str) -> Result<(), BenchError> {
-    let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
-    session.query(&sql)?;
+    session.query(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))?;
     Ok(())
 }
 
@@ -114,22 +112,18 @@ impl Testbed {
 
 /// A daemon that reads one slot, and its destination.
 pub struct Daemon {
-    destination: Destination,
-    process: Process,
+    pub destination: Destination,
+    pub process: Process,
     // Dropped after the process.
     _dir: Scratch,
 }
 
 impl Daemon {
     /// Starts destination and daemon. With `each`, the latency of every message is recorded.
-    pub fn start(
-        cluster: &Cluster,
-        slot: &str,
-        sink: Sink,
-        each: bool,
-    ) -> Result<Daemon, BenchError> {
+    pub fn start(testbed: &Testbed, slot: &str, each: bool) -> Result<Daemon, BenchError> {
+        let cluster = &testbed.cluster;
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
-        let destination = Destination::open(sink, dir.path(), each)?;
+        let destination = Destination::open(testbed.sink, dir.path(), each)?;
         let server = cluster.address();
         let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
         let text =
@@ -143,21 +137,6 @@ impl Daemon {
         };
         let process = start().map_err(BenchError::machine(WHO))?;
         Ok(Daemon { destination, process, _dir: dir })
-    }
-
-    /// See [`Destination::outcome`].
-    pub fn outcome(&self) -> Result<(Acked, Vec<Arrival>), BenchError> {
-        self.destination.outcome()
-    }
-
-    /// Waits until `done`; fails if the daemon exits.
-    pub fn until(
-        &mut self,
-        waiter: &Waiter,
-        what: &str,
-        done: impl FnMut() -> Result<bool, BenchError>,
-    ) -> Result<(), BenchError> {
-        waiter.while_running(what, WHO, &mut self.process, done)
     }
 
     /// Waits until `count` messages are acked; fails if the daemon exits.
@@ -178,11 +157,6 @@ impl Daemon {
             what.push_str(&format!(" ({seen} came)"));
         }
         waited
-    }
-
-    /// Peak resident memory so far, in bytes.
-    pub fn peak_memory(&self) -> u64 {
-        procfs::peak_memory(self.process.id())
     }
 
     /// Stops the daemon gracefully.

@@ -95,25 +95,15 @@ impl Workload {
     /// The changes that are drained: `rows` of them.
     pub fn write(self, rows: u64) -> Vec<String> {
         let size = self.transaction(rows).max(1);
-        match self {
-            Workload::Giant => vec![insert("1", &rows.to_string())],
-            Workload::Bulk | Workload::Single => {
-                vec![in_transactions(rows, size, &insert("first", "last"))]
-            }
-            Workload::Full => vec![in_transactions(
-                rows,
-                size,
-                "UPDATE public.events SET payload = payload || '{\"amount\": 1.25}' \
-                 WHERE id BETWEEN first AND last",
-            )],
+        let update = "UPDATE public.events SET payload = payload || '{\"amount\": 1.25}'";
+        let statement = match self {
+            Workload::Giant => return vec![insert("1", &rows.to_string())],
+            Workload::Bulk | Workload::Single => insert("first", "last"),
+            Workload::Full => format!("{update} WHERE id BETWEEN first AND last"),
             // Every transaction changes every row; the last one what is left.
-            Workload::Toast => vec![in_transactions(
-                rows,
-                size,
-                "UPDATE public.events SET payload = payload || '{\"amount\": 1.25}' \
-                 WHERE id <= last - first + 1",
-            )],
-        }
+            Workload::Toast => format!("{update} WHERE id <= last - first + 1"),
+        };
+        vec![in_transactions(rows, size, &statement)]
     }
 }
 
@@ -125,18 +115,15 @@ pub fn one_more(number: u64) -> String {
 
 /// Rows by number. The payload is 142 bytes of text, give or take the digits of its numbers.
 fn insert(first: &str, last: &str) -> String {
-    let list = |pick: fn(&(&'static str, &'static str)) -> &'static str| {
-        let quoted: Vec<String> =
-            DESTINATIONS.iter().map(|names| format!("'{}'", pick(names))).collect();
-        format!("(ARRAY[{}])[n % {} + 1]", quoted.join(", "), DESTINATIONS.len())
-    };
+    let in_turn =
+        |names: [&str; 3]| format!("(ARRAY['{}'])[n % {} + 1]", names.join("', '"), names.len());
     format!(
         "INSERT INTO public.events (id, event_type, tenant, payload) SELECT n, {}, {}, \
          format('{{\"user\": %s, \"trace\": \"%s\", \"amount\": %s.5, \"source\": \"web\", \
          \"currency\": \"EUR\", \"campaign\": \"early autumn sale\"}}', n % 100003, \
          md5(n::text), n % 1009)::jsonb FROM generate_series({first}::bigint, {last}::bigint) n",
-        list(|(_, topic)| topic),
-        list(|(stream, _)| stream),
+        in_turn(DESTINATIONS.map(|(_, topic)| topic)),
+        in_turn(DESTINATIONS.map(|(stream, _)| stream)),
     )
 }
 

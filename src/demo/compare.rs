@@ -6,7 +6,7 @@
 //! only if it is outside the longest subsequence that kept its order, so one message that moved far
 //! counts once.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
 use twox_hash::XxHash3_128;
@@ -62,11 +62,7 @@ impl Seen {
 impl Report {
     /// Every message once, in order, nothing else, at a constant distance.
     pub fn is_exact(&self) -> bool {
-        self.lost == 0
-            && self.duplicates == 0
-            && self.reordered == 0
-            && self.foreign == 0
-            && self.steps == 0
+        [self.lost, self.duplicates, self.reordered, self.foreign, self.steps] == [0; 5]
     }
 
     /// Adds another partition's report.
@@ -130,21 +126,16 @@ pub fn compare(upstream: &[Seen], downstream: &[Seen]) -> Report {
 /// Pairs the n-th of equal messages with the n-th on the other side, and counts what has no
 /// partner. Pairs come in downstream order as (upstream index, downstream index).
 fn match_up(upstream: &[Seen], downstream: &[Seen], report: &mut Report) -> Vec<(usize, usize)> {
-    let mut places: HashMap<u128, (Vec<usize>, usize)> = HashMap::new();
+    let mut places: HashMap<u128, VecDeque<usize>> = HashMap::new();
     for (at, message) in upstream.iter().enumerate() {
-        places.entry(message.identity).or_default().0.push(at);
+        places.entry(message.identity).or_default().push_back(at);
     }
     let mut matched = Vec::with_capacity(downstream.len());
     for (at, message) in downstream.iter().enumerate() {
-        match places.get_mut(&message.identity) {
+        match places.get_mut(&message.identity).map(VecDeque::pop_front) {
             None => report.foreign += 1,
-            Some((found, used)) => match found.get(*used) {
-                None => report.duplicates += 1,
-                Some(&place) => {
-                    *used += 1;
-                    matched.push((place, at));
-                }
-            },
+            Some(None) => report.duplicates += 1,
+            Some(Some(place)) => matched.push((place, at)),
         }
     }
     report.lost = (upstream.len() - matched.len()) as u64;
@@ -166,10 +157,7 @@ fn longest_rising_run(places: impl Iterator<Item = usize>) -> u64 {
     // `lowest_ends[n]`: the lowest value that a rising run of n + 1 values can end with.
     let mut lowest_ends: Vec<usize> = Vec::new();
     for place in places {
-        let slot = match lowest_ends.last() {
-            Some(last) if *last < place => lowest_ends.len(),
-            _ => lowest_ends.partition_point(|end| *end < place),
-        };
+        let slot = lowest_ends.partition_point(|end| *end < place);
         match lowest_ends.get_mut(slot) {
             Some(end) => *end = place,
             None => lowest_ends.push(place),

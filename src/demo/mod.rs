@@ -16,16 +16,18 @@ mod testbed;
 pub mod workload;
 
 use std::os::unix::process::ExitStatusExt;
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
 use self::summary::{Summary, grouped};
-use self::testbed::{LiveWriter, STREAM, TOPIC, Testbed};
+use self::testbed::{STREAM, TOPIC, Testbed};
 use crate::bench::error::BenchError;
 use crate::bench::process::Process;
-use crate::bench::progress;
 use crate::bench::wait::Waiter;
+use crate::bench::{joined, progress};
 use crate::cli::Exit;
 use crate::cli::report;
 use crate::loopback::{Control, Fault, Scope, Times};
@@ -83,37 +85,31 @@ fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
     let waiter = Waiter::for_demo(limit)?;
     let testbed = Testbed::build(args.messages, args.partitions)?;
-    progress(
-        args.json,
-        format!(
-            "two brokers in this process, topic {STREAM}/{TOPIC} with {} partitions",
-            args.partitions
-        ),
-    );
+    let (messages, partitions) = (args.messages, args.partitions);
+    let line =
+        format!("two brokers in this process, topic {STREAM}/{TOPIC} with {partitions} partitions");
+    progress(args.json, line);
     let begun = Instant::now();
     let backlog = testbed.write_backlog(&waiter)?;
-    progress(
-        args.json,
-        format!(
-            "backlog    {} messages in {:.1} s; {} more while the mirror runs",
-            grouped(backlog),
-            begun.elapsed().as_secs_f64(),
-            grouped(args.messages - backlog),
-        ),
+    let line = format!(
+        "backlog    {} messages in {:.1} s; {} more while the mirror runs",
+        grouped(backlog),
+        begun.elapsed().as_secs_f64(),
+        grouped(messages - backlog),
     );
-    let mut scenario = Scenario { args, waiter, cpu: Duration::ZERO, unacked: 0 };
-    let mut live = testbed.write_live();
+    progress(args.json, line);
     let begun = Instant::now();
-    let mut mirror = testbed.start_mirror()?;
-    for (nth, percent) in (1..).zip(KILL_AT) {
-        mirror = scenario.kill_and_restart(&testbed, mirror, nth, percent)?;
-        live.killed();
-    }
-    scenario.wait_for_all(&testbed, &mut live, &mut mirror)?;
+    let mirror = testbed.start_mirror()?;
+    let mut scenario =
+        Scenario { args, testbed: &testbed, waiter, mirror, cpu: Duration::ZERO, unacked: 0 };
+    thread::scope(|scope| scenario.copy_all(scope))?;
     let elapsed = begun.elapsed();
-    scenario.wait_until_ready(&testbed, &mut mirror)?;
+    // With few messages the copy may be complete before the last mirror has installed its signal
+    // handlers, and SIGTERM would then kill it.
+    let what = format!("the mirror to be ready, as http://{}/readyz says", testbed.admin());
+    scenario.until(&what, || Ok(testbed.is_mirror_ready()))?;
     if !args.keep {
-        scenario.stop(&mut mirror)?;
+        scenario.stop()?;
     }
     let (report, bytes) = testbed.compare()?;
     let summary = Summary {
@@ -122,12 +118,11 @@ fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
         kills: KILL_AT.len() as u64,
         kills_with_unacked_sends: scenario.unacked,
         elapsed,
-        // A mirror that is kept is still running: its time is not known yet.
-        cpu: scenario.cpu + if args.keep { mirror.cpu_so_far() } else { Duration::ZERO },
+        cpu: scenario.cpu + scenario.mirror.cpu_so_far(),
     };
     report::out(&if args.json { summary.json().to_string() } else { summary.text() });
     if args.keep {
-        scenario.keep(&testbed, &mut mirror)?;
+        scenario.keep()?;
     }
     Ok(summary.is_good())
 }
@@ -135,48 +130,63 @@ fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
 /// The steps of the demo, and their totals.
 struct Scenario<'a> {
     args: &'a DemoArgs,
+    testbed: &'a Testbed,
     waiter: Waiter,
+    mirror: Process,
+    /// CPU time of the mirrors that were killed.
     cpu: Duration,
     unacked: u64,
 }
 
-impl Scenario<'_> {
+impl<'a> Scenario<'a> {
+    /// Starts the live writer, kills the mirror as planned, and waits until every message is
+    /// written and copied.
+    fn copy_all<'s>(&mut self, scope: &'s thread::Scope<'s, '_>) -> Result<(), BenchError>
+    where
+        'a: 's,
+    {
+        let (testbed, all) = (self.testbed, self.args.messages);
+        let (kills, killed) = mpsc::channel();
+        let writer = scope.spawn(|| testbed.write_live(killed));
+        for (nth, percent) in (1..).zip(KILL_AT) {
+            self.kill_and_restart(nth, percent)?;
+            // The writer may be done already.
+            let _ = kills.send(());
+        }
+        let what = format!("all {} messages at the destination", grouped(all));
+        self.until(&what, || Ok(writer.is_finished()))?;
+        joined(writer.join())?;
+        self.until(&what, || Ok(testbed.copied() >= all))
+    }
+
     /// Waits until enough is copied, withholds acks until sends are unacked, kills.
-    fn kill_and_restart(
-        &mut self,
-        testbed: &Testbed,
-        mut mirror: Process,
-        nth: usize,
-        percent: u64,
-    ) -> Result<Process, BenchError> {
+    fn kill_and_restart(&mut self, nth: usize, percent: u64) -> Result<(), BenchError> {
+        let testbed = self.testbed;
         let enough = self.args.messages * percent / 100;
         let what = format!("{} copied messages, before kill {nth}", grouped(enough));
-        self.waiter.while_running(&what, WHO, &mut mirror, || Ok(testbed.copied() >= enough))?;
+        self.until(&what, || Ok(testbed.copied() >= enough))?;
         let broker = testbed.downstream();
         self.withhold_acks(&broker, nth);
         let begun = Instant::now();
         let what = format!("an unacked send, for kill {nth}");
-        self.waiter.while_running(&what, WHO, &mut mirror, || {
-            Ok(broker.unacked_sends() > 0 || begun.elapsed() > UNACKED_LIMIT)
-        })?;
-        std::thread::sleep(GATHER);
+        self.until(&what, || Ok(broker.unacked_sends() > 0 || begun.elapsed() > UNACKED_LIMIT))?;
+        thread::sleep(GATHER);
         let (unacked, copied) = (broker.unacked_sends(), testbed.copied());
-        let ended = mirror.kill();
+        let ended = self.mirror.kill();
         broker.clear_all();
         broker.release_held();
         if ended.status.signal() != Some(libc::SIGKILL) {
-            return Err(mirror.failure(WHO, "the wait for an unacked send"));
+            return Err(self.mirror.failure(WHO, "the wait for an unacked send"));
         }
         self.cpu += ended.cpu;
         self.unacked += u64::from(unacked > 0);
-        progress(
-            self.args.json,
-            format!(
-                "kill {nth}     SIGKILL at {} copied messages, {unacked} sends unacked; restarted",
-                grouped(copied),
-            ),
+        let copied = grouped(copied);
+        let line = format!(
+            "kill {nth}     SIGKILL at {copied} copied messages, {unacked} sends unacked; restarted"
         );
-        testbed.start_mirror()
+        progress(self.args.json, line);
+        self.mirror = testbed.start_mirror()?;
+        Ok(())
     }
 
     /// At the first kill every unacked send is in the log, at the second only those of even
@@ -191,37 +201,27 @@ impl Scenario<'_> {
         broker.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
     }
 
-    fn wait_for_all(
+    /// Waits until `done`; fails if the mirror exits.
+    fn until(
         &mut self,
-        testbed: &Testbed,
-        live: &mut LiveWriter,
-        mirror: &mut Process,
+        what: &str,
+        done: impl FnMut() -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
-        let all = self.args.messages;
-        let what = format!("all {} messages at the destination", grouped(all));
-        self.waiter
-            .while_running(&what, WHO, mirror, || Ok(live.is_done()? && testbed.copied() >= all))
+        self.waiter.while_running(what, WHO, &mut self.mirror, done)
     }
 
-    /// With few messages the copy may be complete before the last mirror has installed its signal
-    /// handlers, and SIGTERM would then kill it.
-    fn wait_until_ready(&self, testbed: &Testbed, mirror: &mut Process) -> Result<(), BenchError> {
-        let what = format!("the mirror to be ready, as http://{}/readyz says", testbed.admin());
-        self.waiter.while_running(&what, WHO, mirror, || Ok(testbed.is_mirror_ready()))
+    fn stop(&mut self) -> Result<(), BenchError> {
+        self.mirror.stop(WHO, "an orderly stop, expected exit code 0").map(drop)
     }
 
-    fn stop(&mut self, mirror: &mut Process) -> Result<(), BenchError> {
-        self.cpu += mirror.stop(WHO, "an orderly stop, expected exit code 0")?.cpu;
-        Ok(())
-    }
-
-    fn keep(&mut self, testbed: &Testbed, mirror: &mut Process) -> Result<(), BenchError> {
+    fn keep(&mut self) -> Result<(), BenchError> {
+        let admin = self.testbed.admin();
         report::complain(&format!(
-            "running    http://{admin}/status and http://{admin}/metrics until Ctrl-C",
-            admin = testbed.admin(),
+            "running    http://{admin}/status and http://{admin}/metrics until Ctrl-C"
         ));
-        match self.waiter.without_limit().while_running("the end", WHO, mirror, || Ok(false)) {
-            Err(BenchError::Interrupted { .. }) => self.stop(mirror),
+        self.waiter = self.waiter.without_limit();
+        match self.until("the end", || Ok(false)) {
+            Err(BenchError::Interrupted { .. }) => self.stop(),
             other => other,
         }
     }

@@ -4,16 +4,14 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
+use std::ops::Range;
+use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use super::compare::{Report, Seen, compare};
 use super::workload::Workload;
 use crate::bench::client::Endpoint;
 use crate::bench::error::BenchError;
-use crate::bench::joined;
 use crate::bench::process::{Process, daemon_command};
 use crate::bench::scratch::{Scratch, free_port};
 use crate::bench::wait::Waiter;
@@ -48,13 +46,6 @@ pub struct Testbed {
     admin: SocketAddr,
     workload: Workload,
     totals: Vec<u64>,
-}
-
-/// The writer of the messages that arrive while the mirror runs; stopped on drop.
-pub struct LiveWriter {
-    thread: Option<JoinHandle<Result<(), ControlError>>>,
-    kills: Arc<AtomicUsize>,
-    stop: Arc<AtomicBool>,
 }
 
 impl Testbed {
@@ -92,31 +83,47 @@ impl Testbed {
 
     /// Writes the backlog before the mirror starts; returns its number of messages.
     pub fn write_backlog(&self, waiter: &Waiter) -> Result<u64, BenchError> {
-        let control = self.upstream.control();
         for (partition, total) in (0..).zip(&self.totals) {
             let mut at = 0;
             while at < backlog_of(*total) {
                 waiter.check_interrupt("the backlog")?;
                 let count = fastrand::u64(1..=BACKLOG_BATCH).min(backlog_of(*total) - at);
-                append(&control, &self.workload, partition, at, count)?;
+                self.append(partition, at, count)?;
                 at += count;
             }
         }
         Ok(self.totals.iter().map(|total| backlog_of(*total)).sum())
     }
 
-    /// Starts the live writer. It stays ahead of the mirror, within [`LIVE_CAP`].
-    pub fn write_live(&self) -> LiveWriter {
-        let (kills, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let live = Live {
-            upstream: self.upstream.control(),
-            downstream: self.downstream.control(),
-            workload: self.workload.clone(),
-            totals: self.totals.clone(),
-            kills: Arc::clone(&kills),
-            stop: Arc::clone(&stop),
-        };
-        LiveWriter { thread: Some(std::thread::spawn(move || live.write())), kills, stop }
+    /// Writes the live messages. It stays ahead of the mirror, within [`LIVE_CAP`]. `killed`
+    /// reports each kill; the writer gives up when the sender is dropped.
+    pub fn write_live(&self, killed: Receiver<()>) -> Result<(), ControlError> {
+        let begun = Instant::now();
+        let all: u64 = self.totals.iter().sum();
+        let mut next: Vec<u64> = self.totals.iter().map(|total| backlog_of(*total)).collect();
+        let live = all - next.iter().sum::<u64>();
+        let (mut written, mut partition, mut kills) = (0, 0, 0);
+        while written < live {
+            match killed.try_recv() {
+                Ok(()) => kills += 1,
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => break,
+            }
+            let target = target(live, self.copied() as f64 / all as f64, begun.elapsed(), kills);
+            if written >= target {
+                std::thread::sleep(Duration::from_millis(1));
+                continue;
+            }
+            partition = (partition + 1) % self.totals.len();
+            let left = (self.totals[partition] - next[partition]).min(target - written);
+            if left > 0 {
+                let count = fastrand::u64(1..=LIVE_BATCH).min(left);
+                self.append(u32::try_from(partition).unwrap_or(u32::MAX), next[partition], count)?;
+                next[partition] += count;
+                written += count;
+            }
+        }
+        Ok(())
     }
 
     /// Starts a mirror.
@@ -130,21 +137,33 @@ impl Testbed {
         ask_readiness(self.admin).unwrap_or(false)
     }
 
-    /// Messages the destination holds.
+    /// Messages the destination holds; zero as long as the topic does not exist.
     pub fn copied(&self) -> u64 {
-        copied(&self.downstream.control(), self.totals.len())
+        let downstream = self.downstream();
+        self.partitions().map(|id| downstream.end(STREAM, TOPIC, id).unwrap_or(0)).sum()
     }
 
     /// Compares all partitions; also returns the bytes of payloads and headers.
     pub fn compare(&self) -> Result<(Report, u64), BenchError> {
         let (mut sum, mut bytes) = (Report::default(), 0);
-        for partition in (0..).zip(&self.totals).map(|(partition, _)| partition) {
+        for partition in self.partitions() {
             let (upstream, size) = read(&self.upstream.control(), partition)?;
             let (downstream, _) = read(&self.downstream.control(), partition)?;
             sum.add(compare(&upstream, &downstream));
             bytes += size;
         }
         Ok((sum, bytes))
+    }
+
+    fn partitions(&self) -> Range<u32> {
+        0..u32::try_from(self.totals.len()).unwrap_or(u32::MAX)
+    }
+
+    fn append(&self, partition: u32, from: u64, count: u64) -> Result<(), ControlError> {
+        let now = clock::wall().0;
+        let message = |number| self.workload.message(partition, number, now);
+        let messages: Vec<_> = (from..from + count).map(message).collect();
+        self.upstream.control().append(STREAM, TOPIC, partition, &messages).map(drop)
     }
 
     fn config(&self) -> String {
@@ -163,70 +182,6 @@ impl Testbed {
     }
 }
 
-impl LiveWriter {
-    /// Another kill is done: more may be written.
-    pub fn killed(&self) {
-        self.kills.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Whether everything is written.
-    pub fn is_done(&mut self) -> Result<bool, BenchError> {
-        if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
-            return Ok(false);
-        }
-        self.thread.take().map_or(Ok(()), |thread| joined(thread.join()))?;
-        Ok(true)
-    }
-}
-
-impl Drop for LiveWriter {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // A panic of that thread has been printed; there is nothing to add.
-            let _ = thread.join();
-        }
-    }
-}
-
-struct Live {
-    upstream: Control,
-    downstream: Control,
-    workload: Workload,
-    totals: Vec<u64>,
-    kills: Arc<AtomicUsize>,
-    stop: Arc<AtomicBool>,
-}
-
-impl Live {
-    fn write(&self) -> Result<(), ControlError> {
-        let begun = Instant::now();
-        let all: u64 = self.totals.iter().sum();
-        let mut next: Vec<u64> = self.totals.iter().map(|total| backlog_of(*total)).collect();
-        let live = all - next.iter().sum::<u64>();
-        let (mut written, mut partition) = (0, 0);
-        while written < live && !self.stop.load(Ordering::Relaxed) {
-            let copied = copied(&self.downstream, self.totals.len());
-            let kills = self.kills.load(Ordering::Relaxed);
-            let target = target(live, copied as f64 / all as f64, begun.elapsed(), kills);
-            if written >= target {
-                std::thread::sleep(Duration::from_millis(1));
-                continue;
-            }
-            partition = (partition + 1) % self.totals.len();
-            let left = (self.totals[partition] - next[partition]).min(target - written);
-            if left > 0 {
-                let count = fastrand::u64(1..=LIVE_BATCH).min(left);
-                let id = u32::try_from(partition).unwrap_or(u32::MAX);
-                append(&self.upstream, &self.workload, id, next[partition], count)?;
-                next[partition] += count;
-                written += count;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// How many of `live` messages should be written by now: all when four fifths of everything are
 /// copied, or when the time is up, but kept back until the kills are done.
 fn target(live: u64, copied: f64, elapsed: Duration, kills: usize) -> u64 {
@@ -240,25 +195,6 @@ fn target(live: u64, copied: f64, elapsed: Duration, kills: usize) -> u64 {
 /// Seven tenths of the messages are written before the mirror starts.
 fn backlog_of(total: u64) -> u64 {
     total * 7 / 10
-}
-
-fn append(
-    control: &Control,
-    workload: &Workload,
-    partition: u32,
-    from: u64,
-    count: u64,
-) -> Result<(), ControlError> {
-    let now = clock::wall().0;
-    let messages: Vec<_> =
-        (from..from + count).map(|number| workload.message(partition, number, now)).collect();
-    control.append(STREAM, TOPIC, partition, &messages).map(drop)
-}
-
-/// Zero as long as the topic does not exist.
-fn copied(downstream: &Control, partitions: usize) -> u64 {
-    let ids = 0..u32::try_from(partitions).unwrap_or(u32::MAX);
-    ids.map(|id| downstream.end(STREAM, TOPIC, id).unwrap_or(0)).sum()
 }
 
 fn read(control: &Control, partition: u32) -> Result<(Vec<Seen>, u64), BenchError> {
@@ -303,12 +239,9 @@ mod tests {
         let waiter = Waiter::for_demo(Duration::from_secs(60)).expect("a waiter");
         let backlog = testbed.write_backlog(&waiter).expect("a backlog");
         assert_eq!(backlog, [251, 251, 251, 250].map(backlog_of).iter().sum::<u64>());
-        let mut live = testbed.write_live();
-        live.killed();
-        live.killed();
-        while !live.is_done().expect("a writer") {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let (kills, killed) = std::sync::mpsc::channel();
+        (0..2).for_each(|_| kills.send(()).expect("a receiver"));
+        testbed.write_live(killed).expect("a writer");
         let control = testbed.upstream.control();
         for (partition, total) in (0..).zip([251, 251, 251, 250]) {
             assert_eq!(control.end(STREAM, TOPIC, partition), Ok(total));

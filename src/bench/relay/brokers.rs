@@ -37,14 +37,13 @@ pub struct Upstream {
     /// Records of each partition.
     records: Vec<u64>,
     end: End,
-    real_down: Option<Endpoint>,
     /// Delay added to the replies of loopback brokers.
     round_trip: Duration,
 }
 
 enum End {
     Loopback(Server),
-    Real(Endpoint),
+    Real { up: Endpoint, down: Endpoint },
 }
 
 /// An empty topic to copy to.
@@ -76,21 +75,19 @@ impl Upstream {
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
         let stream = format!("tidegate-bench-{:08x}", fastrand::u32(..));
-        let (end, real_down) = match real {
+        let end = match real {
             Some((up, down)) => {
-                let mut client = Client::connect(&up).map_err(server(&up))?;
-                create(&mut client, &stream, Upstream::TOPIC, shape.partitions)
-                    .map_err(server(&up))?;
-                (End::Real(up), Some(down))
+                create(&up, &stream, Upstream::TOPIC, shape.partitions).map_err(server(&up))?;
+                End::Real { up, down }
             }
             None => {
                 let broker = start(round_trip, false)?;
                 broker.control().create_topic(&stream, Upstream::TOPIC, shape.partitions);
-                (End::Loopback(broker), None)
+                End::Loopback(broker)
             }
         };
         let records = vec![0; shape.partitions as usize];
-        Ok(Upstream { stream, shape, topics: 1, records, end, real_down, round_trip })
+        Ok(Upstream { stream, shape, topics: 1, records, end, round_trip })
     }
 
     /// A broker in this process with several topics.
@@ -126,24 +123,22 @@ impl Upstream {
             return Err(BenchError::Refused(why));
         }
         let width = u64::from(self.shape.partitions);
-        let mut client = match &self.end {
-            End::Real(up) => Some(Client::connect(up).map_err(server(up))?),
-            End::Loopback(_) => None,
-        };
-        let payload = payload(self.shape.size);
+        let (payload, mut client) = (payload(self.shape.size), None);
         for partition in 0..self.shape.partitions {
             let at = partition as usize;
             let total = wanted / width + u64::from(u64::from(partition) < wanted % width);
             let missing = total.saturating_sub(self.records[at]);
-            match (&self.end, &mut client) {
-                (End::Loopback(broker), _) => {
-                    self.append(&broker.control(), partition, &payload, missing)?;
+            match &self.end {
+                End::Loopback(broker) => {
+                    self.append(&broker.control(), partition, &payload, missing)?
                 }
-                (End::Real(up), Some(client)) => {
-                    let sent = self.send(client, partition, &payload, missing);
-                    sent.map_err(server(up))?;
+                End::Real { up, .. } => {
+                    let client = match &mut client {
+                        Some(client) => client,
+                        None => client.insert(Client::connect(up).map_err(server(up))?),
+                    };
+                    self.send(client, partition, &payload, missing).map_err(server(up))?;
                 }
-                (End::Real(_), None) => {}
             }
             self.records[at] += missing;
         }
@@ -164,7 +159,7 @@ impl Upstream {
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
             End::Loopback(broker) => Endpoint::local(broker.address()),
-            End::Real(up) => up.clone(),
+            End::Real { up, .. } => up.clone(),
         }
     }
 
@@ -177,14 +172,14 @@ impl Upstream {
     pub fn destination(&self) -> Result<Destination, BenchError> {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
         let partitions = self.shape.partitions;
-        let end = match &self.real_down {
-            Some(down) => {
-                let mut client = Client::connect(down).map_err(server(down))?;
-                create(&mut client, &self.stream, &topic, partitions).map_err(server(down))?;
+        let end = match &self.end {
+            End::Real { down, .. } => {
+                let client =
+                    create(down, &self.stream, &topic, partitions).map_err(server(down))?;
                 let (endpoint, stream) = (down.clone(), self.stream.clone());
                 DestinationEnd::Real { endpoint, client: Box::new(client), stream }
             }
-            None => {
+            End::Loopback(_) => {
                 let broker = start(self.round_trip, true)?;
                 for number in 0..self.topics {
                     let topic = numbered(&topic, number);
@@ -232,7 +227,7 @@ impl Upstream {
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        let (End::Real(up), Some(down)) = (&self.end, &self.real_down) else { return };
+        let End::Real { up, down } = &self.end else { return };
         for endpoint in [up, down] {
             // A stream that cannot be deleted is recognizable by its name.
             let _ = Client::connect(endpoint).and_then(|client| client.delete_stream(&self.stream));
@@ -259,11 +254,9 @@ impl Destination {
         match &mut self.end {
             DestinationEnd::Loopback(broker) => Ok(broker.control().acked()),
             DestinationEnd::Real { endpoint, client, stream } => {
-                let topic = Request::Topic {
-                    stream: stream.as_str().into(),
-                    topic: self.topic.as_str().into(),
-                };
-                let reply = client.expect(&topic).map_err(server(endpoint))?;
+                let (stream, topic) = (stream.as_str().into(), self.topic.as_str().into());
+                let reply =
+                    client.expect(&Request::Topic { stream, topic }).map_err(server(endpoint))?;
                 let messages = match reply {
                     Reply::Topic(Some(info)) => info.messages_count,
                     _ => 0,
@@ -309,12 +302,14 @@ fn start(round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
     Ok(broker)
 }
 
-fn create(client: &mut Client, stream: &str, topic: &str, partitions: u32) -> io::Result<()> {
+/// Connects to a server and creates the topic there.
+fn create(at: &Endpoint, stream: &str, topic: &str, partitions: u32) -> io::Result<Client> {
+    let mut client = Client::connect(at)?;
     // The stream may exist from an earlier run.
     let _ = client.ask(&Request::CreateStream { stream: stream.into() })?;
     let (stream, topic) = (stream.into(), topic.into());
     client.expect(&Request::CreateTopic { stream, topic, partitions, options: Vec::new() })?;
-    Ok(())
+    Ok(client)
 }
 
 /// The first topic has the name itself.

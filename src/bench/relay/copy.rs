@@ -103,6 +103,7 @@ fn perform(args: &CopyArgs) -> io::Result<()> {
 }
 
 /// One partition.
+#[derive(Default)]
 struct Feed {
     partition: u32,
     next: Cell<u64>,
@@ -135,13 +136,9 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
     let feed = |(at, partition): (usize, &u32)| {
         Rc::new(Feed {
             partition: *partition,
-            next: Cell::new(0),
-            is_asked: Cell::new(false),
-            held: Cell::new(0),
-            ready: RefCell::default(),
-            spare: RefCell::default(),
             polls: polls[at % polls.len()].clone(),
             sends: sends[at % sends.len()].clone(),
+            ..Feed::default()
         })
     };
     let feeds: Vec<Rc<Feed>> = mine.iter().enumerate().map(feed).collect();

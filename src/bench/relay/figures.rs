@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{RUNS_WORTH, Who};
-use crate::bench::figures::{HEADING, MIB, Spread, json_report, rounded, text_report};
+use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::pace::Latencies;
 use crate::cli::report;
 
@@ -105,15 +105,11 @@ impl Figures {
     pub fn text(&self) -> String {
         let heads = [HEADING, "tidegate", self.peer.unwrap_or("-")];
         let line = |what: &str, digits: usize, of: &dyn Fn(&Runs) -> Spread| {
-            let theirs = match self.peer {
-                Some(_) => of(&self.theirs).shown(digits),
-                None => "-".to_owned(),
-            };
+            let theirs = or_dash(self.peer.map(|_| of(&self.theirs).shown(digits)));
             vec![what.to_owned(), of(&self.ours).shown(digits), theirs]
         };
         let latency = |percent: f64| {
-            let side =
-                |runs: &Runs| runs.latency(percent).map_or("-".to_owned(), |us| us.to_string());
+            let side = |runs: &Runs| or_dash(runs.latency(percent));
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
         let size = f64::from(self.size);

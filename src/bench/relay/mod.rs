@@ -28,7 +28,7 @@ use super::client::Endpoint;
 use super::error::BenchError;
 use super::pace::{self, Pace};
 use super::wait::Waiter;
-use crate::bench::{finish, progress};
+use crate::bench::{finish, name_of, progress};
 use crate::cli::Exit;
 
 /// Fewer runs than this make no figure that is worth quoting.
@@ -182,7 +182,7 @@ fn perform(args: &RelayArgs) -> Result<String, BenchError> {
     let bench = Bench::prepare(args)?;
     let machine = machine(args, &bench);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
-    let mut sides: Vec<Who> = [Some(Who::Ours), bench.peer].into_iter().flatten().collect();
+    let mut sides: Vec<Who> = std::iter::once(Who::Ours).chain(bench.peer).collect();
     let mut figures = Figures::new(args.size, bench.peer.map(Who::name));
     let mut upstream = bench.upstream()?;
     for turn in 0..args.runs {
@@ -197,9 +197,7 @@ fn perform(args: &RelayArgs) -> Result<String, BenchError> {
     if args.latency > 0 && upstream.is_loopback() {
         drop(upstream);
         progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
-        for who in
-            [Some(Who::Ours), bench.peer].into_iter().flatten().filter(|who| *who != Who::Copy)
-        {
+        for who in std::iter::once(Who::Ours).chain(bench.peer.filter(|who| *who != Who::Copy)) {
             figures.latencies(who, bench.latencies(who, args.latency)?);
         }
     }
@@ -308,14 +306,9 @@ impl Bench {
     /// Measures latency at a steady rate.
     fn latencies(&self, who: Who, seconds: u64) -> Result<pace::Latencies, BenchError> {
         let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?;
-        let destination = upstream.destination()?;
-        let size = self.setting.shape.size;
-        let partitions = self.setting.shape.partitions;
+        let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
-        let mut side = Side::start(who, &upstream, &destination, &self.setting)?;
-        let latencies = pace.through(&mut side, &upstream, destination, &self.waiter)?;
-        side.stop()?;
-        Ok(latencies)
+        pace.through(who, &upstream, &self.setting, &self.waiter)
     }
 }
 
@@ -327,7 +320,7 @@ fn machine(args: &RelayArgs, bench: &Bench) -> Value {
         "shards": args.shards,
         "messages": args.duration.is_none().then_some(bench.messages),
         "duration_seconds": args.duration,
-        "verify": if args.verify == Switch::On { "on" } else { "off" },
+        "verify": name_of(args.verify),
         "max_batch_bytes": args.max_batch_bytes,
         "max_buffered_bytes": bench.setting.buffers(),
         "round_trip_ms": args.round_trip,

@@ -140,10 +140,9 @@ fn peer(
     setting: &Setting,
 ) -> Command {
     let Shape { size, record, partitions } = setting.shape;
-    let shards = setting.shards;
     for (name, value) in [
         ("--partitions", u64::from(partitions)),
-        ("--shards", u64::from(shards)),
+        ("--shards", u64::from(setting.shards)),
         ("--size", u64::from(size)),
         ("--record", u64::from(record)),
         ("--max-batch-bytes", setting.max_batch_bytes),

@@ -14,9 +14,9 @@ use super::figures::Run;
 use super::side::{Side, Who};
 use super::{Bench, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
-use crate::bench::figures::{HEADING, MIB, Spread, json_report, rounded, text_report};
+use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::wait::Waiter;
-use crate::bench::{finish, machine};
+use crate::bench::{finish, machine, name_of};
 use crate::cli::Exit;
 use crate::cli::report;
 
@@ -83,10 +83,18 @@ pub fn run(args: &StrainArgs) -> Exit {
 
 fn perform(args: &StrainArgs) -> Result<String, BenchError> {
     let waiter = Waiter::for_bench(WAIT)?;
-    let figures = match Contest::of(args.strain) {
-        Some(contest) => turns(args, contest, &waiter)?,
-        None => stalled(args, &waiter)?,
-    };
+    let usual = || setting(1, RECORD);
+    let turns = |easy, strained| turns(args, easy, strained, &waiter);
+    let figures = match args.strain {
+        Strain::Cut => turns(Some(usual()), setting(1, LONG_RECORD)),
+        Strain::Disk => {
+            let easy = Setting { state_interval: Some(NEVER), ..usual() };
+            turns(Some(easy), Setting { sync: Some(SYNC), ..usual() })
+        }
+        Strain::Partitions => turns(Some(usual()), setting(MANY_PARTITIONS, RECORD)),
+        Strain::Far => turns(None, usual()),
+        Strain::Stall => stalled(args, &waiter),
+    }?;
     Ok(match args.json {
         true => json(args, &figures).to_string(),
         false => text(args, &figures),
@@ -113,75 +121,37 @@ fn setting(partitions: u32, record: u32) -> Setting {
     Setting { shape: Shape { size: SIZE, record, partitions }, ..Setting::usual() }
 }
 
-/// The two settings that are compared, and the measure that decides.
-struct Contest {
-    /// `None` if the results are compared with a bound.
+/// Alternates runs of the two settings. Without `easy` the results are compared with a bound.
+fn turns(
+    args: &StrainArgs,
     easy: Option<Setting>,
     strained: Setting,
-    round_trip: Duration,
-    counts: Counts,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Counts {
-    Rate,
-    Cpu,
-    /// The rate, against what the round trip allows.
-    RoundTrips,
-}
-
-impl Contest {
-    /// `None` for `stall`, which measures memory instead.
-    fn of(strain: Strain) -> Option<Contest> {
-        let usual = || setting(1, RECORD);
-        let (easy, strained, counts) = match strain {
-            Strain::Cut => (Some(usual()), setting(1, LONG_RECORD), Counts::Rate),
-            Strain::Disk => {
-                let easy = Setting { state_interval: Some(NEVER), ..usual() };
-                (Some(easy), Setting { sync: Some(SYNC), ..usual() }, Counts::Rate)
-            }
-            Strain::Partitions => (Some(usual()), setting(MANY_PARTITIONS, RECORD), Counts::Cpu),
-            Strain::Far => (None, usual(), Counts::RoundTrips),
-            Strain::Stall => return None,
-        };
-        let is_far = counts == Counts::RoundTrips;
-        let round_trip = if is_far { ROUND_TRIP } else { Duration::ZERO };
-        Some(Contest { easy, strained, round_trip, counts })
-    }
-}
-
-fn turns(args: &StrainArgs, contest: Contest, waiter: &Waiter) -> Result<Figures, BenchError> {
-    let Contest { easy, strained, round_trip, counts } = contest;
-    let bench = |setting: Setting| Bench {
-        setting,
-        peer: None,
-        real: None,
-        round_trip,
-        messages: args.messages,
-        duration: None,
-        waiter: waiter.clone(),
-    };
+    waiter: &Waiter,
+) -> Result<Figures, BenchError> {
     let filled = |setting: Setting| {
-        let bench = bench(setting);
+        let bench = Bench {
+            setting,
+            peer: None,
+            real: None,
+            round_trip: if args.strain == Strain::Far { ROUND_TRIP } else { Duration::ZERO },
+            messages: args.messages,
+            duration: None,
+            waiter: waiter.clone(),
+        };
         bench.upstream().map(|upstream| (bench, upstream, Vec::new()))
     };
-    let mut easy = easy.map(filled).transpose()?;
-    let mut strained = filled(strained)?;
-    for turn in 0..args.runs {
-        let both = [easy.as_mut(), Some(&mut strained)];
-        let mut both: Vec<_> = both.into_iter().flatten().collect();
-        if !turn.is_multiple_of(2) {
-            both.reverse();
-        }
-        for (bench, upstream, runs) in both {
+    let (mut easy, mut strained) = (easy.map(filled).transpose()?, filled(strained)?);
+    let mut sides: Vec<_> = easy.iter_mut().chain([&mut strained]).collect();
+    for _ in 0..args.runs {
+        for (bench, upstream, runs) in &mut sides {
             runs.push(bench.measure(Who::Ours, upstream)?);
         }
+        sides.reverse();
     }
-    let runs: (Vec<Run>, Vec<Run>) = (easy.map(|easy| easy.2).unwrap_or_default(), strained.2);
-    Ok(compared(counts, &runs.0, &runs.1))
+    Ok(compared(args.strain, &easy.map(|easy| easy.2).unwrap_or_default(), &strained.2))
 }
 
-fn compared(counts: Counts, easy: &[Run], strained: &[Run]) -> Figures {
+fn compared(strain: Strain, easy: &[Run], strained: &[Run]) -> Figures {
     let figure = |name, what, of: fn(&Run) -> f64| Figure {
         name,
         what,
@@ -191,14 +161,14 @@ fn compared(counts: Counts, easy: &[Run], strained: &[Run]) -> Figures {
     let rate = figure("messages_per_second", "messages a second", Run::rate);
     let cpu = figure("cpu_seconds_per_million", "CPU s per million messages", Run::cpu_per_million);
     let over = |figure: &Figure| figure.strained.ratio(figure.easy.unwrap_or_default());
-    let (kept, of) = match counts {
-        Counts::Cpu => (over(&cpu), "of the CPU per message with one partition"),
-        Counts::RoundTrips => {
+    let (kept, of) = match strain {
+        Strain::Partitions => (over(&cpu), "of the CPU per message with one partition"),
+        Strain::Far => {
             let bound = Setting::usual().max_batch_bytes as f64 / ROUND_TRIP.as_secs_f64();
             let rate = rate.strained.median * f64::from(SIZE) / bound;
             (rate, "of max_batch_bytes for each round trip")
         }
-        Counts::Rate => (over(&rate), "of the rate without it"),
+        _ => (over(&rate), "of the rate without it"),
     };
     Figures { all: vec![rate, cpu], kept, of }
 }
@@ -236,7 +206,7 @@ fn json(args: &StrainArgs, figures: &Figures) -> Value {
         side
     };
     let report = json!({
-        "strain": args.strain.to_possible_value().map(|value| value.get_name().to_owned()),
+        "strain": name_of(args.strain),
         "easy": side(|figure| figure.easy),
         "strained": side(|figure| Some(figure.strained)),
         "kept": rounded(figures.kept),
@@ -249,7 +219,7 @@ fn json(args: &StrainArgs, figures: &Figures) -> Value {
 fn text(args: &StrainArgs, figures: &Figures) -> String {
     let line = |figure: &Figure| {
         let digits = if figure.strained.median < 10.0 { 3 } else { 0 };
-        let easy = figure.easy.map_or_else(|| "-".to_owned(), |easy| easy.shown(digits));
+        let easy = or_dash(figure.easy.map(|easy| easy.shown(digits)));
         vec![figure.what.to_owned(), easy, figure.strained.shown(digits)]
     };
     let lines: Vec<Vec<String>> = figures.all.iter().map(line).collect();
