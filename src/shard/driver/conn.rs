@@ -56,12 +56,8 @@ pub struct Conn {
 
 /// State of a connection, shared by its task and its [`Conn`]; one thread.
 pub(super) struct Shared {
-    pub(super) conn: ConnId,
-    pub(super) cluster: Arc<ClusterPlan>,
-    pub(super) node: Option<Arc<str>>,
-    pub(super) resolver: Rc<Resolver>,
+    pub(super) dial: Dial,
     pub(super) task: ConnTask<ConnError>,
-    events: Rc<EventQueue>,
     state: RefCell<State>,
 }
 
@@ -119,15 +115,7 @@ struct Overdue {
 impl Conn {
     /// Dials, in a task of its own.
     pub fn open(dial: Dial) -> Conn {
-        let shared = Rc::new(Shared {
-            conn: dial.conn,
-            cluster: dial.cluster,
-            node: dial.node,
-            resolver: dial.resolver,
-            events: dial.events,
-            state: RefCell::default(),
-            task: ConnTask::new(),
-        });
+        let shared = Rc::new(Shared { dial, task: ConnTask::new(), state: RefCell::default() });
         monoio::spawn(run(shared.clone()));
         Conn { shared }
     }
@@ -138,8 +126,7 @@ impl Conn {
             Request::Send { .. } => Kind::Send(ticket),
             _ => Kind::Read(ticket),
         };
-        let flight = Flight::new(kind, reply_limit, timeout);
-        self.shared.enqueue(request, flight);
+        self.shared.enqueue(request, Flight::new(kind, reply_limit, timeout));
     }
 
     /// See [`crate::shard::event::Command::Close`].
@@ -163,8 +150,8 @@ async fn run(shared: Rc<Shared>) {
                 state.heard_at = Some(now);
                 state.watch_at = Some(now + IDLE_PING);
             }
-            let conn = shared.conn;
-            shared.events.push(Event::ConnUp { conn, server_version, place });
+            let conn = shared.dial.conn;
+            shared.dial.events.push(Event::ConnUp { conn, server_version, place });
             traffic::run(&shared, stream, intake).await;
             shared.task.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
         }
@@ -179,7 +166,7 @@ impl Shared {
         let state = &mut *guard;
         let session = match &mut state.session {
             Some(session) if !self.task.is_ending() => session,
-            _ => return self.events.extend(flight.failed(Failure::Lost)),
+            _ => return self.dial.events.extend(flight.failed(Failure::Lost)),
         };
         match session.request(request) {
             Ok((number, bytes)) => {
@@ -191,7 +178,7 @@ impl Shared {
             Err(error) => {
                 drop(guard);
                 let why = format!("request cannot be encoded: {error}");
-                self.events.extend(flight.failed(Failure::Malformed(why.clone())));
+                self.dial.events.extend(flight.failed(Failure::Malformed(why.clone())));
                 self.task.fail(ConnError::Protocol(why));
             }
         }
@@ -245,9 +232,9 @@ impl Shared {
         }
         let flight = state.flights.remove(&number);
         drop(state);
-        if let Some(flight) = flight {
-            self.events.extend(flight.failed(Failure::TooLarge { size }));
-        }
+        self.dial
+            .events
+            .extend(flight.and_then(|flight| flight.failed(Failure::TooLarge { size })));
         self.task.fail(ConnError::TooLarge { size, limit });
         false
     }
@@ -262,7 +249,7 @@ impl Shared {
         match flight.kind {
             Kind::Ping => state.pinging = false,
             Kind::Read(ticket) | Kind::Send(ticket) => {
-                self.events.push(Event::Replied { ticket, result });
+                self.dial.events.push(Event::Replied { ticket, result });
             }
         }
     }
@@ -273,7 +260,7 @@ impl Shared {
         state.strays += 1;
         if let Some(left_out) = state.stray_log.allow(now) {
             tracing::warn!(
-                cluster = %self.cluster.key, size, total = state.strays, left_out,
+                cluster = %self.dial.cluster.key, size, total = state.strays, left_out,
                 "a reply to no outstanding request was ignored"
             );
         }
@@ -281,8 +268,7 @@ impl Shared {
 
     /// The next check of the deadlines.
     pub(super) fn watch_at(&self) -> Instant {
-        let now = Instant::now();
-        self.state.borrow().watch_at.unwrap_or(now + FAR)
+        self.state.borrow().watch_at.unwrap_or_else(|| Instant::now() + FAR)
     }
 
     /// Fails the overdue requests and schedules the next check.
@@ -291,8 +277,8 @@ impl Shared {
             self.state.borrow_mut().watch_at = None;
             return;
         }
-        let overdue = self.state.borrow_mut().overdue(now, self.cluster.request_timeout);
-        self.events.extend(overdue.events);
+        let overdue = self.state.borrow_mut().overdue(now, self.dial.cluster.request_timeout);
+        self.dial.events.extend(overdue.events);
         if let Some(timeout) = overdue.ping {
             self.state.borrow_mut().pinging = true;
             self.enqueue(&Request::Ping, Flight::new(Kind::Ping, PING_LIMIT, timeout));
@@ -311,9 +297,9 @@ impl Shared {
         let flights = std::mem::take(&mut state.flights);
         drop(state);
         for flight in flights.into_values() {
-            self.events.extend(flight.failed(Failure::Lost));
+            self.dial.events.extend(flight.failed(Failure::Lost));
         }
-        self.events.push(Event::ConnDown { conn: self.conn, cause });
+        self.dial.events.push(Event::ConnDown { conn: self.dial.conn, cause });
     }
 }
 
@@ -395,11 +381,10 @@ impl State {
             }
             let Some(flight) = self.flights.remove(&number) else { continue };
             let timeout = flight.timeout;
-            let silent = match (flight.kind, flight.stage) {
-                (Kind::Ping | Kind::Send(_), _) | (_, Stage::Writing(_)) => true,
-                (Kind::Read(_), _) => false,
-            };
-            if silent {
+            if matches!(
+                (flight.kind, flight.stage),
+                (Kind::Ping | Kind::Send(_), _) | (_, Stage::Writing(_))
+            ) {
                 found.cause.get_or_insert(ConnError::Silent(timeout));
             } else {
                 found.ping = Some(timeout);

@@ -135,10 +135,8 @@ pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
     name.push(format!(".aside-{stamp}"));
     let aside = PathBuf::from(name);
     if aside.try_exists()? {
-        return Err(io::Error::new(
-            io::ErrorKind::AlreadyExists,
-            format!("{} exists already", aside.display()),
-        ));
+        let why = format!("{} exists already", aside.display());
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
     fs::rename(file, &aside)?;
     fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()?;
@@ -152,10 +150,8 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("not a regular file"));
     }
     if meta.len() > MAX_FILE_LEN {
-        return Err(io::Error::other(format!(
-            "{} bytes long, at most {MAX_FILE_LEN} are read",
-            meta.len()
-        )));
+        let why = format!("{} bytes long, at most {MAX_FILE_LEN} are read", meta.len());
+        return Err(io::Error::other(why));
     }
     fs::read(path)
 }
@@ -183,9 +179,7 @@ impl OpenFile {
             Op::Open { path, direct, mode } => {
                 let flags = if *direct { libc::O_DIRECT } else { 0 };
                 let mut options = OpenOptions::new();
-                options.write(true).create_new(true);
-                options.mode(*mode);
-                options.custom_flags(flags);
+                options.write(true).create_new(true).mode(*mode).custom_flags(flags);
                 self.file = Some(options.open(path).await?);
                 Ok(0)
             }
@@ -238,10 +232,7 @@ impl OpenFile {
 }
 
 async fn sync_dir(path: &Path) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.read(true);
-    options.custom_flags(libc::O_DIRECTORY);
-    let dir = options.open(path).await?;
+    let dir = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(path).await?;
     dir.sync_all().await?;
     dir.close().await
 }

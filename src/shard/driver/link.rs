@@ -2,7 +2,7 @@
 //! at a time.
 //!
 //! A node that does not lead refuses changes (58). Then the next request goes to the leader, as
-//! the roster names it, or to the next configured address if that one cannot be reached (M14). A
+//! the roster names it, or to the next configured address if that one cannot be reached. A
 //! leader that was not configured must name the same nodes: else it is of another cluster, and
 //! what is asked there would be made and seen there.
 
@@ -110,15 +110,17 @@ impl Link {
         }
     }
 
+    async fn ask_roster(&mut self) -> Result<Vec<Node>, RequestError> {
+        let reply = self.exchange(&Request::ClusterMetadata, REPLY_LIMIT).await?;
+        Ok(if let Reply::Cluster(roster) = reply { roster } else { Vec::new() })
+    }
+
     /// This node does not lead: the next connection leads to another one, if there is one.
     async fn go_elsewhere(&mut self) {
         if self.home.is_some() {
             return;
         }
-        let roster = match self.exchange(&Request::ClusterMetadata, REPLY_LIMIT).await {
-            Ok(Reply::Cluster(roster)) => roster,
-            _ => Vec::new(),
-        };
+        let roster = self.ask_roster().await.unwrap_or_default();
         let Some(place) = &self.place else { return };
         let next = elsewhere(&self.cluster.addresses, &roster, place, self.unreachable.as_deref());
         if let Some(next) = next {
@@ -168,11 +170,7 @@ impl Link {
         else {
             return Ok(());
         };
-        let roster = match self.exchange(&Request::ClusterMetadata, REPLY_LIMIT).await? {
-            Reply::Cluster(roster) => roster,
-            _ => Vec::new(),
-        };
-        if are_same(&roster, &self.roster) {
+        if are_same(&self.ask_roster().await?, &self.roster) {
             return Ok(());
         }
         self.close().await;

@@ -37,9 +37,9 @@ pub struct Established {
 /// Tries the cluster's addresses.
 pub(super) async fn establish(shared: &Shared) -> Result<Established, ConnError> {
     let mut last =
-        ConnError::Dial { address: shared.cluster.key.to_string(), why: "no address".into() };
-    let configured = shared.cluster.addresses.iter().map(String::as_str);
-    let named = shared.node.as_deref();
+        ConnError::Dial { address: shared.dial.cluster.key.to_string(), why: "no address".into() };
+    let configured = shared.dial.cluster.addresses.iter().map(String::as_str);
+    let named = shared.dial.node.as_deref();
     let configured = configured.filter(|_| named.is_none());
     for address in named.into_iter().chain(configured) {
         match try_address(shared, address).await {
@@ -59,10 +59,10 @@ fn keep_error(kept: &mut ConnError, newest: ConnError) {
 }
 
 async fn try_address(shared: &Shared, address: &str) -> Result<Established, ConnError> {
-    let (limit, started) = (shared.cluster.connect_timeout, Instant::now());
+    let (limit, started) = (shared.dial.cluster.connect_timeout, Instant::now());
     let unreachable = |why: String| ConnError::Dial { address: address.into(), why };
     let lookup = Attempt::new(&shared.task);
-    let found = lookup.resolve(&shared.resolver, address, limit).await.map_err(|why| {
+    let found = lookup.resolve(&shared.dial.resolver, address, limit).await.map_err(|why| {
         lookup.timeout().map_or(ConnError::Resolve { address: address.into(), why }, unreachable)
     })?;
     // With `SO_LINGER` 0 the kernel resets the connection when the process dies, and the server
@@ -94,7 +94,7 @@ async fn log_in(
     address: &str,
     to: SocketAddr,
 ) -> Result<Established, ConnError> {
-    let (mut intake, mut session) = (Intake::default(), session(&shared.cluster));
+    let (mut intake, mut session) = (Intake::default(), session(&shared.dial.cluster));
     let lost = |error: std::io::Error| ConnError::Lost(format!("{address}: {error}"));
     let protocol = |error: &dyn Display| ConnError::Protocol(format!("{address}: {error}"));
     let refused = |why: String| ConnError::Login { address: address.into(), why };
@@ -109,7 +109,7 @@ async fn log_in(
             }
             let body = intake.body(&mut stream, incoming.body_len, |_| ()).await.map_err(lost)?;
             let delivery = session.on_reply(&incoming, body.into()).map_err(|e| protocol(&e))?;
-            if let Some(outcome) = outcome(delivery, &shared.cluster, address) {
+            if let Some(outcome) = outcome(delivery, &shared.dial.cluster, address) {
                 return outcome;
             }
         }
@@ -135,14 +135,10 @@ pub(super) fn outcome(
 ) -> Option<Result<String, ConnError>> {
     let refused = |why: String| ConnError::Login { address: address.into(), why };
     Some(match delivery {
-        Delivery::LoggedIn { server_version, .. } => {
-            let tested = cluster.allow_untested_server || server_version.starts_with("0.9.");
-            match tested {
-                true => Ok(server_version),
-                false => {
-                    let (address, seen) = (address.into(), server_version);
-                    Err(ConnError::UntestedServer { address, seen })
-                }
+        Delivery::LoggedIn { server_version: seen, .. } => {
+            match cluster.allow_untested_server || seen.starts_with("0.9.") {
+                true => Ok(seen),
+                false => Err(ConnError::UntestedServer { address: address.into(), seen }),
             }
         }
         Delivery::LoginRefused { error, transient: true } => {

@@ -6,7 +6,7 @@
 //! cluster's dead name server delays no other cluster. Beyond [`THREADS`] names at a time the
 //! next ones wait; a name that nobody waits for any more is skipped.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -105,10 +105,8 @@ pub struct ResolverThread {
 impl ResolverThread {
     /// Uses the system's resolver.
     pub fn start() -> io::Result<ResolverThread> {
-        Ok(ResolverThread::with(|name| match name.to_socket_addrs() {
-            Ok(found) => Ok(found.collect()),
-            Err(error) => Err(error.to_string()),
-        }))
+        let look_up = |name: &str| name.to_socket_addrs().map(Iterator::collect);
+        Ok(ResolverThread::with(move |name| look_up(name).map_err(|error| error.to_string())))
     }
 
     /// Names are looked up by `look_up`.
@@ -155,30 +153,30 @@ fn answer_all(book: &Mutex<Book>, look_up: &LookUp) {
     }
 }
 
-enum Slot {
-    Waiting(Option<Waker>),
-    Answered(Answer),
+/// A look-up that this thread waits for.
+#[derive(Default)]
+struct Slot {
+    answer: Option<Answer>,
+    waker: Option<Waker>,
 }
 
 /// One thread's access to the resolver.
 pub struct Resolver {
     thread: ResolverThread,
     reply: ChannelSender<(u64, Answer)>,
-    slots: RefCell<(u64, HashMap<u64, Slot>)>,
+    last_id: Cell<u64>,
+    slots: RefCell<HashMap<u64, Slot>>,
 }
 
 impl Resolver {
     /// To be made inside the runtime that asks.
     pub fn new(thread: ResolverThread) -> io::Result<Rc<Resolver>> {
         let (reply, inbox, heard) = mailbox(QUEUE)?;
-        let resolver = Rc::new(Resolver { thread, reply, slots: RefCell::default() });
+        let (last_id, slots) = Default::default();
+        let resolver = Rc::new(Resolver { thread, reply, last_id, slots });
         let weak = Rc::downgrade(&resolver);
-        monoio::spawn(listen(heard, inbox, move |(id, answer)| match weak.upgrade() {
-            Some(resolver) => {
-                resolver.arrived(id, answer);
-                true
-            }
-            None => false,
+        monoio::spawn(listen(heard, inbox, move |(id, answer)| {
+            weak.upgrade().map(|resolver| resolver.arrived(id, answer)).is_some()
         }));
         Ok(resolver)
     }
@@ -189,13 +187,9 @@ impl Resolver {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
-        let id = {
-            let mut slots = self.slots.borrow_mut();
-            slots.0 += 1;
-            let id = slots.0;
-            slots.1.insert(id, Slot::Waiting(None));
-            id
-        };
+        let id = self.last_id.get() + 1;
+        self.last_id.set(id);
+        self.slots.borrow_mut().insert(id, Slot::default());
         let alive = Arc::new(());
         let asker = Asker { id, reply: self.reply.clone(), alive: Arc::downgrade(&alive) };
         let answer = match self.thread.ask(address, asker) {
@@ -203,29 +197,26 @@ impl Resolver {
             Err(why) => Err(why),
         };
         drop(alive);
-        self.slots.borrow_mut().1.remove(&id);
+        self.slots.borrow_mut().remove(&id);
         answer
     }
 
     fn poll(&self, id: u64, waker: &Waker, given_up: &impl Fn() -> bool) -> Poll<Answer> {
         let mut slots = self.slots.borrow_mut();
-        match slots.1.remove(&id) {
-            Some(Slot::Answered(answer)) => Poll::Ready(answer),
-            _ if given_up() => Poll::Ready(Err("no answer from the name service".into())),
-            _ => {
-                slots.1.insert(id, Slot::Waiting(Some(waker.clone())));
-                Poll::Pending
-            }
+        let slot = slots.entry(id).or_default();
+        slot.waker = Some(waker.clone());
+        match slot.answer.take() {
+            Some(answer) => Poll::Ready(answer),
+            None if given_up() => Poll::Ready(Err("no answer from the name service".into())),
+            None => Poll::Pending,
         }
     }
 
     fn arrived(&self, id: u64, answer: Answer) {
-        let mut slots = self.slots.borrow_mut();
         // Nobody waits any more for an id that is not there.
-        if let Some(slot) = slots.1.get_mut(&id)
-            && let Slot::Waiting(Some(waker)) = std::mem::replace(slot, Slot::Answered(answer))
-        {
-            waker.wake();
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
+            slot.answer = Some(answer);
+            slot.waker.iter().for_each(Waker::wake_by_ref);
         }
     }
 }

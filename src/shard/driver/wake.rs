@@ -3,7 +3,6 @@
 //! The wake-up comes through a socket, so waiting for it is an ordinary read on io_uring and on
 //! epoll. monoio's own cross-thread wakers are not used.
 
-use std::future::Future;
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;
 use std::pin::pin;
@@ -69,10 +68,8 @@ pub async fn with_alarm<W: Future>(
         if let Poll::Ready(output) = work.as_mut().poll(cx) {
             return Poll::Ready(output);
         }
-        if expire.is_some() && alarm.as_mut().poll(cx).is_ready() {
-            if let Some(expire) = expire.take() {
-                expire();
-            }
+        if let Some(expire) = expire.take_if(|_| alarm.as_mut().poll(cx).is_ready()) {
+            expire();
             return work.as_mut().poll(cx);
         }
         Poll::Pending

@@ -62,7 +62,7 @@ pub(super) enum Verdict {
     Short(usize),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Plan {
     log: Option<PathBuf>,
     /// Locked by test runs only.
@@ -101,16 +101,14 @@ impl FileFaults {
 
     /// Reads rules; the module's head has the grammar.
     pub fn parse(rules: &str) -> Result<FileFaults, FaultRuleError> {
-        let mut plan = Plan::default();
-        let mut parsed = Vec::new();
+        let (mut log, mut parsed) = (None, Vec::new());
         for rule in rules.split(';').map(str::trim).filter(|rule| !rule.is_empty()) {
             match rule.strip_prefix("log=") {
-                Some(path) => plan.log = Some(path.into()),
+                Some(path) => log = Some(path.into()),
                 None => parsed.push(Rule::parse(rule)?),
             }
         }
-        plan.rules = Mutex::new(parsed);
-        Ok(FileFaults(Some(Arc::new(plan))))
+        Ok(FileFaults(Some(Arc::new(Plan { log, rules: Mutex::new(parsed) }))))
     }
 
     /// True if any rule or log is set: the daemon says so when it starts.

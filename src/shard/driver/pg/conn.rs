@@ -52,16 +52,12 @@ pub struct PgConn {
 
 /// State of a connection, shared by its task and its [`PgConn`]; one thread.
 pub(super) struct Shared {
-    pub(super) plan: Arc<PostgresPlan>,
-    pub(super) replication: bool,
-    pub(super) resolver: Rc<Resolver>,
+    pub(super) dial: PgDial,
     /// Present once TLS is agreed.
     pub(super) tls: RefCell<Option<Session>>,
     /// How long rows may wait to be read, from the last grant.
     pub(super) linger: Cell<Duration>,
     pub(super) task: ConnTask<PgConnError>,
-    conn: PgConnId,
-    events: Rc<EventQueue>,
     state: RefCell<State>,
 }
 
@@ -116,17 +112,8 @@ pub(super) enum Wants {
 impl PgConn {
     /// Dials, in a task of its own.
     pub fn open(dial: PgDial) -> PgConn {
-        let shared = Rc::new(Shared {
-            plan: dial.plan,
-            replication: dial.replication,
-            resolver: dial.resolver,
-            tls: RefCell::default(),
-            linger: Cell::default(),
-            conn: dial.conn,
-            events: dial.events,
-            state: RefCell::default(),
-            task: ConnTask::new(),
-        });
+        let (tls, linger, state) = Default::default();
+        let shared = Rc::new(Shared { dial, tls, linger, task: ConnTask::new(), state });
         monoio::spawn(run(shared.clone()));
         PgConn { shared }
     }
@@ -406,7 +393,7 @@ impl Shared {
     }
 
     fn push(&self, event: PgEvent) {
-        self.events.push(Event::Pg { conn: self.conn, event });
+        self.dial.events.push(Event::Pg { conn: self.dial.conn, event });
     }
 
     /// When the server's silence during COPY counts as a lost connection.

@@ -40,7 +40,7 @@ pub(super) struct Established {
 /// Tries the plan's hosts.
 pub(super) async fn establish(shared: &Shared) -> Result<Established, PgConnError> {
     let mut last = PgConnError::Dial { address: "nothing".into(), why: "no host".into() };
-    for index in 0..shared.plan.hosts.len() {
+    for index in 0..shared.dial.plan.hosts.len() {
         match try_host(shared, index).await {
             Ok(established) => return Ok(established),
             Err(_) if shared.task.is_ending() => break,
@@ -52,23 +52,23 @@ pub(super) async fn establish(shared: &Shared) -> Result<Established, PgConnErro
 }
 
 async fn try_host(shared: &Shared, index: usize) -> Result<Established, PgConnError> {
-    let host = &shared.plan.hosts[index];
+    let host = &shared.dial.plan.hosts[index];
     let mut last = None;
     for target in targets(shared, host).await? {
-        let login = Login { shared, host, attempt: Attempt::new(&shared.task) };
-        let startup = Startup::new(settings::startup(&shared.plan, shared.replication, index));
-        let run = login.attempt.within(shared.plan.connect_timeout, login.run(&target, startup));
-        let error = match run.await {
+        let attempt = Attempt::new(&shared.task);
+        let startup =
+            Startup::new(settings::startup(&shared.dial.plan, shared.dial.replication, index));
+        let run = log_in(shared, host, &attempt, &target, startup);
+        let error = match attempt.within(shared.dial.plan.connect_timeout, run).await {
             Ok(established) => return Ok(established),
-            Err(error) => login.attempt.timeout().map_or(error, |why| login.unreachable(why)),
+            Err(error) => attempt.timeout().map_or(error, |why| unreachable(host, why)),
         };
         if error.is_final() || shared.task.is_ending() {
             return Err(error);
         }
         last = Some(error);
     }
-    let why = "the name has no address".into();
-    Err(last.unwrap_or(PgConnError::Dial { address: host.to_string(), why }))
+    Err(last.unwrap_or_else(|| unreachable(host, "the name has no address".into())))
 }
 
 async fn targets(shared: &Shared, host: &PostgresHost) -> Result<Vec<Target>, PgConnError> {
@@ -76,123 +76,111 @@ async fn targets(shared: &Shared, host: &PostgresHost) -> Result<Vec<Target>, Pg
         return Ok(vec![transport::in_directory(directory, *port)]);
     }
     let (address, lookup) = (host.to_string(), Attempt::new(&shared.task));
-    let found = lookup.resolve(&shared.resolver, &address, shared.plan.connect_timeout).await;
+    let found =
+        lookup.resolve(&shared.dial.resolver, &address, shared.dial.plan.connect_timeout).await;
     let found = found.map_err(|why| PgConnError::Resolve { address, why })?;
     Ok(found.into_iter().map(Target::Tcp).collect())
 }
 
-/// How one exchange ended.
-enum Outcome {
-    Ready(Intake, ServerInfo),
-    Reconnect,
+fn unreachable(host: &PostgresHost, why: String) -> PgConnError {
+    PgConnError::Dial { address: host.to_string(), why }
 }
 
-/// The login at one socket address.
+/// Logs in at one socket address, over as many connections as `startup` asks for.
+async fn log_in(
+    shared: &Shared,
+    host: &PostgresHost,
+    attempt: &Attempt<'_, PgConnError>,
+    to: &Target,
+    mut startup: Startup,
+) -> Result<Established, PgConnError> {
+    let loopback_tcp = matches!(to, Target::Tcp(address) if address.ip().is_loopback());
+    let options = settings::socket(&shared.dial.plan, shared.dial.replication && loopback_tcp);
+    loop {
+        let stream = attempt.connect(to, &options).await;
+        let mut stream = stream.map_err(|error| unreachable(host, error.to_string()))?;
+        if shared.dial.replication && !loopback_tcp {
+            // Only an optimization, so an error is ignored.
+            let _ = transport::bound_window(stream.as_raw_fd());
+        }
+        let source = Source::new(&mut stream, Intake::default());
+        let outcome = Login { shared, host, source, startup: &mut startup }.run().await;
+        if let Ok(Some((intake, info))) = outcome {
+            return Ok(Established { stream, intake, info, loopback_tcp });
+        }
+        shared.tls.replace(None);
+        shared.task.close(stream);
+        outcome?;
+    }
+}
+
+/// The login on one connection.
 struct Login<'a> {
     shared: &'a Shared,
     host: &'a PostgresHost,
-    attempt: Attempt<'a, PgConnError>,
+    source: Source<'a, TcpStream>,
+    startup: &'a mut Startup,
 }
 
 impl Login<'_> {
-    async fn run(&self, to: &Target, mut startup: Startup) -> Result<Established, PgConnError> {
-        let Login { shared, attempt, .. } = self;
-        let loopback_tcp = matches!(to, Target::Tcp(address) if address.ip().is_loopback());
-        let options = settings::socket(&shared.plan, shared.replication && loopback_tcp);
-        loop {
-            let stream = attempt.connect(to, &options).await;
-            let mut stream = stream.map_err(|error| self.unreachable(error.to_string()))?;
-            if shared.replication && !loopback_tcp {
-                // Only an optimization, so an error is ignored.
-                let _ = transport::bound_window(stream.as_raw_fd());
-            }
-            let outcome = self.exchange(&mut stream, &mut startup).await;
-            if let Ok(Outcome::Ready(intake, info)) = outcome {
-                return Ok(Established { stream, intake, info, loopback_tcp });
-            }
-            shared.tls.replace(None);
-            shared.task.close(stream);
-            outcome?;
-        }
-    }
-
-    async fn exchange(
-        &self,
-        stream: &mut TcpStream,
-        startup: &mut Startup,
-    ) -> Result<Outcome, PgConnError> {
-        let mut source = Source::new(stream, Intake::default());
-        let mut step = startup.begin();
+    /// `None` asks for another connection.
+    async fn run(mut self) -> Result<Option<(Intake, ServerInfo)>, PgConnError> {
+        let mut step = self.startup.begin();
         loop {
             step = match step {
                 Step::Send(bytes) if bytes.len() == TLS_REQUEST => {
-                    self.write(&mut source, bytes).await?;
-                    self.tls_answer(&mut source, startup).await?
+                    self.write(bytes).await?;
+                    self.tls_answer().await?
                 }
                 Step::Send(bytes) => {
-                    self.write(&mut source, self.shared.seal(bytes)).await?;
-                    self.message(&mut source, startup).await?
+                    self.write(self.shared.seal(bytes)).await?;
+                    self.message().await?
                 }
-                Step::Continue => self.message(&mut source, startup).await?,
-                Step::StartTls => self.handshake(&mut source, startup).await?,
-                Step::Reconnect { .. } => return Ok(Outcome::Reconnect),
+                Step::Continue => self.message().await?,
+                Step::StartTls => self.handshake().await?,
+                Step::Reconnect { .. } => return Ok(None),
                 Step::Ready(info) => {
                     let address = self.address();
-                    if let Some(why) = settings::unsuitable(&self.shared.plan, &info) {
+                    if let Some(why) = settings::unsuitable(&self.shared.dial.plan, &info) {
                         return Err(PgConnError::Unsuitable { address, why });
                     }
-                    return Ok(Outcome::Ready(source.intake, info));
+                    return Ok(Some((self.source.intake, info)));
                 }
             };
         }
     }
 
     /// The byte that answers the request for TLS. Nothing may come with it.
-    async fn tls_answer(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        startup: &mut Startup,
-    ) -> Result<Step, PgConnError> {
-        while source.intake.is_empty() {
-            self.read(source, 1).await?;
+    async fn tls_answer(&mut self) -> Result<Step, PgConnError> {
+        while self.source.intake.is_empty() {
+            self.read(1).await?;
         }
-        let (first, more) = source.intake.take_first();
-        startup.ssl_answer(first, more).map_err(|error| self.refused(error))
+        let (first, more) = self.source.intake.take_first();
+        self.startup.ssl_answer(first, more).map_err(|error| self.refused(error))
     }
 
-    async fn handshake(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        startup: &mut Startup,
-    ) -> Result<Step, PgConnError> {
-        let options = settings::tls(&self.shared.plan, self.host);
+    async fn handshake(&mut self) -> Result<Step, PgConnError> {
+        let options = settings::tls(&self.shared.dial.plan, self.host);
         let session = tls::Session::begin(&options).map_err(|error| self.tls_failed(error))?;
         self.shared.tls.replace(Some(session));
-        match self.shake_hands(source, options.direct).await {
-            Ok(binding) => Ok(startup.tls_ready(binding)),
+        match self.shake_hands(options.direct).await {
+            Ok(binding) => Ok(self.startup.tls_ready(binding)),
             Err(ReadError::Lost(why)) => Err(self.lost(&why)),
             Err(ReadError::Tls(error)) => {
                 // Sends the TLS alert, so that the server's log names the cause too.
                 if let Some(fd) = self.shared.task.fd() {
                     socket::send_now(fd, &self.shared.take_output());
                 }
-                match startup.tls_failed(&error.why) {
-                    Ok(step) => Ok(step),
-                    Err(_) => Err(self.tls_failed(error)),
-                }
+                self.startup.tls_failed(&error.why).map_err(|_| self.tls_failed(error))
             }
         }
     }
 
-    async fn shake_hands(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        direct: bool,
-    ) -> Result<Option<Vec<u8>>, ReadError> {
+    async fn shake_hands(&mut self, direct: bool) -> Result<Option<Vec<u8>>, ReadError> {
         loop {
             let bytes = self.shared.take_output();
             if !bytes.is_empty() {
-                let (written, _) = source.stream.write_all(bytes).await;
+                let (written, _) = self.source.stream.write_all(bytes).await;
                 written.map_err(|error| ReadError::Lost(error.to_string()))?;
             }
             if let Some(tls) = self.shared.tls.borrow().as_ref().filter(|t| !t.is_handshaking()) {
@@ -202,22 +190,19 @@ impl Login<'_> {
                 }
                 return Ok(tls.server_end_point());
             }
-            source.read(&self.shared.tls, 1).await?;
+            self.source.read(&self.shared.tls, 1).await?;
         }
     }
 
-    async fn message(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        startup: &mut Startup,
-    ) -> Result<Step, PgConnError> {
+    async fn message(&mut self) -> Result<Step, PgConnError> {
         loop {
-            let front = source.intake.message(LARGEST).map_err(|error| self.protocol(&error))?;
+            let front =
+                self.source.intake.message(LARGEST).map_err(|error| self.protocol(&error))?;
             match front {
                 Front::Message(tag, body) => {
-                    return startup.message(tag, &body).map_err(|error| self.refused(error));
+                    return self.startup.message(tag, &body).map_err(|error| self.refused(error));
                 }
-                Front::Cut(need) => self.read(source, need).await?,
+                Front::Cut(need) => self.read(need).await?,
                 Front::TooLarge(size) | Front::Skipped(size, _) => {
                     return Err(self.protocol(&format!("a message of {size} bytes at login")));
                 }
@@ -226,12 +211,8 @@ impl Login<'_> {
         }
     }
 
-    async fn read(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        need: usize,
-    ) -> Result<(), PgConnError> {
-        match source.read(&self.shared.tls, need).await {
+    async fn read(&mut self, need: usize) -> Result<(), PgConnError> {
+        match self.source.read(&self.shared.tls, need).await {
             Ok(_) => Ok(()),
             Err(ReadError::Lost(why)) => Err(self.lost(&why)),
             // With TLS 1.3 a server refuses our certificate only now.
@@ -239,21 +220,13 @@ impl Login<'_> {
         }
     }
 
-    async fn write(
-        &self,
-        source: &mut Source<'_, TcpStream>,
-        bytes: Vec<u8>,
-    ) -> Result<(), PgConnError> {
-        let (written, _) = source.stream.write_all(bytes).await;
+    async fn write(&mut self, bytes: Vec<u8>) -> Result<(), PgConnError> {
+        let (written, _) = self.source.stream.write_all(bytes).await;
         written.map(drop).map_err(|error| self.lost(&error.to_string()))
     }
 
     fn address(&self) -> String {
         self.host.to_string()
-    }
-
-    fn unreachable(&self, why: String) -> PgConnError {
-        PgConnError::Dial { address: self.address(), why }
     }
 
     fn refused(&self, error: StartupError) -> PgConnError {

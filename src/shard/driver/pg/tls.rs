@@ -172,12 +172,8 @@ impl Session {
 
     /// Appends what is to be written to the socket.
     pub fn take_output(&mut self, out: &mut Vec<u8>) {
-        while self.tls.wants_write() {
-            // It writes into memory.
-            if self.tls.write_tls(out).is_err() {
-                return;
-            }
-        }
+        // It writes into memory.
+        while self.tls.wants_write() && self.tls.write_tls(out).is_ok() {}
     }
 
     /// What binds a login to this session; `None` where the certificate has no hash, or the
@@ -191,14 +187,9 @@ impl Session {
 
     fn drain(&mut self, intake: &mut Intake, need: usize) {
         let mut reader = self.tls.reader();
-        loop {
-            let taken = match reader.fill_buf() {
-                Ok([]) | Err(_) => return,
-                Ok(chunk) => {
-                    intake.append(chunk, need);
-                    chunk.len()
-                }
-            };
+        while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
+            intake.append(chunk, need);
+            let taken = chunk.len();
             reader.consume(taken);
         }
     }
