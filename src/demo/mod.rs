@@ -36,7 +36,7 @@ use crate::loopback::{Control, Fault, Scope, Times};
 const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The longest wait for an unacked send before a kill.
 const UNACKED_LIMIT: Duration = Duration::from_secs(10);
-/// Pause after the first unacked send, so that other partitions have one too.
+/// How long a send must stay unacked, so that other partitions have one too.
 const GATHER: Duration = Duration::from_millis(20);
 /// The daemon in error messages.
 const WHO: &str = "the mirror";
@@ -169,8 +169,13 @@ impl<'a> Scenario<'a> {
         self.withhold_acks(&broker, nth);
         let begun = Instant::now();
         let what = format!("an unacked send, for kill {nth}");
-        self.until(&what, || Ok(broker.unacked_sends() > 0 || begun.elapsed() > UNACKED_LIMIT))?;
-        thread::sleep(GATHER);
+        // A send that came just before the fault counts as unacked, and is then acked after all.
+        let stays_unacked = || {
+            let was_unacked = broker.unacked_sends() > 0;
+            thread::sleep(GATHER);
+            was_unacked && broker.unacked_sends() > 0
+        };
+        self.until(&what, || Ok(stays_unacked() || begun.elapsed() > UNACKED_LIMIT))?;
         let (unacked, copied) = (broker.unacked_sends(), testbed.copied());
         let ended = self.mirror.kill();
         broker.clear_all();
