@@ -142,7 +142,6 @@ impl Daemon {
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));
             for command in out {
-                super::trace(clock.mono.0, &command);
                 self.perform(world, u16::try_from(number).expect("few shards"), command);
             }
         }
