@@ -14,7 +14,7 @@ use super::statedir::{self, StateDirError};
 use super::{Exit, check_online, route};
 use crate::batch::FeedId;
 use crate::config::{CapturePlan, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan};
-use crate::control::{self, saved::routed_start};
+use crate::control::{self, saved::refuse_routed_entries, saved::routed_start};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 
@@ -107,6 +107,11 @@ fn offline(
             }
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
             findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
+            findings.extend(plan.mirrors.iter().filter_map(|mirror| {
+                let why = refuse_routed_entries(&files.of(&mirror.key)).err()?;
+                let note = Finding::note(format!("sources.{}", mirror.key), why);
+                Some(Finding { class: Class::State, ..note })
+            }));
         }
         Err(error) => findings.push(state_finding(error)),
     }
@@ -158,13 +163,17 @@ fn state_finding(error: &StateDirError) -> Finding {
     Finding { class: Class::State, ..Finding::note("daemon.state_dir", error.to_string()) }
 }
 
-/// A checkpoint that its source refuses. An unusable file is reported by [`file_finding`].
+/// A checkpoint that its source refuses, or a slot that it no longer reads. An unusable file is
+/// reported by [`file_finding`].
 fn checkpoint_finding(plan: &RoutedPlan, files: &StateFiles) -> Option<Finding> {
-    let (class, seen) = match routed_start(plan, files).ok()?.open(FeedId(0), plan, false) {
+    let saved = routed_start(plan, files).ok()?;
+    let unused_slot = saved.unused_slot(plan);
+    let (class, seen) = match saved.open(FeedId(0), plan, false) {
         Err(why) => (Class::State, why),
-        Ok((_, why)) => {
-            (Class::Note, format!("{}; a start discards it (on_corrupt_state = \"reset\")", why?))
+        Ok((_, Some(why))) => {
+            (Class::Note, format!("{why}; a start discards it (on_corrupt_state = \"reset\")"))
         }
+        Ok((_, None)) => (Class::Warning, unused_slot?),
     };
     Some(Finding { class, ..Finding::note(format!("sources.{}", plan.delivery.key), seen) })
 }

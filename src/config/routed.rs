@@ -53,6 +53,11 @@ pub(crate) struct DeliveryPlan {
 }
 
 impl DeliveryPlan {
+    /// The bytes of `max_in_flight_batches` full batches.
+    pub fn window_bytes(&self) -> u64 {
+        u64::from(self.max_in_flight_batches) * u64::from(self.max_batch_bytes)
+    }
+
     /// The delivery settings of a Postgres capture.
     pub fn of(capture: &CapturePlan) -> Arc<DeliveryPlan> {
         Arc::new(DeliveryPlan {

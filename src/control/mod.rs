@@ -42,7 +42,7 @@ use self::saved::{SavedSource, known_feeds, mirror_start, routed_start};
 use self::shards::ShardSet;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::{self, BudgetShort};
-use crate::config::{Config, RoutedPlan, Shards};
+use crate::config::{Config, RoutedPlan, Shards, TopicPlan};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::clock::{Clock, wall};
 use crate::shard::driver::files::{FileFaults, StateDir, set_aside};
@@ -246,17 +246,28 @@ struct RoutedSource {
 }
 
 /// The shard that runs a feed, and the mirror topic that it belongs to, if any.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct FeedHome {
     mirror: Option<MirrorTopic>,
     shard: u16,
 }
 
-/// The index of a mirror, and of one of its topics.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The index of a mirror, and the names of one of its topics.
+#[derive(Clone, PartialEq, Eq)]
 struct MirrorTopic {
     source: usize,
-    topic: usize,
+    topic: TopicPlan,
+}
+
+impl MirrorTopic {
+    /// The provisioner's released interface names a topic by its index in the plan.
+    fn at(source: &provisioning::Source, index: usize) -> MirrorTopic {
+        MirrorTopic { source: source.index, topic: source.plan.topics[index].clone() }
+    }
+
+    fn index_in(&self, source: &provisioning::Source) -> Option<usize> {
+        source.plan.topics.iter().position(|topic| *topic == self.topic)
+    }
 }
 
 impl Control {
@@ -284,6 +295,9 @@ impl Control {
             self.commands.restore_pause(self, key);
             let feed = routed_start(plan, files).and_then(|saved| {
                 self.set_aside(key, &saved.set_aside)?;
+                if let Some(text) = saved.unused_slot(plan) {
+                    tracing::warn!(source = %key, "{text}");
+                }
                 let (spec, refused) = saved.open(self.next_feed_id(), plan, accept_gap)?;
                 if let Some(why) = refused {
                     let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
@@ -398,8 +412,8 @@ impl Control {
 
     fn register_feed(&self, source: &SourceKey, home: FeedHome) -> FeedId {
         let id = self.next_feed_id();
-        self.feeds.borrow_mut().push(home);
         self.capacity.borrow_mut().add(home.shard, source, self.clock.now());
+        self.feeds.borrow_mut().push(home);
         id
     }
 
@@ -415,7 +429,7 @@ impl Control {
     /// Hands a new feed to its shard.
     fn add_feed(&self, source: &provisioning::Source, feed: NewFeed, generation: u64) {
         let shard = place(source.first_topic + feed.topic, feed.partition, self.shards.count());
-        let mirror = Some(MirrorTopic { source: source.index, topic: feed.topic });
+        let mirror = Some(MirrorTopic::at(source, feed.topic));
         let id = self.register_feed(&source.plan.key, FeedHome { mirror, shard });
         let spec = feed.spec(id, source.plan.clone(), generation);
         self.send(shard, FromControl::AddFeed(Box::new(spec)));
@@ -442,7 +456,7 @@ impl Control {
     fn copied(&self, source: &provisioning::Source) -> Vec<(usize, u32)> {
         let copied = |feed: &FeedSnapshot| {
             let home = self.home(feed.id)?.mirror.filter(|home| home.source == source.index)?;
-            (feed.counters.messages > 0).then_some((home.topic, feed.partition))
+            (feed.counters.messages > 0).then_some((home.index_in(source)?, feed.partition))
         };
         let statuses = self.shards.statuses();
         statuses.iter().flat_map(|status| &status.shard.feeds).filter_map(copied).collect()
@@ -454,10 +468,9 @@ impl Control {
         topic: usize,
         message: impl Fn(FeedId) -> FromControl,
     ) {
-        let homes = self.feeds.borrow().clone();
-        let wanted = MirrorTopic { source: source.index, topic };
-        for (id, home) in (0..).zip(homes) {
-            if home.mirror == Some(wanted) {
+        let wanted = Some(MirrorTopic::at(source, topic));
+        for (id, home) in (0..).zip(self.feeds.borrow().iter()) {
+            if home.mirror == wanted {
                 self.send(home.shard, message(FeedId(id)));
             }
         }
@@ -465,13 +478,14 @@ impl Control {
 
     fn home(&self, feed: FeedId) -> Option<FeedHome> {
         let index = usize::try_from(feed.0).ok()?;
-        self.feeds.borrow().get(index).copied()
+        self.feeds.borrow().get(index).cloned()
     }
 
     /// The mirror that a feed belongs to, and the index of its topic.
     fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provisioning::Source>, usize)> {
-        let MirrorTopic { source, topic } = self.home(feed)?.mirror?;
-        Some((self.mirrors.borrow().get(source)?.clone(), topic))
+        let topic = self.home(feed)?.mirror?;
+        let source = self.mirrors.borrow().get(topic.source)?.clone();
+        topic.index_in(&source).map(|index| (source, index))
     }
 
     fn handle_message(&self, shard: u16, message: ShardMessage) {

@@ -97,7 +97,7 @@ pub(crate) fn mirror_start(
 }
 
 /// A mirror's saves would drop the entries of a routed source that had its key before.
-fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
+pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     for file in found.iter() {
         let other = match (&file.state, found.opaque(&file.source, file.shard)) {
             (Ok(state), _) if !state.captures.is_empty() => "a Postgres capture".to_owned(),
@@ -173,6 +173,19 @@ pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<Save
 }
 
 impl SavedRouted {
+    /// Warns of a replication slot that a source of another kind has left under this key.
+    pub fn unused_slot(&self, plan: &RoutedPlan) -> Option<String> {
+        let slot = self.carried.iter().find_map(|entry| match &entry.checkpoint {
+            Checkpoint::Slot(slot) if plan.capture().is_none() => Some(slot),
+            _ => None,
+        })?;
+        Some(format!(
+            "this source was a Postgres capture: its replication slot {:?} in database {:?} keeps \
+             WAL until it is dropped; its position stays saved",
+            slot.slot, slot.database
+        ))
+    }
+
     /// Opens the source at its checkpoint. If the source refuses the checkpoint, that is the error,
     /// unless `on_corrupt_state = "reset"`: then it starts anew, and the refusal is returned too.
     pub fn open(

@@ -61,8 +61,7 @@ impl<'a> BatchWriter<'a> {
         self.producer.is_full() || self.producer.open_bytes() >= self.yield_at
     }
 
-    /// The buffers are full, so the source must not start on new input. An ack brings a new turn.
-    /// A source that reads without credits also waits while [`Producer::is_window_full`].
+    /// Too much is pending, so the source must not start on new input. An ack brings a new turn.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }

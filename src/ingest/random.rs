@@ -41,7 +41,7 @@ struct State {
 pub(crate) struct Random {
     plan: RandomPlan,
     state: State,
-    /// Set once the seed is on disk; nothing is generated before.
+    /// Set while messages are generated: from when the seed is on disk until `max_count`.
     route: Option<BoundRoute>,
     /// The number of the next message.
     next: u64,
@@ -72,6 +72,7 @@ impl Source for Random {
         Ok(())
     }
 
+    /// The only event that this source requests is [`SourceEvent::Saved`].
     fn handle_event(&mut self, cx: &mut SourceCtx<'_>, _: SourceEvent) -> Result<(), SourceError> {
         self.route = Some(cx.batch.bind_fixed());
         cx.request(Action::Report(reason::RUNNING, String::new()));
@@ -82,12 +83,15 @@ impl Source for Random {
         let (Some(route), Some(seed)) = (&self.route, self.state.seed) else {
             return Ok(Polled::Idle);
         };
-        if cx.batch.is_blocked() || cx.batch.producer().is_window_full() {
+        if cx.batch.is_blocked() {
             return Ok(Polled::Idle);
         }
         let (left, due_at) = &mut self.burst;
         for _ in 0..MAX_POLL {
-            if self.plan.max_count.is_some_and(|max| self.next >= max) {
+            if let Some(max) = self.plan.max_count.filter(|max| self.next >= *max) {
+                let detail = format!("max_count = {max} is reached; raise it to continue");
+                cx.request(Action::Report(reason::RUNNING, detail));
+                self.route = None;
                 return Ok(Polled::Idle);
             }
             if cx.batch.should_yield() {

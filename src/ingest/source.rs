@@ -141,6 +141,9 @@ pub(crate) struct Unsealed {
 /// Input that is not in a batch yet. It counts against the shard's buffer budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Input {
+    /// The source reads only on a credit. One that does not is blocked while the bytes of
+    /// `max_in_flight_batches` full batches are pending.
+    pub uses_credits: bool,
     /// Bytes in the source's buffers.
     pub held: u64,
     /// Bytes of the next read, once all earlier input is appended. The feed reserves them and

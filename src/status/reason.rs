@@ -57,8 +57,8 @@ reasons! {
          there now behind what was copied";
     /// The destination topic or partition is missing.
     WAITING_DESTINATION = Degraded "waiting_destination",
-        "create the destination topic with as many partitions as upstream, or set \
-         auto_create = true";
+        "create the destination topic, for a mirror with as many partitions as upstream, or set \
+         auto_create = true; the detail has the server's answer";
     /// The destination's log ends before the acked offset; the server may be starting.
     DESTINATION_NOT_READY = Degraded "destination_not_ready",
         "wait: the destination is read again until its end is stable";
@@ -139,7 +139,7 @@ reasons! {
     STATE_UNREADABLE = Error "state_unreadable",
         "of a mirror, read the positions back with the daemon stopped, by `tidegate state rebuild \
          --source …`; of a capture, set on_corrupt_state = \"reset\" and restart: it begins as if \
-         new, sends some rows again and misses none";
+         new, sends some rows again and misses none; any other kind starts over with that setting";
     /// A capture is checking its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.

@@ -11,7 +11,9 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 
 use crate::support::schema::violations;
 use crate::support::stage::{Got, got_in, limit};
-use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, eventually, throughout, unique_topic, when};
+use crate::support::{
+    ADMIN_TOKEN, Daemon, Home, Pair, Port, eventually, throughout, unique_topic, when,
+};
 
 const STEADY: &str = "interval = \"10ms\"\nmessages_range = [5, 15]\n";
 
@@ -146,7 +148,9 @@ fn max_count_is_exact_over_orderly_restarts() {
         assert_eq!(rig.checkpoint()["counters"]["messages"], rig.count());
     }
     let daemon = rig.start();
-    source(&daemon, "running", |source| source["status"] == "Running");
+    let shown = source(&daemon, "running", |source| source["status"] == "Running");
+    let detail = shown["routed"]["detail"].as_str().expect("a detail");
+    assert!(detail.contains("max_count = 1500 is reached"), "{shown}");
     daemon.stop();
     let ids: BTreeSet<u128> = rig.messages().iter().map(|it| it.id).collect();
     assert_eq!((rig.count(), ids.len()), (1500, 1500));
@@ -186,6 +190,22 @@ fn the_largest_messages_arrive_at_full_speed_in_the_smallest_batches() {
     rig.wait_for(40);
     daemon.stop();
     assert_eq!(rig.count(), 40);
+}
+
+#[test]
+fn it_waits_at_the_send_window_while_the_destination_is_away() {
+    let rig = Rig::new("interval = \"0s\"\nmax_batch_bytes = \"128KiB\"");
+    let config = fs::read_to_string(rig.home.config_file()).expect("the configuration");
+    let away = Port::hold();
+    let config = config.replace(&rig.pair.down.address(), &away.address().to_string());
+    fs::write(rig.home.config_file(), config).expect("written");
+    let daemon = rig.start();
+    let pending = |source: &Value| source["routed"]["pending"]["bytes"].as_u64().unwrap_or(0);
+    source(&daemon, "a full window", |source| pending(source) >= 1 << 20);
+    throughout(Duration::from_secs(1), "eight batches and a step", || {
+        pending(&source(&daemon, "status", |_| true)) < 3 << 19
+    });
+    daemon.kill();
 }
 
 #[test]
@@ -262,6 +282,8 @@ fn entries_of_other_kinds_under_its_key_are_kept() {
         shown["sources"][0]["captures"].clone()
     };
     let before = slots();
+    let (_, out, _) = rig.run(&["check", "--offline"]);
+    assert!(out.contains("keeps WAL until it is dropped"), "{out}");
     let daemon = rig.start();
     rig.wait_for(5);
     daemon.stop();
@@ -279,6 +301,8 @@ fn a_mirror_does_not_overwrite_its_checkpoint() {
         "kind = \"iggy\"\nfrom = \"down\"\nto = \"down\"\n\
          include = [{ stream = \"a\", topic = \"b\", to_topic = \"c\" }]",
     );
+    let (code, out, _) = rig.run(&["check", "--offline"]);
+    assert!(code == 3 && out.contains("give the mirror another name"), "{code} {out}");
     let daemon = rig.start();
     let shown = source(&daemon, "the error", |source| source["status"] == "Error");
     assert!(shown["detail"].as_str().is_some_and(|it| it.contains("\"random\"")), "{shown}");

@@ -31,7 +31,8 @@ pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> V
         }],
     };
     if let Some(answers) = survey.reached(&plan.to.key) {
-        findings.extend(Destinations { plan, answers }.findings());
+        let table = if source.capture().is_some() { ".routing" } else { "" };
+        findings.extend(Destinations { plan, answers, table }.findings());
     }
     findings
 }
@@ -110,6 +111,8 @@ fn tls(fault: TlsFault) -> &'static str {
 
 /// The destinations that the configuration names in full.
 struct Destinations<'a> {
+    /// The sub-table of the source that holds `topic_defaults`.
+    table: &'static str,
     plan: &'a DeliveryPlan,
     answers: &'a Answers,
 }
@@ -188,7 +191,7 @@ impl Destinations<'_> {
         });
         (!left_out.is_empty()).then(|| Finding {
             class: Class::Warning,
-            subject: format!("sources.{}.routing.topic_defaults", self.plan.key),
+            subject: format!("sources.{}{}.topic_defaults", self.plan.key, self.table),
             seen,
             expected: "a cluster that knows these options".to_owned(),
             advice: "nothing if that will do, topics are created without them; else create the \

@@ -93,7 +93,8 @@ pub(super) fn read(
             ));
         }
         // With an unknown kind the other keys are not read: their errors would only be noise.
-        let expected = "kind = \"iggy\" or \"postgres_cdc\"";
+        let names: Vec<String> = kinds.iter().map(|(name, _)| format!("{name:?}")).collect();
+        let expected = &format!("kind = {}", names.join(" or "));
         let advice = "add kind = \"iggy\" for a mirror, or \"postgres_cdc\" for a capture";
         section.require("kind", expected, advice);
         match section.choice("kind", &kinds, &later) {

@@ -350,8 +350,7 @@ impl RoutedFeed {
     fn pace_saves(&self, ctx: &mut Ctx<'_>) {
         let Delivery { plan, producer, state, .. } = &self.runner.delivery;
         let unsaved = state.counters.bytes.saturating_sub(self.saved_bytes);
-        let most = u64::from(plan.max_in_flight_batches) * u64::from(plan.max_batch_bytes);
-        let may_wait = unsaved + (producer.pending_bytes() as u64) < most
+        let may_wait = unsaved + (producer.pending_bytes() as u64) < plan.window_bytes()
             && self.runner.condition.status == Status::Running;
         let lingers = if may_wait { LINGERS_PER_SAVE } else { 0 };
         ctx.lane.set_interval(self.runner.extra_linger() * lingers);
@@ -419,7 +418,8 @@ impl RoutedFeed {
             return self.close(ctx);
         }
         if delivery.producer.is_half_done() {
-            let text = "not every batch was finished: the next start repeats rows, under their ids";
+            let text =
+                "not every batch was finished: the next start repeats messages, under their ids";
             delivery.log(ctx, true, text.to_owned());
         }
         delivery.state.clean_stop = delivery.producer.is_empty();

@@ -166,13 +166,19 @@ impl Runner {
         Ok(())
     }
 
-    /// The buffers are full, and acks are pending that will free some.
+    /// The buffers or the send window are full, and acks are pending that will make room.
     fn must_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let producer = &mut self.delivery.producer;
+        let Delivery { plan, producer, .. } = &mut self.delivery;
         if producer.is_empty() {
             return false;
         }
         let input = self.source.input();
+        // Withholding a credit bounds the other sources.
+        if !input.uses_credits
+            && (producer.pending_bytes() as u64 >= plan.window_bytes() || producer.is_window_full())
+        {
+            return true;
+        }
         input.reading.is_none() && !self.memory.has_room(ctx, producer, &input)
     }
 
