@@ -1,0 +1,1 @@
+//! The official SDK for server 0.10 against the loopback broker.
