@@ -362,7 +362,7 @@ async fn client_survives_58_and_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_sent_one_by_one_reads_the_same_behind_a_mirror_m2_m16() {
+async fn what_was_sent_one_by_one_reads_the_same_behind_a_mirror() {
     let (up, down) = (broker(), broker());
     let (writer, reader) = (logged_in(&up).await, logged_in(&down).await);
     with_topic(&writer, 1).await;
@@ -392,7 +392,7 @@ async fn what_was_sent_one_by_one_reads_the_same_behind_a_mirror_m2_m16() {
 
 /// Against a real server where the environment names one.
 #[tokio::test]
-async fn a_key_falls_on_the_partition_that_the_server_chooses_r2() {
+async fn a_key_falls_on_the_partition_that_the_server_chooses() {
     let pair = support::Pair::start();
     let client = client_of(pair.down.address()).await;
     client.login_user("iggy", "iggy").await.expect("a session");

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kill_between_the_files_of_moved_feeds_loses_none_s4() {
+    fn a_kill_between_the_files_of_moved_feeds_loses_none() {
         let plan = plan(OnCorruptState::Fail);
         let old = |shard: u16| vec![entry(shard.into(), 1), entry(u32::from(shard) + 2, 1)];
         let mut found = vec![file(0, 4, old(0)), file(1, 4, old(1))];

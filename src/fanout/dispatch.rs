@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_goes_out_together_m16() {
+    fn what_waits_goes_out_together() {
         for most in [NEAR, FAR] {
             let mut writer = Writer::default();
             writer.push(run(100, 1, 1, 100));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn large_records_are_merged_where_the_way_is_long_and_up_to_the_bound_m16() {
+    fn large_records_are_merged_where_the_way_is_long_and_up_to_the_bound() {
         let filled = |most| {
             let mut writer = Writer::default();
             writer.push(run(0, 10, 10, 100_000));
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_batch_goes_out_again_as_it_was_m6() {
+    fn a_refused_batch_goes_out_again_as_it_was() {
         let mut writer = Writer::default();
         writer.push(run(0, 5, 1, 100));
         let first = writer.next(NOW, NEAR).unwrap().unwrap();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_batch_that_vanishes_is_sent_no_larger_and_halved_into_its_records_m15() {
+    fn a_merged_batch_that_vanishes_is_sent_no_larger_and_halved_into_its_records() {
         let mut writer = Writer::default();
         let (lost, at) = ((0, 24, 24), Lookup { now: NOW, behind: None });
         assert_eq!(writer.looked(0, lost, at), Suspicion::None);
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_messages_than_were_lost_are_a_count_of_their_own_m15() {
+    fn fewer_messages_than_were_lost_are_a_count_of_their_own() {
         let mut writer = Writer::default();
         let at = Lookup { now: NOW, behind: Some(Millis(1)) };
         assert_eq!(writer.looked(0, (0, 24, 24), at), Suspicion::None);
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sends_behind_an_ack_since_the_first_sign_of_trouble_count_against_a_message_m15() {
+    fn only_sends_behind_an_ack_since_the_first_sign_of_trouble_count_against_a_message() {
         let mut writer = Writer::default();
         // Nothing is taken; an ack from before says nothing.
         assert_eq!(lose(&mut writer, 100, 4, 1000, 900), Suspicion::Halved(2));

@@ -206,7 +206,7 @@ pub enum ConnError {
         /// The server's reason.
         why: String,
     },
-    /// A server version this program was not tested with (M14).
+    /// A server version this program was not tested with.
     #[error(
         "{address} runs version {seen}, expected 0.9.x; set allow_untested_server = true on the \
          cluster to accept it"

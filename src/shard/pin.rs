@@ -1,7 +1,7 @@
 //! Which CPUs the shards run on.
 //!
-//! The inherited affinity mask (numactl, taskset, cgroup cpuset) is the only source of CPUs
-//! (O4): it is read once, before any thread is pinned, and never widened. More shards than
+//! The inherited affinity mask (numactl, taskset, cgroup cpuset) is the only source of CPUs.
+//! It is read once, before any thread is pinned, and never widened. More shards than
 //! allowed CPUs are refused, because two pinned shards on one CPU halve each other.
 //!
 //! The two calls into the kernel are here; what to do with the answer is pure.

@@ -58,7 +58,7 @@ pub struct ShardSnapshot {
     pub captures: Vec<CaptureSnapshot>,
 }
 
-/// How long the stages of a capture took, since this start (T1).
+/// How long the stages of a capture took, since this start.
 #[derive(Clone, Debug, Default)]
 pub struct Stages {
     /// From the commit of a batch's last row, by the server's clock, until the batch is closed.

@@ -1,5 +1,5 @@
 //! Who failed by itself: a breaker may open for what a destination did, never for what befell the
-//! way to it (A6).
+//! way to it.
 
 use std::collections::{BTreeSet, HashMap};
 

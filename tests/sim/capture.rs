@@ -196,11 +196,11 @@ fn shown(world: &World, daemon: &Daemon) -> Vec<CaptureSnapshot> {
     daemon.shards.iter().flat_map(|shard| shard.pipeline.captures(clock)).collect()
 }
 
-/// A6: a breaker opens for what its destination did.
+/// A breaker opens for what its destination did.
 fn breakers(world: &World, shown: &CaptureSnapshot) {
     for destination in shown.destinations.iter().filter(|destination| destination.trips > 0) {
         let is_blamed = world.blame.is_blamed(&destination.topic);
-        assert!(is_blamed, "A6: a breaker opened without a failure of its own: {destination:?}");
+        assert!(is_blamed, "a breaker opened without a failure of its own: {destination:?}");
     }
 }
 

@@ -32,15 +32,15 @@ pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
     }
 }
 
-/// G6: what is held, reserved or lent has its bound.
+/// What is held, reserved or lent has its bound.
 fn buffers(shard: &Shard) {
     let (held, limit) = shard.pipeline.buffered();
     let (lent, _) = shard.pipeline.reserve();
     let most = limit - SHARD_RESERVE + lent + shard.memory.slot.map_or(0, |_| LARGE_SLOT);
-    assert!(held <= most, "G6: {held} bytes are held, {most} are allowed");
+    assert!(held <= most, "{held} bytes are held, {most} are allowed");
     let seen = shard.memory.bytes();
-    assert!(seen <= held, "G6: {seen} bytes are on their way, {held} are in the books");
-    assert!(lent <= SHARD_RESERVE, "G6: {lent} bytes of the reserve are lent");
+    assert!(seen <= held, "{seen} bytes are on their way, {held} are in the books");
+    assert!(lent <= SHARD_RESERVE, "{lent} bytes of the reserve are lent");
 }
 
 /// I1: durable ≤ watermark, and what is called durable is on disk.
@@ -68,7 +68,7 @@ fn stops(topics: &[Topic], lines: &[Line], feed: &FeedSnapshot) {
 }
 
 /// What is on disk must lead to the message about to be sent, whether the send is applied or not:
-/// this is what makes a kill at this instant harmless (G3).
+/// this is what makes a kill at this instant harmless.
 pub fn check_send(
     world: &mut World,
     (source, shard): (&SourceKey, u16),
@@ -107,6 +107,6 @@ pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
 pub fn check_rest(daemon: &Daemon) {
     for shard in &daemon.shards {
         let (lent, waiting) = shard.pipeline.reserve();
-        assert!(waiting == 0, "G6: {lent} bytes stay lent, {waiting} wait");
+        assert!(waiting == 0, "{lent} bytes stay lent, {waiting} wait");
     }
 }

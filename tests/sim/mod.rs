@@ -48,10 +48,10 @@ const REGRESSIONS: [u64; 11] = [
     757, // a deleted topic was not missed: `feeds_are_told_once_that_their_destination_is_gone`
     951, // as 37
     1217, // nor made again: `a_topic_that_no_feed_began_in_is_made_again`
-    567, // a wrong range passed for retention: `a_restart_papers_over_no_foreign_message_m6`
+    567, // a wrong range passed for retention: `a_restart_papers_over_no_foreign_message`
     968, // and retention for another history: the same test
-    1994, // a feed starved: `no_poll_waits_for_more_room_than_there_is_g6`
-    2322, // a position in no file: `a_kill_between_the_files_of_moved_feeds_loses_none_s4`
+    1994, // a feed starved: `no_poll_waits_for_more_room_than_there_is`
+    2322, // a position in no file: `a_kill_between_the_files_of_moved_feeds_loses_none`
     18048, // as 567, by a server that was starting
     18703, // `a_replaced_destination_is_lost_only_if_a_feed_began_in_the_old_one`
 ];

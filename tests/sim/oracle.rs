@@ -1,5 +1,5 @@
 //! What must be so when everything works again and nothing moves: nothing lost, order kept, nothing
-//! twice without an excuse, gaps and counters true (G2, G3, G4, G7).
+//! twice without an excuse, gaps and counters true.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +63,7 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let most = 1 + line.repeats as usize;
     assert!(
         runs.len() <= most,
-        "G3, G4: {which} holds messages twice or out of order: {runs:?}, upstream {up:?}"
+        "{which} holds messages twice or out of order: {runs:?}, upstream {up:?}"
     );
     let feed = find(feeds, topics, line).expect("it is at rest");
     if is_beyond_help(feed) {
@@ -71,7 +71,7 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     }
     let last: BTreeSet<u64> = runs.last().copied().unwrap_or_default().iter().copied().collect();
     let lost: Vec<u64> = up.iter().copied().filter(|number| !last.contains(number)).collect();
-    assert!(lost.is_empty(), "G2: {which} lacks {lost:?}, holds {runs:?}");
+    assert!(lost.is_empty(), "{which} lacks {lost:?}, holds {runs:?}");
     if line.repeats > 0 {
         return;
     }
@@ -82,7 +82,7 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let told: BTreeSet<u64> = feed.gaps.iter().flat_map(|gap| gap.first..=gap.last).collect();
     assert!(
         told == missing,
-        "G7: {which} lacks {missing:?}, its gap records say {:?}; there are {runs:?}",
+        "{which} lacks {missing:?}, its gap records say {:?}; there are {runs:?}",
         feed.gaps
     );
     let (messages, gaps) = (feed.counters.messages, feed.counters.gap_messages);

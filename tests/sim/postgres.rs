@@ -371,7 +371,7 @@ impl Postgres {
         let silence = agenda.now() - copy.heard;
         if silence >= self.timeout {
             let is_there = session.client.is_some() && !session.cut;
-            assert!(!is_there, "P2: silent for {silence} ms on a connection that works");
+            assert!(!is_there, "silent for {silence} ms on a connection that works");
             session.copy = None;
             self.slots.values_mut().for_each(|slot| slot.leave(number));
             return;

@@ -333,7 +333,7 @@ impl Sim {
             while let Some(daemon) = &self.daemon
                 && let bytes @ 1.. = invariants::held_for_nobody(&self.world, &daemon.shards[shard])
             {
-                assert!(self.step(end), "G6: shard {shard} keeps {bytes} bytes at rest");
+                assert!(self.step(end), "shard {shard} keeps {bytes} bytes at rest");
             }
         }
     }
@@ -389,7 +389,7 @@ impl Sim {
         {
             self.start();
             let daemon = self.daemon.as_ref().expect("it was started");
-            assert!(!daemon.control.broken.is_empty(), "S2: started in spite of a damaged {file}");
+            assert!(!daemon.control.broken.is_empty(), "started in spite of a damaged {file}");
             let pause = self.rng.u64(0..2000);
             self.run_for(pause);
             self.kill();

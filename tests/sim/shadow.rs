@@ -79,8 +79,8 @@ impl Line {
         self.may_be_mistaken();
     }
 
-    /// G3 is for partitions with one writer: where nothing can be compared the distance decides
-    /// (M6), and foreign messages pass for copies.
+    /// Exactly-once delivery assumes one writer per partition. If no message can be compared, the
+    /// mirror resumes by offset delta alone and mistakes foreign messages for copies.
     fn may_be_mistaken(&mut self) {
         if self.is_shared && self.is_blurred {
             self.upstream_changed();

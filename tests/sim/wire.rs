@@ -305,7 +305,7 @@ impl Wires {
     }
 
     /// Ends what waited too long: a read costs nothing more while others are answered, a send
-    /// costs its connection (M13).
+    /// costs its connection.
     fn watch(&mut self, world: &mut World, number: u64) {
         let now = world.agenda.now();
         let Some(link) = self.links.get_mut(&number) else { return };

@@ -70,6 +70,6 @@ pub fn number(found: &Found) -> u64 {
         && found.id == id(number)
         && found.origin_timestamp == EPOCH + number
         && found.headers.is_empty();
-    assert!(is_whole, "M2: message {number} arrived as {found:?}");
+    assert!(is_whole, "message {number} arrived as {found:?}");
     number
 }

@@ -1,5 +1,5 @@
-//! `tidegate state rebuild`: reads lost or contradicted positions back from the destination (M6,
-//! S2), or takes the operator's word for the partitions that are named.
+//! `tidegate state rebuild`: reads lost or contradicted positions back from the destination, or
+//! accepts the offsets that the operator gives for named partitions.
 //!
 //! [`tail`] reads that word, [`look`] asks the clusters, [`authority`] finds the node of the
 //! destination that counts, [`outcome`] says what follows, [`super::forget`] writes.

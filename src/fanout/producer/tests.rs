@@ -507,7 +507,7 @@ fn a_drain_waits_for_what_is_on_its_way() {
 }
 
 #[test]
-fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others_o2() {
+fn a_drain_makes_the_topics_of_batches_that_are_begun_and_no_others() {
     let mut world = World::new(&routed(""));
     world.batch(&[(1, "a")]);
     world.run();
@@ -560,7 +560,7 @@ fn with_one_place_rows_and_letters_of_topics_not_known_yet_go_in_their_order() {
 }
 
 #[test]
-fn an_id_outside_its_topic_is_counted_once_whether_that_was_known_or_not_a7() {
+fn an_id_outside_its_topic_is_counted_once_whether_that_was_known_or_not() {
     for policy in ["error", "drop"] {
         let mut world = World::new(&routed(&format!(
             "partition_key_column = \"user\"\npartition_key_encoding = \"partition_id\"\n\

@@ -441,7 +441,7 @@ fn half_acked() -> (World, [QueueId; 2]) {
 }
 
 #[test]
-fn a_drain_finishes_the_batches_of_which_something_went_out_o2() {
+fn a_drain_finishes_the_batches_of_which_something_went_out() {
     let (mut world, slow) = half_acked();
     for queue in slow {
         world.ack(queue, 0);
@@ -453,7 +453,7 @@ fn a_drain_finishes_the_batches_of_which_something_went_out_o2() {
 }
 
 #[test]
-fn a_drain_sends_nothing_again_nothing_behind_a_failure_and_nothing_late_c4() {
+fn a_drain_sends_nothing_again_nothing_behind_a_failure_and_nothing_late() {
     let (mut world, [b, c]) = half_acked();
     world.fail(b, Failure::Lost);
     world.ack(c, 0);

@@ -208,7 +208,7 @@ impl Budget {
         let now = reservation.count();
         assert!(
             known.polled <= self.polled && known.pooled <= self.pooled && known.slot <= self.slots,
-            "G6: {known:?} of a feed is not in {self:?}"
+            "the reservation {known:?} of a feed is not in {self:?}"
         );
         self.polled = self.polled - known.polled + now.polled;
         self.pooled = self.pooled - known.pooled + now.pooled;
@@ -217,11 +217,11 @@ impl Budget {
         reservation.counted = now;
         assert!(
             self.polled <= self.poll_limit(),
-            "G6: polls hold {} of {} bytes",
+            "polls hold {} of {} bytes",
             self.polled,
             self.poll_limit()
         );
-        assert!(self.slots <= LARGE_SLOT, "G6: the slot holds {} bytes", self.slots);
+        assert!(self.slots <= LARGE_SLOT, "the slot holds {} bytes", self.slots);
     }
 }
 
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "G6: the slot holds")]
+    #[should_panic(expected = "the slot holds")]
     fn two_holders_of_the_slot_are_a_bug() {
         let mut budget = Budget::new(16 * MIB);
         budget.hold_slot(&mut Reservation::default(), Some(0));

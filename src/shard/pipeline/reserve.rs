@@ -59,7 +59,7 @@ impl Reserve {
     /// Returns whether `bytes` are lent now. Otherwise the feed joins the queue or keeps its place,
     /// and [`Reserve::take_granted`] names it once they are.
     pub fn borrow(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
-        assert!(bytes <= SHARD_RESERVE, "G6: {bytes} bytes for {what:?} can never be lent");
+        assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {what:?} can never be lent");
         match self.loans.get(&(feed, what)) {
             Some(loan) if loan.bytes == bytes => return loan.place.is_none(),
             Some(_) => self.give_back(feed, what),
@@ -96,7 +96,7 @@ impl Reserve {
             None => {
                 assert!(
                     loan.bytes <= self.lent,
-                    "G6: {} bytes come back for {what:?}, {} are lent",
+                    "{} bytes come back for {what:?}, {} are lent",
                     loan.bytes,
                     self.lent
                 );
@@ -119,7 +119,7 @@ impl Reserve {
         self.lent += bytes;
         assert!(
             self.lent <= SHARD_RESERVE,
-            "G6: {} bytes of a reserve of {SHARD_RESERVE} are lent",
+            "{} bytes of a reserve of {SHARD_RESERVE} are lent",
             self.lent
         );
         self.loans.insert((feed, what), Loan { bytes, place: None });

@@ -121,8 +121,8 @@ fn lag(daemon: &mut Daemon, rig: &Rig, expected: u64) {
 }
 
 #[test]
-fn lag_is_what_is_left_to_copy_whatever_the_offsets_are_h32() {
-    let test = "lag_is_what_is_left_to_copy_whatever_the_offsets_are_h32";
+fn lag_is_what_is_left_to_copy_whatever_the_offsets_are() {
+    let test = "lag_is_what_is_left_to_copy_whatever_the_offsets_are";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 1).with(|config| {
         config.source("on_nonempty_destination", "append").source("on_history_changed", "restart")
@@ -168,7 +168,7 @@ fn lag_is_what_is_left_to_copy_whatever_the_offsets_are_h32() {
 }
 
 #[test]
-fn without_io_uring_a_full_copy_runs_on_epoll_and_says_so_once_h35() {
+fn without_io_uring_a_full_copy_runs_on_epoll_and_says_so_once() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 4);
     rig.write_all(0..1_000);

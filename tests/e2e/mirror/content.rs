@@ -53,7 +53,7 @@ fn headers(values: &[(u8, Vec<u8>)]) -> Vec<u8> {
 }
 
 #[test]
-fn every_kind_of_message_arrives_as_it_was_h30() {
+fn every_kind_of_message_arrives_as_it_was() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1);
     let all = every_kind();
@@ -95,8 +95,8 @@ fn every_kind_of_message_arrives_as_it_was_h30() {
 }
 
 #[test]
-fn equal_messages_with_id_0_are_neither_merged_nor_repeated_h07() {
-    let test = "equal_messages_with_id_0_are_neither_merged_nor_repeated_h07";
+fn equal_messages_with_id_0_are_neither_merged_nor_repeated() {
+    let test = "equal_messages_with_id_0_are_neither_merged_nor_repeated";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 1);
     let same = Message {
@@ -124,7 +124,7 @@ fn equal_messages_with_id_0_are_neither_merged_nor_repeated_h07() {
 }
 
 #[test]
-fn single_messages_are_copied_many_at_a_time_m16() {
+fn single_messages_are_copied_many_at_a_time() {
     let rig = Rig::new(&Pair::start(), 2);
     for number in 0..2_000 {
         rig.write(u32::try_from(number % 2).unwrap(), number / 2..number / 2 + 1);
@@ -146,8 +146,8 @@ fn single_messages_are_copied_many_at_a_time_m16() {
 }
 
 #[test]
-fn empty_confirmations_are_looked_up_not_believed_h07() {
-    let test = "empty_confirmations_are_looked_up_not_believed_h07";
+fn empty_confirmations_are_looked_up_not_believed() {
+    let test = "empty_confirmations_are_looked_up_not_believed";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 2).with(|config| config.source("max_batch_bytes", "8KiB"));
     brokers.down.fault(Fault::EmptyConfirmation, Scope::sends(), Times::Next(4));
@@ -161,8 +161,8 @@ fn empty_confirmations_are_looked_up_not_believed_h07() {
 }
 
 #[test]
-fn a_damaged_record_stops_its_partition_alone_h31() {
-    let Some(brokers) = loopbacks("a_damaged_record_stops_its_partition_alone_h31") else { return };
+fn a_damaged_record_stops_its_partition_alone() {
+    let Some(brokers) = loopbacks("a_damaged_record_stops_its_partition_alone") else { return };
     let rig = Rig::new(&brokers.pair, 2);
     let scope = Scope::polls().topic(&rig.topic.stream, &rig.topic.topic).partition(0);
     brokers.up.fault(Fault::CorruptRecord { offset: 5 }, scope, Times::UntilCleared);
@@ -188,8 +188,8 @@ fn a_damaged_record_stops_its_partition_alone_h31() {
 }
 
 #[test]
-fn a_message_the_destination_never_takes_stops_its_partition_alone_h31() {
-    let test = "a_message_the_destination_never_takes_stops_its_partition_alone_h31";
+fn a_message_the_destination_never_takes_stops_its_partition_alone() {
+    let test = "a_message_the_destination_never_takes_stops_its_partition_alone";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 2).with(|config| {
         // One shard: what others get says whether the destination takes anything at all.
@@ -218,7 +218,7 @@ fn a_message_the_destination_never_takes_stops_its_partition_alone_h31() {
 }
 
 #[test]
-fn big_polls_are_split_by_bytes_and_memory_stays_bounded_h31() {
+fn big_polls_are_split_by_bytes_and_memory_stays_bounded() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1);
     let rig = rig.with(|config| config.daemon("max_buffered_bytes", "32MiB").daemon("shards", 1));

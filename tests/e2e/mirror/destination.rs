@@ -87,7 +87,7 @@ enum Loss {
 }
 
 #[test]
-fn a_wiped_destination_stops_the_copy_or_is_filled_again_h29() {
+fn a_wiped_destination_stops_the_copy_or_is_filled_again() {
     let pair = Pair::start();
     let cases = [
         (Loss::WhileStopped, "fail"),
@@ -129,8 +129,8 @@ fn a_wiped_destination_stops_the_copy_or_is_filled_again_h29() {
 }
 
 #[test]
-fn an_empty_cluster_at_another_address_is_not_taken_for_the_old_one_h29() {
-    let test = "an_empty_cluster_at_another_address_is_not_taken_for_the_old_one_h29";
+fn an_empty_cluster_at_another_address_is_not_taken_for_the_old_one() {
+    let test = "an_empty_cluster_at_another_address_is_not_taken_for_the_old_one";
     let (Some(brokers), Some(other)) = (loopbacks(test), loopbacks(test)) else { return };
     for (policy, prepared) in [("fail", false), ("fail", true), ("refill", false), ("refill", true)]
     {
@@ -162,7 +162,7 @@ fn an_empty_cluster_at_another_address_is_not_taken_for_the_old_one_h29() {
 }
 
 #[test]
-fn a_missing_destination_topic_is_named_and_holds_nobody_else_h34() {
+fn a_missing_destination_topic_is_named_and_holds_nobody_else() {
     let pair = Pair::start();
     let stream = unique("e2e");
     let topics = ["first", "missing", "third", "nowhere"].map(|t| TopicName::new(&stream, t));

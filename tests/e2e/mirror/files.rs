@@ -79,7 +79,7 @@ fn a_start_relies_on_no_state_that_it_could_not_sync() {
 }
 
 #[test]
-fn a_state_dir_on_tmpfs_works_h37() {
+fn a_state_dir_on_tmpfs_works() {
     in_own_mounts("a state directory on tmpfs", |place| {
         mount("tmpfs", place, "tmpfs", "size=1m,mode=700")?;
         copies_with_state_in(place);
@@ -88,7 +88,7 @@ fn a_state_dir_on_tmpfs_works_h37() {
 }
 
 #[test]
-fn a_state_dir_on_overlayfs_works_h37() {
+fn a_state_dir_on_overlayfs_works() {
     in_own_mounts("a state directory on overlayfs", |place| {
         // On a tmpfs of its own: an overlay cannot lie on an overlay.
         mount("tmpfs", place, "tmpfs", "size=8m,mode=700")?;
@@ -111,7 +111,7 @@ fn a_state_dir_on_overlayfs_works_h37() {
 }
 
 #[test]
-fn a_state_dir_on_ext4_with_blocks_of_1_kib_works_h37() {
+fn a_state_dir_on_ext4_with_blocks_of_1_kib_works() {
     in_own_mounts("a state directory on ext4 with blocks of 1 KiB", |place| {
         let (image, mounted) = (place.join("image"), place.join("mounted"));
         let file = fs::File::create(&image).map_err(|error| error.to_string())?;
@@ -126,7 +126,7 @@ fn a_state_dir_on_ext4_with_blocks_of_1_kib_works_h37() {
 }
 
 #[test]
-fn a_file_system_that_is_full_or_read_only_is_waited_for_h39() {
+fn a_file_system_that_is_full_or_read_only_is_waited_for() {
     in_own_mounts("a state directory that fills up and cannot be written", |place| {
         mount("tmpfs", place, "tmpfs", "size=1m,mode=700")?;
         let pair = Pair::start();
@@ -229,7 +229,7 @@ fn start_with_faults(rig: &Rig, rules: &str) -> Daemon {
 }
 
 #[test]
-fn a_save_writes_syncs_renames_and_syncs_the_directory_in_this_order_h38() {
+fn a_save_writes_syncs_renames_and_syncs_the_directory_in_this_order() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));
     let log = rig.home.path().join("steps");
@@ -247,7 +247,7 @@ fn a_save_writes_syncs_renames_and_syncs_the_directory_in_this_order_h38() {
 }
 
 #[test]
-fn a_failed_fsync_fails_its_save_and_a_new_file_is_written_h38() {
+fn a_failed_fsync_fails_its_save_and_a_new_file_is_written() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));
     let log = rig.home.path().join("steps");
@@ -275,7 +275,7 @@ fn a_failed_fsync_fails_its_save_and_a_new_file_is_written_h38() {
 }
 
 #[test]
-fn a_disk_that_keeps_failing_stops_the_flow_and_says_so_h38() {
+fn a_disk_that_keeps_failing_stops_the_flow_and_says_so() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));
     let flag = rig.home.path().join("flag");
@@ -301,7 +301,7 @@ fn a_disk_that_keeps_failing_stops_the_flow_and_says_so_h38() {
 }
 
 #[test]
-fn a_full_disk_pauses_the_flow_and_ends_by_itself_h39() {
+fn a_full_disk_pauses_the_flow_and_ends_by_itself() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 2).with(|config| config.daemon("shards", 1));
     let flag = rig.home.path().join("flag");
@@ -333,7 +333,7 @@ fn a_full_disk_pauses_the_flow_and_ends_by_itself_h39() {
 }
 
 #[test]
-fn a_kill_on_a_full_disk_loses_and_repeats_nothing_h39() {
+fn a_kill_on_a_full_disk_loses_and_repeats_nothing() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));
     let flag = rig.home.path().join("flag");

@@ -138,7 +138,7 @@ fn a_missing_upstream_topic_is_created_or_stops_the_source_by_policy() {
     assert!(pair.up.topic(&rig.topic).is_none() && pair.down.topic(&rig.topic).is_none());
 }
 
-/// H28's figures: copied to 99, written to 500, retention up to 300.
+/// A mirror has copied up to offset 99; upstream then grows to 500 and expires up to 300.
 fn expired(brokers: &Loopbacks, policy: &str) -> (Rig, Daemon) {
     let rig = Rig::new(&brokers.pair, 2).with(|c| c.source("on_offset_expired", policy));
     rig.write_all(0..100);
@@ -154,8 +154,8 @@ fn expired(brokers: &Loopbacks, policy: &str) -> (Rig, Daemon) {
 }
 
 #[test]
-fn what_retention_took_becomes_one_gap_that_everybody_sees_h28() {
-    let Some(brokers) = loopbacks("what_retention_took_becomes_one_gap_h28") else { return };
+fn what_retention_took_becomes_one_gap_that_everybody_sees() {
+    let Some(brokers) = loopbacks("what_retention_took_becomes_one_gap") else { return };
     let (rig, mut daemon) = expired(&brokers, "earliest_available");
     rig.ends_at(&mut daemon, 0, 300);
     rig.ends_at(&mut daemon, 1, 200);
@@ -188,8 +188,8 @@ fn what_retention_took_becomes_one_gap_that_everybody_sees_h28() {
 }
 
 #[test]
-fn what_retention_took_stops_that_partition_alone_when_told_so_h28() {
-    let Some(brokers) = loopbacks("what_retention_took_stops_that_partition_h28") else { return };
+fn what_retention_took_stops_that_partition_alone_when_told_so() {
+    let Some(brokers) = loopbacks("what_retention_took_stops_that_partition") else { return };
     let (rig, mut daemon) = expired(&brokers, "fail");
     let feed = rig.reason(&mut daemon, 0, "offset_expired");
     assert!(text(&feed["detail"]).contains("100 to 299"), "{feed:#}");

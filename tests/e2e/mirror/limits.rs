@@ -67,7 +67,7 @@ fn forbid_io_uring(errno: i32) -> io::Result<()> {
 }
 
 #[test]
-fn a_full_copy_runs_where_seccomp_forbids_io_uring_h35() {
+fn a_full_copy_runs_where_seccomp_forbids_io_uring() {
     let pair = Pair::start();
     for (errno, cause) in [(libc::EPERM, "seccomp"), (libc::ENOSYS, "seccomp")] {
         let rig = rig(&pair, 4);
@@ -97,7 +97,7 @@ fn a_full_copy_runs_where_seccomp_forbids_io_uring_h35() {
 }
 
 #[test]
-fn without_locked_memory_a_full_copy_runs_h35() {
+fn without_locked_memory_a_full_copy_runs() {
     let pair = Pair::start();
     for kib in [0, 64] {
         let rig = rig(&pair, 4);
@@ -176,7 +176,7 @@ fn assert_no_growth(daemon: &Daemon, before: u64) {
 }
 
 #[test]
-fn callers_that_hang_up_and_restarts_leave_no_descriptor_h36() {
+fn callers_that_hang_up_and_restarts_leave_no_descriptor() {
     let rig = rig(&Pair::start(), 2);
     let (callers, restarts) = if soak() { (2_000, 500) } else { (500, 25) };
     rig.write_all(0..100);
@@ -226,7 +226,7 @@ fn silent_address() -> io::Result<(Vec<Socket>, std::net::SocketAddr)> {
 }
 
 #[test]
-fn dials_that_nobody_answers_leave_no_descriptor_h36() {
+fn dials_that_nobody_answers_leave_no_descriptor() {
     let Some(brokers) = loopbacks("dials that nobody answers") else { return };
     let (sockets, silent) = silent_address().expect("a silent address");
     // Every connection is first tried where nobody answers.
@@ -252,7 +252,7 @@ fn dials_that_nobody_answers_leave_no_descriptor_h36() {
 }
 
 #[test]
-fn callers_without_end_and_no_free_descriptor_spoil_nothing_h40() {
+fn callers_without_end_and_no_free_descriptor_spoil_nothing() {
     let Some(brokers) = loopbacks("no free descriptor") else { return };
     let rig = rig(&brokers.pair, 2);
     rig.write_all(0..100);

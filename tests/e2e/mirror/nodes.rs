@@ -66,8 +66,8 @@ fn a_cluster_that_elects_and_lags_gets_every_message_once() {
 }
 
 #[test]
-fn one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers_h08() {
-    let test = "one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers_h08";
+fn one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers() {
+    let test = "one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers";
     let Some(brokers) = loopbacks(test) else { return };
     // Nobody listens there.
     let nowhere = Port::hold();
@@ -95,8 +95,8 @@ fn one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers_h08() 
 }
 
 #[test]
-fn a_leader_that_leads_to_another_cluster_makes_nothing_there_m12() {
-    let test = "a_leader_that_leads_to_another_cluster_makes_nothing_there_m12";
+fn a_leader_that_leads_to_another_cluster_makes_nothing_there() {
+    let test = "a_leader_that_leads_to_another_cluster_makes_nothing_there";
     let Some(brokers) = Loopbacks::with_nodes(test, NODES) else { return };
     let addresses: Vec<String> =
         brokers.nodes.iter().map(|node| node.address().to_string()).collect();

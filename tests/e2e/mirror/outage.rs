@@ -33,8 +33,8 @@ fn either_side_down_at_start_is_waited_for() {
 }
 
 #[test]
-fn an_outage_of_either_side_heals_by_itself_h06() {
-    let test = "an_outage_of_either_side_heals_by_itself_h06";
+fn an_outage_of_either_side_heals_by_itself() {
+    let test = "an_outage_of_either_side_heals_by_itself";
     let Some(brokers) = loopbacks(test) else { return };
     let outage = Duration::from_secs(if soak() { 90 } else { 3 });
     let rig = Rig::new(&brokers.pair, 2);
@@ -66,8 +66,8 @@ fn an_outage_of_either_side_heals_by_itself_h06() {
 }
 
 #[test]
-fn half_open_connections_are_noticed_and_replaced_h06() {
-    let test = "half_open_connections_are_noticed_and_replaced_h06";
+fn half_open_connections_are_noticed_and_replaced() {
+    let test = "half_open_connections_are_noticed_and_replaced";
     let Some(brokers) = loopbacks(test) else { return };
     let (up, down) = (&brokers.pair.up, &brokers.pair.down);
     let (up_way, down_way) = (Proxy::start(&up.address()), Proxy::start(&down.address()));
@@ -99,8 +99,8 @@ fn half_open_connections_are_noticed_and_replaced_h06() {
 }
 
 #[test]
-fn connections_that_carry_one_direction_alone_are_replaced_h06() {
-    let test = "connections_that_carry_one_direction_alone_are_replaced_h06";
+fn connections_that_carry_one_direction_alone_are_replaced() {
+    let test = "connections_that_carry_one_direction_alone_are_replaced";
     let cases =
         [true, false].map(|upstream| [Toward::Server, Toward::Client].map(|t| (upstream, t)));
     each(&cases.concat(), |(upstream, lost)| {
@@ -133,8 +133,8 @@ fn connections_that_carry_one_direction_alone_are_replaced_h06() {
 }
 
 #[test]
-fn an_idle_half_open_destination_is_noticed_too_h06() {
-    let test = "an_idle_half_open_destination_is_noticed_too_h06";
+fn an_idle_half_open_destination_is_noticed_too() {
+    let test = "an_idle_half_open_destination_is_noticed_too";
     let Some(brokers) = loopbacks(test) else { return };
     let way = Proxy::start(&brokers.pair.down.address());
     let rig = Rig::new(&brokers.pair, 1);
@@ -160,8 +160,8 @@ fn an_idle_half_open_destination_is_noticed_too_h06() {
 }
 
 #[test]
-fn five_restarts_of_each_side_under_load_leave_no_hole_h05() {
-    let test = "five_restarts_of_each_side_under_load_leave_no_hole_h05";
+fn five_restarts_of_each_side_under_load_leave_no_hole() {
+    let test = "five_restarts_of_each_side_under_load_leave_no_hole";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 3);
     rig.write_all(0..400);

@@ -58,7 +58,7 @@ fn what_latest_resolved_to_outlives_a_kill_before_the_first_message() {
 }
 
 #[test]
-fn orderly_restarts_resend_nothing_and_idle_ones_add_nothing_h02() {
+fn orderly_restarts_resend_nothing_and_idle_ones_add_nothing() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 2);
     rig.write(0, 0..100);
@@ -87,8 +87,8 @@ fn orderly_restarts_resend_nothing_and_idle_ones_add_nothing_h02() {
 }
 
 #[test]
-fn an_orderly_restart_of_a_busy_mirror_resends_nothing_h02() {
-    let test = "an_orderly_restart_of_a_busy_mirror_resends_nothing_h02";
+fn an_orderly_restart_of_a_busy_mirror_resends_nothing() {
+    let test = "an_orderly_restart_of_a_busy_mirror_resends_nothing";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 2);
     rig.write_all(0..2_000);

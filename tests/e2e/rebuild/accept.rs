@@ -47,7 +47,7 @@ fn a_foreign_writer_is_refused_and_accepting_its_tail_goes_on_behind_it() {
 }
 
 #[test]
-fn a_batch_between_foreign_messages_is_not_copied_again_unsaid_m6() {
+fn a_batch_between_foreign_messages_is_not_copied_again_unsaid() {
     let pair = Pair::start();
     for (behind, named) in [(1, 150), (40, 150), (40, 100)] {
         let rig = Rig::copied(&pair, 1, 100);
@@ -126,7 +126,7 @@ fn several_partitions_go_on_where_one_command_says_each_by_its_own_offset() {
 }
 
 #[test]
-fn what_an_accepted_tail_skips_is_a_gap_record_and_what_it_repeats_a_repeat_record_m6() {
+fn what_an_accepted_tail_skips_is_a_gap_record_and_what_it_repeats_a_repeat_record() {
     let pair = Pair::start();
     let rig = Rig::copied(&pair, 1, 100);
     rig.write_all(100..150);

@@ -162,7 +162,7 @@ fn resolved_to(found: &[&str]) -> Rc<Resolver> {
 }
 
 #[test]
-fn an_address_that_swallows_everything_does_not_hide_the_one_that_answers_m14() {
+fn an_address_that_swallows_everything_does_not_hide_the_one_that_answers() {
     on_both(|| async {
         let swallows = TcpListener::bind("127.0.0.1:0").expect("a port");
         let hole = swallows.local_addr().expect("an address").to_string();
@@ -182,7 +182,7 @@ fn an_address_that_swallows_everything_does_not_hide_the_one_that_answers_m14() 
 }
 
 #[test]
-fn a_node_of_an_untested_version_does_not_hide_the_others_m14() {
+fn a_node_of_an_untested_version_does_not_hide_the_others() {
     on_both(|| async {
         for resolved in [false, true] {
             for alive in [false, true] {

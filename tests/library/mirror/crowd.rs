@@ -1,4 +1,4 @@
-//! Many partitions that are behind at once (G6). [`World`] audits the books at every turn.
+//! Many partitions that are behind at once. [`World`] audits the books at every turn.
 
 use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::loopback::{Fault, Scope, Times};
@@ -104,7 +104,7 @@ fn take_them_again(w: &mut World, sizes: &[usize]) {
 }
 
 #[test]
-fn feeds_that_are_refused_keep_no_message_of_another_from_passing_g6() {
+fn feeds_that_are_refused_keep_no_message_of_another_from_passing() {
     // Within a share, out of the pool, through the slot.
     let sizes = [10_000, 2 << 20, 6 << 20];
     for (theirs, ours) in sizes.into_iter().flat_map(|theirs| sizes.map(|ours| (theirs, ours))) {
@@ -129,7 +129,7 @@ fn large_messages_that_are_refused_are_read_ever_more_rarely() {
 }
 
 #[test]
-fn feeds_that_every_node_refuses_try_with_one_message_g6() {
+fn feeds_that_every_node_refuses_try_with_one_message() {
     let backlog = [10_000; MESSAGES as usize];
     let mut w = beside_refused_feeds(3, &backlog);
     w.run(5 * SECOND);
@@ -172,7 +172,7 @@ fn what_stands_before_a_damaged_record_is_copied_although_it_was_refused_for_lon
 }
 
 #[test]
-fn a_feed_that_is_refused_keeps_its_share_says_why_and_goes_on_at_once_g6() {
+fn a_feed_that_is_refused_keeps_its_share_says_why_and_goes_on_at_once() {
     let backlog = [10_000; MESSAGES as usize];
     let mut w = beside_refused_feeds(1, &backlog);
     w.run(10 * SECOND);

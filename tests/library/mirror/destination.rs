@@ -42,7 +42,7 @@ fn a_destination_that_is_starting_is_not_taken_for_empty() {
 }
 
 #[test]
-fn a_nonempty_destination_without_state_needs_a_word_h32() {
+fn a_nonempty_destination_without_state_needs_a_word() {
     let mut w = world(1);
     w.write(false, 0, 5000, 1000);
     w.write(true, 0, 0, 10);
@@ -68,7 +68,7 @@ fn a_nonempty_destination_without_state_needs_a_word_h32() {
 }
 
 #[test]
-fn a_wiped_destination_stops_or_is_refilled_h29() {
+fn a_wiped_destination_stops_or_is_refilled() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
         let mut w = world_with(MirrorPlan { on_destination_lost: policy, ..plan() }, 1);
         copy(&mut w, 100);
@@ -176,7 +176,7 @@ fn a_destination_replaced_while_running_is_lost_and_not_diverged() {
 }
 
 #[test]
-fn a_restart_papers_over_no_foreign_message_m6() {
+fn a_restart_papers_over_no_foreign_message() {
     for elsewhere in [Some(3), Some(103), Some(900), None] {
         let again = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
         let mut w = world_with(again, 1);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn retention_past_the_position_is_a_gap_recorded_once_h28() {
+fn retention_past_the_position_is_a_gap_recorded_once() {
     let mut w = world(1);
     w.write(true, 0, 0, 100);
     w.start(1);
@@ -34,7 +34,7 @@ fn retention_past_the_position_is_a_gap_recorded_once_h28() {
 }
 
 #[test]
-fn retention_with_policy_fail_stops_that_partition_only_h28() {
+fn retention_with_policy_fail_stops_that_partition_only() {
     let fail = MirrorPlan { on_offset_expired: OnOffsetExpired::Fail, ..plan() };
     let mut w = world_with(fail, 2);
     for partition in 0..2 {

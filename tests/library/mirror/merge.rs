@@ -1,4 +1,4 @@
-//! Records that wait go out together (M16): on a short way and on a long one, and whatever happens
+//! Records that wait go out together: on a short way and on a long one, and whatever happens
 //! to a batch that was made of several.
 
 use std::time::Duration;
@@ -29,7 +29,7 @@ fn records_per_send(feed: &FeedSnapshot) -> u64 {
 }
 
 #[test]
-fn single_messages_are_copied_many_per_round_trip_m16() {
+fn single_messages_are_copied_many_per_round_trip() {
     let mut w = far(20_000);
     w.start(1);
     let begun = w.now;
@@ -43,7 +43,7 @@ fn single_messages_are_copied_many_per_round_trip_m16() {
 }
 
 #[test]
-fn what_is_written_meanwhile_goes_with_the_next_send_or_the_one_after_m16() {
+fn what_is_written_meanwhile_goes_with_the_next_send_or_the_one_after() {
     let mut w = far(1);
     w.start(1);
     w.until("copied", |w| copied(w, 0, 1));
@@ -63,7 +63,7 @@ fn what_is_written_meanwhile_goes_with_the_next_send_or_the_one_after_m16() {
 }
 
 #[test]
-fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_short_m16() {
+fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_short() {
     let sizes = [1_000_000 - 304; 40];
     let mut w = far(0);
     w.limit = 128 << 20;
@@ -89,7 +89,7 @@ fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_sho
 }
 
 #[test]
-fn a_merged_batch_is_bounded_by_max_batch_bytes_m16() {
+fn a_merged_batch_is_bounded_by_max_batch_bytes() {
     let mut w = world_with(MirrorPlan { max_batch_bytes: 64 << 10, ..plan() }, 1);
     w.down.core.faults().set(Fault::Slow(RTT), Scope::any(), Times::UntilCleared);
     w.write_sized(true, 0, &[10_000; 26]);
@@ -103,7 +103,7 @@ fn a_merged_batch_is_bounded_by_max_batch_bytes_m16() {
 
 /// Every fault that a send can meet, while many records go out as one.
 #[test]
-fn no_fault_of_a_merged_send_loses_or_repeats_a_message_m6() {
+fn no_fault_of_a_merged_send_loses_or_repeats_a_message() {
     let faults = [
         Fault::DropReply,
         Fault::DropRequest,
@@ -137,7 +137,7 @@ fn no_fault_of_a_merged_send_loses_or_repeats_a_message_m6() {
 }
 
 #[test]
-fn a_kill_at_any_moment_between_merged_sends_loses_and_repeats_nothing_m6() {
+fn a_kill_at_any_moment_between_merged_sends_loses_and_repeats_nothing() {
     for at in (0..600).step_by(7) {
         let mut w = far(300);
         w.start(1);
@@ -151,7 +151,7 @@ fn a_kill_at_any_moment_between_merged_sends_loses_and_repeats_nothing_m6() {
 }
 
 #[test]
-fn a_tail_lost_in_the_middle_of_a_merged_batch_is_sent_again_m6() {
+fn a_tail_lost_in_the_middle_of_a_merged_batch_is_sent_again() {
     for lost in [1, 7, 99, 130] {
         let mut w = far(200);
         w.start(1);
@@ -168,7 +168,7 @@ fn a_tail_lost_in_the_middle_of_a_merged_batch_is_sent_again_m6() {
 }
 
 #[test]
-fn a_foreign_message_behind_a_merged_batch_is_reported_as_diverged_m6() {
+fn a_foreign_message_behind_a_merged_batch_is_reported_as_diverged() {
     let mut w = far(100);
     w.start(1);
     w.until("copied", |w| copied(w, 0, 100));
@@ -180,7 +180,7 @@ fn a_foreign_message_behind_a_merged_batch_is_reported_as_diverged_m6() {
 }
 
 #[test]
-fn one_message_of_a_merged_batch_that_is_never_taken_is_found_among_the_others_m15() {
+fn one_message_of_a_merged_batch_that_is_never_taken_is_found_among_the_others() {
     let mut w = far(0);
     w.start(1);
     w.until("running", |w| w.feed(0).condition.status == Status::Running);

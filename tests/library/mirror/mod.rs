@@ -73,7 +73,7 @@ fn a_kill_at_any_moment_loses_and_repeats_nothing() {
 }
 
 #[test]
-fn an_orderly_stop_is_clean_and_resends_nothing_h02() {
+fn an_orderly_stop_is_clean_and_resends_nothing() {
     let mut w = world(1);
     w.write(true, 0, 0, 100);
     w.start(1);
@@ -180,7 +180,7 @@ fn a_foreign_writer_is_reported_as_diverged() {
 }
 
 #[test]
-fn a_wrong_range_is_never_accepted_h05() {
+fn a_wrong_range_is_never_accepted() {
     for from in [0, 40, 150] {
         let mut w = world(1);
         w.write(true, 0, 0, 100);
@@ -195,7 +195,7 @@ fn a_wrong_range_is_never_accepted_h05() {
 }
 
 #[test]
-fn a_poisoned_record_stops_its_partition_behind_the_good_ones_h31() {
+fn a_poisoned_record_stops_its_partition_behind_the_good_ones() {
     let mut w = world(2);
     w.up.core.faults().set(
         Fault::CorruptRecord { offset: 57 },
@@ -249,7 +249,7 @@ fn a_late_partition_starts_at_its_first_message() {
 }
 
 #[test]
-fn either_side_down_at_start_or_for_long_is_survived_h06() {
+fn either_side_down_at_start_or_for_long_is_survived() {
     for upstream in [true, false] {
         let mut w = world(1);
         w.write(true, 0, 0, 100);
@@ -366,7 +366,7 @@ fn a_large_message_to_compare_takes_the_slot_while_it_is_the_last_one_and_no_lon
 }
 
 #[test]
-fn a_reply_that_stays_wrong_is_asked_for_ever_more_slowly_h05() {
+fn a_reply_that_stays_wrong_is_asked_for_ever_more_slowly() {
     let mut w = world(2);
     (0..2).for_each(|partition| w.write(true, partition, 0, 100));
     w.start(2);

@@ -227,7 +227,7 @@ fn a_refused_send_is_not_repeated_to_a_node_that_knows_more_by_then() {
 }
 
 #[test]
-fn nodes_that_point_at_each_other_end_after_three_hops_with_both_named_h08() {
+fn nodes_that_point_at_each_other_end_after_three_hops_with_both_named() {
     let mut w = cluster_world(plan_to(&[0, 1]), 2);
     w.down.core.nodes().set_named(0, Some(1));
     w.down.core.nodes().set_named(1, Some(0));
@@ -245,7 +245,7 @@ fn nodes_that_point_at_each_other_end_after_three_hops_with_both_named_h08() {
 }
 
 #[test]
-fn an_advertised_address_that_leads_nowhere_leaves_the_configured_ones_h08() {
+fn an_advertised_address_that_leads_nowhere_leaves_the_configured_ones() {
     for routes in [true, false] {
         // Behind a translated network: what the nodes call themselves means nothing here.
         let mut w = cluster_world(plan_to(&[0, 1, 2]), NODES);
@@ -365,7 +365,7 @@ fn behind_translation(configured: &[usize], routes: bool) -> World {
 }
 
 #[test]
-fn fewer_configured_addresses_than_nodes_decide_nothing_m6() {
+fn fewer_configured_addresses_than_nodes_decide_nothing() {
     for routes in [true, false] {
         for configured in [&[0][..], &[0, 1]] {
             // Two of three, which may be two addresses of one node.
@@ -396,7 +396,7 @@ fn configured_addresses_of_every_node_decide_once_a_majority_answers() {
 }
 
 #[test]
-fn two_addresses_of_one_node_among_as_many_as_nodes_are_one_vote_m6() {
+fn two_addresses_of_one_node_among_as_many_as_nodes_are_one_vote() {
     for routes in [true, false] {
         for translated in [true, false] {
             // The primary has what the other two lag behind with, and one of those is away too.
@@ -425,7 +425,7 @@ fn two_addresses_of_one_node_among_as_many_as_nodes_are_one_vote_m6() {
 }
 
 #[test]
-fn what_leads_to_another_cluster_decides_nothing_m12() {
+fn what_leads_to_another_cluster_decides_nothing() {
     for routes in [true, false] {
         for refill in [true, false] {
             for renamed in [true, false] {

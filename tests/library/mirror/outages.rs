@@ -15,7 +15,7 @@ fn pause(paused: bool) -> FromControl {
 }
 
 #[test]
-fn a_pause_that_ends_before_the_answer_leaves_nothing_out_o2() {
+fn a_pause_that_ends_before_the_answer_leaves_nothing_out() {
     let milli = Duration::from_millis(1);
     for (waits, polled_meanwhile) in [(0, false), (10, false), (10, true), (200, true)] {
         let mut w = world(1);
@@ -45,7 +45,7 @@ fn a_pause_that_ends_before_the_answer_leaves_nothing_out_o2() {
 }
 
 #[test]
-fn a_message_the_destination_swallows_is_found_by_halving_m15() {
+fn a_message_the_destination_swallows_is_found_by_halving() {
     let mut w = world(1);
     w.write(true, 0, 0, 10);
     w.start(1);
@@ -61,7 +61,7 @@ fn a_message_the_destination_swallows_is_found_by_halving_m15() {
 }
 
 #[test]
-fn a_message_the_destination_swallows_is_told_from_an_outage_by_other_partitions_m15() {
+fn a_message_the_destination_swallows_is_told_from_an_outage_by_other_partitions() {
     let mut w = world(2);
     w.start(2);
     w.until("running", |w| (0..2).all(|p| w.feed(p).condition.status == Status::Running));
@@ -84,7 +84,7 @@ fn a_message_the_destination_swallows_is_told_from_an_outage_by_other_partitions
 }
 
 #[test]
-fn a_destination_that_reads_but_takes_no_sends_is_waited_for_m13() {
+fn a_destination_that_reads_but_takes_no_sends_is_waited_for() {
     for (step, alone) in (0..10).flat_map(|step| [(step, true), (step, false)]) {
         let partitions = if alone { 1 } else { 3 };
         let mut w = world(partitions);
@@ -116,7 +116,7 @@ fn a_destination_that_reads_but_takes_no_sends_is_waited_for_m13() {
 
 /// A server that starts is seen for a second, is away for longer than any grace, and starts again.
 #[test]
-fn a_grace_does_not_run_while_its_side_is_away_m5_m6() {
+fn a_grace_does_not_run_while_its_side_is_away() {
     for (upstream, cold, pause_instead) in
         [(true, false), (true, true), (false, false), (false, true)]
             .into_iter()
@@ -156,7 +156,7 @@ fn a_grace_does_not_run_while_its_side_is_away_m5_m6() {
 }
 
 #[test]
-fn a_start_beyond_the_end_of_the_log_is_waited_for_m4() {
+fn a_start_beyond_the_end_of_the_log_is_waited_for() {
     for killed in [false, true] {
         let at = MirrorPlan { initial_offset: InitialOffset::At(1000), ..plan() };
         let mut w = world_with(at, 1);
@@ -181,7 +181,7 @@ fn a_start_beyond_the_end_of_the_log_is_waited_for_m4() {
 }
 
 #[test]
-fn a_start_anew_beyond_the_end_of_the_log_is_waited_for_m4() {
+fn a_start_anew_beyond_the_end_of_the_log_is_waited_for() {
     let initial = MirrorPlan {
         initial_offset: InitialOffset::At(1000),
         on_offset_expired: OnOffsetExpired::InitialOffset,
@@ -205,7 +205,7 @@ fn a_start_anew_beyond_the_end_of_the_log_is_waited_for_m4() {
 }
 
 #[test]
-fn retention_of_the_only_message_is_not_another_history_m5() {
+fn retention_of_the_only_message_is_not_another_history() {
     for killed in [false, true] {
         let mut w = world(1);
         copy(&mut w, 1);
@@ -221,7 +221,7 @@ fn retention_of_the_only_message_is_not_another_history_m5() {
 }
 
 #[test]
-fn another_log_in_place_of_one_message_is_noticed_m5() {
+fn another_log_in_place_of_one_message_is_noticed() {
     for killed in [false, true] {
         let mut w = world(1);
         copy(&mut w, 1);
@@ -235,7 +235,7 @@ fn another_log_in_place_of_one_message_is_noticed_m5() {
 }
 
 #[test]
-fn damage_of_the_message_that_proves_the_history_is_read_again_m5() {
+fn damage_of_the_message_that_proves_the_history_is_read_again() {
     for policy in [OnHistoryChanged::Fail, OnHistoryChanged::Restart] {
         let trusting = MirrorPlan { verify_checksums: false, on_history_changed: policy, ..plan() };
         let mut w = world_with(trusting, 1);
@@ -252,7 +252,7 @@ fn damage_of_the_message_that_proves_the_history_is_read_again_m5() {
 }
 
 #[test]
-fn a_foreign_append_is_said_although_upstream_changed_too_m6() {
+fn a_foreign_append_is_said_although_upstream_changed_too() {
     let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
     let mut w = world_with(restart, 1);
     copy(&mut w, 10);

@@ -332,7 +332,7 @@ fn a_wish_for_the_slot_survives_a_lost_connection_and_is_granted_once() {
 
 /// Two such messages fit a poll, and with the one that proves the history they never would.
 #[test]
-fn no_poll_waits_for_more_room_than_there_is_g6() {
+fn no_poll_waits_for_more_room_than_there_is() {
     for size in (60_000..140_000).step_by(10_000) {
         let mut w = world(1);
         (w.limit, w.grant_large_slot) = (SHARD_RESERVE + 2 * FEED_SHARE, true);

@@ -21,7 +21,7 @@ fn retain(w: &mut World, upstream: bool, from: u64) {
 }
 
 #[test]
-fn a_copy_goes_on_whatever_retention_left_on_either_side_m6() {
+fn a_copy_goes_on_whatever_retention_left_on_either_side() {
     for how in [Break::Cut, Break::Stopped, Break::Killed] {
         for (up, down) in
             [0, 50, 99, 100].into_iter().flat_map(|up| [(up, 50), (up, 99), (up, 100)])
@@ -60,7 +60,7 @@ fn a_copy_goes_on_whatever_retention_left_on_either_side_m6() {
 }
 
 #[test]
-fn a_gap_around_an_earlier_one_counts_what_is_new_alone_m5() {
+fn a_gap_around_an_earlier_one_counts_what_is_new_alone() {
     let mut w = world(1);
     copy(&mut w, 100);
     w.cut(true, false);
@@ -84,7 +84,7 @@ fn a_gap_around_an_earlier_one_counts_what_is_new_alone_m5() {
 /// Where a gap leads to the end of the log, the messages right before the position were never
 /// copied: they prove nothing.
 #[test]
-fn a_gap_that_left_messages_out_is_no_other_history_m5() {
+fn a_gap_that_left_messages_out_is_no_other_history() {
     for partitions in [Partitions::Preserve, Partitions::Balanced] {
         for (upstream, killed) in [(false, false), (true, false), (false, true)] {
             let latest = MirrorPlan {
@@ -121,7 +121,7 @@ fn a_gap_that_left_messages_out_is_no_other_history_m5() {
 }
 
 #[test]
-fn a_log_that_retention_emptied_before_it_was_copied_is_a_gap_to_its_end_m5() {
+fn a_log_that_retention_emptied_before_it_was_copied_is_a_gap_to_its_end() {
     for (policy, killed) in [
         (OnOffsetExpired::EarliestAvailable, false),
         (OnOffsetExpired::EarliestAvailable, true),
@@ -156,7 +156,7 @@ fn a_log_that_retention_emptied_before_it_was_copied_is_a_gap_to_its_end_m5() {
 
 /// A server that answers nothing for messages it has is not ready, however long that takes.
 #[test]
-fn a_gap_needs_a_log_that_begins_behind_it_m5() {
+fn a_gap_needs_a_log_that_begins_behind_it() {
     let mut w = world(1);
     copy(&mut w, 100);
     let nothing = Fault::WrongRange { from: 200 };
@@ -172,7 +172,7 @@ fn a_gap_needs_a_log_that_begins_behind_it_m5() {
 }
 
 #[test]
-fn a_log_that_counts_messages_and_shows_none_is_waited_for_m5() {
+fn a_log_that_counts_messages_and_shows_none_is_waited_for() {
     for is_first_start in [false, true] {
         let mut w = world(1);
         if is_first_start {
@@ -195,7 +195,7 @@ fn a_log_that_counts_messages_and_shows_none_is_waited_for_m5() {
 
 /// An empty destination says the same whether it lost its only message or retention took it.
 #[test]
-fn a_destination_without_its_only_message_gets_it_again_and_goes_on_m6() {
+fn a_destination_without_its_only_message_gets_it_again_and_goes_on() {
     for killed in [false, true] {
         for is_lost in [false, true] {
             let mut w = world(1);
@@ -243,7 +243,7 @@ fn emptied(is_lost: bool, is_upstream: bool) -> World {
 }
 
 #[test]
-fn the_doubt_about_an_only_message_outlives_connections_acks_and_the_daemon_m6() {
+fn the_doubt_about_an_only_message_outlives_connections_acks_and_the_daemon() {
     for case in 0..16 {
         let [is_lost, is_upstream, killed, loses_ack] = [1, 2, 4, 8].map(|bit| case & bit > 0);
         let mut w = emptied(is_lost, is_upstream);

@@ -66,7 +66,7 @@ fn a_carried_entry_of_an_older_epoch_does_not_replace_the_saved_one() {
 }
 
 #[test]
-fn a_full_disk_pauses_the_flow_and_resumes_by_itself_h39() {
+fn a_full_disk_pauses_the_flow_and_resumes_by_itself() {
     let mut w = world(1);
     w.write(true, 0, 0, 100);
     w.start(1);
@@ -85,7 +85,7 @@ fn a_full_disk_pauses_the_flow_and_resumes_by_itself_h39() {
 }
 
 #[test]
-fn a_failed_save_of_the_first_position_sends_nothing_h38() {
+fn a_failed_save_of_the_first_position_sends_nothing() {
     let mut w = world(1);
     w.write(true, 0, 0, 100);
     let eio = SaveError::Io { step: "fdatasync", path: "x".into(), why: "EIO".into() };

@@ -212,7 +212,7 @@ fn a_message_that_fits_no_frame_is_refused_before_it_is_sent() {
 }
 
 #[test]
-fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row_a7() {
+fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row() {
     let tables = "create table events (id bigint primary key, kind text, body text); \
                   create table other (body text); create publication everything for all tables";
     let pg = Postgres::start_with(&[("logical_decoding_work_mem", "64kB")]);
@@ -246,7 +246,7 @@ fn a_change_too_large_to_be_read_is_filtered_or_refused_like_any_row_a7() {
 }
 
 #[test]
-fn a_row_without_a_destination_is_dropped_or_kept_and_the_metrics_count_it_t1() {
+fn a_row_without_a_destination_is_dropped_or_kept_and_the_metrics_count_it() {
     let policy = |key: &str, action: &str| {
         format!(
             "tables = [\"public.a\", \"public.no\", \"public.stray\"]\n\

@@ -95,7 +95,7 @@ fn a_kill_between_ack_and_commit_repeats_the_same_messages_and_loses_none() {
 }
 
 #[test]
-fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file_h38() {
+fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file() {
     let stage = one_shard(BOUND);
     let log = stage.home.path().join("steps");
     let flag = stage.home.path().join("flag");
@@ -137,7 +137,7 @@ fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file_h38() {
 }
 
 #[test]
-fn nothing_is_confirmed_before_the_directory_is_synced_h38() {
+fn nothing_is_confirmed_before_the_directory_is_synced() {
     let stage = one_shard(BOUND);
     // So that the server asks for the position during the pause.
     stage.pg.set("wal_sender_timeout", "3s");
@@ -164,7 +164,7 @@ fn nothing_is_confirmed_before_the_directory_is_synced_h38() {
 }
 
 #[test]
-fn a_save_that_does_not_end_is_a_stall_and_is_in_the_latencies_c3() {
+fn a_save_that_does_not_end_is_a_stall_and_is_in_the_latencies() {
     let stage = one_shard(&format!("{BOUND}degraded_after = \"500ms\""));
     let flag = stage.home.path().join("flag");
     let fault = format!("sync:pause=4000:while={}", flag.display());
@@ -193,7 +193,7 @@ fn a_save_that_does_not_end_is_a_stall_and_is_in_the_latencies_c3() {
 }
 
 #[test]
-fn a_full_disk_pauses_the_flow_confirms_nothing_and_ends_by_itself_h39() {
+fn a_full_disk_pauses_the_flow_confirms_nothing_and_ends_by_itself() {
     let stage = one_shard(BOUND);
     stage.pg.set("wal_sender_timeout", "3s");
     let flag = stage.home.path().join("flag");
@@ -450,7 +450,7 @@ fn a_destination_that_gives_out_an_offset_twice_has_lost_its_tail_and_that_is_sa
 }
 
 #[test]
-fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once_s5() {
+fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once() {
     let stage = Stage::new(ORDERS, BOUND);
     for (id, is_replaced) in [(1, false), (2, false), (3, true), (4, false)] {
         if is_replaced {
@@ -469,13 +469,13 @@ fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once_s5() {
 }
 
 #[test]
-fn no_more_batches_are_out_than_may_be_c2() {
+fn no_more_batches_are_out_than_may_be() {
     let mut stage = Stage::new(
         ORDERS,
         "tables = [\"public.orders\"]\nmax_in_flight_batches = 2\n[sources.shop.routing]\n\
          topic_column = \"note\"\ndefault_topic = \"unknown\"\ndefault_stream = \"$stream\"\n",
     );
-    let Some(control) = stage.switches("no_more_batches_are_out_than_may_be_c2") else { return };
+    let Some(control) = stage.switches("no_more_batches_are_out_than_may_be") else { return };
     stage.cluster = "request_timeout = \"30s\"".to_owned();
     let mut daemon = stage.streaming();
     stage.pg.sql("insert into orders values (1, 'a'), (2, 'b'), (3, 'c')");

@@ -1,5 +1,5 @@
 //! Transactions of any size in bounded memory: whole, in pieces before their commit, many at once,
-//! and those that never were (H16).
+//! and those that never were.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -90,7 +90,7 @@ fn spilled(stage: &Stage) -> (usize, u64) {
 }
 
 #[test]
-fn a_transaction_larger_than_memory_passes_in_order_h16() {
+fn a_transaction_larger_than_memory_passes_in_order() {
     let stage = stage("");
     let mut daemon = stage.streaming();
     stage.pg.sql(&insert("big", 1, rows()));
@@ -105,7 +105,7 @@ fn a_transaction_larger_than_memory_passes_in_order_h16() {
 }
 
 #[test]
-fn a_transaction_in_pieces_waits_in_a_file_and_leaves_none_h16() {
+fn a_transaction_in_pieces_waits_in_a_file_and_leaves_none() {
     let stage = stage("streaming = \"on\"\n");
     let mut daemon = stage.streaming();
     let mut session = stage.pg.session("postgres");
@@ -247,7 +247,7 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
 }
 
 #[test]
-fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
+fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot() {
     // A line is there a third time, without its quotes.
     for (more, most) in [
         ("", 128 + 64),
@@ -270,7 +270,7 @@ fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot_g6() {
 }
 
 #[test]
-fn a_small_row_of_huge_numbers_is_refused_before_it_is_written_out_g6() {
+fn a_small_row_of_huge_numbers_is_refused_before_it_is_written_out() {
     let stage = stage("binary = true\n");
     stage.pg.sql("alter table big add numbers numeric[]");
     let mut daemon = stage.streaming();
@@ -288,7 +288,7 @@ fn a_small_row_of_huge_numbers_is_refused_before_it_is_written_out_g6() {
 
 /// The server spills them to its disk, streams them later, and sends no abort for them.
 #[test]
-fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out_p8() {
+fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out() {
     let settings = [("logical_decoding_work_mem", "64kB")];
     for pg in [Postgres::start_with(&settings)].into_iter().chain(Postgres::start_second(&settings))
     {

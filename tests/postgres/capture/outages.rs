@@ -200,7 +200,7 @@ fn lost_connections_trip_no_breaker() {
 }
 
 #[test]
-fn a_deleted_topic_is_named_while_the_others_flow_h14() {
+fn a_deleted_topic_is_named_while_the_others_flow() {
     let source = routed("").replacen("degraded", "auto_create = false\ndegraded", 1);
     let stage = Stage::new(EVENTS, &source);
     for topic in ["a", "b", "unknown"] {
@@ -243,7 +243,7 @@ fn readiness(daemon: &Daemon, wanted: u16, words: &str) {
 }
 
 #[test]
-fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help_h14() {
+fn a_cluster_that_goes_silent_is_seen_and_comes_back_without_help() {
     let mut stage = Stage::new(EVENTS, &routed(""));
     let proxy = Proxy::start(&stage.address);
     stage.address = proxy.address().to_string();
@@ -421,8 +421,8 @@ fn connections_that_carried_rows_come_back_at_once_however_often_they_are_lost()
 }
 
 #[test]
-fn a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing_o2() {
-    let test = "a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing_o2";
+fn a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing() {
+    let test = "a_stop_lets_a_slow_destination_catch_up_and_repeats_nothing";
     let mut stage = Stage::new(EVENTS, &routed(""));
     let Some(control) = stage.switches(test) else { return };
     stage.cluster.clear();

@@ -36,7 +36,7 @@ fn write_elsewhere(stage: &Stage, megabytes: u64) {
 }
 
 #[test]
-fn the_position_follows_a_database_that_is_busy_elsewhere_h09() {
+fn the_position_follows_a_database_that_is_busy_elsewhere() {
     let mut stage = Stage::new(TABLES, BOUND);
     stage.pg.sql(
         "create publication tidegate_shop for table orders; create role reader login replication; \
@@ -80,7 +80,7 @@ fn the_position_follows_a_database_that_is_busy_elsewhere_h09() {
 }
 
 #[test]
-fn a_server_that_never_asks_is_told_all_the_same_and_stops_at_once_h10() {
+fn a_server_that_never_asks_is_told_all_the_same_and_stops_at_once() {
     let stage = Stage::new(TABLES, BOUND);
     stage.pg.set("wal_sender_timeout", "0");
     let mut daemon = stage.streaming();
@@ -149,7 +149,7 @@ fn numbers(stage: &Stage) -> Vec<u64> {
 }
 
 #[test]
-fn a_long_transaction_over_a_slow_destination_keeps_its_connection_h11() {
+fn a_long_transaction_over_a_slow_destination_keeps_its_connection() {
     // So that reading stands still, and the server waits with its socket full.
     let stage = Stage::new(TABLES, &format!("{BOUND}\nmax_in_flight_batches = 2"));
     let Some(down) = stage.pair.down.control() else {
@@ -291,7 +291,7 @@ fn a_slot_in_other_hands_is_waited_for_and_its_reader_named() {
 }
 
 #[test]
-fn rows_before_one_that_stops_the_capture_arrive_once_however_often_it_starts_g2() {
+fn rows_before_one_that_stops_the_capture_arrive_once_however_often_it_starts() {
     let routed = "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"note\"\n\
                   default_topic = \"orders\"\ndefault_stream = \"$stream\"\n";
     let renamed = "alter table orders rename to old; insert into old values (3); \

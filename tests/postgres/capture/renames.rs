@@ -1,4 +1,4 @@
-//! Tables under other names than the configured ones: no row is missed in silence (P6, G7).
+//! Tables under other names than the configured ones: no row is missed in silence.
 
 use super::servers::{BOUND, ORDERS, SLOT, ends_with, gap, insert};
 use super::switches::row_ids;
@@ -185,7 +185,7 @@ fn the_last_rows_of_a_table_that_is_gone_arrive() {
 }
 
 #[test]
-fn another_publication_is_warned_of_where_rows_may_come_again_p7() {
+fn another_publication_is_warned_of_where_rows_may_come_again() {
     let mut stage =
         Stage::new(&format!("{ORDERS}; create publication other for table orders"), BOUND);
     stage.streaming().kill();

@@ -23,7 +23,7 @@ max_batch_bytes = "16KiB"
 "#;
 
 #[test]
-fn two_tables_fill_two_topics_and_what_nothing_reaches_is_told_h04() {
+fn two_tables_fill_two_topics_and_what_nothing_reaches_is_told() {
     let stage = Stage::new(TWO_TABLES, BY_TABLE);
     let mut daemon = stage.streaming();
     for id in 1..=10 {
@@ -54,7 +54,7 @@ fn two_tables_fill_two_topics_and_what_nothing_reaches_is_told_h04() {
 }
 
 #[test]
-fn a_destination_that_is_listed_twice_is_one_that_gets_every_row_once_h04() {
+fn a_destination_that_is_listed_twice_is_one_that_gets_every_row_once() {
     let stage = Stage::new(
         TWO_TABLES,
         r#"
@@ -262,7 +262,7 @@ fn by_kind(more: &str) -> String {
 }
 
 #[test]
-fn a_route_value_is_a_name_or_follows_the_admission_policy_h27() {
+fn a_route_value_is_a_name_or_follows_the_admission_policy() {
     let hold = by_kind("").replace("$key", "shop");
     let mut stage = Stage::new(NAMES, &hold);
     let admission = "[sources.$key.routing.admission]\non_admission_failure = ";
@@ -331,7 +331,7 @@ fn a_route_value_is_a_name_or_follows_the_admission_policy_h27() {
 }
 
 #[test]
-fn a_row_without_a_payload_sends_nothing_and_blocks_nobody_h27() {
+fn a_row_without_a_payload_sends_nothing_and_blocks_nobody() {
     let stage = Stage::new(
         "create table outbox (id bigint primary key, body bytea)",
         "tables = [\"public.outbox\"]\nstream = \"$stream\"\ntopic = \"outbox\"\n\

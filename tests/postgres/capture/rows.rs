@@ -10,7 +10,7 @@ use crate::support::{Postgres, eventually, when};
 const BIG: &str = "(select string_agg(md5(n::text), '') from generate_series(1, 320) n)";
 
 #[test]
-fn an_unchanged_large_value_is_taken_from_the_old_row_or_named_h17() {
+fn an_unchanged_large_value_is_taken_from_the_old_row_or_named() {
     let table = |name: &str| {
         format!(
             "create table {name} (id int primary key, n int, big text, nothing text);\
@@ -47,7 +47,7 @@ fn an_unchanged_large_value_is_taken_from_the_old_row_or_named_h17() {
 }
 
 #[test]
-fn a_change_of_nothing_and_the_delete_behind_it_both_arrive_h19() {
+fn a_change_of_nothing_and_the_delete_behind_it_both_arrive() {
     let sql = "create table things (id uuid primary key, x int); \
                alter table things replica identity full";
     let mut tape = Tape::new(sql, &["public.things"]);
@@ -66,7 +66,7 @@ fn a_change_of_nothing_and_the_delete_behind_it_both_arrive_h19() {
 }
 
 #[test]
-fn partitions_arrive_as_their_root_also_new_ones_h18() {
+fn partitions_arrive_as_their_root_also_new_ones() {
     let sql = "create table orders (id int, month int, note text, primary key (id, month)) \
                    partition by range (month);\
                create table orders_1 partition of orders for values from (1) to (2);\
@@ -114,7 +114,7 @@ fn partitions_arrive_as_their_root_also_new_ones_h18() {
 }
 
 #[test]
-fn a_publication_of_leaves_is_refused_with_the_fix_h18() {
+fn a_publication_of_leaves_is_refused_with_the_fix() {
     let sql = "create table orders (id int, month int, primary key (id, month)) \
                    partition by range (month);\
                create table orders_1 partition of orders for values from (1) to (2);\
@@ -132,7 +132,7 @@ fn a_publication_of_leaves_is_refused_with_the_fix_h18() {
 }
 
 #[test]
-fn a_table_without_a_key_is_refused_before_anything_is_made_h20() {
+fn a_table_without_a_key_is_refused_before_anything_is_made() {
     let sql = "create table keyless (id int, note text); \
                create table orders (id int primary key, note text)";
     let bound = "tables = [\"public.orders\", \"public.keyless\"]\nstream = \"$stream\"\n\
@@ -159,7 +159,7 @@ fn a_table_without_a_key_is_refused_before_anything_is_made_h20() {
 }
 
 #[test]
-fn a_table_that_inherits_is_named_and_its_updates_go_on_working_h20() {
+fn a_table_that_inherits_is_named_and_its_updates_go_on_working() {
     let sql = "create table orders (id int primary key, note text); \
                create table child () inherits (orders); \
                create table listed (primary key (id)) inherits (orders)";
@@ -177,7 +177,7 @@ fn a_table_that_inherits_is_named_and_its_updates_go_on_working_h20() {
 }
 
 #[test]
-fn a_key_that_is_lost_later_is_named_h20() {
+fn a_key_that_is_lost_later_is_named() {
     let sql = "create table orders (id int primary key, note text)";
     let mut tape = Tape::new(sql, &["public.orders"]);
     let got = tape.play(
@@ -442,7 +442,7 @@ fn a_shape_that_came_in_pieces_and_was_rolled_back_is_forgotten() {
 }
 
 #[test]
-fn a_row_stays_in_its_partition_when_its_key_is_renamed_g4() {
+fn a_row_stays_in_its_partition_when_its_key_is_renamed() {
     let stage = Stage::new(
         "create table t (y int, id int primary key); alter table t replica identity full",
         "tables = [\"public.t\"]\nstream = \"$stream\"\ntopic = \"all\"\n\

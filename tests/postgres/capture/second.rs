@@ -256,7 +256,7 @@ fn generated_columns_of_version_18_come_only_if_stored_and_published() {
 }
 
 #[test]
-fn an_identity_with_a_generated_column_is_not_published_without_it_h20() {
+fn an_identity_with_a_generated_column_is_not_published_without_it() {
     let Some(pg) = Postgres::start_second(&[]) else { return };
     let table = "create table orders (id int primary key, kind text, \
                  twice int not null unique generated always as (id * 2) stored); \

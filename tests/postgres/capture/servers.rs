@@ -80,7 +80,7 @@ fn goes_on_with_a_gap(stage: &Stage, arrived: &[i64], id: i64) -> Value {
 }
 
 #[test]
-fn orderly_restarts_repeat_nothing_and_idle_ones_add_nothing_h02() {
+fn orderly_restarts_repeat_nothing_and_idle_ones_add_nothing() {
     let stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     insert(&stage.pg, 1..=100);
@@ -101,7 +101,7 @@ fn orderly_restarts_repeat_nothing_and_idle_ones_add_nothing_h02() {
 }
 
 #[test]
-fn the_three_operations_arrive_and_a_slot_of_another_plugin_is_refused_h03() {
+fn the_three_operations_arrive_and_a_slot_of_another_plugin_is_refused() {
     let stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     let begun = Instant::now();
@@ -142,7 +142,7 @@ fn the_three_operations_arrive_and_a_slot_of_another_plugin_is_refused_h03() {
 }
 
 #[test]
-fn a_position_of_another_cluster_is_refused_and_no_row_is_missing_in_silence_h12() {
+fn a_position_of_another_cluster_is_refused_and_no_row_is_missing_in_silence() {
     let mut stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     stage.pg.sql("select pg_switch_wal(); select pg_switch_wal()");
@@ -184,7 +184,7 @@ fn a_position_of_another_cluster_is_refused_and_no_row_is_missing_in_silence_h12
 }
 
 #[test]
-fn a_slot_whose_log_is_gone_ends_the_capture_with_its_name_h13() {
+fn a_slot_whose_log_is_gone_ends_the_capture_with_its_name() {
     let stage = Stage::new(ORDERS, BOUND);
     stage.pg.sql("create table busy (id bigint, note text)");
     stage.pg.set("max_slot_wal_keep_size", "32MB");
@@ -226,7 +226,7 @@ fn lose(stage: &Stage) {
 }
 
 #[test]
-fn a_slot_that_version_18_invalidated_is_told_with_the_servers_reason_h13() {
+fn a_slot_that_version_18_invalidated_is_told_with_the_servers_reason() {
     let Some(pg) = Postgres::start_second(&[("idle_replication_slot_timeout", "1s")]) else {
         return;
     };
@@ -241,8 +241,8 @@ fn a_slot_that_version_18_invalidated_is_told_with_the_servers_reason_h13() {
 }
 
 #[test]
-fn a_slot_that_is_lost_while_it_is_read_ends_the_capture_h13() {
-    let test = "a_slot_that_is_lost_while_it_is_read_ends_the_capture_h13";
+fn a_slot_that_is_lost_while_it_is_read_ends_the_capture() {
+    let test = "a_slot_that_is_lost_while_it_is_read_ends_the_capture";
     let stage = Stage::new(ORDERS, BOUND);
     let Some(control) = stage.switches(test) else { return };
     stage.pg.sql("create table busy (id bigint, note text)");
@@ -262,7 +262,7 @@ fn a_slot_that_is_lost_while_it_is_read_ends_the_capture_h13() {
 }
 
 #[test]
-fn the_publication_is_older_than_the_slot_h15() {
+fn the_publication_is_older_than_the_slot() {
     let stage = Stage::new(ORDERS, BOUND);
     stage.pg.set("log_statement", "ddl");
     let daemon = stage.streaming();
@@ -274,7 +274,7 @@ fn the_publication_is_older_than_the_slot_h15() {
 }
 
 #[test]
-fn a_publication_that_was_made_again_is_explained_h15() {
+fn a_publication_that_was_made_again_is_explained() {
     let stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     insert(&stage.pg, 1..=3);
@@ -339,7 +339,7 @@ fn a_slot_that_is_dropped_while_it_is_read_is_missed_at_once() {
 }
 
 #[test]
-fn a_refused_source_that_was_mended_runs_again_by_the_admin_interface_t2() {
+fn a_refused_source_that_was_mended_runs_again_by_the_admin_interface() {
     let stage = Stage::new(ORDERS, BOUND);
     let mut daemon = stage.streaming();
     insert(&stage.pg, 1..=1);

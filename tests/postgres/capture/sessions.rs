@@ -117,7 +117,7 @@ fn over_tls(stage: &Stage, host: &str, mode: &str, root: &str) -> String {
 }
 
 #[test]
-fn every_session_is_encrypted_and_checked_as_the_mode_says_h25() {
+fn every_session_is_encrypted_and_checked_as_the_mode_says() {
     let (mut stage, root) = with_tls();
     let encrypted = "select count(*), bool_and(ssl), bool_or(backend_type = 'walsender'), \
                      bool_or(backend_type = 'client backend') from pg_stat_ssl \
@@ -199,7 +199,7 @@ fn without_sslrootcert_the_default_file_is_used_or_a_finding_says_what_to_set() 
 }
 
 #[test]
-fn a_password_that_changes_is_a_refused_login_and_no_secret_is_shown_h25() {
+fn a_password_that_changes_is_a_refused_login_and_no_secret_is_shown() {
     let (stage, _) = with_tls();
     let mut daemon = stage.streaming();
     insert(&stage.pg, 1..=1);
@@ -246,7 +246,7 @@ fn the_password_comes_from_the_matching_line_of_the_file_that_the_environment_na
 }
 
 #[test]
-fn a_password_goes_in_clear_without_tls_only_if_that_is_allowed_p9() {
+fn a_password_goes_in_clear_without_tls_only_if_that_is_allowed() {
     let mut stage = Stage::new(ORDERS, &format!("password = \"open sesame\"\n{BOUND}"));
     stage.pg.sql("create role reader superuser login password 'open sesame'");
     stage.pg.set_hba(&["host all reader 127.0.0.1/32 password"]);

@@ -75,7 +75,7 @@ fn a_pooler_in_front_is_named_as_what_is_in_the_way() {
 }
 
 #[test]
-fn a_disk_that_turns_read_only_pauses_the_flow_and_confirms_nothing_h39() {
+fn a_disk_that_turns_read_only_pauses_the_flow_and_confirms_nothing() {
     let stage = Stage::new(ORDERS, BOUND);
     let flag = stage.home.path().join("flag");
     let fault = format!("any:erofs:while={}", flag.display());

@@ -91,7 +91,7 @@ fn data(got: &Got) -> String {
 }
 
 #[test]
-fn what_json_has_no_number_for_is_told_apart_and_spoils_nothing_h21() {
+fn what_json_has_no_number_for_is_told_apart_and_spoils_nothing() {
     let mut trio = Trio::new(
         "create table things (id int primary key, f4 float4, f8 float8, n numeric, \
              f4s float4[], f8s float8[], ns numeric[])",
@@ -174,7 +174,7 @@ fn binary_values_change_neither_where_a_row_goes_nor_its_partition() {
 }
 
 #[test]
-fn every_digit_comes_through_h22() {
+fn every_digit_comes_through() {
     let numbers = [
         ("int8", "2129020"),
         ("int8", "9007199254740993"),
@@ -214,7 +214,7 @@ fn every_digit_comes_through_h22() {
 }
 
 #[test]
-fn text_that_looks_like_something_else_stays_what_it_is_h23() {
+fn text_that_looks_like_something_else_stays_what_it_is() {
     let mut trio = Trio::new(
         "create table things (id int primary key, v varchar(200), t text, c char(8), last text); \
          alter table things replica identity full",
@@ -289,7 +289,7 @@ fn text_that_looks_like_something_else_stays_what_it_is_h23() {
 }
 
 #[test]
-fn a_change_whose_row_the_server_does_not_tell_is_a_change_all_the_same_h23() {
+fn a_change_whose_row_the_server_does_not_tell_is_a_change_all_the_same() {
     let source = "tables = [\"public.things\"]\nstream = \"$stream\"\ntopic = \"all\"\n\
                   decoder = \"test_decoding\"\n";
     let stage = Stage::new(
@@ -369,7 +369,7 @@ fn zoo() -> Vec<(&'static str, &'static str, Value)> {
 }
 
 #[test]
-fn a_type_nobody_knows_costs_neither_row_nor_column_h24() {
+fn a_type_nobody_knows_costs_neither_row_nor_column() {
     let mut zoo = zoo();
     let probe = crate::support::Postgres::start();
     if probe.try_sql_in("postgres", "select '<a/>'::xml").is_ok() {
@@ -421,7 +421,7 @@ fn a_type_nobody_knows_costs_neither_row_nor_column_h24() {
 }
 
 #[test]
-fn every_type_with_a_binary_form_says_in_it_what_its_text_says_h24() {
+fn every_type_with_a_binary_form_says_in_it_what_its_text_says() {
     let known = "uuid date time timetz timestamp timestamptz json jsonb bytea interval \
                  interval[] text[] int4[] bool \"char\" name pg_lsn";
     let mut zoo = zoo();

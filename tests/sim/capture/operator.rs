@@ -66,7 +66,7 @@ impl Operator {
         tell(world, shard, FromControl::Abandon { feed: capture.id, order: self.last, range });
     }
 
-    /// C5: what was given up is on disk, with its gap, before that is said.
+    /// What was given up is on disk, with its gap, before that is said.
     fn read_answers(&mut self, world: &mut World) {
         for (order, answer) in std::mem::take(&mut world.answers) {
             let order = self.orders.iter().find(|(number, _)| *number == order);
@@ -74,9 +74,9 @@ impl Operator {
             let end = words.rsplit(' ').next().and_then(|end| end.parse().ok());
             let Lsn(end) = end.unwrap_or_else(|| panic!("no position in {words:?}"));
             let entry = world.disk.capture(source).expect("it was saved");
-            assert!(entry.end_lsn >= end, "C5: {words}, on disk is {}", Lsn(entry.end_lsn));
+            assert!(entry.end_lsn >= end, "{words}, on disk is {}", Lsn(entry.end_lsn));
             let is_told = entry.gaps.iter().any(|gap| gap.last == end);
-            assert!(is_told, "C5: {words}, the gaps are {:?}", entry.gaps);
+            assert!(is_told, "{words}, the gaps are {:?}", entry.gaps);
         }
     }
 }

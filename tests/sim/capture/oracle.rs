@@ -164,7 +164,7 @@ impl Expected {
                     let index = by_id.get(&id).copied();
                     let index = index.unwrap_or_else(|| {
                         let payload = String::from_utf8_lossy(payload);
-                        panic!("P7: nobody committed {id:#x} in {place:?}: {payload}")
+                        panic!("nobody committed {id:#x} in {place:?}: {payload}")
                     });
                     let row = &mut rows[index];
                     row.copies += 1;
@@ -176,7 +176,7 @@ impl Expected {
                         let last = reading.last.replace(index);
                         assert!(
                             last.is_none_or(|last| last < index),
-                            "G4: row {index} comes behind row {last:?} in {place:?}/{partition}"
+                            "row {index} comes behind row {last:?} in {place:?}/{partition}"
                         );
                     }
                 });
@@ -189,7 +189,7 @@ impl Expected {
         self.check(policy, world, shown.confirmed);
         let lost = self.rows.iter().filter(|row| row.copies == 0 && !row.is_excused);
         let lost: Vec<(u64, u64)> = lost.map(|row| (row.final_lsn, row.ordinal)).collect();
-        assert!(lost.is_empty(), "G2: {} lacks {lost:x?}", policy.slot);
+        assert!(lost.is_empty(), "{} lacks {lost:x?}", policy.slot);
         let distinct = self.rows.iter().filter(|row| row.copies > 0 && !row.is_excused).count();
         let copies: u64 = self.rows.iter().map(|row| u64::from(row.copies)).sum();
         let counted = shown.counters.messages;
@@ -208,7 +208,7 @@ impl Row {
             Place::Topic(own) => own == topic,
             Place::Kept(_) | Place::Dropped => false,
         };
-        assert!(belongs, "R1: a row for {:?} arrived in {topic:?}", self.place);
+        assert!(belongs, "a row for {:?} arrived in {topic:?}", self.place);
         if matches!(self.change.op, Op::Insert | Op::Update(_)) {
             let mark = format!("\"note\":\"{}", self.change.mark);
             let is_whole = payload.windows(mark.len()).any(|part| part == mark.as_bytes());

@@ -166,7 +166,7 @@ fn too_many_open_transactions_are_refused_with_a_way_out() {
 }
 
 #[test]
-fn a_large_message_between_small_ones_comes_back_in_a_window_of_its_size_g6() {
+fn a_large_message_between_small_ones_comes_back_in_a_window_of_its_size() {
     // Its length stands before, across and behind the end of a chunk.
     for before in [1, BODY - 8, BODY - 6, BODY - 4] {
         let large = (0..LARGE + 5 * BODY).map(|n| (n % 251) as u8).collect();

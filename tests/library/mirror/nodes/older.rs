@@ -20,7 +20,7 @@ fn assert_is_told_in_time(w: &mut World) {
 }
 
 #[test]
-fn a_purge_of_an_upstream_of_several_nodes_is_told_with_advice_m5() {
+fn a_purge_of_an_upstream_of_several_nodes_is_told_with_advice() {
     for policy in [OnHistoryChanged::Fail, OnHistoryChanged::Restart] {
         for restarted in [true, false] {
             let mut w = upstream_of_two(MirrorPlan { on_history_changed: policy, ..plan_to(&[0]) });
@@ -43,7 +43,7 @@ fn a_purge_of_an_upstream_of_several_nodes_is_told_with_advice_m5() {
 }
 
 #[test]
-fn an_upstream_node_that_lags_is_no_other_history_m5() {
+fn an_upstream_node_that_lags_is_no_other_history() {
     for policy in [OnHistoryChanged::Fail, OnHistoryChanged::Restart] {
         for unsaved in [true, false] {
             let mut plan = plan_to(&[0]);
@@ -95,7 +95,7 @@ fn swap_topic(w: &mut World, upstream: bool, content: Topic) -> Topic {
 }
 
 #[test]
-fn an_upstream_node_that_shows_an_older_topic_is_no_other_history_m5() {
+fn an_upstream_node_that_shows_an_older_topic_is_no_other_history() {
     for policy in [OnHistoryChanged::Fail, OnHistoryChanged::Restart] {
         for restarted in [true, false] {
             let mut plan = plan_to(&[0]);
@@ -117,7 +117,7 @@ fn an_upstream_node_that_shows_an_older_topic_is_no_other_history_m5() {
 }
 
 #[test]
-fn a_newer_history_is_copied_once_though_a_lagging_node_shows_the_old_one_again_m5() {
+fn a_newer_history_is_copied_once_though_a_lagging_node_shows_the_old_one_again() {
     let mut plan = plan_to(&[0]);
     plan.on_history_changed = OnHistoryChanged::Restart;
     let mut w = upstream_of_two(plan);
@@ -136,7 +136,7 @@ fn a_newer_history_is_copied_once_though_a_lagging_node_shows_the_old_one_again_
 }
 
 #[test]
-fn a_destination_node_that_shows_an_older_topic_is_no_lost_destination_m6() {
+fn a_destination_node_that_shows_an_older_topic_is_no_lost_destination() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
         for restarted in [true, false] {
             let mut plan = plan_to(&[0]);
@@ -158,7 +158,7 @@ fn a_destination_node_that_shows_an_older_topic_is_no_lost_destination_m6() {
 }
 
 #[test]
-fn a_destination_node_that_knows_no_topic_yet_is_no_lost_destination_m6() {
+fn a_destination_node_that_knows_no_topic_yet_is_no_lost_destination() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
         for reached in [true, false] {
             let mut w = after_a_copy(&[0, 1, 2], 100, true);
@@ -189,7 +189,7 @@ fn a_destination_node_that_knows_no_topic_yet_is_no_lost_destination_m6() {
 }
 
 #[test]
-fn a_destination_topic_that_a_majority_lacks_is_lost_m6() {
+fn a_destination_topic_that_a_majority_lacks_is_lost() {
     for configured in [&[0][..], &[0, 1, 2]] {
         let mut w = after_a_copy(configured, 100, true);
         w.down.core.forget_topic("orders", "events");
