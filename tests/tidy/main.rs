@@ -5,6 +5,7 @@
 // Reading the tree is this test's job.
 #![allow(clippy::disallowed_methods)]
 
+mod labels;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -484,15 +485,25 @@ fn sources() -> Vec<Source> {
 
 /// Rust files below these folders, as paths relative to the crate.
 fn rust_files(folders: &[&str]) -> Vec<PathBuf> {
+    let mut files = files(folders);
+    files.retain(|path| path.extension().is_some_and(|ext| ext == "rs"));
+    files
+}
+
+/// All files at or below these paths, relative to the crate. Build directories are skipped.
+fn files(folders: &[&str]) -> Vec<PathBuf> {
     let mut waiting: Vec<PathBuf> = folders.iter().map(PathBuf::from).collect();
     let mut files = Vec::new();
     while let Some(path) = waiting.pop() {
         let full = root().join(&path);
+        if path.ends_with("target") {
+            continue;
+        }
         if full.is_dir() {
             let entries = fs::read_dir(&full).expect("a readable folder");
             waiting
                 .extend(entries.filter_map(Result::ok).map(|entry| path.join(entry.file_name())));
-        } else if path.extension().is_some_and(|ext| ext == "rs") {
+        } else {
             files.push(path);
         }
     }
