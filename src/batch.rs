@@ -1,4 +1,4 @@
-//! The words every module shares: ids, targets, fingerprints, gaps and delta pieces.
+//! Types that all modules share: ids, topic names, fingerprints, gaps and offset maps.
 
 use std::fmt;
 use std::sync::Arc;
@@ -53,36 +53,36 @@ impl fmt::Display for TopicName {
     }
 }
 
-/// A table that was captured under a name. Names change hands; its number stays.
+/// A captured table under one of its names. A name can pass to another table, but the OID is
+/// stable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownTable {
-    /// Its number in the database.
+    /// The table's OID.
     pub oid: u32,
     /// Schema, without quotes.
     pub schema: String,
-    /// Name in it, without quotes.
+    /// Table name, without quotes.
     pub name: String,
-    /// The earliest LSN at which it is known to have been captured, under any name.
+    /// The earliest LSN at which the table is known to have been captured, under any name.
     pub since: u64,
-    /// What its rows under a name that is not configured come to.
+    /// Decides how the table's rows are handled under a name that is not configured.
     pub custody: Custody,
 }
 
-/// What became of a [`KnownTable`].
+/// The capture status of a [`KnownTable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Custody {
-    /// Nothing: its rows are owed.
+    /// The table is captured, and its rows must be delivered.
     Captured,
-    /// It is captured under another name, from this LSN on at the latest.
+    /// The table is captured under another name, from this LSN on at the latest.
     Succeeded(u64),
-    /// The capture stopped because it has a name that is not configured.
+    /// The capture stopped because the table has a name that is not configured.
     Disputed,
-    /// An operator then let it go.
+    /// An operator accepted the loss of the table after that stop.
     Released,
 }
 
-/// What tells one message from another without keeping it. Two messages with equal
-/// fingerprints are taken for the same message.
+/// Identifies a message without its content. Messages with equal fingerprints count as the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint {
     /// Message id as stored, 0 allowed.
@@ -112,7 +112,7 @@ impl fmt::Display for Fingerprint {
 }
 
 /// Upstream offsets that will never be copied: removed by retention before they were read, or
-/// given up by the operator.
+/// skipped by the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// First missing upstream offset.
@@ -129,15 +129,15 @@ impl Gap {
         self.last - self.first + 1
     }
 
-    /// A gap holds at least one offset; clippy asks for the twin of `len`.
+    /// Always false, because a gap holds at least one offset. Clippy requires it beside `len`.
     pub fn is_empty(&self) -> bool {
         false
     }
 }
 
-/// Upstream offsets that were copied before and are copied once more, because the operator said
-/// that the destination ends below them, or because it shows its only message no more: its
-/// consumers may see them twice.
+/// Upstream offsets that are copied a second time, so consumers may see them twice. Either the
+/// operator declared that the destination ends below them, or the destination no longer returns its
+/// only message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Repeat {
     /// First repeated upstream offset.
@@ -154,7 +154,7 @@ impl Repeat {
         self.last - self.first + 1
     }
 
-    /// A repeat holds at least one offset; clippy asks for the twin of `len`.
+    /// Always false, because a repeat holds at least one offset. Clippy requires it beside `len`.
     pub fn is_empty(&self) -> bool {
         false
     }
@@ -169,15 +169,15 @@ pub struct DeltaPiece {
     pub delta: i64,
 }
 
-/// Pieces an [`OffsetMap`] keeps: as many as a state file keeps gap records.
+/// The most pieces in an [`OffsetMap`], equal to the number of gap records in a state file.
 pub const MAX_PIECES: usize = 256;
 
 /// The piecewise mapping between upstream and destination offsets of one feed.
 ///
-/// Pieces ascend by `from_upstream`; between two pieces lies a gap of upstream offsets that the
-/// destination never received, so destination offsets stay contiguous across pieces. Only the
-/// latest [`MAX_PIECES`] are kept (I5): older ones matter only for a destination that lost
-/// everything behind so many gaps, which then is as if it ended below the start of the copy.
+/// Pieces ascend by `from_upstream`. Between two pieces lies a gap of upstream offsets that the
+/// destination never received, so destination offsets stay contiguous. Only the latest
+/// [`MAX_PIECES`] are kept (I5). Older pieces matter only if a destination loses its log back
+/// across that many gaps, which is then treated as ending below the start of the copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OffsetMap(Vec<DeltaPiece>);
 
@@ -195,8 +195,8 @@ impl OffsetMap {
         OffsetMap(vec![DeltaPiece { from_upstream: upstream, delta }])
     }
 
-    /// Adds a piece: upstream offset `upstream` goes to destination offset `downstream`. A piece
-    /// that nothing was copied under, or nothing that is left, is replaced.
+    /// Adds a piece that maps offset `upstream` to offset `downstream`. It replaces any piece under
+    /// which no message was copied, or of which no message remains.
     pub fn push(&mut self, upstream: u64, downstream: u64) {
         let piece = DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) };
         let is_idle =
@@ -212,8 +212,8 @@ impl OffsetMap {
         self.0.drain(..self.0.len().saturating_sub(MAX_PIECES));
     }
 
-    /// How many offsets of `gap` are in no earlier one: a destination that lost its last messages
-    /// may end before a gap that was found then.
+    /// Counts the offsets of `gap` that no earlier gap covers. Gaps can overlap when a destination
+    /// loses its tail and then ends before a recorded gap.
     pub fn newly_missing(&self, gap: &Gap) -> u64 {
         let [from, to] = [gap.first, gap.last + 1].map(|offset| self.downstream(offset));
         from.zip(to).map_or(gap.len(), |(from, to)| to.saturating_sub(from))
@@ -232,9 +232,9 @@ impl OffsetMap {
         (there < next).then_some(there)
     }
 
-    /// The upstream offset that belongs at destination offset `downstream`; `None` below the
-    /// first piece. Where two pieces meet, the later one: its gap was saved before anything was
-    /// sent behind it.
+    /// The upstream offset that belongs at destination offset `downstream`; `None` below the first
+    /// piece. At the boundary of two pieces the later one applies, because its gap was saved before
+    /// any later message was sent.
     pub fn upstream(&self, downstream: u64) -> Option<u64> {
         downstream.checked_add_signed(self.piece_of(downstream)?.delta.checked_neg()?)
     }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// Large buffers come and go; the allocator keeps what they leave behind in bounds.
+/// The allocator bounds the memory that stays resident after large buffers are freed.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

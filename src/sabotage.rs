@@ -1,7 +1,7 @@
-//! Fifteen ways to break the program on purpose, so that its simulator can be asked whether it
-//! would notice. Without the feature `sabotage`, which only tests turn on, [`is`] is a constant.
+//! Fifteen planted bugs, which test that the simulator detects faults. Only tests enable the
+//! feature `sabotage`; without it, [`is`] is a constant.
 
-/// One fault of the program.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sabotage {
     /// A position counts as durable when its save begins.
@@ -16,17 +16,17 @@ pub enum Sabotage {
     OffByOneResume,
     /// An unreadable state file counts as absent.
     ResetOnCorruptState,
-    /// A send without an answer is repeated without a look at the destination.
+    /// An unanswered send is retried without querying the destination.
     RetryOfUnknown,
     /// A failed fsync is tried again.
     FsyncRetried,
     /// A lost connection counts against a destination.
     BreakerCountsDisconnects,
-    /// Giving up a batch leaves the position behind.
+    /// Abandoning a batch does not advance the position.
     StaleWatermarkAfterAbandon,
     /// The end of the destination is read before lost requests have settled.
     LateAppendIgnored,
-    /// One empty answer is enough to believe that a log was reset.
+    /// A single empty reply is taken as proof that a log was reset.
     EmptyAnswerIsReset,
     /// Messages that differ upstream are taken for the same.
     ForkNotNoticed,
@@ -37,7 +37,7 @@ pub enum Sabotage {
 }
 
 impl Sabotage {
-    /// All of them.
+    /// All planted bugs.
     pub const ALL: [Sabotage; 15] = [
         Sabotage::AckBeforeDurable,
         Sabotage::WindowOfTwo,
@@ -62,20 +62,20 @@ thread_local! {
     static CHOSEN: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
 }
 
-/// Breaks the program on this thread, or mends it.
+/// Enables a bug on this thread, or disables it with `None`.
 #[cfg(any(test, feature = "sabotage"))]
 pub fn choose(sabotage: Option<Sabotage>) {
     CHOSEN.set(sabotage);
 }
 
-/// Whether the program is broken in this way.
+/// Whether this bug is enabled.
 #[cfg(any(test, feature = "sabotage"))]
 #[inline]
 pub fn is(sabotage: Sabotage) -> bool {
     CHOSEN.get() == Some(sabotage)
 }
 
-/// Whether the program is broken in this way: never.
+/// Whether this bug is enabled: never, in this build.
 #[cfg(not(any(test, feature = "sabotage")))]
 #[inline(always)]
 pub const fn is(_: Sabotage) -> bool {

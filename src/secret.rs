@@ -1,9 +1,9 @@
-//! A password or token on its way from the configuration to the wire.
+//! Passwords and tokens in memory.
 //!
-//! It shows itself to nobody who does not ask by name, and its memory is wiped when the last
-//! owner lets go. A buffer that grows leaves its old self behind, so whatever is to hold a secret
-//! is made at its full size. Copies that others make (the TOML parser, TLS, the kernel) are out
-//! of reach; what keeps those out of core dumps is [`crate::shard::driver::limits`].
+//! A secret is readable only through an explicit call, and its memory is wiped when the last owner
+//! drops it. A growing buffer would leave an unwiped copy, so buffers for secrets are allocated at
+//! their full size. Copies made by the TOML parser, TLS or the kernel cannot be wiped;
+//! [`crate::shard::driver::limits`] keeps them out of core dumps.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 pub struct Secret(Arc<Zeroizing<String>>);
 
 impl Secret {
-    /// The text, for the one who needs it.
+    /// The secret text.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -40,7 +40,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A frame with a secret in it, wiped when its last owner lets go.
+/// Wraps a frame that contains a secret, so that it is wiped when its last owner drops it.
 pub fn wiped(frame: Vec<u8>) -> Bytes {
     Bytes::from_owner(Zeroizing::new(frame))
 }

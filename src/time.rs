@@ -45,7 +45,7 @@ impl Sub for Millis {
     }
 }
 
-/// RFC 3339 in UTC with microseconds, the form of every timestamp that people or scripts read.
+/// RFC 3339 in UTC with microseconds, the format of every displayed timestamp.
 impl fmt::Display for UnixMicros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
@@ -102,7 +102,7 @@ mod tests {
         for (micros, text) in cases {
             assert_eq!(UnixMicros(micros).to_string(), text);
         }
-        // Far future dates must not overflow: a corrupt record is shown, not a crash.
+        // A corrupt record may hold a date in the far future, which must not overflow.
         assert!(UnixMicros(u64::MAX).to_string().ends_with('Z'));
     }
 

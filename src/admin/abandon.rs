@@ -1,12 +1,12 @@
-//! The body of `POST /sources/{key}/cdc/abandon-batch`, read without mercy: what it asks for
-//! loses data, so nothing in it is guessed.
+//! Parses the body of `POST /sources/{key}/cdc/abandon-batch`. The request discards data, so
+//! parsing is strict and no field has a default.
 
 use serde::Deserialize;
 
 use crate::pg_wire::Lsn;
 use crate::shard::admin_command::Abandon;
 
-/// What a caller must send, for the answers to those who did not.
+/// The expected body, quoted in error responses.
 const FORM: &str = r#"{"oldest": "<LSN>", "through": "<LSN>" or "current", "confirm": "<key>"}"#;
 
 #[derive(Debug, Deserialize)]
@@ -17,7 +17,7 @@ struct Body {
     confirm: Option<String>,
 }
 
-/// What is to be given up of the source `key`; else what to correct. Nothing has changed then.
+/// Parses a request for the source `key`. The error tells the caller what to correct.
 pub(super) fn read(key: &str, body: &[u8]) -> Result<Abandon, String> {
     let body: Body = serde_json::from_slice(body)
         .map_err(|error| format!("the body cannot be read: {error}; expected {FORM}"))

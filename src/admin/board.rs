@@ -20,7 +20,7 @@ use crate::status::advice::{Advisor, Names};
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
-/// What does not change while the daemon runs.
+/// Facts that are constant while the daemon runs.
 #[derive(Clone, Debug)]
 pub(crate) struct Daemon {
     pub version: &'static str,
@@ -92,7 +92,7 @@ impl From<&RoutedPlan> for ConfiguredSource {
     }
 }
 
-/// Everything that a request may read, at one moment.
+/// A consistent view of all data that a request may read.
 #[derive(Clone, Debug)]
 pub(crate) struct Overview {
     pub info: Arc<Daemon>,
@@ -102,25 +102,26 @@ pub(crate) struct Overview {
     pub sources: Vec<SourceOverview>,
 }
 
-/// A shard as seen from outside.
+/// The published state of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardView {
     /// Shard number.
     pub number: u16,
-    /// Its latest snapshot, feeds and captures moved to their sources; `None` before the first.
+    /// The latest snapshot, without its feeds and captures, which are listed under their sources.
+    /// `None` until the shard first reports.
     pub latest: Option<ShardSnapshot>,
-    /// How many feeds it runs.
+    /// The number of feeds on the shard.
     pub feeds: usize,
     /// How many routed sources it runs.
     pub captures: usize,
-    /// When its loop was last seen to have turned.
+    /// When the shard's loop was last seen to advance.
     pub turned_at: Millis,
-    /// Longest turn lately, microseconds.
+    /// The longest recent loop iteration, in microseconds.
     pub loop_peak_us: u64,
 }
 
 impl ShardView {
-    /// True while the loop turns.
+    /// Whether the shard's loop is advancing.
     pub fn is_live(&self, now: Millis) -> bool {
         now.since(self.turned_at) <= STUCK_AFTER
     }
@@ -177,21 +178,21 @@ impl SourceOverview {
     }
 }
 
-/// A feed with what was derived from its snapshots.
+/// A feed with the figures derived from its snapshots.
 #[derive(Clone, Debug)]
 pub struct FeedView {
-    /// Where it runs.
+    /// The shard that runs the feed.
     pub shard: u16,
     /// Its latest snapshot.
     pub snapshot: FeedSnapshot,
-    /// Over the last ten seconds.
+    /// Rates over the last ten seconds.
     pub rates: Rates,
     /// Latest changes, oldest first.
     pub history: Vec<Change>,
 }
 
 impl FeedView {
-    /// Messages that upstream has and the copy has not; `None` until upstream was reached.
+    /// The number of upstream messages not yet copied; `None` until upstream has been reached.
     pub fn lag_messages(&self) -> Option<u64> {
         self.snapshot.knows_end.then_some(self.snapshot.lag_messages)
     }
@@ -230,8 +231,8 @@ impl Board {
         Board { started: Instant::now(), state: Arc::new(Mutex::new(State { deriver, view })) }
     }
 
-    /// Replaces what readers see. `shards` holds the latest snapshot of every shard that has
-    /// reported so far, also when it is the same as last time; `findings` all that stand.
+    /// Publishes a new view. `shards` holds the latest snapshot of every shard that has reported,
+    /// changed or not, and `findings` holds all current findings.
     pub(crate) fn update(&self, shards: Vec<ShardStatus>, findings: Vec<SourceFinding>) {
         let now = self.now();
         let mut state = self.lock();
@@ -243,13 +244,13 @@ impl Board {
         self.lock().view.clone()
     }
 
-    /// The clocks that views are read with.
+    /// Reads the clocks against which views are evaluated.
     pub fn now(&self) -> Now {
         let mono = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         Now { mono: Millis(mono), wall: wall_clock() }
     }
 
-    /// A view is replaced whole, so a panic while holding the lock leaves nothing half done.
+    /// Ignores lock poisoning: a view is replaced whole, so a panic cannot leave a partial update.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

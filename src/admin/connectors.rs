@@ -1,4 +1,4 @@
-//! `/connectors`: the sources under the names that users of Iggy's connector runtime know.
+//! `/connectors`: the sources, in the response format of Iggy's connector runtime.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +76,7 @@ pub(super) fn connector(view: &Overview, key: &str) -> Option<SourceReport> {
     find(view, key).map(source_report)
 }
 
-/// Where one source writes to; `None` if there is no such source.
+/// The destinations of a source; `None` if there is no such source.
 pub(super) fn destinations(view: &Overview, key: &str) -> Option<Vec<DestinationReport>> {
     find(view, key).map(destination_rows)
 }

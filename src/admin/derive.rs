@@ -22,14 +22,14 @@ const FEED_HISTORY: usize = 8;
 /// See [`FEED_HISTORY`].
 const SOURCE_HISTORY: usize = 32;
 
-/// Turns snapshots into views; remembers what a single snapshot cannot say.
+/// Turns snapshots into views, and keeps the history that rates and totals need.
 #[derive(Debug)]
 pub(super) struct Deriver {
     info: Arc<Daemon>,
     shards: BTreeMap<u16, ShardMemory>,
     sources: HashMap<SourceKey, SourceMemory>,
-    /// One entry per partition ever seen, small, so that a feed which comes back under another
-    /// id goes on where its counters stood.
+    /// One small entry per partition ever seen, so that a feed that restarts under another id
+    /// continues its counters.
     feeds: HashMap<FeedKey, FeedMemory>,
     routed: HashMap<SourceKey, RoutedMemory>,
 }
@@ -194,7 +194,8 @@ impl SourceMemory {
         SourceMemory { totals: Totals::default(), history: History::new(SOURCE_HISTORY) }
     }
 
-    /// A source stays in a condition while feeds take turns in it, and time never runs back.
+    /// The start of a source's condition. It does not change while different feeds pass through the
+    /// same condition, and it never moves back.
     fn since(&self, now: Now, condition: &Condition) -> u64 {
         match self.history.last() {
             None => condition.since,
@@ -217,7 +218,7 @@ impl FeedMemory {
     }
 }
 
-/// Sources in the order of the plan; one that is not in it is added behind.
+/// Sources in the order of the plan. A source that is not in the plan is appended.
 struct SourceList {
     list: Vec<SourceOverview>,
     index: HashMap<SourceKey, usize>,
@@ -278,8 +279,8 @@ fn not_reported(kind: &str) -> Condition {
     }
 }
 
-/// The condition that stands for a source, and what it is about. Among equals the one that has
-/// stood longest; a source is running only since its last part is.
+/// The worst condition of a source, and its subject. The oldest wins a tie, except that a source
+/// counts as running only since its last part started to run.
 fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
     let findings = source.findings.iter().map(|finding| (&finding.condition, finding.subject()));
     let feeds = source.feeds.iter().map(|feed| (&feed.snapshot.condition, feed.snapshot.subject()));

@@ -1,4 +1,4 @@
-//! Hand-made snapshots for tests.
+//! Snapshot fixtures for tests.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! What snapshots do not say by themselves: rates, totals that never fall, histories of changes.
+//! Figures derived from successive snapshots: rates, monotonic totals and status histories.
 //!
-//! A snapshot is one moment; the ledger remembers just enough of the moments before it. Every
-//! memory here has a named bound. Pure: time arrives with each call.
+//! Each figure keeps only the samples it needs, up to a named bound. The code is pure: the caller
+//! passes the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::time::{Millis, Now};
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Snapshots closer together than this add no sample, which bounds the samples of a window.
 const SAMPLE_SPACING: Duration = Duration::from_millis(200);
-/// The longest loop turn is reported over this much time, longer than a usual scrape interval.
+/// The longest loop iteration is reported over this window, which exceeds a usual scrape interval.
 const PEAK_WINDOW: Duration = Duration::from_secs(60);
 /// Peaks kept per shard; closer ones are merged.
 const MAX_PEAKS: usize = 60;
@@ -45,17 +45,17 @@ impl FeedKey {
 pub struct Totals {
     /// Messages acked by the destination.
     pub messages: u64,
-    /// Bytes of those.
+    /// The bytes of those messages.
     pub bytes: u64,
     /// Failed operations.
     pub errors: u64,
-    /// Histories that ended.
+    /// Upstream or destination histories that ended.
     pub resets: u64,
     /// Gap records.
     pub gaps: u64,
     /// Offsets in those gaps.
     pub gap_messages: u64,
-    /// Sends that were acked, of mirrors.
+    /// Acked sends of mirrors.
     pub sends: u64,
     /// Upstream records in those sends.
     pub sent_records: u64,
@@ -96,7 +96,8 @@ impl Totals {
         }
     }
 
-    /// Adds what `seen` has beyond `high` and raises `high`; a counter that fell adds nothing.
+    /// Adds the amount by which `seen` exceeds `high`, and raises `high`. A counter that fell adds
+    /// nothing.
     pub(super) fn grow(&mut self, high: &mut Totals, seen: Totals) {
         let news = seen.zip(*high, u64::saturating_sub);
         *self = self.zip(news, u64::saturating_add);
@@ -104,7 +105,7 @@ impl Totals {
     }
 }
 
-/// Counters of a capture's stream, which begin anew with some sessions, summed over all of them.
+/// A capture's stream counters, summed over all sessions. A new session may reset the raw counters.
 #[derive(Debug, Default)]
 pub(super) struct StreamMemory {
     total: StreamCounters,
@@ -112,7 +113,7 @@ pub(super) struct StreamMemory {
 }
 
 impl StreamMemory {
-    /// Adds what is new in `seen` and returns the sums.
+    /// Adds the increase in `seen` and returns the sums.
     pub(super) fn note(&mut self, seen: StreamCounters) -> StreamCounters {
         let last = std::mem::replace(&mut self.last, seen);
         let news = |seen: u64, last: u64| if seen < last { seen } else { seen - last };
@@ -168,9 +169,9 @@ pub(super) struct RateWindow {
 }
 
 impl RateWindow {
-    /// Takes a sample and returns the rates between the oldest one of the window and now.
+    /// Records a sample and returns the rates since the oldest sample in the window.
     pub(super) fn sample(&mut self, now: Millis, messages: u64, bytes: u64) -> Rates {
-        // A feed that was away for a whole window begins anew: the time away is no rate.
+        // Restart the window after a longer absence, so that the absence does not lower the rate.
         if self.samples.back().is_some_and(|last| now.since(last.0) > RATE_WINDOW) {
             self.samples.clear();
         }
@@ -178,7 +179,7 @@ impl RateWindow {
         if spaced {
             self.samples.push_back((now, messages, bytes));
         }
-        // The oldest sample kept is the youngest that lies a full window back.
+        // Keep the newest sample that is at least a full window old.
         while self.samples.get(1).is_some_and(|next| now.since(next.0) >= RATE_WINDOW) {
             self.samples.pop_front();
         }
@@ -219,7 +220,7 @@ impl History {
         History { limit, changes: VecDeque::new() }
     }
 
-    /// Notes the condition if it is not the one noted last.
+    /// Records the condition if it differs from the last one.
     pub(super) fn note(&mut self, condition: &Condition) {
         let Condition { status, reason, since, .. } = *condition;
         let known = self.changes.back().is_some_and(|last| {
@@ -250,7 +251,7 @@ pub(super) struct Peak {
 
 impl Peak {
     pub(super) fn note(&mut self, now: Millis, value: u64) -> u64 {
-        // Only a value that nothing younger exceeds can still become the answer.
+        // A value cannot become the peak again once a newer value is at least as large.
         while self.seen.back().is_some_and(|last| last.1 <= value) {
             self.seen.pop_back();
         }
@@ -337,7 +338,7 @@ mod tests {
             let mut capture = capture("shop", condition(Status::Running, "", second));
             capture.oldest_pending = oldest;
             (capture.position, capture.position_rows) = (position, rows);
-            // What others take does not make it younger.
+            // Progress of other destinations does not reset the age.
             capture.counters.messages = second;
             let noted = waiting.note(at(second), &capture.into());
             since.push(noted.map(|since| since.mono.0 / 1_000));

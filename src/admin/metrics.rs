@@ -34,10 +34,10 @@ const STATUSES: [Status; 6] = [
     Status::Error,
 ];
 
-/// Name, help and value of a metric that is read off a `T`.
+/// The name, help text and accessor of a metric of `T`.
 pub(super) type Family<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-/// Which of the two formats a scraper understands.
+/// The exposition format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TextFormat {
     /// Text format 0.0.4.
@@ -47,7 +47,7 @@ pub enum TextFormat {
 }
 
 impl TextFormat {
-    /// By the scraper's `Accept` header.
+    /// Chooses the format from the scraper's `Accept` header.
     pub fn negotiate(accept: &str) -> TextFormat {
         if accept.contains("application/openmetrics-text") {
             TextFormat::OpenMetrics
@@ -74,12 +74,12 @@ pub struct Exposition {
 }
 
 impl Exposition {
-    /// Of this view at this moment.
+    /// Captures `view` at the time `now`.
     pub(crate) fn of(view: Arc<Overview>, now: Now, process: ProcessUsage) -> Exposition {
         Exposition { view, now, process }
     }
 
-    /// The text.
+    /// Renders the metrics as text.
     pub fn render(self, format: TextFormat) -> Result<String, fmt::Error> {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));
@@ -231,7 +231,7 @@ fn of_source(source: &SourceOverview) -> [(&'static str, &str); 1] {
     [("source", &*source.info.key)]
 }
 
-/// How many feeds, captures and findings of a source stand with each reason that is not empty.
+/// Counts a source's feeds, captures and findings by reason, skipping the empty reason.
 fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> {
     let mut counts = std::collections::BTreeMap::new();
     for Condition { reason, .. } in source.conditions() {
@@ -271,7 +271,7 @@ impl Out<'_> {
         })
     }
 
-    /// Rows of labels, sum, and how many lie in each bucket, named by its upper bound.
+    /// Writes a histogram. Each row has labels, a sum, and a count per bucket with its upper bound.
     pub(super) fn histogram<S: EncodeLabelSet>(
         &mut self,
         name: &str,

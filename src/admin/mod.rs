@@ -9,7 +9,7 @@
 //! Every request reads the latest [`board::Overview`] or sends a command to the control thread, so
 //! a slow or hostile client cannot reach a shard. Connections, request size and time are bounded.
 
-// Own thread: the admin listener, its clock and the look at /proc/self are its job.
+// The admin thread owns the listener, reads clocks and reads /proc/self.
 #![allow(clippy::disallowed_methods)]
 
 mod abandon;
@@ -36,7 +36,7 @@ pub use server::{AdminServer, start};
 
 pub use crate::shard::snapshot::SourceFinding;
 
-/// A shard whose loop has not turned for this long is stuck.
+/// A shard whose loop has not advanced for this long is stuck.
 pub const STUCK_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// JSON schema of `/status`, also served at `/status/schema.json`.

@@ -1,5 +1,5 @@
-//! This process as the kernel sees it, read from `/proc/self`. Whatever cannot be read is absent
-//! from the metrics rather than zero.
+//! Resource usage of this process, read from `/proc/self`. A value that cannot be read is omitted
+//! from the metrics, not reported as zero.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ pub struct ProcessUsage {
     pub resident_bytes: Option<u64>,
     /// Open file descriptors.
     pub open_fds: Option<u64>,
-    /// Limit on those.
+    /// The limit on open file descriptors.
     pub max_fds: Option<u64>,
     /// User and system time since the start, seconds.
     pub cpu_seconds: Option<f64>,

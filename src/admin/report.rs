@@ -1,9 +1,9 @@
 //! The renderings of an [`Overview`] as plain serialisable values: `/status`, `/readyz`, `/livez`.
 //!
-//! Pure functions of a view and a moment, so that the command line prints the same report the
-//! admin interface serves. Field names are a published interface: `docs/status.schema.json`
-//! describes them, and a test holds the two together. Timestamps are RFC 3339 in UTC, positions
-//! are the next offset, sizes are bytes.
+//! The reports are pure functions of a view and a time, so the command line can print the same
+//! report that the admin interface serves. Field names are a published interface:
+//! `docs/status.schema.json` describes them, and a test compares the two. Timestamps are RFC 3339
+//! in UTC, positions are the next offset, and sizes are bytes.
 
 use std::collections::BTreeMap;
 
@@ -32,18 +32,18 @@ pub struct StatusReport {
 /// Body of `/readyz`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Readiness {
-    /// True when every source is running on shards that turn.
+    /// True when every source is running and no shard is stuck.
     pub ready: bool,
-    /// Everything that speaks against it.
+    /// The reasons why the daemon is not ready.
     reasons: Vec<UnreadyReport>,
 }
 
 /// Body of `/livez`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Liveness {
-    /// True when every shard's loop turns.
+    /// True when no shard is stuck.
     pub live: bool,
-    /// The shards whose loop does not.
+    /// The shards whose loop does not advance.
     stuck_shards: Vec<StuckReport>,
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
     }
 }
 
-/// Whether every source does its work. What a stuck shard said last proves nothing.
+/// Reports whether every source is running. A stuck shard's last snapshot is not trusted.
 pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
     let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono)).map(|shard| {
         let silence = now.mono.since(shard.turned_at);
@@ -231,7 +231,7 @@ pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
     Readiness { ready: reasons.is_empty(), reasons }
 }
 
-/// Whether every shard's loop turns.
+/// Reports whether every shard's loop advances.
 pub(crate) fn liveness(view: &Overview, now: Now) -> Liveness {
     let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono));
     let stuck_shards: Vec<StuckReport> = stuck
@@ -405,7 +405,7 @@ pub(super) fn rfc3339(micros: u64) -> String {
     UnixMicros(micros).to_string()
 }
 
-/// Rates are averages over seconds; more digits would pretend.
+/// Rounds to one decimal. Rates are averages over seconds, so more digits would be noise.
 pub(super) fn tenths(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0
 }

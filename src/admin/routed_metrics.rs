@@ -13,7 +13,7 @@ use crate::shard::snapshot::{
 };
 use crate::time::Now;
 
-/// The states that Postgres knows; none is 1 while the slot keeps no log.
+/// The `wal_status` values of Postgres. All their gauges are 0 while the slot retains no WAL.
 const WAL_STATUSES: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
 /// Every metric of routed sources. One that has not reported yet has no rows.
@@ -198,7 +198,7 @@ fn source(key: &str) -> [(&'static str, &str); 1] {
     [("source", key)]
 }
 
-/// Upper bounds in seconds with how many lie below them and above the one before.
+/// Each bucket's upper bound in seconds and its non-cumulative count.
 fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
     let bounds = Latency::BOUNDS_MS.iter().map(|millis| *millis as f64 / 1e3);
     bounds.chain([f64::INFINITY]).zip(latency.counts).collect()

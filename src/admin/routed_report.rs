@@ -51,7 +51,7 @@ pub(super) struct CaptureReport {
     stream: StreamReport,
 }
 
-/// What is not acked yet.
+/// Data that is not acked yet.
 #[derive(Clone, Debug, Serialize)]
 struct PendingReport {
     oldest: Option<String>,
@@ -61,7 +61,7 @@ struct PendingReport {
     bytes: u64,
 }
 
-/// What the slot keeps from being removed.
+/// The WAL that the slot retains.
 #[derive(Clone, Debug, Serialize)]
 struct WalReport {
     retained_bytes: u64,
@@ -80,7 +80,7 @@ struct LsnGapReport {
     why: String,
 }
 
-/// What passed since the start, and what of it became no message.
+/// Counts of the replication stream since the start, including changes that produced no message.
 #[derive(Clone, Debug, Serialize)]
 struct StreamReport {
     transactions: u64,
@@ -92,7 +92,7 @@ struct StreamReport {
     odd_values: u64,
 }
 
-/// Messages since the start by what became of them.
+/// Messages since the start, by routing outcome.
 #[derive(Clone, Debug, Serialize)]
 struct RoutingReport {
     destinations: u32,
@@ -205,7 +205,7 @@ fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
     }
 }
 
-/// Messages without a destination of their own, by what was done with them.
+/// Counts of unmatched messages, by the action taken.
 pub(super) fn unmatched(shown: &RoutedSnapshot) -> [(&'static str, u64); 3] {
     let counters = &shown.outlet.rejected;
     [

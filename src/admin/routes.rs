@@ -1,7 +1,7 @@
-//! What is served at which path, and who may ask for it.
+//! The routes of the admin interface and their authorization.
 //!
-//! Reading is open on loopback and on a Unix socket. Changing anything needs the bearer token of
-//! `[admin]`; off loopback everything but `/livez` does. A refused request has changed nothing.
+//! Reads need no token on loopback or a Unix socket. Commands need the bearer token of `[admin]`.
+//! On other addresses, every route but `/livez` needs it. A refused request changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::config::{AdminToken, RouteTransform};
 use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::mailbox::ChannelSender;
 
-/// Everything that can be read.
+/// The paths that answer `GET`.
 const PATHS: [&str; 9] = [
     "/livez",
     "/readyz",
@@ -54,7 +54,7 @@ pub(super) const MAX_BODY_BYTES: usize = 4096;
 /// After this time a caller is told that its command is still running.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the handlers share.
+/// State shared by the handlers.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub board: Board,
@@ -64,7 +64,7 @@ pub(super) struct Shared {
     pub is_exposed: bool,
 }
 
-/// All paths.
+/// Builds the router.
 pub(super) fn router(shared: Shared) -> Router {
     let shared = Arc::new(shared);
     Router::new()
@@ -88,11 +88,11 @@ pub(super) fn router(shared: Shared) -> Router {
         .with_state(shared)
 }
 
-/// Lets a request through, or says what it lacks.
+/// Passes a request on, or refuses it and names the missing credential.
 async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path();
-    // Nothing else takes an order: what is not offered there needs no token to be refused.
+    // Only command paths change anything. Other writes are refused without a token check.
     let orders = !reads && is_command(path);
     let is_open = if shared.is_exposed { reads && path == "/livez" } else { !orders };
     if is_open {
@@ -174,7 +174,7 @@ fn found(key: &str, report: Option<impl Serialize>) -> Response {
     }
 }
 
-/// What a caller sent, or why it did not get here.
+/// A request body, or the reason why it could not be read.
 type Body = Result<Bytes, BytesRejection>;
 
 async fn abandon_batch(

@@ -1,10 +1,9 @@
-//! The HTTP side: one thread, one request per connection, everything bounded.
+//! The HTTP server: one thread, one request per connection, and a limit on every resource.
 //!
-//! A connection gets [`HEADER_TIMEOUT`] to say what it wants and [`CONNECTION_TIMEOUT`] in all.
-//! There are never more than [`MAX_CONNECTIONS`], so that the data path keeps its descriptors.
-//! Where all are taken, a new caller gets the place of the one that has said nothing for longest:
-//! strangers who only hold connections keep nobody from asking whether the daemon lives. If all
-//! have asked and wait for their answers, the new one hears 503.
+//! A connection has [`HEADER_TIMEOUT`] to send its headers and [`CONNECTION_TIMEOUT`] in total. At
+//! most [`MAX_CONNECTIONS`] are open, so that the data path keeps its file descriptors. At the
+//! limit, a new connection evicts the oldest one that has not sent its headers, so idle connections
+//! cannot block a liveness probe. If all connections await responses, the new one gets 503.
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -33,7 +32,7 @@ use crate::shard::mailbox::ChannelSender;
 
 /// Connections served at the same time.
 const MAX_CONNECTIONS: usize = 16;
-/// Callers that the kernel keeps for us to accept.
+/// The listen backlog.
 const BACKLOG: u32 = 128;
 /// From accept to the end of the request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +42,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 /// Headers of a request; one with more is answered 431.
 const MAX_HEADERS: usize = 64;
-/// Pause after a failed accept, most likely for want of descriptors: no spinning, few log lines.
+/// The pause after a failed accept, usually from a lack of file descriptors. It prevents a busy
+/// loop.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Failed accepts in a row per log line.
 const ACCEPT_FAILURES_PER_LINE: u64 = 30;
@@ -61,7 +61,7 @@ pub struct AdminServer {
 }
 
 impl AdminServer {
-    /// Where it listens; the real port when 0 was asked for.
+    /// The listening address, with the assigned port if 0 was configured.
     pub fn address(&self) -> &Listen {
         &self.address
     }
@@ -81,8 +81,8 @@ impl Drop for AdminServer {
     }
 }
 
-/// Listens and serves `board` on a thread of its own, and passes on `orders` of callers who may
-/// give them. When this returns, requests are answered.
+/// Serves `board` on a new thread, and forwards the commands of authorized callers. The server
+/// accepts requests when this returns.
 pub fn start(
     plan: &AdminPlan,
     board: Board,
@@ -118,7 +118,7 @@ pub fn start(
     Ok(AdminServer { address, stop: Some(stop), thread: Some(thread) })
 }
 
-/// A listening socket that no runtime has yet.
+/// A listening socket that is not yet registered with a runtime.
 enum Bound {
     Tcp(std::net::TcpListener),
     Unix(UnixSocket, PathBuf),
@@ -135,8 +135,8 @@ impl Bound {
             Listen::Unix(path) => {
                 remove_stale(path)?;
                 let socket = UnixSocket::new_stream()?;
-                // The file gets the mode of the socket, less the umask: there is no moment at
-                // which anybody else could connect.
+                // The socket file inherits the socket's mode, less the umask, so other users can
+                // never connect, not even briefly.
                 let owned = std::fs::File::from(socket.as_fd().try_clone_to_owned()?);
                 owned.set_permissions(std::fs::Permissions::from_mode(0o600))?;
                 socket.bind(path)?;
@@ -160,7 +160,7 @@ impl Bound {
     }
 }
 
-/// A socket file that a killed daemon left behind; anything else at that path stays.
+/// Removes the socket file of a killed daemon. Any other file at that path is kept.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
@@ -204,7 +204,7 @@ async fn accept_all(listener: Listener, router: Router) {
         match accepted {
             Ok(()) => {
                 failures = 0;
-                // The new caller is read before the next one may take its place.
+                // Let the new connection be read before the next one can evict it.
                 tokio::task::yield_now().await;
             }
             Err(error) => {
@@ -218,18 +218,19 @@ async fn accept_all(listener: Listener, router: Router) {
     }
 }
 
-/// The connections that are served, in the order in which they came.
+/// The open connections, in order of arrival.
 #[derive(Default)]
 struct Places(Vec<Place>);
 
 struct Place {
-    /// The request's headers are there.
+    /// Whether the request's headers have arrived.
     asked: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
 impl Places {
-    /// True if there is a place, if need be that of the oldest caller that has not asked.
+    /// Returns whether a slot is free. If necessary, evicts the oldest connection without a
+    /// request.
     fn make_room(&mut self) -> bool {
         self.0.retain(|place| !place.task.is_finished());
         if self.0.len() < MAX_CONNECTIONS {
@@ -268,12 +269,13 @@ async fn serve_one(
         .keep_alive(false)
         .half_close(true)
         .serve_connection(TokioIo::new(socket), service);
-    // Broken and overdue connections are the caller's business: nothing was changed, nothing is
-    // worth a log line that a stranger could repeat at will.
+    // Broken and timed-out connections are not logged: they change nothing, and any client could
+    // flood the log with them.
     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
 }
 
-/// One attempt to say why, then the socket closes; a caller that does not read costs nothing.
+/// Tries once to write the refusal, then closes the socket, so a client that does not read costs
+/// nothing.
 fn refuse<S: Write>(socket: io::Result<S>) {
     if let Ok(mut socket) = socket {
         let _ = socket.write(BUSY);
@@ -307,7 +309,7 @@ mod tests {
         let board = Board::new(info(1, &["orders"]));
         board.publish(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
         let (post, inbox, heard) = mailbox(4).unwrap();
-        // The bell must not hang up while the server lives.
+        // The wake-up channel must stay open while the server runs.
         std::mem::forget(heard);
         (start(plan, board.clone(), post).unwrap(), board, inbox)
     }
@@ -325,7 +327,7 @@ mod tests {
         socket
     }
 
-    /// Sends the bytes and reads until the server closes; what a reset cut off is lost.
+    /// Sends the request and reads until the server closes. A reset truncates the response.
     fn talk(server: &AdminServer, request: &str) -> String {
         let mut socket = dial(server);
         let _ = socket.write_all(request.as_bytes());
@@ -647,9 +649,9 @@ mod tests {
         let (server, _board) = serve();
         let begun = Instant::now();
         let mut silent: Vec<_> = (0..MAX_CONNECTIONS).map(|_| dial(&server)).collect();
-        // One of them dribbles; that buys no more time.
+        // A partial request does not extend the timeout.
         silent[1].write_all(b"GET /livez HT").unwrap();
-        // One more takes the place of the oldest.
+        // Another connection evicts the oldest.
         silent.push(dial(&server));
         assert_eq!(silent.remove(0).read(&mut [0; 16]).unwrap_or(0), 0, "the oldest is let go");
         assert!(begun.elapsed() < HEADER_TIMEOUT, "{:?}", begun.elapsed());

@@ -48,20 +48,20 @@ All are medians of the runs. Both drain the same log from identical slots. With 
 are the capture's alone: there is no network hop and no broker's work in them but the acks, which
 the daemon gives itself, in the thread that sends.")]
 pub struct CaptureArgs {
-    /// What is in the log
+    /// Kind of changes to write
     #[arg(long, value_enum, ignore_case = true, default_value_t = Workload::Bulk)]
     pub workload: Workload,
-    /// Rows to drain instead of the workload's usual number
+    /// Rows to drain [default: depends on the workload]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub rows: Option<u64>,
     /// Runs of each side
     #[arg(long, value_name = "N", default_value_t = 7,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
-    /// Where tidegate sends
+    /// Destination of the messages
     #[arg(long, value_enum, ignore_case = true, default_value_t = Sink::Loopback)]
     pub sink: Sink,
-    /// Seconds of steady transactions for each side; 0 leaves that part out
+    /// Seconds of the latency run for each side; 0 skips it
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = flags::seconds(0..=3_600))]
     pub latency: u64,
@@ -76,9 +76,9 @@ pub struct CaptureArgs {
 /// `--sink`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Sink {
-    /// A broker in the benchmark's process, over TCP: checks and keeps every message
+    /// A broker in the benchmark's process, over TCP, which checks and stores every message
     Loopback,
-    /// The thread of the daemon that sends: acks at once and keeps nothing, without a socket
+    /// A sink in the daemon's own thread, which acks at once and stores nothing
     Null,
 }
 

@@ -97,7 +97,7 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Client {
-    /// Dials and logs in.
+    /// Connects and logs in.
     pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
         let socket = TcpStream::connect(&endpoint.address)?;
         socket.set_nodelay(true)?;

@@ -15,7 +15,7 @@ use crate::loopback::{Acked, Arrival, Server, ServerOptions};
 /// the time of the last ack, so the results do not depend on this.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a daemon sends.
+/// The destination of a benchmarked daemon.
 pub enum Destination {
     /// A broker in this process.
     Broker(Server),

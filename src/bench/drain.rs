@@ -33,7 +33,7 @@ pub struct Drained {
     pub cpu: Duration,
     /// CPU time of the server's backends for that process.
     pub server_cpu: Duration,
-    /// Largest memory of the process, bytes.
+    /// The peak memory of the process, in bytes.
     pub peak_memory: u64,
     /// Sends to the sink; 0 for pg_recvlogical.
     pub sends: u64,
@@ -133,7 +133,7 @@ pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
         subscribe(&mut session, slot)?;
         let mut backlog = Backlog::default();
         testbed.waiter.until("the reader that only reads", || {
-            // All of the log was written before the first run.
+            // The whole backlog was written before the first run.
             session.set_patience(backlog.patience(0));
             let turn = session.next(|tag, body| {
                 if let Some(at) = sent_at(body) {

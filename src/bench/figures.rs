@@ -44,7 +44,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of these values; all zero if there are none.
+    /// Computes the spread of `values`; all zero if there are none.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Spread {
         let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_by(f64::total_cmp);

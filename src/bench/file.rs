@@ -55,7 +55,7 @@ pub(crate) struct FileArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 200,
           value_parser = flags::bytes::<u32>(100..=1 << 20))]
     size: u32,
-    /// Runs of each
+    /// Runs of each variant
     #[arg(long, value_name = "N", default_value_t = 7,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,

@@ -32,7 +32,7 @@ destination has acked it. Direct: one hop, from the producer to the destination.
 producer to an upstream broker, from there through tidegate. Added is the difference of the
 medians over the runs.")]
 pub struct LatencyArgs {
-    /// Messages a second, over all partitions
+    /// Messages per second, over all partitions
     #[arg(long, value_name = "N", default_value_t = 10_000,
           value_parser = clap::value_parser!(u32).range(1..=200_000))]
     pub rate: u32,
@@ -40,19 +40,19 @@ pub struct LatencyArgs {
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u32).range(1..=64))]
     pub partitions: u32,
-    /// Payload bytes of a message
+    /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 100,
           value_parser = flags::bytes::<u32>(0..=1_000_000))]
     pub size: u32,
-    /// Threads that copy
+    /// Shards of the mirror
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub shards: u16,
-    /// Seconds of a run
+    /// Seconds per run
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = flags::seconds(1..=90))]
     pub seconds: u64,
-    /// Runs of each
+    /// Runs of each variant
     #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,

@@ -54,7 +54,7 @@ pub(crate) struct HttpArgs {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [64, 1],
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: Vec<u32>,
-    /// Runs of each
+    /// Runs of each variant
     #[arg(long, value_name = "N", default_value_t = 7,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,

@@ -20,9 +20,9 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message};
 use crate::pg_wire::replication::{Replication, parse, status_update};
 
-/// Transactions a second.
+/// Transactions per second.
 pub const RATE: u32 = 450;
-/// Transactions at the start that are not counted: caches fill, pages are touched first.
+/// The first transactions are not counted, because they fill caches and fault in pages.
 const WARM_UP: usize = 100;
 /// Pause before the first commit, so that start-up work has ended.
 const SETTLE: Duration = Duration::from_millis(300);

@@ -43,15 +43,15 @@ pub enum BenchCommand {
     Capture(capture::CaptureArgs),
     /// Mirror between two built-in brokers or real servers, side by side with a peer
     Relay(relay::RelayArgs),
-    /// What a mirror adds to the way of a message at a steady rate
+    /// Measure the latency that a mirror adds at a steady rate
     Latency(hop::LatencyArgs),
-    /// Save positions as a mirror does, alone and beside one that copies
+    /// Measure state file saves, alone and beside a running mirror
     Commit(saves::CommitArgs),
-    /// A mirror that has nothing to do: processor time and memory
+    /// Measure the CPU time and memory of an idle mirror
     Idle(relay::idle::IdleArgs),
-    /// What a mirror keeps of its rate when something is against it
+    /// Measure the throughput of a mirror under adverse conditions
     Strain(relay::strain::StrainArgs),
-    /// The peer of `bench relay` that only copies
+    /// The copy-only peer of `bench relay`
     #[command(hide = true)]
     Copy(relay::CopyArgs),
     /// Decode, route and batch rows in memory, for one destination and for many

@@ -30,10 +30,10 @@ pub const SLOTS: &str = "bench_";
 /// Hidden arguments of `tidegate run`.
 #[derive(Debug, Default, Args)]
 pub struct NullSinkArgs {
-    /// Deliver nothing, ack everything, and say in this new file what that was
+    /// Ack every message without delivering it, and write the counts to this new file
     #[arg(long, hide = true, value_name = "FILE")]
     pub bench_null_sink: Option<PathBuf>,
-    /// Say also when each message was made and acked
+    /// Also record when each message was created and acked
     #[arg(long, hide = true, requires = "bench_null_sink")]
     pub bench_each_message: bool,
 }
@@ -56,7 +56,7 @@ pub struct Report {
 }
 
 impl NullSink {
-    /// `None` without the argument, an error where it must not be used.
+    /// Returns `None` without the argument, and an error if the configuration does not allow it.
     pub(crate) fn for_config(
         args: &NullSinkArgs,
         plan: &Config,
@@ -97,7 +97,7 @@ impl NullSink {
         }
     }
 
-    /// Writes everything, after the last shard has ended.
+    /// Writes the final report, after the last shard has ended.
     pub fn finish(self) -> Result<(), String> {
         let report = Report { acked: self.tally.acked(), arrivals: self.tally.take() };
         tracing::warn!(messages = report.acked.messages, "nothing was delivered");
@@ -113,7 +113,7 @@ impl NullSink {
 }
 
 impl Report {
-    /// From a file that a [`NullSink`] writes; nothing acked where there is none yet.
+    /// Reads the file of a [`NullSink`]. A missing file counts as nothing acked.
     pub fn read(file: &Path) -> io::Result<Report> {
         let text = match fs::read_to_string(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Report::default()),

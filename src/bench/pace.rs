@@ -30,7 +30,7 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// The load to produce.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Messages a second, over all partitions.
+    /// Messages per second, over all partitions.
     pub rate: u32,
     /// Measured seconds, after [`WARM_UP`].
     pub seconds: u64,

@@ -33,7 +33,7 @@ pub(crate) struct PollArgs {
     #[arg(long, value_name = "N", default_value_t = 7,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
-    /// Where tidegate sends
+    /// Destination of the messages
     #[arg(long, value_enum, ignore_case = true, default_value_t = Sink::Loopback)]
     pub sink: Sink,
     /// Directory with initdb, postgres and psql, instead of the newest installed ones

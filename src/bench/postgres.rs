@@ -19,33 +19,33 @@ use crate::bench::scratch::{Scratch, free_port};
 use crate::pg_wire::startup::StartupConfig;
 use crate::shard::driver::child::send_signal;
 
-/// Where distributions put servers, each version in its own directory.
+/// The directory in which distributions install servers, one subdirectory per version.
 pub const INSTALLED: &str = "/usr/lib/postgresql";
 
 /// Generous, for a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Port attempts: another process may take a free port first.
+/// Attempts to find a port, because another process may take a free port first.
 const PORTS: u32 = 5;
 /// Lines of a server's log in an error.
 const LINES_SHOWN: usize = 10;
 
-/// Why there is no server.
+/// Why the server could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
-    /// No programs.
+    /// The server's programs were not found.
     #[error(
         "no Postgres server in {looked}; expected a directory with initdb, postgres and \
          pg_recvlogical: install the package postgresql, or name it with --pg-bin"
     )]
     NotInstalled {
-        /// Where they were looked for.
+        /// The directories searched.
         looked: String,
     },
     /// A program exited with an error.
     #[error("{program} failed: {said}")]
     Failed {
-        /// Its name.
+        /// The program's name.
         program: &'static str,
         /// Its output.
         said: String,
@@ -56,10 +56,10 @@ pub enum PostgresError {
         /// End of its log.
         log: String,
     },
-    /// The machine does not provide something.
+    /// An operating system call failed.
     #[error("{what}: {why}")]
     Machine {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
         /// The system's error.
         why: io::Error,
@@ -109,7 +109,7 @@ pub fn newest_installed() -> Option<PathBuf> {
     newest.map(|path| path.join("bin"))
 }
 
-/// Programs of the server to start: in `given`, the newest installed one's, or those in `PATH`.
+/// Finds the server's programs: in `given`, else the newest installed version, else in `PATH`.
 pub fn find(given: Option<&Path>) -> Result<PathBuf, PostgresError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path = || std::env::split_paths(&path).find(|dir| dir.join("initdb").exists());
@@ -183,7 +183,7 @@ pub const USER: &str = "postgres";
 /// The database that is used.
 pub const DATABASE: &str = "postgres";
 
-/// A running server and its files; both go with the handle.
+/// A running server and its files. Dropping it stops the server and removes the files.
 #[derive(Debug)]
 pub struct Cluster {
     dir: Scratch,
@@ -213,7 +213,7 @@ impl Cluster {
         Err(PostgresError::NotReady { log: files.end_of_log() })
     }
 
-    /// Where it listens.
+    /// The listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -228,7 +228,7 @@ impl Cluster {
         &self.password
     }
 
-    /// A directory that is removed with the cluster; only its owner sees what is in `state`.
+    /// A directory that is removed with the cluster. Only its owner can read `state`.
     pub fn dir(&self) -> &Scratch {
         &self.dir
     }
@@ -252,8 +252,8 @@ impl Cluster {
         }
     }
 
-    /// When the server began to decode for a slot the last time, microseconds since the Unix
-    /// epoch, to the millisecond.
+    /// When the server last began to decode for a slot, in microseconds since the Unix epoch, with
+    /// millisecond precision.
     pub fn decoding_began(&self, slot: &str) -> Option<u64> {
         let text = fs::read_to_string(log_file(self.dir.path())).ok()?;
         began(&text, slot)
@@ -324,7 +324,7 @@ impl Files<'_> {
             .map_err(machine("postgresql.conf"))
     }
 
-    /// `None` when somebody else took the port.
+    /// Returns `None` if another process took the port.
     fn launch(&self, port: u16) -> Result<Option<(Child, Child)>, PostgresError> {
         let log = fs::File::options().create(true).append(true).open(log_file(self.dir.path()));
         let log = log.map_err(machine("a log file"))?;

@@ -19,7 +19,7 @@ use super::procfs;
 use crate::shard::driver::child;
 pub use crate::shard::driver::child::Ended;
 
-/// Log lines kept; the oldest go first.
+/// The most log lines kept. The oldest are dropped first.
 const LINES_KEPT: usize = 20_000;
 /// Pause between two checks whether a process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -28,7 +28,7 @@ pub(super) const LINES_SHOWN: usize = 15;
 /// Longer than the daemon's own limit for a graceful stop.
 const STOP_LIMIT: Duration = Duration::from_secs(45);
 
-/// What to send to a process.
+/// A signal for a child process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// SIGTERM.
@@ -85,7 +85,7 @@ impl Process {
         let _ = child::send_signal(self.pid, number);
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has ended.
     pub fn try_wait(&mut self) -> Option<Ended> {
         if self.ended.is_none() {
             self.ended = child::try_reap(self.pid).expect("only this handle reaps it");
@@ -104,19 +104,19 @@ impl Process {
         }
     }
 
-    /// Kills it and waits until it is gone.
+    /// Kills the process and reaps it.
     pub fn kill(&mut self) -> Ended {
         self.signal(Signal::Kill);
         let reap = || child::reap(self.pid).expect("only this handle reaps it");
         let ended = *self.ended.get_or_insert_with(reap);
         for reader in self.readers.drain(..) {
-            // A panic of that thread has been printed; there is nothing to add.
+            // A panic of that thread has already been printed.
             let _ = reader.join();
         }
         ended
     }
 
-    /// Processor time used until now; exact once it has ended.
+    /// The CPU time used so far, which is exact once the process has ended.
     pub fn cpu_so_far(&self) -> Duration {
         self.ended.map_or_else(|| procfs::own_cpu(self.pid), |ended| ended.cpu)
     }
@@ -162,7 +162,7 @@ impl Drop for Process {
     }
 }
 
-/// The lines both outputs share.
+/// The lines of standard output and standard error, interleaved.
 #[derive(Clone, Debug, Default)]
 struct Lines(Arc<Mutex<VecDeque<String>>>);
 

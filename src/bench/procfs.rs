@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Linux shows processor time in hundredths of a second, whatever its own clock does.
+/// `/proc` reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// User and system time of a running process.
@@ -32,7 +32,7 @@ pub fn children(pid: u32) -> usize {
     pids.filter(|child| stat(*child).is_some_and(|stat| number(&stat, 1) == u64::from(pid))).count()
 }
 
-/// User and system time of this thread; zero where the kernel does not say.
+/// User and system time of this thread; zero if the kernel does not report it.
 pub fn thread_cpu() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = text.split_whitespace().next().and_then(|nanos| nanos.parse().ok());

@@ -1,5 +1,5 @@
-//! `tidegate bench route`: what a row costs from the server's bytes to a sealed send, for one
-//! destination and for many. In one thread, without Postgres, sockets and disk.
+//! `tidegate bench route`: measures the cost of a row from the server's bytes to a sealed send, for
+//! one destination and for many. It runs in one thread, without Postgres, sockets or disk.
 //!
 //! ```text
 //! pgoutput bytes ─▶ decode ─▶ route, admit ─▶ envelope ─▶ batch ─▶ checksums ─▶ acked at once
@@ -32,15 +32,15 @@ transaction, and goes out in the record envelope, the routing columns stripped. 
 admitted by a list and take turns. One thread does everything; sends are acked at once. The ratio
 is rows_per_second of the last number of destinations over that of the first, round by round.")]
 pub struct RouteArgs {
-    /// Rows of a run
+    /// Rows per run
     #[arg(long, value_name = "N", default_value_t = 1_000_000,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub rows: u64,
-    /// Numbers of destinations, one after the other
+    /// Destination counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [1, 16, 256],
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub destinations: Vec<u32>,
-    /// Runs of each
+    /// Runs for each number of destinations
     #[arg(long, value_name = "N", default_value_t = 7,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
@@ -155,7 +155,7 @@ pub(super) fn measure(destinations: u32, rows: u64) -> Result<Ran, BenchError> {
     Ok(Ran { elapsed, cpu, sends: broker.sends })
 }
 
-/// A destination that has every topic and takes every message.
+/// A destination that has every topic and acks every message.
 #[derive(Default)]
 pub(super) struct Acks {
     sends: u64,
@@ -198,7 +198,7 @@ fn topic_info(name: &str) -> TopicInfo {
     }
 }
 
-/// The plan of a capture that routes by two columns to so many destinations.
+/// The plan of a capture that routes by two columns to `destinations` topics.
 fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
     let names: Vec<String> = (0..destinations)
         .map(|n| format!("{{ stream = \"{}\", topic = \"{}\" }}", Rows::STREAM, Rows::topic(n)))

@@ -42,7 +42,7 @@ impl Rows {
         rows
     }
 
-    /// The next transaction, of at most `most` rows, and how many it has.
+    /// The next transaction, of at most `most` rows, and its row count.
     pub fn transaction(&mut self, most: u64) -> (&[u8], u64) {
         let rows = u32::try_from(most).unwrap_or(u32::MAX).min(ROWS);
         // Only the first transaction carries the Relation message.

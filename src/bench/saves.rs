@@ -26,7 +26,8 @@ use crate::statefile::format::encode;
 use crate::statefile::{FeedState, LastMessage, SourceState};
 
 const WAIT: Duration = Duration::from_secs(120);
-/// What the mirror under load copies: large records, so that the disk is what is shared.
+/// The load of the concurrent mirror. Large records keep its CPU use low, so that only the disk is
+/// shared.
 const LOAD: Shape = Shape { size: 1_000, record: 1_000, partitions: 1 };
 /// Messages added upstream at a time, whenever fewer than half as many are left to copy.
 const AHEAD: u64 = 2_000_000;
@@ -38,18 +39,18 @@ A save makes a file, writes it past the page cache where the file system allows 
 renames it over the old one and syncs the directory. Saves follow each other without a pause; a
 mirror keeps them apart. The latency of a save is the time of all its steps.")]
 pub struct CommitArgs {
-    /// Where to save: a directory on the disk to measure, in which nothing is left behind
+    /// Directory on the disk to measure; the benchmark removes its files afterwards
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Partitions whose positions are in the file
+    /// Number of partitions in the state file
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub feeds: u32,
-    /// Seconds of a run
+    /// Seconds per run
     #[arg(long, value_name = "SECONDS", default_value_t = 5,
           value_parser = flags::seconds(1..=600))]
     pub seconds: u64,
-    /// Runs of each
+    /// Runs of each variant
     #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
@@ -85,7 +86,7 @@ fn perform(args: &CommitArgs) -> Result<String, BenchError> {
     })
 }
 
-/// Saves one after the other, on a thread with a runtime like a shard's.
+/// Runs consecutive saves on a thread with a shard's runtime.
 fn saves(args: &CommitArgs) -> Result<Run, BenchError> {
     let dir = match &args.dir {
         Some(dir) => Scratch::create_in(dir, "bench-commit"),

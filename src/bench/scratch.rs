@@ -32,7 +32,7 @@ impl Scratch {
         &self.0
     }
 
-    /// For state files.
+    /// The directory for state files.
     pub fn state_dir(&self) -> PathBuf {
         self.0.join("state")
     }

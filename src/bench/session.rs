@@ -47,7 +47,7 @@ impl SessionError {
 pub struct Session {
     socket: TcpStream,
     buffer: Vec<u8>,
-    /// What was read and not yet used.
+    /// The bytes that were read but not yet consumed.
     unread: std::ops::Range<usize>,
     /// Present if reads are paced; holds the start of the session.
     paced: Option<(Coalescer, Instant)>,
@@ -84,7 +84,7 @@ impl Session {
                 Step::Send(bytes) => session.send(&bytes)?,
                 Step::Ready(_) => return Ok(session),
                 Step::Continue => {}
-                // Only with TLS.
+                // These steps occur only with TLS.
                 Step::StartTls | Step::Reconnect { .. } => {
                     return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into());
                 }

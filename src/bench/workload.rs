@@ -14,15 +14,15 @@ const TOAST_ROWS: u64 = 1_000;
 /// Kinds of workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Workload {
-    /// 1,000,000 inserts, 1,000 a transaction
+    /// 1,000,000 inserts, 1,000 per transaction
     Bulk,
-    /// 100,000 inserts, one a transaction
+    /// 100,000 inserts, one per transaction
     Single,
     /// 1,000,000 inserts in one transaction
     Giant,
-    /// 500,000 updates under REPLICA IDENTITY FULL, 1,000 a transaction
+    /// 500,000 updates under REPLICA IDENTITY FULL, 1,000 per transaction
     Full,
-    /// 100,000 updates next to an 8 KB column that stays, 1,000 a transaction
+    /// 100,000 updates of rows with an unchanged 8 KB column, 1,000 per transaction
     Toast,
 }
 
@@ -92,7 +92,7 @@ impl Workload {
         statements
     }
 
-    /// The changes that are drained: `rows` of them.
+    /// The statements that write `rows` changes.
     pub fn write(self, rows: u64) -> Vec<String> {
         let size = self.transaction(rows).max(1);
         let update = "UPDATE public.events SET payload = payload || '{\"amount\": 1.25}'";
@@ -100,7 +100,7 @@ impl Workload {
             Workload::Giant => return vec![insert("1", &rows.to_string())],
             Workload::Bulk | Workload::Single => insert("first", "last"),
             Workload::Full => format!("{update} WHERE id BETWEEN first AND last"),
-            // Every transaction changes every row; the last one what is left.
+            // Every transaction updates all rows, except that the last updates only the remainder.
             Workload::Toast => format!("{update} WHERE id <= last - first + 1"),
         };
         vec![in_transactions(rows, size, &statement)]

@@ -31,8 +31,8 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// `started_at`: when the daemon started, microseconds since the Unix epoch. What the state
-    /// files know from before has been said.
+    /// `started_at` is the daemon's start in microseconds since the Unix epoch. Older records in
+    /// the state files were logged by an earlier run.
     pub fn new(started_at: u64) -> Announcer {
         Announcer::with_advisor(started_at, Advisor::default())
     }
@@ -42,7 +42,7 @@ impl Announcer {
         Announcer { started_at, advisor, feeds, have_run, findings, outages, gaps, epochs }
     }
 
-    /// Logs what differs from the last call.
+    /// Logs the changes since the last call.
     pub(crate) fn log_changes(&mut self, shards: &[ShardStatus], findings: &[SourceFinding]) {
         for feed in shards.iter().flat_map(|status| &status.shard.feeds) {
             let now = (feed.condition.status, feed.condition.reason);
@@ -111,7 +111,7 @@ impl Announcer {
         }
     }
 
-    /// A lost tail, a refill, a new history: messages are sent again, or others follow.
+    /// Logs a new epoch: after a lost tail, a refill or a new history, messages repeat or differ.
     fn announce_epoch(&mut self, feed: &FeedSnapshot) {
         let known = self.epochs.insert(feed.id, feed.epoch);
         if known.is_some_and(|known| known < feed.epoch) {
@@ -163,8 +163,7 @@ impl Announcer {
         }
     }
 
-    /// How many of the latest gaps are to be told, given all that were ever found and those found
-    /// since the start.
+    /// The number of recent gaps to log, given the total count and the count since the start.
     fn news(&mut self, id: FeedId, all: u64, fresh: usize) -> usize {
         match self.gaps.insert(id, all) {
             Some(known) => usize::try_from(all.saturating_sub(known)).unwrap_or(usize::MAX),

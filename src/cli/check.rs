@@ -1,8 +1,8 @@
-//! `tidegate check`: everything that can be known before a start, with what to do about it.
+//! `tidegate check`: reports the problems that can be found before a start, each with advice.
 //!
-//! Offline it reads the configuration with its secrets, and the state directory without its
-//! lock, so that it can be run beside a daemon. [`check_online`] adds what clusters and databases
-//! say.
+//! The offline part reads the configuration with its secrets. It reads the state directory without
+//! the lock, so it can run beside a daemon. [`check_online`] adds the checks of clusters and
+//! databases.
 
 use std::path::PathBuf;
 
@@ -93,7 +93,7 @@ fn report_json(args: &CheckArgs, findings: Vec<Value>, notes: Vec<Value>) -> Val
     })
 }
 
-/// What the plan, this machine and the state directory say.
+/// Checks the plan, this machine and the state directory.
 fn offline(
     plan: &Config,
     files: &Result<StateFiles, StateDirError>,
@@ -105,7 +105,7 @@ fn offline(
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
     if let Err(error) = control::plan_shards(plan, files.as_deref().unwrap_or_default()) {
-        // Says what to do by itself.
+        // The error already includes advice.
         let note = Finding::note("daemon", error.to_string());
         findings.push(Finding { class: Class::Config, ..note });
     }
@@ -153,7 +153,7 @@ fn plan_notes(plan: &Config) -> Vec<Finding> {
     notes
 }
 
-/// Not wrong, and hardly meant.
+/// Reports a setting that is valid but probably unintended.
 fn warning(warning: &ConfigError) -> Finding {
     let place = warning.at.map_or_else(String::new, |at| format!(" on line {}", at.line));
     Finding {
@@ -164,7 +164,7 @@ fn warning(warning: &ConfigError) -> Finding {
     }
 }
 
-/// What is odd about a connection string or its password file.
+/// Warnings about a connection string or its password file.
 fn connection_warnings(source: &RoutedPlan) -> impl Iterator<Item = Finding> {
     source.postgres().into_iter().flat_map(|postgres| &postgres.warnings).map(|warning| Finding {
         class: Class::Warning,
@@ -172,7 +172,7 @@ fn connection_warnings(source: &RoutedPlan) -> impl Iterator<Item = Finding> {
     })
 }
 
-// These errors say what to do in their last clause already.
+// These errors already end with advice.
 fn state_finding(error: &StateDirError) -> Finding {
     Finding { class: Class::State, ..Finding::note("daemon.state_dir", error.to_string()) }
 }
@@ -205,7 +205,7 @@ fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
         (Err(error), Some(OnCorruptState::Reset)) => {
             format!("{error}; a start sets it aside (on_corrupt_state = \"reset\")")
         }
-        // Of a source that does not run, it hinders nobody.
+        // A bad file of a source that is not configured blocks nothing.
         (Err(error), None) => error.to_string(),
         (Ok(_), None) => {
             format!("no source {:?} in the configuration; kept as it is", file.source)

@@ -1,9 +1,9 @@
 //! The part of `tidegate check` that connects to clusters and databases.
 //!
-//! [`survey`] asks every cluster of every source the questions a daemon would ask at its start,
-//! and nothing that changes anything, and has [`database`] do the same with every captured
-//! database; [`judge`] and [`routed`] compare the answers with the plan and the saved positions,
-//! without I/O; [`alias`] finds clusters that are one server under two names.
+//! [`survey`] sends each cluster the read-only requests that a daemon sends at its start, and
+//! [`database`] does the same for each captured database. [`judge`] and [`routed`] compare the
+//! replies with the plan and the saved positions, without I/O. [`alias`] detects one server that is
+//! configured as two clusters.
 
 mod alias;
 mod database;
@@ -28,7 +28,7 @@ use crate::statefile::{CaptureState, FeedState, StateFiles};
 /// Up to so many topics get the same note one by one.
 const LISTED_TOPICS: usize = 3;
 
-/// What the clusters of the plan say. `files`: the state files; `running`: a daemon holds them.
+/// Checks the plan against its clusters. `running` is true if a daemon holds the state `files`.
 pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Finding> {
     let mirrors: Vec<Option<Vec<FeedState>>> =
         plan.mirrors.iter().map(|source| saved_of(&source.key, source, files)).collect();
@@ -94,7 +94,7 @@ fn join_notes(findings: Vec<Finding>) -> Vec<Finding> {
     findings.into_iter().filter_map(joined).collect()
 }
 
-/// Newest entries of a source; `None` when it would not start for want of a readable file.
+/// The newest entries of a source; `None` if an unreadable file would prevent its start.
 fn saved_of(key: &str, source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<FeedState>> {
     let ours = || files.iter().filter(|file| &*file.source == key);
     let broken = ours().any(|file| file.state.is_err());

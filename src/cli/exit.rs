@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-/// How the process ends. Scripts rely on the numbers.
+/// The exit status. Scripts rely on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Everything was as it should be.
+    /// Success.
     Ok,
-    /// The command worked and found something wrong or different.
+    /// The command ran and found a problem or a difference.
     Findings,
     /// The command line or the configuration is wrong; nothing was done.
     Usage,
@@ -20,7 +20,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The number.
+    /// The exit code.
     pub fn code(self) -> u8 {
         match self {
             Exit::Ok => 0,
@@ -33,7 +33,7 @@ impl Exit {
         }
     }
 
-    /// The word in JSON reports.
+    /// The name in JSON reports.
     pub fn as_str(self) -> &'static str {
         match self {
             Exit::Ok => "ok",

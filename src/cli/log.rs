@@ -1,9 +1,9 @@
-//! Logs on standard error: text on a terminal, JSON elsewhere, repeats held back.
+//! Logging to standard error: text on a terminal, JSON elsewhere, with repeats rate-limited.
 //!
-//! A line is told from another by its place in the code, its message and the fields that say
-//! what it is about ([`SUBJECTS`]); figures belong in other fields. Of equal lines, [`BURST`] are
-//! written per [`INTERVAL`]; how many more there were is said with the first line of any kind
-//! after the interval. `DEBUG` and `TRACE` pass: who asks for them wants all.
+//! Two lines are equal if they have the same call site, message and subject fields ([`SUBJECTS`]),
+//! so figures belong in other fields. At most [`BURST`] equal lines are written per [`INTERVAL`].
+//! The number of suppressed lines is logged with the first line of any kind after the interval.
+//! `DEBUG` and `TRACE` are never limited.
 #![allow(clippy::disallowed_methods)] // reads the clocks
 
 use std::collections::HashMap;
@@ -31,10 +31,10 @@ use crate::time::{Millis, Now, UnixMicros};
 pub const BURST: u32 = 5;
 /// See [`BURST`].
 pub const INTERVAL: Duration = Duration::from_secs(60);
-/// Fields that tell lines with the same message apart.
+/// Fields that distinguish lines with the same message.
 pub const SUBJECTS: &[&str] =
     &["source", "cluster", "stream", "topic", "partition", "feed", "shard", "file"];
-/// Lines remembered at a time; beyond that, new ones pass unlimited.
+/// The most distinct lines that are tracked. Further lines are not limited.
 const REMEMBERED: usize = 4096;
 
 /// Starts logging for the whole process. `level` as in `[daemon]`, already checked.
@@ -84,7 +84,7 @@ where
     }
 }
 
-/// A line format that holds repeats back.
+/// A line format that suppresses repeats.
 struct Limited<F> {
     line: F,
     format: LogFormat,
@@ -125,7 +125,7 @@ where
         for held in held {
             self.write_held(&mut writer, now.wall, &held)?;
         }
-        // What is not written here leaves the writer without a byte.
+        // A suppressed line writes no bytes.
         if write { self.line.format_event(ctx, writer, event) } else { Ok(()) }
     }
 }
@@ -153,7 +153,7 @@ impl<F> Limited<F> {
     }
 }
 
-/// Which lines repeat; pure, time comes with each call.
+/// Tracks repeated lines. The caller passes the time.
 #[derive(Debug)]
 pub struct Repeats {
     burst: u32,
@@ -163,23 +163,18 @@ pub struct Repeats {
     next_end: Millis,
 }
 
-/// What is said of lines that were held back.
+/// Describes suppressed lines in their summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
-    /// Their level.
     pub level: Level,
-    /// Their target.
     pub target: String,
-    /// Their message.
     pub message: String,
 }
 
-/// Lines held back in an interval that ended.
+/// The lines that were suppressed in a finished interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// What they said.
     pub label: Label,
-    /// How many.
     pub count: u64,
 }
 
@@ -216,7 +211,7 @@ impl Repeats {
         true
     }
 
-    /// Forgets the intervals that ended; what they held back is returned once.
+    /// Removes the finished intervals and returns their suppressed lines.
     pub fn ended(&mut self, now: Millis) -> Vec<Held> {
         if now < self.next_end {
             return Vec::new();
@@ -233,7 +228,7 @@ impl Repeats {
     }
 }
 
-/// Collects what tells a line from others.
+/// Collects the fields that identify a line.
 struct Said {
     hasher: DefaultHasher,
     message: String,
@@ -277,7 +272,7 @@ mod tests {
         }
     }
 
-    /// Runs `work` with a log and a hand on its clock; returns the lines.
+    /// Runs `work` with a logger whose clock it can set, and returns the logged lines.
     fn logged(format: LogFormat, work: impl FnOnce(&AtomicU64)) -> Vec<String> {
         let captured = Captured::default();
         let clock = Arc::new(AtomicU64::new(0));

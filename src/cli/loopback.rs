@@ -1,6 +1,6 @@
-//! `tidegate loopback`: the built-in broker by itself, to try a configuration without a server.
+//! `tidegate loopback`: runs the built-in broker, to try a configuration without an Iggy server.
 //!
-//! It listens on this host alone and keeps everything in memory. What it acks is printed.
+//! The broker listens on 127.0.0.1 only and keeps all data in memory. Acked messages are printed.
 
 use std::collections::HashMap;
 use std::io::{self, Read};
@@ -12,13 +12,13 @@ use super::{Exit, report};
 use crate::loopback::{Control, Server, ServerOptions};
 use crate::shard::driver::signals::stop_signals;
 
-/// Time between two looks for new messages.
+/// The interval between checks for new messages.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Messages of one partition that are printed for each look; the others are counted.
+/// The most messages printed per partition and interval. The rest are only counted.
 const SHOWN_MESSAGES: u32 = 20;
 /// Bytes of a payload that are printed.
 const SHOWN_BYTES: usize = 400;
-/// Bytes that a topic keeps unless it has a limit of its own, and of one segment (I5).
+/// The default size limit of a topic, and the size of a segment (I5).
 const TOPIC_BYTES: u64 = 256 << 20;
 const SEGMENT_BYTES: u64 = 8 << 20;
 
@@ -71,9 +71,9 @@ fn serve(address: String) -> io::Result<()> {
     }
 }
 
-/// Prints what a partition has from an offset on, and gives its end.
+/// Prints a partition's messages from an offset on, and returns its end offset.
 fn show(control: &Control, (stream, topic, partition): &(String, String, u32), from: u64) -> u64 {
-    // It may have been deleted since.
+    // The topic may have been deleted meanwhile.
     let first = control.dump(stream, topic, *partition, from, SHOWN_MESSAGES).unwrap_or_default();
     let mut next = from;
     for message in &first {

@@ -32,7 +32,7 @@ pub use crate::compat::paths::cli::*;
 use crate::config::{self, Config, LogFormat};
 use crate::demo::{DemoCommand, routing};
 
-/// Moves messages into Apache Iggy: mirrors topics of other clusters, captures Postgres changes.
+/// Moves messages into Apache Iggy from other Iggy clusters, Postgres, webhooks and files.
 #[derive(Debug, Parser)]
 #[command(name = "tidegate", version, about, max_term_width = 100)]
 pub struct Arguments {
@@ -40,7 +40,7 @@ pub struct Arguments {
     /// the configuration
     #[arg(long, global = true, value_name = "FILTER", value_parser = log_level)]
     pub log_level: Option<String>,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -48,21 +48,21 @@ pub struct Arguments {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the configured mirrors and captures until stopped
+    /// Run the configured sources until stopped
     Run(run::RunArgs),
-    /// Measure, with everything that it takes started by the command itself
+    /// Run a benchmark; each one starts the servers that it needs
     #[command(subcommand)]
     Bench(bench::BenchCommand),
     /// Check the configuration, the state directory, clusters and databases
     Check(check::CheckArgs),
     /// Mirror a million messages between two built-in brokers, killing the mirror on the way
     Demo(demo::DemoArgs),
-    /// Stand in for an Iggy server, in memory, and print what arrives
+    /// Run an in-memory Iggy broker and print the messages that arrive
     Loopback(loopback::LoopbackArgs),
     /// Ask where a message of a routed source would go
     #[command(subcommand)]
     Route(route::RouteCommand),
-    /// Look at saved positions, forget them, or read them back from the destination
+    /// Show or reset saved positions, or rebuild them from the destination
     #[command(subcommand)]
     State(state::StateCommand),
 }
@@ -141,7 +141,7 @@ fn serve(level: Option<&str>, args: &run::RunArgs, accept_gap: &[String]) -> Exi
     }
 }
 
-/// Commands that report in the end log little: warnings, unless asked for more.
+/// Runs a command that prints a report. Only warnings are logged unless `--log-level` is given.
 fn with_logs<E: Into<ExitCode>>(
     level: Option<&str>,
     json: bool,
@@ -154,7 +154,7 @@ fn with_logs<E: Into<ExitCode>>(
     }
 }
 
-/// `--help` and `--version` end here too.
+/// Prints a usage error, or the output of `--help` or `--version`.
 fn usage(error: &clap::Error, json: bool) -> Exit {
     if !error.use_stderr() {
         // Fails only on a closed pipe.

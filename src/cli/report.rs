@@ -1,5 +1,5 @@
-//! What commands print: results on standard output, errors on standard error, or both as one
-//! JSON object on standard output. A reader that closed the pipe is no error.
+//! Command output: results on standard output and errors on standard error, or both as one JSON
+//! object on standard output. A closed pipe is not an error.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -10,10 +10,10 @@ use super::exit::Exit;
 use crate::config::{ConfigError, ConfigErrors};
 use crate::time::UnixMicros;
 
-/// Something a command found, in the words of the one who has to act on it.
+/// A problem or note that a command reports to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What it is about, and with that the exit code.
+    /// The category, which decides the exit code.
     pub class: Class,
     /// File, key, cluster or topic, and where it matters line and column.
     pub subject: String,
@@ -25,7 +25,7 @@ pub struct Finding {
     pub advice: String,
 }
 
-/// Whose affair a finding is.
+/// The category of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// The configuration.
@@ -36,19 +36,19 @@ pub enum Class {
     Peer,
     /// Anything else that is wrong.
     Other,
-    /// Works, and may hurt; it changes no exit code.
+    /// A risk that does not change the exit code.
     Warning,
-    /// Nothing is wrong, but worth knowing.
+    /// Information that needs no action.
     Note,
 }
 
 impl Class {
-    /// Whether something has to be mended.
+    /// Whether the finding must be fixed.
     pub fn is_wrong(self) -> bool {
         !matches!(self, Class::Warning | Class::Note)
     }
 
-    /// The word in reports.
+    /// The name in reports.
     pub fn as_str(self) -> &'static str {
         match self {
             Class::Config => "config",
@@ -62,7 +62,7 @@ impl Class {
 }
 
 impl Finding {
-    /// Worth knowing, nothing to mend.
+    /// A finding that needs no action.
     pub fn note(subject: impl Into<String>, seen: impl Into<String>) -> Finding {
         Finding {
             class: Class::Note,
@@ -73,7 +73,7 @@ impl Finding {
         }
     }
 
-    /// For people.
+    /// Renders the finding as text.
     pub fn text(&self) -> String {
         let mut text = format!("{}: {}: {}", self.class.as_str(), self.subject, self.seen);
         for (label, part) in [("expected", &self.expected), ("to do", &self.advice)] {
@@ -86,7 +86,7 @@ impl Finding {
         text
     }
 
-    /// For programs.
+    /// Renders the finding as JSON.
     pub fn json(&self) -> Value {
         json!({
             "class": self.class.as_str(),
@@ -98,8 +98,8 @@ impl Finding {
     }
 }
 
-/// The exit code of a list: that of the first class concerned, configuration before state
-/// before clusters, and 1 if there are only findings of other kinds.
+/// The exit code for a list of findings. Configuration takes precedence over state, and state over
+/// clusters. Other problems give 1.
 pub fn exit_of(findings: &[Finding]) -> Exit {
     match findings.iter().map(|finding| finding.class).min() {
         Some(Class::Config) => Exit::Usage,
@@ -113,7 +113,7 @@ pub fn exit_of(findings: &[Finding]) -> Exit {
 /// Prints a result.
 pub fn out(text: &str) {
     let mut stdout = std::io::stdout().lock();
-    // A closed pipe means that nobody wants the rest.
+    // Ignore a closed pipe: the reader does not want the rest.
     let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
 }
 
@@ -122,7 +122,7 @@ pub fn complain(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", printable(text));
 }
 
-/// Names come from databases and brokers: what would command the terminal is shown instead.
+/// Escapes terminal control characters, because names come from databases and brokers.
 fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -157,7 +157,7 @@ pub fn fail_config(json: bool, errors: &ConfigErrors) -> Exit {
     Exit::Usage
 }
 
-/// One finding of the configuration, with its place.
+/// A configuration error and its location, as JSON.
 pub fn config_json(error: &ConfigError) -> Value {
     json!({
         "class": Class::Config.as_str(),
@@ -183,7 +183,7 @@ fn error_json(exit: Exit, message: &str, findings: Vec<Value>) -> Value {
     })
 }
 
-/// Rows below a head, columns as wide as needed; numbers (by their first row) to the right.
+/// Formats rows under a header. A column is right-aligned if its first row holds a number.
 pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let wide = |text: &str| text.chars().count();
     let mut widths: Vec<usize> = head.iter().map(|cell| wide(cell)).collect();

@@ -1,4 +1,4 @@
-//! `tidegate route explain`: where a message would go and why, without a database or a cluster.
+//! `tidegate route explain`: shows how a message would be routed, without a database or a cluster.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -34,12 +34,13 @@ pub struct ExplainArgs {
     /// Table of the row: schema.name, or a name in public
     #[arg(long, value_name = "TABLE", default_value = "", hide_default_value = true)]
     pub table: String,
-    /// The row as a JSON object, a member for each column; null is NULL. For a source without
+    /// The row as a JSON object with one member per column; null is NULL. For a source without
     /// tables, the same as --payload
     #[arg(long, value_name = "JSON", default_value = "", hide_default_value = true)]
     #[arg(required_unless_present = "payload")]
     pub row: String,
-    /// A key column of the table, for partition_by = "identity"; one for each, in the table's order
+    /// A key column of the table, for partition_by = "identity"; repeat it for each key column, in
+    /// table order
     #[arg(long, value_name = "COLUMN")]
     pub key: Vec<String>,
     /// Print one JSON object
@@ -66,7 +67,7 @@ pub(super) fn payload_argument(matches: &ArgMatches) -> Option<String> {
     explain.get_one("payload").cloned()
 }
 
-/// Runs it.
+/// Runs the subcommand.
 pub fn run(command: &RouteCommand) -> Exit {
     run_with_payload(command, None)
 }
@@ -125,7 +126,7 @@ fn explain_for(
     explain_sample(&source.delivery, source.rows().as_ref(), sample)
 }
 
-/// What the routing tests of the configuration find, for `tidegate check`.
+/// Runs the configuration's routing tests for `tidegate check`.
 pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for source in plan.routed.iter().filter(|source| !source.delivery.tests.is_empty()) {

@@ -30,11 +30,11 @@ pub struct RunArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Go on behind changes that Postgres no longer has, or without a table that was renamed, and
-    /// record what is missing as a gap: in the named captures, or in all
+    /// Resume a capture although Postgres no longer has some changes or a table was renamed, and
+    /// record the missing changes as a gap. Applies to the named captures, or to all
     #[arg(long)]
     pub accept_gap: bool,
-    /// For `tidegate bench` alone.
+    /// Used only by `tidegate bench`.
     #[command(flatten)]
     pub null_sink: NullSinkArgs,
 }
@@ -74,8 +74,8 @@ fn accepting(plan: &Config, all: bool, named: &[String]) -> Result<Vec<SourceKey
     Ok(keys)
 }
 
-/// Runs every source until stopped. Logging is set up, the plan is validated; nothing else has
-/// happened. `named` are the values of `--accept-gap`.
+/// Runs every source until stopped. The caller has set up logging and validated the plan. `named`
+/// holds the values of `--accept-gap`.
 pub(crate) fn serve(mut plan: Config, args: &RunArgs, named: &[String]) -> Exit {
     let accept_gap = match accepting(&plan, args.accept_gap, named) {
         Ok(keys) => keys,
@@ -104,7 +104,7 @@ fn perform(
     if plan.mirrors.is_empty() {
         limits::forgo_huge_pages();
     }
-    // Before anything opens files and sockets of its own.
+    // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;
     let unusable = |error: StateDirError| (Exit::State, error.to_string());

@@ -1,9 +1,9 @@
-//! `tidegate state show | reset | rebuild`: saved positions, for people and for programs.
+//! `tidegate state show | reset | rebuild`: inspects and changes saved positions.
 //!
-//! `show` needs no lock and disturbs no daemon. `reset` holds the lock, asks, and sets files
-//! aside under another name instead of deleting them; for one topic or partition it rewrites them
-//! ([`forget`]). Neither reads passwords or tokens. [`rebuild`] holds the lock too, asks the
-//! clusters, and then its user.
+//! `show` takes no lock and can run beside a daemon. `reset` takes the lock, asks for confirmation,
+//! and renames files instead of deleting them; for one topic or partition it rewrites them
+//! ([`forget`]). Neither reads passwords or tokens. [`rebuild`] takes the lock, queries the
+//! clusters, and asks for confirmation.
 #![allow(clippy::disallowed_methods)] // an operator's command, no shard runs
 
 mod control;
@@ -38,11 +38,11 @@ use crate::statefile::inspect::{
 pub enum StateCommand {
     /// Show the saved position of every partition
     Show(ShowArgs),
-    /// Forget the positions of a source (its files are set aside), of a topic or of a partition:
-    /// the next start begins these anew
+    /// Reset the positions of a source (its files are renamed), a topic or a partition, so that the
+    /// next start treats them as new
     Reset(ResetArgs),
-    /// Read positions back from the destination after their file was lost or the two sides
-    /// contradicted each other, or name the place of one partition
+    /// Rebuild positions from the destination after a state file was lost or the two sides
+    /// diverged, or set the position of a partition
     Rebuild(rebuild::RebuildArgs),
 }
 
@@ -52,7 +52,7 @@ pub struct ShowArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Print everything that is saved as one JSON object
+    /// Print the complete saved state as one JSON object
     #[arg(long)]
     pub json: bool,
     /// Only this source
@@ -65,7 +65,7 @@ pub struct ResetArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// The source
+    /// Key of the source
     #[arg(long, value_name = "NAME")]
     pub source: String,
     /// Only this upstream topic; the others keep their positions
@@ -74,7 +74,7 @@ pub struct ResetArgs {
     /// Only this partition of the topic
     #[arg(long, value_name = "N", requires = "topic")]
     pub partition: Option<u32>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
     /// Print the result as one JSON object
@@ -172,7 +172,7 @@ fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     Ok(if broken { Exit::State } else { Exit::Ok })
 }
 
-/// A source is known from the configuration or from its files.
+/// Checks that the source exists in the configuration or has state files.
 fn check_source(plan: &Config, files: &StateFiles, source: &str) -> Result<(), Stop> {
     let mut known: Vec<&str> = plan.sources().map(|(key, _)| &**key).collect();
     known.extend(files.iter().map(|file| &*file.source).chain(files.controlled()));
@@ -267,7 +267,7 @@ fn topic_text(feed: &FeedReport) -> String {
     format!("{upstream} → {}/{}", feed.downstream.stream, feed.downstream.topic)
 }
 
-/// What a row has no room for.
+/// The details of a feed that do not fit its table row.
 fn feed_details(feed: &FeedReport) -> String {
     let name = format!("{} partition {}", topic_text(feed), feed.partition);
     let mut text = String::new();
@@ -343,7 +343,7 @@ fn next_start(files: &StateFiles, source: &str) -> &'static str {
      by on_nonempty_destination"
 }
 
-/// Forgets a part of a source.
+/// Resets one topic or partition of a source.
 fn reset_some(
     args: &ResetArgs,
     dir: &StateDir,
@@ -417,7 +417,7 @@ fn removed_json(removed: &Removed) -> serde_json::Value {
     })
 }
 
-/// Asks `question`, of which `lines` tell more.
+/// Prints `lines` and asks the user to confirm `question`.
 fn confirm(
     question: &str,
     lines: &[&str],
@@ -443,9 +443,9 @@ fn confirm(
     refuse("nothing was changed")
 }
 
-/// Gives the files a name that no start reads.
+/// Renames the files so that the daemon ignores them.
 fn set_aside(files: &[FoundFile]) -> Result<Vec<(String, String)>, (String, io::Error)> {
-    // Microseconds: a second reset within a second finds a name that is free.
+    // Microseconds keep the names of two resets within one second distinct.
     let stamp = wall().0;
     let aside = |file: &FoundFile| {
         let to = files::set_aside(Path::new(&file.file), stamp);

@@ -1,4 +1,4 @@
-//! The state directory as commands see it: held by one daemon at a time, or only read.
+//! Access to the state directory: locked by one process at a time, or read without the lock.
 //!
 //! ```text
 //! <state_dir>/lock                     flock, 0600, the holder's process id
@@ -30,13 +30,13 @@ pub struct StateDir {
 /// Why a state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
-    /// It is not there.
+    /// The directory does not exist.
     #[error(
         "state_dir {0:?} does not exist; if this is a first start, create it for the user that \
          runs tidegate: mkdir -p -m 0700 {0:?}"
     )]
     Missing(PathBuf),
-    /// It is something else.
+    /// The path is not a directory.
     #[error("state_dir {0:?} is not a directory; name a directory")]
     NotADirectory(PathBuf),
     /// Another process holds it, or it cannot be locked.
@@ -45,34 +45,34 @@ pub enum StateDirError {
     /// It cannot be listed.
     #[error(transparent)]
     Unreadable(#[from] StateError),
-    /// The kernel says no.
+    /// A system call failed.
     #[error(
         "{step} state_dir {path:?} failed: {why}; the user that runs tidegate needs to read, \
          write and enter it"
     )]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
-        /// On what.
+        /// The path of the operation.
         path: PathBuf,
-        /// The kernel's words.
+        /// The operating system's error.
         why: io::Error,
     },
 }
 
 impl StateDir {
-    /// Takes the directory, or says who has it.
+    /// Locks the directory. If it is locked already, the error names the holder.
     pub fn open(path: &Path) -> Result<StateDir, StateDirError> {
         check_directory(path)?;
         Ok(StateDir { path: path.to_owned(), _lock: files::lock(path)? })
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Every state file in it. What was read is on disk for good, so it may be relied on.
+    /// Reads every state file. The contents are durable when this returns.
     pub(crate) fn read(&self) -> Result<StateFiles, StateDirError> {
         let found = read(&self.path)?;
         let failed = |why| StateDirError::Io { step: "syncing", path: self.path.clone(), why };
@@ -81,14 +81,14 @@ impl StateDir {
     }
 }
 
-/// Every state file of a directory, by name, whoever holds it. Each is the old or the new
-/// version of itself, even while a daemon saves.
+/// Reads every state file, in name order, without the lock. Saves are atomic, so each file is
+/// complete even while a daemon runs.
 pub(crate) fn read(dir: &Path) -> Result<StateFiles, StateDirError> {
     check_directory(dir)?;
     Ok(files::read_state_files(dir)?)
 }
 
-/// Whether this user can make files in the directory: makes one and removes it.
+/// Checks that this user can create files in the directory, by creating and removing one.
 pub fn probe_writable(dir: &Path) -> Result<(), StateDirError> {
     let path = dir.join(format!("write-probe.{}", std::process::id()));
     let failed = |why| StateDirError::Io { step: "making a file in", path: dir.to_owned(), why };

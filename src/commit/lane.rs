@@ -1,11 +1,11 @@
 //! Group commit of one source's state file on one shard.
 //!
-//! Feeds mark themselves dirty; one save takes everything that is ready; what changes while it
-//! runs goes into the next. A *barrier* is a save that something waits for (a gap, a new epoch,
-//! the very first position) and starts at once, unless the file is large ([`ENTRIES_PER_MS`]).
-//! Other saves keep `interval` apart, and [`PACE`] times as long as the last one took, up to
-//! [`PACE_LONGEST`]: where nothing waits, a disk is not kept busy by saves that the next replaces.
-//! I4: generations only grow, also over failed saves.
+//! Feeds mark themselves dirty. A save includes all changes so far, and changes during a save go
+//! into the next one. A *barrier* is a save that a feed waits for (a gap, a new epoch, the first
+//! position). It starts at once unless the file is large ([`ENTRIES_PER_MS`]). Other saves start
+//! `interval` apart, and at least [`PACE`] times the last save's duration apart, up to
+//! [`PACE_LONGEST`], so that they do not keep the disk busy. Generations only grow, also across
+//! failed saves (I4).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::batch::FeedId;
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
-/// Longest wait between two tries of a failing save.
+/// The longest wait between retries of a failing save.
 pub const SAVE_RETRY_LONGEST: Duration = Duration::from_secs(30);
 /// First wait after a failed save.
 pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -28,13 +28,13 @@ pub const PACE_LONGEST: Duration = Duration::from_millis(50);
 /// entries, and feeds that start one after another would otherwise each cause a save.
 pub const ENTRIES_PER_MS: usize = 8;
 
-/// The lane.
+/// Schedules the saves of one state file.
 #[derive(Debug)]
 pub struct Lane {
     interval: Duration,
     /// How long the last save took.
     took: Duration,
-    /// Least time from its start to that of a barrier.
+    /// The minimum time from the start of the last save to the start of a barrier.
     barrier_gap: Duration,
     generation: u64,
     durable: u64,
@@ -49,7 +49,7 @@ pub struct Lane {
     failures: u64,
 }
 
-/// What a finished save means.
+/// The result of a save.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Saved {
     /// These positions are on disk now.
@@ -61,7 +61,8 @@ pub enum Saved {
 }
 
 impl Lane {
-    /// `interval`: least time between saves nobody waits for; `generation`: highest seen on disk.
+    /// `interval` is the minimum time between ordinary saves, and `generation` is the highest one
+    /// on disk.
     pub fn new(interval: Duration, generation: u64) -> Lane {
         Lane {
             interval,
@@ -80,17 +81,17 @@ impl Lane {
         }
     }
 
-    /// Another least time between saves that nobody waits for, from the last one on.
+    /// Changes the minimum time between ordinary saves, counted from the last save.
     pub fn set_interval(&mut self, interval: Duration) {
         self.interval = interval;
     }
 
-    /// A position moved.
+    /// Records that a position moved.
     pub fn mark(&mut self) {
         self.dirty = true;
     }
 
-    /// Something must be on disk before it goes on: returns the generation to wait for.
+    /// Requests an urgent save, and returns the generation to wait for.
     pub fn barrier(&mut self) -> u64 {
         self.dirty = true;
         self.urgent = true;
@@ -107,7 +108,7 @@ impl Lane {
         self.durable
     }
 
-    /// True while the last try failed: nothing may be sent on.
+    /// Whether the last save failed. Feeds must not send while this is true.
     pub fn failing(&self) -> bool {
         self.backoff.failures() > 0
     }
@@ -117,12 +118,12 @@ impl Lane {
         (self.saves, self.failures)
     }
 
-    /// Nothing waits to be saved and nothing is being saved.
+    /// Whether no save is pending or running.
     pub fn is_quiet(&self) -> bool {
         !self.dirty && self.in_flight.is_none()
     }
 
-    /// When [`Lane::start`] is worth calling, if not now.
+    /// When to call [`Lane::start`] next, if a save is pending.
     pub fn due_at(&self) -> Option<Millis> {
         if !self.dirty || self.in_flight.is_some() {
             return None;
@@ -159,7 +160,7 @@ impl Lane {
         Some(self.generation)
     }
 
-    /// The end of a save.
+    /// Handles the completion of a save.
     pub fn finished(
         &mut self,
         now: Millis,
@@ -182,8 +183,8 @@ impl Lane {
             self.saves += 1;
             return Saved::Durable(positions);
         }
-        // What the failed save held is still only in memory: the next one carries it, and a
-        // barrier that waited for it is satisfied by any later generation.
+        // The next save includes the changes of the failed one. Any later generation satisfies a
+        // barrier that waited for it.
         self.dirty = true;
         self.failures += 1;
         self.retry_at = Some(now + self.backoff.failed(rng));

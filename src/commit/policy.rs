@@ -91,7 +91,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// From `first`, doubled up to `longest`.
+    /// The delay starts at `first` and doubles up to `longest`.
     pub fn new(first: Duration, longest: Duration) -> Backoff {
         Backoff { first, longest: longest.max(first), failures: 0 }
     }
@@ -103,7 +103,7 @@ impl Backoff {
         jittered(wait, rng)
     }
 
-    /// It worked.
+    /// Resets the delay after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }

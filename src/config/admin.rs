@@ -1,4 +1,4 @@
-//! `[admin]`: where the admin interface listens and who may change something.
+//! `[admin]`: the address of the admin interface, and its token.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ pub(super) const ADMIN_KEYS: &[&str] = &["listen", "token"];
 
 const LISTEN_EXPECTED: &str =
     "a loopback address and port, such as \"127.0.0.1:8099\", or \"unix:/path\"";
-/// `sockaddr_un` has 108 bytes for it.
+/// `sockaddr_un` holds a path of at most 108 bytes.
 const LONGEST_SOCKET_PATH: usize = 100;
 
 /// `listen` of `[admin]`.
@@ -27,7 +27,7 @@ pub enum Listen {
 }
 
 impl Listen {
-    /// Callers come from this machine only.
+    /// Whether only local clients can connect.
     pub fn is_local(&self) -> bool {
         match self {
             Listen::Tcp(address) => address.ip().to_canonical().is_loopback(),
@@ -45,18 +45,18 @@ impl fmt::Display for Listen {
     }
 }
 
-/// The bearer token of the admin interface, kept as its digest alone.
+/// The bearer token of the admin interface. Only its digest is kept.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AdminToken([u8; 32]);
 
 impl AdminToken {
-    /// Of this text.
+    /// Hashes `token`.
     pub fn new(token: &str) -> AdminToken {
         AdminToken(Sha256::digest(token.as_bytes()).into())
     }
 
-    /// Whether `shown` is the token. Digests are compared, in constant time: how long it takes
-    /// says nothing about how much of a guess was right, nor how long the token is.
+    /// Whether `shown` is the token. Digests are compared in constant time, so timing reveals
+    /// neither a matching prefix nor the token's length.
     pub fn matches(&self, shown: &str) -> bool {
         self.0.ct_eq(Sha256::digest(shown.as_bytes()).as_slice()).into()
     }

@@ -13,9 +13,9 @@
 
 use super::value::show_size;
 
-/// Kept free on every shard for comparing at resume and for other questions; polls can never take
-/// it. It is lent in parts, first come, first served: 8 MiB let seven feeds compare their last MiB
-/// at once. A feed that finds it lent waits.
+/// The bytes that every shard keeps for resume comparisons and other queries; polls never use them.
+/// They are lent in order of request, and a feed waits if too few are free. 8 MiB let seven feeds
+/// compare their last MiB at once.
 pub const SHARD_RESERVE: u64 = 8 << 20;
 
 /// What a feed may hold outside the pool: an idle or stuck feed can still read one ordinary
@@ -25,24 +25,25 @@ pub const FEED_SHARE: u64 = 256 << 10;
 /// So many shares are set aside even if they leave the pool less than half of the buffers.
 const FEW_SHARES: u64 = 64;
 
-/// Batches that the pool of a shard should hold under `shards = "auto"`: one being sent while the
-/// next is read.
+/// The batches that a shard's pool should hold under `shards = "auto"`: one is sent while the next
+/// is read.
 const POOL_BATCHES: u64 = 2;
 
-/// The split is too small, with the figures.
+/// `max_buffered_bytes` is too small for the shards and feeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BudgetShort {
     /// `max_buffered_bytes` as configured.
     pub given: u64,
-    /// Shards it is split over.
+    /// The number of shards.
     pub shards: u16,
     /// Feeds on the fullest shard.
     pub feeds_per_shard: u32,
-    /// Least value that would do for this many shards and feeds.
+    /// The smallest sufficient value for these shards and feeds.
     pub needed: u64,
 }
 
-/// What is left of one shard's part for all its feeds together; `None`: not even their shares fit.
+/// The bytes of a shard's part that are left for all its feeds; `None` if their guaranteed shares
+/// do not fit.
 pub fn pool(part: u64, feeds: u64) -> Option<u64> {
     part.checked_sub(SHARD_RESERVE)?.checked_sub(feeds.saturating_mul(FEED_SHARE))
 }
@@ -77,8 +78,9 @@ pub fn check(given: u64, shards: u16, feeds_per_shard: u32) -> Result<(), Budget
     Err(BudgetShort { given, shards, feeds_per_shard, needed: least * u64::from(shards) })
 }
 
-/// The shards that `"auto"` takes of `allowed` ones: as many as leave each a pool that holds some
-/// batches of the largest size, at least one. `feeds_per_shard`: on the fullest of so many shards.
+/// The shard count for `"auto"`: the most shards, up to `allowed`, whose pools each hold
+/// [`POOL_BATCHES`] batches of the largest size, and at least one. `feeds_per_shard` gives the
+/// feeds on the fullest shard for a shard count.
 pub fn auto_shards(
     given: u64,
     allowed: u16,

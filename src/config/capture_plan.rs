@@ -12,25 +12,25 @@ use crate::batch::SourceKey;
 /// `[sources.<key>]` of `kind = "postgres_cdc"`.
 #[derive(Clone, Debug)]
 pub struct CapturePlan {
-    /// Its key: `[a-z0-9_-]`, part of a file name.
+    /// The source key: `[a-z0-9_-]`, because it is part of a file name.
     pub key: SourceKey,
     /// Destination cluster.
     pub to: Arc<ClusterPlan>,
-    /// Where the database is and how to log in.
+    /// The database's address and login.
     pub postgres: Arc<PostgresPlan>,
     /// Replication slot, `[a-z0-9_]{1,63}`. Default `tidegate_<key>`.
     pub slot: String,
     /// Publication. Default: the name of the slot.
     pub publication: String,
-    /// What to publish.
+    /// The tables to publish.
     pub tables: Tables,
     /// Output plugin.
     pub decoder: Decoder,
-    /// Ask for transactions that are still in progress. Default false.
+    /// Stream transactions that are still in progress. Default false.
     pub streaming: bool,
-    /// Ask for binary values where every type has a codec. Default false.
+    /// Request binary values if every column type has a codec. Default false.
     pub binary: bool,
-    /// What a message's payload is.
+    /// The format of a message's payload.
     pub envelope: EnvelopePlan,
     /// Put table, operation and times into the payload of `envelope = "record"`. Default true.
     pub include_metadata: bool,
@@ -42,56 +42,56 @@ pub struct CapturePlan {
     pub operations: Operations,
     /// Create streams and topics that are missing. Default true.
     pub auto_create: bool,
-    /// Failures in a row until `Degraded`. Default 16.
+    /// Consecutive failures before the status is `Degraded`. Default 16.
     pub commit_failure_threshold: u32,
     /// How long a stop waits for the commit in flight. Default 30 s, at most
     /// `drain_timeout`.
     pub commit_stop_grace: Duration,
     /// Pending work that has not moved for this long is `Degraded`. Default 60 s.
     pub degraded_after: Duration,
-    /// First wait after a failure, doubled up to `max_retry_interval`. Default 1 s.
+    /// The first delay after a failure, doubled up to `max_retry_interval`. Default 1 s.
     pub retry_interval: Duration,
     /// Longest wait. Default 30 s.
     pub max_retry_interval: Duration,
-    /// Batches with a send outstanding. Default 8.
+    /// The most batches with an outstanding send. Default 8.
     pub max_in_flight_batches: u32,
-    /// Bound on one batch, bytes. Default 1 MiB.
+    /// The size limit of a batch, in bytes. Default 1 MiB.
     pub max_batch_bytes: u32,
-    /// Which message goes where.
+    /// The routing rules.
     pub routing: RoutingPlan,
-    /// What to do about destinations that may forget what they acked.
+    /// The policy for destinations that may lose acked messages.
     pub require_durable: RequireDurable,
-    /// The state file cannot be read.
+    /// The policy for an unreadable state file.
     pub on_corrupt_state: OnCorruptState,
     /// `[[sources.<key>.tests]]`.
     pub tests: Vec<RouteTest>,
 }
 
 impl CapturePlan {
-    /// How its position moves; decided by the kind of source, never by a key.
+    /// The commit mode, which follows from the kind of source.
     pub fn mode(&self) -> SourceMode {
         SourceMode::Cdc
     }
 }
 
-/// How an upstream forgets what was read. Computed by code from the kind of source, never by
-/// configuration.
+/// How upstream retains data that was read. It follows from the kind of source and cannot be
+/// configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceMode {
-    /// It keeps everything until it is told.
+    /// Upstream retains all data until it is committed.
     Cdc,
-    /// It is asked again and again.
+    /// Upstream is queried repeatedly.
     Polling {
-        /// What was read is deleted or marked afterwards.
+        /// Rows are deleted or marked after they are read.
         destructive: bool,
     },
-    /// It cannot be asked again.
+    /// Upstream cannot deliver the data again.
     Opaque,
 }
 
 impl SourceMode {
-    /// `on_admission_failure` where the file does not say it: what upstream forgets once it
-    /// is told must not be dropped.
+    /// The default of `on_admission_failure`. Data that upstream discards on commit must not be
+    /// dropped by default.
     pub fn usual_admission_failure(self) -> OnAdmissionFailure {
         match self {
             SourceMode::Cdc | SourceMode::Polling { destructive: true } => {
@@ -107,14 +107,14 @@ impl SourceMode {
 /// `tables`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tables {
-    /// `"*"`: whatever a publication made by hand holds.
+    /// `"*"`: all tables of a publication that the operator manages.
     All,
-    /// These, in the order of the file.
+    /// The listed tables, in the order of the file.
     List(Vec<TableName>),
 }
 
 impl Tables {
-    /// Whether changes of this table are asked for, as far as the file says.
+    /// Whether the configuration selects this table.
     pub fn includes(&self, schema: &str, name: &str) -> bool {
         match self {
             Tables::All => true,
@@ -123,23 +123,23 @@ impl Tables {
     }
 }
 
-/// A table, schema and name as the catalogue has them: no quotes, case kept.
+/// A table's schema and name as in the catalog: unquoted, with their case kept.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName {
     /// Schema.
     pub schema: String,
-    /// Name in it.
+    /// Table name.
     pub name: String,
 }
 
 impl TableName {
-    /// Whether it is this one.
+    /// Whether this is the given table.
     pub fn is(&self, schema: &str, name: &str) -> bool {
         self.schema == schema && self.name == name
     }
 
-    /// Reads `name` (schema `public`), `schema.name`, or either part in double quotes, doubled
-    /// inside: `"my.schema"."We ird"`.
+    /// Parses `name` (schema `public`) or `schema.name`. Either part may be in double quotes, with
+    /// inner quotes doubled: `"my.schema"."We ird"`.
     pub fn parse(text: &str) -> Result<TableName, &'static str> {
         let (first, rest) = identifier(text)?;
         let (schema, name) = match rest.strip_prefix('.') {
@@ -154,7 +154,7 @@ impl TableName {
     }
 }
 
-/// As a configuration would write it.
+/// Formats the name in configuration syntax.
 impl fmt::Display for TableName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (separator, part) in [("", &self.schema), (".", &self.name)] {
@@ -197,9 +197,9 @@ pub enum EnvelopePlan {
     Flat,
     /// One column is the payload.
     Column {
-        /// Which.
+        /// The column's name.
         column: String,
-        /// What it holds.
+        /// The column's format.
         format: PayloadFormat,
     },
 }
@@ -235,20 +235,20 @@ pub struct Operations {
 /// `require_durable`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequireDurable {
-    /// Say it at start.
+    /// Log a warning at the start.
     Warn,
     /// Send nothing to such a destination.
     Refuse,
-    /// Not looked at.
+    /// Do not check durability.
     Off,
 }
 
 /// One of `[[sources.<key>.tests]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteTest {
-    /// Where the file says so: `sources.<key>.tests[0]`.
+    /// The test's key path: `sources.<key>.tests[0]`.
     pub path: String,
-    /// Line of it.
+    /// The test's line in the file.
     pub line: usize,
     /// The row's table.
     pub table: TableName,
@@ -256,11 +256,11 @@ pub struct RouteTest {
     pub row: String,
     /// Its key columns.
     pub key: Vec<String>,
-    /// What must come of it.
+    /// The expected result.
     pub expect: Expectation,
 }
 
-/// What a routing test expects; `None` parts may be anything.
+/// The expected result of a routing test. A `None` field matches anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expectation {
     /// Stream.
@@ -275,7 +275,7 @@ pub struct Expectation {
     pub reason: Option<String>,
 }
 
-/// One identifier from the start of `text`, and what follows.
+/// Parses one identifier at the start of `text`, and returns it with the rest.
 fn identifier(text: &str) -> Result<(String, &str), &'static str> {
     let (name, rest) = match text.strip_prefix('"') {
         None => {

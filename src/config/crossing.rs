@@ -1,9 +1,8 @@
-//! What only shows when all sources are seen together: loops and two feeds onto one
-//! destination partition.
+//! Checks across sources: cycles of mirrors, and two feeds that write to one destination partition.
 //!
-//! Topics are nodes, `include` entries are edges. Clusters that share an address are one
-//! cluster. Entries are added in the order of the file; one that closes a circle of any length
-//! is refused, because a message would go round it for ever.
+//! Topics are nodes and `include` entries are edges. Clusters that share an address count as one.
+//! Entries are added in the order of the file. An entry that closes a cycle of any length is
+//! refused, because messages would be copied around it for ever.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -57,7 +56,7 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
     shared_slots(doc, &sources.routed);
 }
 
-/// Two readers of one slot take each other's changes.
+/// Refuses two sources on one slot, because each would consume the other's changes.
 fn shared_slots(doc: &Document<'_>, routed: &[Routed]) {
     let captures = routed.iter().filter_map(|source| Some((source, source.plan.capture()?)));
     for (index, (source, capture)) in captures.clone().enumerate() {
@@ -90,7 +89,7 @@ fn identify<'c>(clusters: &'c Clusters, edges: &'c [Edge]) -> BTreeMap<&'c str, 
             }
         }
     }
-    // A cluster with findings has no addresses; it is still itself.
+    // A cluster with errors has no addresses, but still needs a number.
     for key in edges.iter().flat_map(|edge| [&edge.from, &edge.to]) {
         let number = usize::MAX - by_key.len();
         by_key.entry(key).or_insert(number);
@@ -109,7 +108,7 @@ impl<'e> Graph<'e> {
         self.next.entry(from).or_default().push((to, edge));
     }
 
-    /// Edges of a shortest way from `start` to `end`, in order.
+    /// The edges of a shortest path from `start` to `end`, in order.
     fn path(&self, start: Node<'e>, end: Node<'e>) -> Option<Vec<usize>> {
         let mut came_by: HashMap<Node<'e>, (Node<'e>, usize)> = HashMap::new();
         let mut queue = VecDeque::from([start]);

@@ -1,4 +1,4 @@
-//! `[daemon]`.
+//! `[daemon]`: settings of the whole process.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) const DAEMON_KEYS: &[&str] = &[
 
 const DAEMON_LATER: &[&str] = &["commit_stop_grace", "max_in_flight_batches"];
 
-/// More shards than any machine has cores is a typing error.
+/// A larger value exceeds any machine's cores and is taken for a typo.
 const MOST_SHARDS: u64 = 1024;
 
 pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<DaemonPlan> {
@@ -59,8 +59,8 @@ pub fn check_log_level(filter: &str) -> Result<(), String> {
 
 const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
 
-// The filter's own parser takes any bare word for a module name, so that "inof" would silence
-// everything; a bare word must be a level here.
+// The filter's parser takes any bare word as a module name, so a typo such as "inof" would disable
+// all logs. Here a bare word must be a level.
 fn level_problem(filter: &str) -> Option<Words> {
     for directive in filter.split(',') {
         let level = directive.rsplit('=').next().unwrap_or_default().trim();

@@ -1,8 +1,8 @@
-//! What is wrong with a configuration, in a form for people and for programs.
+//! Configuration errors, with their location and advice.
 
 use std::fmt;
 
-/// Where in the file, both from 1; columns count characters.
+/// A position in the file. Lines and columns start at 1, and columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Line.
@@ -12,7 +12,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// Position of the byte at `offset` of `text`; past the end is the end.
+    /// The position of the byte at `offset` in `text`, clamped to the end.
     pub fn of(text: &str, offset: usize) -> Position {
         let before = text.get(..offset).unwrap_or(text);
         let start = before.rfind('\n').map_or(0, |at| at + 1);
@@ -28,7 +28,7 @@ impl Position {
 pub struct ConfigError {
     /// File as named by the caller.
     pub file: String,
-    /// Where; `None` when the file could not be read at all.
+    /// The position; `None` if the file could not be read.
     pub at: Option<Position>,
     /// Dotted path of the key, empty for the file as a whole.
     pub key: String,
@@ -62,7 +62,7 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    /// From findings in any order.
+    /// Sorts the findings by position.
     pub(super) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
         findings.sort_by_key(|finding| finding.at);
         ConfigErrors { findings }

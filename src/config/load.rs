@@ -1,4 +1,5 @@
-//! Reads the configuration file and what its references name. The only file access in `config`.
+//! Reads the configuration file and resolves its references. This is the only file access in
+//! `config`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::fs::File;
@@ -76,7 +77,7 @@ const SECRET_LIMIT: u64 = 64 << 10;
 /// Largest configuration file, bytes.
 const CONFIG_LIMIT: u64 = 4 << 20;
 
-// Passwords may stand in it.
+// The text is a `Secret`, because the file may contain passwords.
 fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
     let bytes = match read_bounded(path, CONFIG_LIMIT) {
         Ok(Some(bytes)) => bytes,
@@ -109,9 +110,10 @@ fn whole_file(path: &Path, at: Option<Position>, seen: String, advice: &str) -> 
     }])
 }
 
-/// `None` when there is more than `limit`.
+/// Reads a file; `None` if it is longer than `limit`.
 fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-    // It must not grow, and a pipe does not tell its length.
+    // Allocate the limit up front: growing would leave an unwiped copy, and a pipe has no known
+    // length.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 + limit as usize));
     File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
     Ok(if bytes.len() as u64 > limit { None } else { Some(bytes) })

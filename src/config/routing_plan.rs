@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::capture_plan::TableName;
 use crate::batch::TopicName;
 
-/// Where the messages of a source go. Either `bound`, or at least one of the
-/// columns, `by_table` and `default`; a column is never without `default`.
+/// The routing of a source. It has either `bound`, or at least one of the columns, `by_table` and
+/// `default`. A column always comes with `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutingPlan {
-    /// `stream` and `topic` of the source: everything goes there.
+    /// The source's `stream` and `topic`, which receive all messages.
     pub bound: Option<TopicName>,
     /// Column that names the topic.
     pub topic_column: Option<String>,
@@ -22,9 +22,9 @@ pub struct RoutingPlan {
     pub strip: bool,
     /// Column that is the partition key.
     pub partition_key_column: Option<String>,
-    /// What the key's text is turned into.
+    /// How the key's text is encoded.
     pub partition_key_encoding: KeyEncoding,
-    /// What decides the partition where no column does.
+    /// How the partition is chosen without a key column.
     pub partition_by: PartitionBy,
     /// Tables with a destination of their own, in the order of the file.
     pub by_table: Vec<(TableName, TopicName)>,
@@ -32,11 +32,11 @@ pub struct RoutingPlan {
     pub topic_defaults: TopicDefaults,
     /// Which destinations are admitted.
     pub admission: AdmissionPlan,
-    /// When a failing destination is left alone.
+    /// The circuit breaker of each destination.
     pub breaker: BreakerPlan,
-    /// A message has no destination.
+    /// The policy for a message without a destination.
     pub on_missing_destination: OnMissingDestination,
-    /// Bound on the creation of known destinations at start. Default 60 s.
+    /// The time limit for creating the known destinations at the start. Default 60 s.
     pub startup_prewarm_deadline: Duration,
 }
 
@@ -54,7 +54,7 @@ pub enum KeyEncoding {
 /// `partition_by`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionBy {
-    /// Turn by turn.
+    /// Round robin.
     Balanced,
     /// The replica identity (primary key) is the key.
     Identity,
@@ -67,13 +67,13 @@ pub struct TopicDefaults {
     pub partitions_count: u32,
     /// `none` or `gzip`.
     pub compression_algorithm: Option<String>,
-    /// Copies; no server of the 0.9 line knows it per topic.
+    /// The number of replicas. No 0.9 server supports it per topic.
     pub replication_factor: Option<u8>,
     /// Microseconds, `u64::MAX` never.
     pub message_expiry: Option<u64>,
     /// Bytes, `u64::MAX` unlimited.
     pub max_topic_size: Option<u64>,
-    /// What an ack means. Default persisted.
+    /// The durability that an ack guarantees. Default persisted.
     pub durability: Durability,
 }
 
@@ -82,7 +82,7 @@ pub struct TopicDefaults {
 pub enum Durability {
     /// On disk.
     Persisted,
-    /// In the memory of a quorum, which for one node is that node's.
+    /// In the memory of a quorum. A single node is its own quorum.
     Replicated,
 }
 
@@ -99,13 +99,13 @@ pub struct AdmissionPlan {
     pub max_concurrent_destinations: u32,
     /// What happens to a message whose destination is not admitted.
     pub on_failure: OnAdmissionFailure,
-    /// The operator wrote `on_admission_failure`: only then do `drop` and `dead_letter` cover
-    /// `circuit_open` and `cap` as well.
+    /// Whether `on_admission_failure` is set explicitly. Only then do `drop` and `dead_letter` also
+    /// apply to `circuit_open` and `cap`.
     pub written_by_operator: bool,
-    /// Where `dead_letter` sends; it is never refused itself.
+    /// The dead-letter topic, which is always admitted.
     pub dead_letter: Option<TopicName>,
-    /// Topics of this cluster that mirrors of the same file write to: refused whatever the mode,
-    /// a message from elsewhere would end the mirror.
+    /// The topics of this cluster that mirrors in the same configuration write to. They are refused
+    /// in every mode, because a foreign message would stop the mirror.
     pub mirrored: Vec<TopicName>,
 }
 
@@ -114,9 +114,9 @@ pub struct AdmissionPlan {
 pub enum AdmissionMode {
     /// Every valid name.
     Open,
-    /// What the list names.
+    /// Only the listed destinations.
     Allowlist,
-    /// What the list does not name.
+    /// All but the listed destinations.
     Denylist,
 }
 
@@ -130,7 +130,7 @@ pub struct DestinationPattern {
 }
 
 impl DestinationPattern {
-    /// Whether it covers this destination.
+    /// Whether the pattern matches this destination.
     pub fn covers(&self, stream: &str, topic: &str) -> bool {
         let fits = |segment: &Option<String>, name: &str| {
             segment.as_deref().is_none_or(|literal| literal == name)
@@ -147,31 +147,31 @@ impl DestinationPattern {
 /// `on_admission_failure`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnAdmissionFailure {
-    /// Keep it, say so, and let nothing of that destination pass it.
+    /// Hold the message and report it. Later messages for its destination wait.
     Error,
-    /// Count it and forget it.
+    /// Count the message and discard it.
     Drop,
-    /// Send it to the dead-letter topic.
+    /// Send the message to the dead-letter topic.
     DeadLetter,
 }
 
 /// `on_missing_destination`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnMissingDestination {
-    /// To the default destination.
+    /// Send the message to the default destination.
     Default,
-    /// Count it and forget it.
+    /// Count the message and discard it.
     Drop,
-    /// Keep it and say so.
+    /// Hold the message and report it.
     Error,
 }
 
 /// `[sources.<key>.routing.circuit_breaker]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BreakerPlan {
-    /// Failures in a row that open it. Default 5.
+    /// Consecutive failures that open the breaker. Default 5.
     pub failure_threshold: u32,
-    /// How long it stays open before one probe. Default 30 s.
+    /// How long the breaker stays open before one probe. Default 30 s.
     pub cool_down: Duration,
 }
 
@@ -198,8 +198,8 @@ impl AdmissionPlan {
 }
 
 impl RoutingPlan {
-    /// Every destination that the file names in full and admission lets through, each once: those
-    /// can be made before the first row.
+    /// The distinct admitted destinations that the configuration names literally. They can be
+    /// created before the first row.
     pub fn literals(&self) -> Vec<TopicName> {
         let allowed: &[DestinationPattern] = match self.admission.mode {
             AdmissionMode::Allowlist => &self.admission.entries,

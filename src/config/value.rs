@@ -97,7 +97,7 @@ fn split(text: &str) -> (&str, &str, &str) {
     (number.trim(), unit, rest.trim())
 }
 
-/// A duration as the configuration would write it.
+/// Formats a duration in configuration syntax.
 pub(super) fn show_duration(value: Duration) -> String {
     if !value.subsec_nanos().is_multiple_of(1_000_000) {
         return humantime::format_duration(value).to_string();
@@ -111,7 +111,7 @@ pub(super) fn show_duration(value: Duration) -> String {
     format!("{millis}ms")
 }
 
-/// A size as the configuration would write it, exact.
+/// Formats a size in configuration syntax, without rounding.
 pub(super) fn show_size(bytes: u64) -> String {
     for (unit, shift) in [("GiB", 30), ("MiB", 20), ("KiB", 10)] {
         if bytes >= 1 << shift && bytes.is_multiple_of(1 << shift) {

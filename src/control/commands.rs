@@ -1,6 +1,6 @@
 //! Carries out admin commands: pause, resume, restart and abandon-batch.
 //!
-//! A pause is on disk before the shards are told, so that a crash in between cannot lose it.
+//! A pause is durable before the shards receive it, so that a crash in between cannot lose it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{condition, reason};
 use crate::time::Now;
 
-/// Addresses named in a finding.
+/// The most addresses that a finding lists.
 const NAMED: usize = 3;
 
 /// The current findings.

@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 
 use crate::batch::FeedId;
 
-/// Who holds the slot and who waits for it.
+/// The holder of the large slot and the feeds that wait for it.
 #[derive(Debug, Default)]
 pub struct LargeSlot {
-    /// The first one holds it.
+    /// The first entry holds the slot.
     queue: VecDeque<(u16, FeedId)>,
 }
 
 impl LargeSlot {
-    /// `feed` of `shard` wants it; returns it if the slot is its own from now on.
+    /// Queues `feed` of `shard`, and returns it if it gets the slot at once.
     pub fn wanted(&mut self, shard: u16, feed: FeedId) -> Option<(u16, FeedId)> {
         if self.queue.contains(&(shard, feed)) {
             return None;
@@ -22,14 +22,14 @@ impl LargeSlot {
         (self.queue.len() == 1).then_some((shard, feed))
     }
 
-    /// `feed` gives it back, or wants it no longer; returns who gets it next.
+    /// Removes `feed` as holder or waiter, and returns the next holder.
     pub fn released(&mut self, shard: u16, feed: FeedId) -> Option<(u16, FeedId)> {
         let held = self.queue.front() == Some(&(shard, feed));
         self.queue.retain(|entry| *entry != (shard, feed));
         if held { self.queue.front().copied() } else { None }
     }
 
-    /// A shard ended and takes its feeds with it; returns who gets the slot next.
+    /// Removes the feeds of an ended shard, and returns the next holder.
     pub fn shard_ended(&mut self, shard: u16) -> Option<(u16, FeedId)> {
         let held = self.queue.front().is_some_and(|(holder, _)| *holder == shard);
         self.queue.retain(|(waiting, _)| *waiting != shard);

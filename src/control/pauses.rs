@@ -27,7 +27,7 @@ pub struct Pauses<'a> {
 }
 
 impl<'a> Pauses<'a> {
-    /// Of the sources whose state is in `dir`.
+    /// The markers in the state directory `dir`.
     pub fn new(dir: &'a Path, faults: &'a FileFaults) -> Pauses<'a> {
         Pauses { dir, faults }
     }
@@ -43,8 +43,8 @@ impl<'a> Pauses<'a> {
         }
     }
 
-    /// Makes or removes the marker, durable when it returns. After an error everything is as it
-    /// was before; where even that failed, the error says so.
+    /// Creates or removes the marker durably. A failure is rolled back, and the error reports if
+    /// the rollback failed too.
     pub fn set_paused(self, source: &str, paused: bool) -> io::Result<()> {
         let marker = self.marker(source);
         match paused {
@@ -74,7 +74,7 @@ impl<'a> Pauses<'a> {
         let removed = self.fault("mark_remove", marker).and_then(|()| fs::remove_file(marker));
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            // Nothing was there, or its removal may not be durable yet.
+            // The marker is absent, but an earlier removal may not be durable yet.
             Err(_) => return self.sync_dir(marker),
             Ok(()) => {}
         }

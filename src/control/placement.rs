@@ -1,11 +1,11 @@
-//! Which feed runs on which shard.
+//! Assigns feeds to shards.
 //!
-//! The rule, a pure function: topics are numbered through the whole plan (sources in key order,
-//! their topics as written), and partition `p` of topic number `t` runs on shard
-//! `(t + p) mod shards`. So the partitions of one topic differ by at most one between shards,
-//! single-partition topics go round robin, a partition that appears later moves no other feed,
-//! and a restart with the same plan finds every feed where it was. After a change of plan or of
-//! the shard count a feed may start elsewhere; its greatest saved (epoch, sequence) goes with it.
+//! Topics are numbered through the whole plan (sources in key order, their topics as written), and
+//! partition `p` of topic number `t` runs on shard `(t + p) mod shards`. So a topic's partition
+//! counts differ by at most one between shards, single-partition topics go round robin, a new
+//! partition moves no other feed, and a restart with the same plan keeps every placement. After a
+//! change of the plan or the shard count a feed may move, and resumes from its entry with the
+//! greatest (epoch, sequence).
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ pub(crate) fn first_routed(config: &Config) -> usize {
 pub fn place(topic: usize, partition: u32, shards: u16) -> u16 {
     let shards = u64::from(shards.max(1));
     let slot = (topic as u64 % shards + u64::from(partition) % shards) % shards;
-    // Below `shards`, which came from a u16.
+    // The value is below `shards`, which is a u16.
     u16::try_from(slot).unwrap_or(0)
 }
 
-/// Feeds on the fullest of `shards`; `feeds`: topic number and partition of each.
+/// The number of feeds on the fullest shard. `feeds` holds each feed's topic number and partition.
 pub fn fullest(feeds: impl IntoIterator<Item = (usize, u32)>, shards: u16) -> u32 {
     let mut counts: BTreeMap<u16, u32> = BTreeMap::new();
     for (topic, partition) in feeds {

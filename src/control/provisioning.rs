@@ -166,7 +166,7 @@ pub(crate) async fn run(
     downstream.close().await;
 }
 
-/// Carries out what the provisioner decided and asks for more.
+/// Performs the provisioner's outputs and returns its next action.
 fn step(control: &Control, source: &Source, generation: u64) -> Next {
     let mut guard = source.machine.borrow_mut();
     let Some(machine) = guard.as_mut() else { return Next::Sleep(Millis(u64::MAX)) };
@@ -209,8 +209,8 @@ fn log_notice(source: &str, notice: Notice) {
     }
 }
 
-/// Writes the file of feeds that moved, again and again until it is on disk; false if the daemon
-/// drains before that.
+/// Writes the file of moved feeds, retrying until it is durable. Returns false if the daemon drains
+/// first.
 async fn write_moved(control: &Control, source: &Source, state: &SourceState) -> bool {
     let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
     let mut rng = fastrand::Rng::new();

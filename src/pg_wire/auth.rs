@@ -1,4 +1,4 @@
-//! Proving who we are, and with SCRAM also who the server is.
+//! Client authentication. SCRAM also authenticates the server.
 //!
 //! ```text
 //! 'R' code:4 …  0 done | 3 cleartext | 5 md5 salt:4 | 10 SASL ( mechanism\0 ) … 0
@@ -6,8 +6,8 @@
 //! 'p' …         the answer: password\0, or SASL data
 //! ```
 //!
-//! Refused: a password in clear without TLS, an end of SCRAM without the server's signature, and
-//! whatever is not bound to the TLS channel where that is required.
+//! Three things are refused: a cleartext password without TLS, a SCRAM exchange that ends without
+//! the server's signature, and a login without channel binding where binding is required.
 
 use std::fmt;
 
@@ -23,16 +23,16 @@ use super::startup_error::StartupError;
 /// `channel_binding`: whether SCRAM is tied to the TLS channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChannelBinding {
-    /// Never.
+    /// Never bind.
     Disable,
-    /// Where the server can.
+    /// Bind if the server supports it.
     #[default]
     Prefer,
-    /// Or not at all.
+    /// Fail without binding.
     Require,
 }
 
-/// What there is to prove it with.
+/// The credentials and channel data for authentication.
 pub(super) struct Proof<'c> {
     pub user: &'c str,
     pub password: Option<&'c str>,
@@ -43,7 +43,7 @@ pub(super) struct Proof<'c> {
     pub cleartext_allowed_without_tls: bool,
 }
 
-/// What follows from a request.
+/// The next step after an authentication request.
 pub(super) enum AuthStep {
     Send(Vec<u8>),
     Continue,
@@ -54,7 +54,7 @@ pub(super) enum AuthStep {
 #[derive(Default)]
 pub(super) struct Auth {
     state: State,
-    /// SCRAM is tied to the channel.
+    /// Whether SCRAM is bound to the TLS channel.
     bound: bool,
 }
 
@@ -82,7 +82,7 @@ impl fmt::Debug for Auth {
 }
 
 impl Auth {
-    /// Takes the body of an 'R' message.
+    /// Handles the body of an 'R' message.
     pub(super) fn request(
         &mut self,
         proof: &Proof<'_>,
@@ -180,8 +180,8 @@ impl Offer {
     }
 }
 
-/// The mechanism, and what its first message says about binding: done, impossible, or "I could,
-/// you said you cannot" — by which the server notices that someone removed its offer.
+/// Chooses the mechanism and the channel binding flag: used, unsupported, or supported but not
+/// offered. The last lets the server detect that an attacker removed its offer.
 fn choose(proof: &Proof<'_>, offer: &Offer) -> Result<(&'static str, ScramBinding), StartupError> {
     if offer.scram_plus && !proof.tls {
         return Err(StartupError::BindingWithoutTls);

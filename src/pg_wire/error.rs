@@ -1,5 +1,5 @@
-//! Whose fault it was: the peer's bytes ([`PgWireError`]) or the peer's complaint
-//! ([`ServerError`], and [`Notice`] where it only remarks on something).
+//! Protocol errors ([`PgWireError`]), and the errors and notices that the server sends
+//! ([`ServerError`], [`Notice`]).
 //!
 //! ```text
 //! ErrorResponse 'E', NoticeResponse 'N'    ( field:1 text\0 ) ... 0
@@ -10,35 +10,35 @@ use std::str::Utf8Error;
 
 use super::reader::Reader;
 
-/// Bytes that do not follow the protocol. The connection that carried them is beyond use.
+/// Bytes that violate the protocol. The connection is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PgWireError {
-    /// A length inside the message points behind its end.
+    /// A length field points past the end of the message.
     #[error("{what} is cut: need {need} bytes, have {have}")]
     Truncated {
         /// The field or structure.
         what: &'static str,
         /// Bytes needed.
         need: usize,
-        /// Bytes there.
+        /// Bytes available.
         have: usize,
     },
-    /// A message longer than the reader takes.
+    /// A message exceeds the reader's limit.
     #[error("message {} has {size} bytes, more than the {largest} allowed", shown_tag(*tag))]
     TooLarge {
         /// Its tag.
         tag: u8,
-        /// All of its bytes, tag and length included.
+        /// The message's size, including tag and length.
         size: u64,
         /// The limit.
         largest: u32,
     },
-    /// A message that cannot come now.
+    /// A message that is not valid in the current state.
     #[error("unexpected message {} {during}", shown_tag(*tag))]
     UnexpectedTag {
         /// Its tag.
         tag: u8,
-        /// What was going on.
+        /// The current state.
         during: &'static str,
     },
     /// Text that is not UTF-8 although `client_encoding` is.
@@ -46,9 +46,9 @@ pub enum PgWireError {
     NotUtf8 {
         /// The field.
         what: &'static str,
-        /// First byte that does not fit.
+        /// The first invalid byte.
         byte: u8,
-        /// Its place in the field.
+        /// Its offset in the field.
         at: usize,
     },
     /// A value that no server sends.
@@ -56,7 +56,7 @@ pub enum PgWireError {
     Invalid {
         /// The field or structure.
         what: &'static str,
-        /// What was there.
+        /// The value seen.
         seen: String,
         /// What the protocol allows.
         expected: &'static str,
@@ -64,14 +64,14 @@ pub enum PgWireError {
 }
 
 impl PgWireError {
-    /// From the failed check of `bytes`.
+    /// Builds the error from the failed UTF-8 check of `bytes`.
     pub(super) fn not_utf8(what: &'static str, bytes: &[u8], error: Utf8Error) -> PgWireError {
         let at = error.valid_up_to();
         PgWireError::NotUtf8 { what, byte: bytes.get(at).copied().unwrap_or_default(), at }
     }
 }
 
-/// What the server said went wrong. Shown in one line.
+/// An ErrorResponse. It is displayed on one line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ServerError(pub Box<Notice>);
@@ -84,8 +84,8 @@ impl std::ops::Deref for ServerError {
     }
 }
 
-/// The fields of an error or a notice. Shown in one line. Text in another encoding than UTF-8
-/// (a server's complaint before the session's encoding is set) has its odd bytes replaced.
+/// The fields of an error or a notice, displayed on one line. Invalid UTF-8 is replaced; the server
+/// may send it before the session's encoding is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notice {
     /// `ERROR`, `FATAL`, `WARNING`, …; never translated.
@@ -94,24 +94,24 @@ pub struct Notice {
     pub code: String,
     /// The message.
     pub message: String,
-    /// More about it.
+    /// The detail message.
     pub detail: Option<String>,
-    /// What to do.
+    /// The server's advice.
     pub hint: Option<String>,
     /// Context: the call stack of the server.
     pub where_: Option<String>,
-    /// Schema it is about.
+    /// The affected schema.
     pub schema: Option<String>,
-    /// Table it is about.
+    /// The affected table.
     pub table: Option<String>,
-    /// Column it is about.
+    /// The affected column.
     pub column: Option<String>,
-    /// The server's function that says it; unlike the message never translated.
+    /// The server function that raised it. Unlike the message, it is never translated.
     pub routine: Option<String>,
 }
 
 impl ServerError {
-    /// From the body of an ErrorResponse.
+    /// Parses the body of an ErrorResponse.
     pub fn parse(body: &[u8]) -> Result<ServerError, PgWireError> {
         Ok(ServerError(Box::new(Notice::parse(body)?)))
     }
@@ -123,7 +123,7 @@ impl ServerError {
 }
 
 impl Notice {
-    /// From the body of an ErrorResponse or NoticeResponse.
+    /// Parses the body of an ErrorResponse or NoticeResponse.
     pub fn parse(body: &[u8]) -> Result<Notice, PgWireError> {
         let mut notice = Notice::default();
         let mut reader = Reader::new(body);
@@ -147,7 +147,7 @@ impl Notice {
                 b't' => notice.table = Some(text),
                 b'c' => notice.column = Some(text),
                 b'R' => notice.routine = Some(text),
-                // Source positions of the server, and whatever a later version adds.
+                // Ignore the server's source positions and any fields of later versions.
                 _ => {}
             }
         }
@@ -184,13 +184,13 @@ fn or<'t>(text: &'t str, otherwise: &'t str) -> &'t str {
     if text.is_empty() { otherwise } else { text }
 }
 
-/// Control characters could break a log line or steer a terminal.
+/// Replaces control characters, which could break a log line or control a terminal.
 fn one_line(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     use fmt::Write;
     text.chars().try_for_each(|c| f.write_char(if c.is_control() { ' ' } else { c }))
 }
 
-/// A tag as the manual writes it.
+/// Formats a tag as the Postgres manual does.
 fn shown_tag(tag: u8) -> String {
     if tag.is_ascii_graphic() { format!("'{}'", char::from(tag)) } else { format!("{tag:#04x}") }
 }

@@ -1,12 +1,13 @@
-//! Where messages begin and end.
+//! Message framing.
 //!
 //! ```text
 //! both ways    tag:1 | length:4 (of itself and the body) | body
-//! first words  length:4 | body                              start-up, TLS and cancel requests
+//! untagged     length:4 | body                              start-up, TLS and cancel requests
 //! ```
 //!
-//! [`prefix`] looks at headers only and copies nothing: what is whole goes on as one slice, and
-//! [`Messages`] walks over it. Lengths come from the peer, so a limit is always given.
+//! [`prefix`] reads only headers and copies nothing. The complete messages are passed on as one
+//! slice, which [`Messages`] iterates over. Lengths come from the peer, so callers always give a
+//! limit.
 
 use super::error::PgWireError;
 use super::reader::wide;
@@ -14,19 +15,19 @@ use super::reader::wide;
 /// Tag and length.
 pub const HEADER: usize = 5;
 
-/// What a buffer begins with.
+/// The complete messages at the start of a buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Prefix {
-    /// Bytes of the whole messages at its start.
+    /// The total size of the complete messages.
     pub complete: usize,
-    /// Bytes the message behind them has in all: [`HEADER`] while that is not known, 0 if the
-    /// buffer ends with the last whole one.
+    /// The full size of the next message: [`HEADER`] while it is unknown, and 0 if the buffer ends
+    /// with the last complete message.
     pub need: usize,
 }
 
-/// Measures the run of whole messages at the start of `bytes`. A message that is malformed or
-/// larger than `largest` is an error only when it comes first; until then it ends the run, so
-/// that what precedes it is delivered.
+/// Measures the complete messages at the start of `bytes`. A message that is malformed or larger
+/// than `largest` is an error only if it comes first. Otherwise it ends the prefix, so that the
+/// messages before it are delivered.
 pub fn prefix(bytes: &[u8], largest: u32) -> Result<Prefix, PgWireError> {
     let mut complete = 0;
     let mut rest = bytes;
@@ -48,14 +49,14 @@ pub fn prefix(bytes: &[u8], largest: u32) -> Result<Prefix, PgWireError> {
     }
 }
 
-/// Walks over a run of whole messages: tag and body. Ends at the first that is not whole.
+/// Iterates over the tag and body of each message, up to the first incomplete one.
 #[derive(Clone, Copy, Debug)]
 pub struct Messages<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Messages<'a> {
-    /// From the start of `run`, usually the bytes [`prefix`] found complete.
+    /// Starts at the beginning of `run`, which is usually the complete part found by [`prefix`].
     pub fn new(run: &'a [u8]) -> Messages<'a> {
         Messages { rest: run }
     }
@@ -65,7 +66,7 @@ impl<'a> Messages<'a> {
         self.next().is_some()
     }
 
-    /// What was not walked over yet.
+    /// The bytes not yet consumed.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -85,7 +86,7 @@ impl<'a> Iterator for Messages<'a> {
     }
 }
 
-/// A message of ours under construction.
+/// An outgoing message under construction.
 pub(super) struct Frame {
     bytes: Vec<u8>,
     tagged: bool,
@@ -97,7 +98,7 @@ impl Frame {
         Frame { bytes: vec![tag, 0, 0, 0, 0], tagged: true }
     }
 
-    /// One of the first words of a connection.
+    /// A start-up, TLS or cancel request, which has no tag.
     pub(super) fn untagged() -> Frame {
         Frame { bytes: vec![0; 4], tagged: false }
     }
@@ -120,8 +121,8 @@ impl Frame {
         self
     }
 
-    /// A text and its NUL. What a text has behind a NUL of its own is not sent, so that it cannot
-    /// pass for the next field.
+    /// Appends a NUL-terminated string. The value is cut at an embedded NUL, so that the rest
+    /// cannot be read as the next field.
     pub(super) fn text(self, value: &str) -> Frame {
         let value = value.split('\0').next().unwrap_or_default();
         self.bytes(value.as_bytes()).u8(0)

@@ -8,7 +8,7 @@ use std::str::FromStr;
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// `0/0`, which no record has: Postgres's word for "none".
+    /// `0/0`, which no record has. Postgres uses it for "none".
     pub const INVALID: Lsn = Lsn(0);
 
     /// Whether this is `0/0`.
@@ -28,11 +28,11 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// A text that is no position.
+/// Text that is not a valid LSN.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{seen:?} is not a log position; expected two hexadecimal numbers such as 16/B374D848")]
 pub struct LsnError {
-    /// What was there, cut where it is long.
+    /// The text, truncated if it is long.
     pub seen: String,
 }
 

@@ -1,16 +1,15 @@
 //! The Postgres frontend/backend protocol (3.0), sans-IO: bytes ↔ values, no sockets, clocks or
-//! threads. Input is never copied on the replication path and never trusted: a malformed message
-//! is a typed error that says what was seen.
+//! threads. Input is never copied on the replication path and never trusted: a malformed message is
+//! a typed error that carries what was seen.
 //!
-//! * [`frame`] whole messages at the start of a buffer, and walking over them
-//! * [`startup`] from the TLS question to the first ReadyForQuery, with `auth` in between;
-//!   [`end_point`] what SCRAM binds to; `startup_error` what to do when it fails
-//! * [`query`] simple and extended query, and the collector of their answers; `data_row` rows
-//!   that are read in place
+//! * [`frame`] message framing
+//! * [`startup`] from SSLRequest to the first ReadyForQuery; `auth` authentication; [`end_point`]
+//!   channel binding; `startup_error` failures and their advice
+//! * [`query`] simple and extended queries and their results; `data_row` rows read in place
 //! * [`replication`] CopyBoth: WAL data, keepalives, status updates, and the slot commands
-//! * [`pgoutput`] and [`test_decoding`] what the WAL data says; [`value`] its values as JSON by
-//!   their type in [`oid`]
-//! * [`lsn`] positions in the log; [`error`] the peer's bytes and the peer's complaints
+//! * [`pgoutput`] and [`test_decoding`] the output plugins' messages; [`value`] their values as
+//!   JSON, by the types in [`oid`]
+//! * [`lsn`] WAL positions; [`error`] protocol errors and server errors
 
 mod auth;
 pub(crate) mod data_row;

@@ -1,10 +1,10 @@
-//! The types every Postgres from 14 to 18 has under the same number: no server says their names
-//! on the wire, and a table of them costs less than asking.
+//! The builtin types, whose OIDs are the same in Postgres 14 to 18. The protocol does not send
+//! their names, and a table is cheaper than a catalog query.
 //!
-//! Refuses nothing: a type that is not here (enum, domain, composite, extension) is `None`, and
-//! its values pass as the server's text.
+//! A lookup of any other type (enum, domain, composite, extension) gives `None`, and its values
+//! pass through as the server's text.
 
-/// What sort of type it is.
+/// The category of a type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TypeKind {
     /// A scalar.
@@ -13,26 +13,26 @@ pub enum TypeKind {
     Array,
     /// A range.
     Range,
-    /// Ranges in a row.
+    /// A multirange.
     Multirange,
 }
 
 /// A builtin type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Builtin {
-    /// Its number.
+    /// The type's OID.
     pub oid: u32,
     /// Name in `pg_type`: `int4`, `_int4`.
     pub name: &'static str,
     /// Name in SQL, as `format_type` writes it: `integer`, `integer[]`.
     pub sql_name: &'static str,
-    /// What sort of type it is.
+    /// The type's category.
     pub kind: TypeKind,
-    /// Of an array, the type of its elements; else 0.
+    /// The element type of an array, else 0.
     pub element: u32,
 }
 
-/// The builtin type with this number.
+/// The builtin type with this OID.
 pub fn of_oid(oid: u32) -> Option<&'static Builtin> {
     BUILTINS.iter().find(|builtin| builtin.oid == oid)
 }
@@ -42,9 +42,9 @@ pub fn name_of(oid: u32) -> Option<&'static str> {
     of_oid(oid).map(|builtin| builtin.name)
 }
 
-/// Number of the type with this name, either as SQL has it (`character varying`,
-/// `timestamp(3) without time zone`, `integer[]`, `"char"`) or as `pg_type` has it (`varchar`,
-/// `_int4`), also behind `pg_catalog.`. Type modifiers are passed over.
+/// The OID of the type with this name, either in SQL spelling (`character varying`,
+/// `timestamp(3) without time zone`, `integer[]`, `"char"`) or as in `pg_type` (`varchar`,
+/// `_int4`), optionally prefixed with `pg_catalog.`. Type modifiers are ignored.
 pub fn of_type_name(name: &str) -> Option<u32> {
     let name = name.strip_prefix("pg_catalog.").unwrap_or(name);
     if let Some(element) = name.strip_suffix("[]") {
@@ -53,7 +53,7 @@ pub fn of_type_name(name: &str) -> Option<u32> {
         return BUILTINS.iter().find(|array| array.element == element).map(|array| array.oid);
     }
     let (before, after) = split_modifier(name);
-    // Only `"char"` is known by a quoted name; as `pg_type` has it, it would mean `character`.
+    // Only the quoted name means the type `"char"`. Unquoted, `char` means `character`.
     let plain = |builtin: &Builtin| builtin.oid != CHAR && builtin.oid != CHAR_ARRAY;
     let same = |known: &str| known.strip_prefix(before) == Some(after);
     BUILTINS
@@ -62,14 +62,15 @@ pub fn of_type_name(name: &str) -> Option<u32> {
         .map(|builtin| builtin.oid)
 }
 
-/// The builtin type whose text looks like that of an array of `element`, which is none itself: an
-/// enum, a domain, a row. Not so those of PostGIS, which put colons between elements.
+/// A builtin array type with the same text format as an array of the non-builtin `element` (an
+/// enum, domain or composite). PostGIS types are excluded, because they separate elements with
+/// colons.
 pub fn like_array_of(element: &str) -> Option<u32> {
     let name = split_modifier(element).0.rsplit('.').next()?;
     of_type_name("_text").filter(|_| !matches!(name, "geometry" | "geography"))
 }
 
-/// `("timestamp", " with time zone")` of `timestamp(3) with time zone`.
+/// Splits `timestamp(3) with time zone` into `("timestamp", " with time zone")`.
 fn split_modifier(name: &str) -> (&str, &str) {
     let split = name.split_once('(').and_then(|(before, rest)| {
         let (_, after) = rest.split_once(')')?;

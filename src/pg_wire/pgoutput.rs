@@ -1,6 +1,6 @@
-//! Messages of the `pgoutput` plugin, protocol versions 1 to 4, borrowed from the bytes they came
-//! in. All of a message is checked when it is decoded, so that walking over its columns later
-//! cannot fail; anything left behind its last field is refused.
+//! Messages of the `pgoutput` plugin, protocol versions 1 to 4, borrowed from the input. Decoding
+//! validates the whole message, so iterating over its columns cannot fail. Trailing bytes are
+//! refused.
 //!
 //! ```text
 //! 'B' final_lsn:8 time:8 xid:4                 'C' flags:1 commit:8 end:8 time:8
@@ -36,14 +36,14 @@ pub struct DecodeError {
     pub tag: char,
     /// Its length.
     pub length: usize,
-    /// How far it could be read.
+    /// The offset at which decoding failed.
     pub offset: usize,
-    /// What is wrong there.
+    /// The cause.
     pub problem: PgWireError,
 }
 
-/// Reads one message. `streamed` is whether it comes between a Stream Start and its Stop, where
-/// changes begin with a transaction number.
+/// Decodes one message. `streamed` is true between Stream Start and Stream Stop, where each change
+/// begins with a transaction id.
 pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
     let mut reader = Reader::new(data);
     let message = message(&mut reader, streamed);
@@ -53,15 +53,16 @@ pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
     }
 }
 
-/// Table and row of an Insert outside of a piece, if it is a sound one: what [`decode`] says of it
-/// too, without the enum that most messages would be moved about in.
+/// The fast path for a valid Insert outside a streamed block. It returns the same relation and row
+/// as [`decode`], without the cost of moving the large enum.
 #[inline]
 pub fn plain_insert(data: &[u8]) -> Option<(u32, Tuple<'_>)> {
     let ([b'I', a, b, c, d, b'N'], tuple) = data.split_first_chunk()? else { return None };
     Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::whole(tuple)?))
 }
 
-/// Of the beginning of an Insert, Update or Delete: its transaction if `streamed`, and its table.
+/// Decodes the start of an Insert, Update or Delete: the transaction id if `streamed`, and the
+/// relation.
 pub fn change_head(head: &[u8], streamed: bool) -> Result<(Option<u32>, u32), DecodeError> {
     let mut reader = Reader::new(head);
     let mut read = || {
@@ -249,7 +250,7 @@ fn lsn(reader: &mut Reader<'_>, what: &'static str) -> Result<Lsn, PgWireError> 
     reader.u64(what).map(Lsn)
 }
 
-/// Flags that no version has a meaning for.
+/// Reads a flags byte that no protocol version uses.
 fn unused(reader: &mut Reader<'_>) -> Result<(), PgWireError> {
     match reader.u8("flags")? {
         0 => Ok(()),

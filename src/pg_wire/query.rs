@@ -1,4 +1,4 @@
-//! Statements out, answers in.
+//! Encodes queries and collects their results.
 //!
 //! A simple query carries any number of statements; an extended one carries one statement and
 //! its parameters apart from the text. Both end with ReadyForQuery, so one [`Collector`] reads
@@ -14,14 +14,15 @@ use super::error::{Notice, PgWireError, ServerError};
 use super::frame::Frame;
 use super::reader::Reader;
 
-/// Bound on what one answer may hold in memory, bytes.
+/// The memory limit of one result, in bytes.
 pub const MOST_ANSWER_BYTES: usize = 64 << 20;
-/// Bound on the notices kept until they are taken; further ones are counted only.
+/// The most notices that are kept until they are taken. Further ones are only counted.
 pub const MOST_NOTICES: usize = 64;
 
 /// A simple query.
 pub fn encode_query(sql: &str) -> Vec<u8> {
-    // A NUL in the text makes the server refuse the message; to cut it there would run a part.
+    // The server refuses a query with an embedded NUL. Cutting the text there would run a partial
+    // statement.
     Frame::new(b'Q').bytes(sql.as_bytes()).u8(0).end()
 }
 
@@ -38,7 +39,7 @@ pub fn encode_extended(sql: &str, parameters: &[Option<&str>]) -> Result<Vec<u8>
 
 /// Prepares `sql` under a name; the empty name is replaced by the next Parse.
 pub fn parse(statement: &str, sql: &str) -> Vec<u8> {
-    // As in `encode_query`: a NUL in the text is for the server to refuse.
+    // As in `encode_query`, an embedded NUL is left for the server to refuse.
     Frame::new(b'P').text(statement).bytes(sql.as_bytes()).u8(0).u16(0).end()
 }
 
@@ -89,11 +90,12 @@ pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The text as a literal of SQL, right under either setting of `standard_conforming_strings`.
+/// Quotes text as an SQL literal that is valid under either setting of
+/// `standard_conforming_strings`.
 pub fn quote_literal(text: &str) -> String {
     let doubled = text.replace('\'', "''");
     if doubled.contains('\\') {
-        // The blank keeps the E apart from a word before it.
+        // The space separates the E from a preceding word.
         format!(" E'{}'", doubled.replace('\\', "\\\\"))
     } else {
         format!("'{doubled}'")
@@ -109,7 +111,7 @@ pub struct Rows {
     pub rows: Vec<Vec<Option<String>>>,
 }
 
-/// How an answer ended.
+/// How a query ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryEnd {
     /// One entry per statement. After CopyBoth: the copy is over.
@@ -120,8 +122,8 @@ pub enum QueryEnd {
     Failed(ServerError),
 }
 
-/// Reads the messages that answer one query, and after that the next one's. An error of the wire
-/// leaves it unusable, like its connection.
+/// Collects the response messages of consecutive queries. A protocol error leaves it unusable, like
+/// its connection.
 #[derive(Debug, Default)]
 pub struct Collector {
     done: Vec<Rows>,
@@ -140,7 +142,7 @@ impl Collector {
         Collector::default()
     }
 
-    /// Takes the next message; says when the answer is complete.
+    /// Handles the next message, and returns the result once the response is complete.
     pub fn push(&mut self, tag: u8, body: &[u8]) -> Result<Option<QueryEnd>, PgWireError> {
         match tag {
             b'T' => self.description(body)?,
@@ -157,7 +159,7 @@ impl Collector {
                     self.reset();
                     return Ok(Some(QueryEnd::Failed(error)));
                 }
-                // The first says why; later ones only follow from it.
+                // Keep the first error, because later ones are its consequences.
                 self.failed.get_or_insert(error);
             }
             b'N' => self.notice(body)?,
@@ -179,7 +181,7 @@ impl Collector {
         self.suspended.is_some()
     }
 
-    /// Remarks of the server since the last call, and how many more there were.
+    /// The notices since the last call, and the number that were dropped.
     pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
         (std::mem::take(&mut self.notices), std::mem::take(&mut self.notices_lost))
     }
@@ -259,7 +261,7 @@ impl Collector {
         failed.map_or(QueryEnd::Done(done), QueryEnd::Failed)
     }
 
-    /// Everything but the notices, which wait to be taken.
+    /// Resets everything but the pending notices.
     fn reset(&mut self) {
         self.done.clear();
         self.open = None;

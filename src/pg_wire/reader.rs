@@ -1,5 +1,5 @@
-//! Reading big-endian fields without a way to panic: every step names the field and says by how
-//! much it was cut.
+//! Reads big-endian fields without panicking. An error names the field and the number of missing
+//! bytes.
 
 use super::error::PgWireError;
 
@@ -10,12 +10,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// From the start of `body`.
+    /// Starts at the beginning of `body`.
     pub(super) fn new(body: &'a [u8]) -> Reader<'a> {
         Reader { rest: body }
     }
 
-    /// What is left.
+    /// The unread bytes.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         Ok(i64::from_be_bytes(self.array(what)?))
     }
 
-    /// Nothing may be left.
+    /// Fails if unread bytes remain.
     pub(super) fn end(self, what: &'static str) -> Result<(), PgWireError> {
         if self.rest.is_empty() {
             return Ok(());
@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A 32-bit length of the wire as a length in memory; every target has at least 32 bits.
+/// Converts a 32-bit wire length to `usize`, which has at least 32 bits on every target.
 pub(super) fn wide(length: u32) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }

@@ -1,4 +1,4 @@
-//! CopyBoth on a replication connection, and the commands that lead there.
+//! The CopyBoth stream of a replication connection, and the replication commands.
 //!
 //! ```text
 //! inside CopyData, from the server
@@ -20,7 +20,7 @@ use super::reader::Reader;
 /// One CopyData of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replication<'a> {
-    /// A piece of the log, as the output plugin wrote it.
+    /// WAL data, as the output plugin wrote it.
     Data {
         /// Position of the change. Neither unique nor ordered, and 0/0 for some messages.
         start: Lsn,
@@ -31,21 +31,21 @@ pub enum Replication<'a> {
         /// The plugin's message.
         data: &'a [u8],
     },
-    /// Nothing to send, or a question whether we live.
+    /// A keepalive, which may request a reply.
     Keepalive {
         /// How far the server has read.
         wal_end: Lsn,
         /// When it was sent, µs since 2000.
         sent_at: i64,
-        /// Answer at once, or be cut off.
+        /// The server disconnects unless it gets a reply soon.
         reply_requested: bool,
     },
 }
 
-/// Length of what stands before the plugin's message.
+/// The length of the header before the plugin's message.
 const DATA_HEAD: usize = 25;
 
-/// The plugin's message in the body of a CopyData message, if that is what it holds.
+/// The plugin's message, if this CopyData body holds one.
 #[inline]
 pub fn change(copy_data_body: &[u8]) -> Option<&[u8]> {
     match copy_data_body.split_first_chunk::<DATA_HEAD>()? {
@@ -80,7 +80,7 @@ pub fn parse(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
     }
 }
 
-/// What is rare or cut.
+/// The slow path, for keepalives and malformed messages.
 #[cold]
 fn parse_slowly(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
     let mut reader = Reader::new(copy_data_body);
@@ -106,7 +106,7 @@ fn parse_slowly(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
     }
 }
 
-/// A status update as a whole CopyData message. `flushed` is what the server may forget.
+/// A status update as a complete CopyData message. The server may discard WAL up to `flushed`.
 pub fn status_update(
     written: Lsn,
     flushed: Lsn,
@@ -124,7 +124,8 @@ pub fn status_update(
         .end()
 }
 
-/// Our end of CopyBoth: the server answers with its own, two CommandComplete and ReadyForQuery.
+/// Ends the client's side of CopyBoth. The server answers with CopyDone, two CommandComplete and
+/// ReadyForQuery.
 pub fn copy_done() -> [u8; 5] {
     *b"c\0\0\0\x04"
 }
@@ -146,12 +147,12 @@ pub enum SlotSnapshot {
     Use,
 }
 
-/// How a logical slot is made.
+/// The options for creating a logical slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotOptions {
-    /// Gone with the connection.
+    /// The slot is dropped when the connection ends.
     pub temporary: bool,
-    /// Copied to standbys; servers before 17 do not know it, there it is left out.
+    /// The slot is synchronized to standbys. The option is omitted for servers before 17.
     pub failover: bool,
     /// What happens to the snapshot.
     pub snapshot: SlotSnapshot,
@@ -162,7 +163,8 @@ pub fn identify_system() -> &'static str {
     "IDENTIFY_SYSTEM"
 }
 
-/// Makes a logical slot, in the words of the server's version (`150004` is 15.4).
+/// The command that creates a logical slot, in the syntax of the server's `version` (`150004` is
+/// 15.4).
 pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: u32) -> String {
     let slot = quote_identifier(slot);
     let plugin = quote_identifier(plugin);
@@ -184,13 +186,13 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
     )
 }
 
-/// Removes a slot; with `wait`, as soon as nobody uses it.
+/// The command that drops a slot. With `wait`, it waits until the slot is inactive.
 pub fn drop_slot_sql(slot: &str, wait: bool) -> String {
     let wait = if wait { " WAIT" } else { "" };
     format!("DROP_REPLICATION_SLOT {}{wait}", quote_identifier(slot))
 }
 
-/// Starts CopyBoth. Values are quoted here; a list of publications is made by
+/// Starts CopyBoth. Values are quoted here; a list of publications is built by
 /// [`publication_list`].
 pub fn start_replication_sql(slot: &str, at: Lsn, options: &[(&str, &str)]) -> String {
     let mut sql = format!("START_REPLICATION SLOT {} LOGICAL {at}", quote_identifier(slot));
@@ -219,7 +221,7 @@ pub fn timeline_history_sql(timeline: u32) -> String {
     format!("TIMELINE_HISTORY {timeline}")
 }
 
-/// What IDENTIFY_SYSTEM says.
+/// The result of IDENTIFY_SYSTEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Unique to the cluster since initdb.
@@ -233,7 +235,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// From the answer.
+    /// Parses the result.
     pub fn read(answer: &[Rows]) -> Result<Identity, PgWireError> {
         const WHAT: &str = "answer to IDENTIFY_SYSTEM";
         let row = OneRow::of(answer, WHAT)?;
@@ -246,17 +248,17 @@ impl Identity {
     }
 }
 
-/// What CREATE_REPLICATION_SLOT says.
+/// The result of CREATE_REPLICATION_SLOT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotCreated {
-    /// From here on every commit is in the slot.
+    /// The slot delivers every commit from this LSN on.
     pub consistent_point: Lsn,
     /// Name of the exported snapshot.
     pub snapshot: Option<String>,
 }
 
 impl SlotCreated {
-    /// From the answer.
+    /// Parses the result.
     pub fn read(answer: &[Rows]) -> Result<SlotCreated, PgWireError> {
         let row = OneRow::of(answer, "answer to CREATE_REPLICATION_SLOT")?;
         Ok(SlotCreated {

@@ -1,4 +1,5 @@
-//! From a connected socket to the first ReadyForQuery, as a machine that asks for I/O.
+//! The state machine from a connected socket to the first ReadyForQuery. The driver performs its
+//! I/O.
 //!
 //! ```text
 //! begin ─▶ Send SSLRequest ─ 'S' ─▶ StartTls ─ tls_ready ─▶ Send StartupMessage ─▶ message …
@@ -6,10 +7,10 @@
 //!    └─ without TLS ─────────────────────────────────────────────┘   Ready ◀────────────┘
 //! ```
 //!
-//! `allow` and `prefer` try the other way once when the server refuses; the driver then connects
-//! anew and calls [`Startup::begin`] again. Nothing read before the TLS handshake counts: bytes
-//! behind the answer to SSLRequest are an attack. Session settings that change the text of
-//! values, or stop a long session, are pinned whatever the role's defaults are.
+//! If the server refuses, `allow` and `prefer` retry once with the opposite TLS choice: the driver
+//! reconnects and calls [`Startup::begin`] again. Extra bytes after the response to SSLRequest are
+//! treated as an attack. Session settings that change the text of values or end a long session are
+//! pinned, regardless of the role's defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,7 @@ use super::reader::Reader;
 pub use super::startup_error::StartupError;
 use crate::secret::Secret;
 
-/// What the server must do to the session, whatever the role's or the database's defaults say.
+/// Session settings that override the defaults of the role and the database.
 pub const PINNED_SETTINGS: &[(&str, &str)] = &[
     ("client_encoding", "UTF8"),
     ("DateStyle", "ISO, MDY"),
@@ -40,27 +41,27 @@ pub const PINNED_SETTINGS: &[(&str, &str)] = &[
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
-    // Since 14, which is the oldest that is taken.
+    // This setting exists since 14, the oldest supported version.
     ("idle_session_timeout", "0"),
 ];
 
-/// How much TLS is wished for. Checking certificates is the driver's part.
+/// The TLS mode. The driver verifies certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SslWish {
-    /// Never; also on Unix sockets.
+    /// No TLS. Unix sockets always use this mode.
     #[default]
     Disable,
-    /// If the server refuses us without it.
+    /// TLS only if the server refuses a plain connection.
     Allow,
-    /// Unless the server cannot, or refuses us with it.
+    /// TLS, unless the server lacks it or refuses the encrypted connection.
     Prefer,
-    /// Or not at all.
+    /// Fail without TLS.
     Require,
-    /// Or not at all, and without asking first (17 and later).
+    /// Fail without TLS, and start it without an SSLRequest (17 and later).
     Direct,
 }
 
-/// What a connection is opened with.
+/// The parameters of a new connection.
 #[derive(Clone, Default)]
 pub struct StartupConfig {
     /// Role.
@@ -77,7 +78,7 @@ pub struct StartupConfig {
     pub ssl: SslWish,
     /// Whether SCRAM is tied to the TLS channel.
     pub channel_binding: ChannelBinding,
-    /// Send a password in clear without TLS if asked; right for Unix sockets.
+    /// Send a cleartext password without TLS on request, which is safe on a Unix socket.
     pub cleartext_allowed_without_tls: bool,
 }
 
@@ -103,11 +104,11 @@ pub enum Step {
     Send(Vec<u8>),
     /// Do the handshake, then [`Startup::tls_ready`] or [`Startup::tls_failed`].
     StartTls,
-    /// Read on.
+    /// Continue reading.
     Continue,
     /// Close the socket, connect to the same host again, then [`Startup::begin`].
     Reconnect {
-        /// What the next try does.
+        /// Whether the next attempt uses TLS.
         with_tls: bool,
     },
     /// Logged in; queries may follow.
@@ -127,7 +128,7 @@ impl fmt::Debug for Step {
     }
 }
 
-/// Who is at the other end.
+/// Information about the connected server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerInfo {
     /// Settings the server reports.
@@ -141,12 +142,12 @@ pub struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Whether the server is a standby; 14 and later say so.
+    /// Whether the server is a standby. Reported by 14 and later.
     pub fn is_standby(&self) -> Option<bool> {
         self.flag("in_hot_standby")
     }
 
-    /// Whether transactions are read-only unless they say otherwise; 14 and later say so.
+    /// Whether transactions are read-only by default. Reported by 14 and later.
     pub fn is_read_only(&self) -> Option<bool> {
         Some(self.is_standby()? || self.flag("default_transaction_read_only")?)
     }
@@ -156,13 +157,13 @@ impl ServerInfo {
     }
 }
 
-/// The machine. One per session; it survives the reconnect it asks for.
+/// The start-up state machine of one session. It is kept across a reconnect that it requests.
 pub struct Startup {
     config: StartupConfig,
     phase: Phase,
-    /// The other way is being tried.
+    /// Whether this is the second attempt, with the opposite TLS choice.
     second: bool,
-    /// Why the first way failed.
+    /// Why the first attempt failed.
     earlier: Option<String>,
     tls: bool,
     end_point: Option<Vec<u8>>,
@@ -186,13 +187,13 @@ enum Phase {
 const PROTOCOL: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
 const CANCEL_REQUEST: u32 = 80_877_102;
-/// Bound on the settings a server may report; 18 reports 15.
+/// The most settings that a server may report. Postgres 18 reports 15.
 const MOST_PARAMETERS: usize = 256;
 /// Longest key of a cancel request the protocol allows.
 const LONGEST_CANCEL_KEY: usize = 256;
 
 impl Startup {
-    /// For one session.
+    /// Creates the state machine for one session.
     pub fn new(config: StartupConfig) -> Startup {
         Startup {
             config,
@@ -208,7 +209,7 @@ impl Startup {
         }
     }
 
-    /// The socket is connected: at first, and again after [`Step::Reconnect`].
+    /// Starts on a connected socket. Call it again after [`Step::Reconnect`].
     pub fn begin(&mut self) -> Step {
         self.tls = false;
         self.end_point = None;
@@ -231,7 +232,8 @@ impl Startup {
         }
     }
 
-    /// The one byte that answers SSLRequest, and whether more came with it.
+    /// Handles the one-byte response to SSLRequest. `extra_bytes` is true if more data came with
+    /// it.
     pub fn ssl_answer(&mut self, byte: u8, extra_bytes: bool) -> Result<Step, StartupError> {
         if self.phase != Phase::AskedForTls {
             return Err(StartupError::OutOfTurn("an answer to SSLRequest"));
@@ -247,14 +249,14 @@ impl Startup {
                 SslWish::Prefer => Ok(self.start_session()),
                 _ => Err(StartupError::TlsRefused { earlier: self.earlier.take() }),
             },
-            // The text behind it is not to be believed: nobody has proven who is speaking.
+            // The error text is not shown, because the peer is not authenticated yet.
             b'E' => Err(StartupError::ErrorInsteadOfTls),
             seen => Err(StartupError::NotPostgres { seen }),
         }
     }
 
-    /// The handshake is done. `server_end_point` is what
-    /// [`super::end_point::server_end_point`] makes of the server's certificate.
+    /// Continues after the handshake. `server_end_point` is the result of
+    /// [`super::end_point::server_end_point`] for the server's certificate.
     pub fn tls_ready(&mut self, server_end_point: Option<Vec<u8>>) -> Step {
         self.tls = true;
         self.end_point = server_end_point;
@@ -285,13 +287,13 @@ impl Startup {
         step
     }
 
-    /// Remarks of the server so far.
+    /// Takes the notices received so far.
     pub fn take_notices(&mut self) -> Vec<Notice> {
         std::mem::take(&mut self.notices)
     }
 
-    /// What stops this session's query when sent on a connection of its own. The server reads it
-    /// instead of a StartupMessage and closes.
+    /// The CancelRequest for this session. It is sent on a separate connection in place of a
+    /// StartupMessage, and the server then closes that connection.
     pub fn cancel_request(&self) -> Option<Vec<u8>> {
         let key = self.cancel_key.as_deref()?;
         let frame = Frame::untagged().u32(CANCEL_REQUEST).u32(self.info.backend_pid);
@@ -368,7 +370,7 @@ impl Startup {
         Ok(Step::Continue)
     }
 
-    /// Messages that change nothing.
+    /// Handles messages that do not change the state.
     fn aside(&mut self, tag: u8, body: &[u8], during: &'static str) -> Result<Step, StartupError> {
         match tag {
             b'N' => {
@@ -379,7 +381,8 @@ impl Startup {
                 Ok(Step::Continue)
             }
             b'v' => {
-                // We ask for 3.0 without extensions, which is the least there is to agree on.
+                // The client requests 3.0 without extensions, so there is nothing lower to
+                // negotiate.
                 let mut reader = Reader::new(body);
                 let version = reader.u32("version of a server")?;
                 if version >> 16 == PROTOCOL >> 16 || version < 1 << 16 {
@@ -404,8 +407,8 @@ impl Startup {
         Ok(())
     }
 
-    /// An error before the login was accepted: the other way may be let in, unless the server
-    /// said that it has no room or no time.
+    /// Handles an error before authentication succeeded. The opposite TLS choice may be accepted,
+    /// unless the server is out of connections or not ready.
     fn refused(&mut self, error: ServerError) -> Result<Step, StartupError> {
         let other_way = match self.config.ssl {
             SslWish::Allow => !self.tls,

@@ -1,24 +1,24 @@
-//! Why a session did not come about, what to do about it, and whether trying again can help.
+//! Errors of a session's start-up, with their advice and whether a retry can help.
 
 use std::io;
 
 use super::error::{PgWireError, ServerError};
 
-/// Why a session did not come about. Never holds a secret.
+/// Why a session could not be opened. It never holds a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartupError {
-    /// The server says no.
+    /// The server refused the session.
     #[error("the server refuses the session: {error}{}", earlier_words(earlier))]
     Refused {
-        /// In its words.
+        /// The server's error.
         error: ServerError,
-        /// What came of the way tried before, with or without TLS.
+        /// The result of the earlier attempt with the opposite TLS choice.
         earlier: Option<String>,
     },
     /// TLS is required and the server has none.
     #[error("the server has no TLS, which sslmode asks for{}", earlier_words(earlier))]
     TlsRefused {
-        /// What came of the way tried before.
+        /// The result of the earlier attempt.
         earlier: Option<String>,
     },
     /// The handshake failed.
@@ -26,68 +26,68 @@ pub enum StartupError {
     Tls {
         /// From the TLS library.
         reason: String,
-        /// What came of the way tried before.
+        /// The result of the earlier attempt.
         earlier: Option<String>,
     },
-    /// The server was in trouble before it could speak TLS.
+    /// The server answered SSLRequest with an error.
     #[error("the server answered the request for TLS with an error")]
     ErrorInsteadOfTls,
-    /// Bytes behind the answer to SSLRequest, sent before encryption by whoever is in between.
+    /// Unencrypted bytes followed the response to SSLRequest, which indicates a man in the middle.
     #[error("unencrypted bytes came with the answer to the request for TLS")]
     Injected,
-    /// Neither yes nor no.
+    /// The response to SSLRequest is not a valid one.
     #[error("the request for TLS was answered by byte {seen:#04x}; expected 'S' or 'N'")]
     NotPostgres {
         /// The byte.
         seen: u8,
     },
-    /// A password would go in clear over an open connection.
+    /// The password would be sent in cleartext over an unencrypted connection.
     #[error("the server asks for the password in clear on a connection without TLS")]
     CleartextWithoutTls,
-    /// There is none to answer with.
+    /// The server requested a password, and none is configured.
     #[error("the server asks for {asked}, and no password is configured")]
     PasswordMissing {
-        /// In which form.
+        /// The requested method.
         asked: &'static str,
     },
-    /// A method we do not have.
+    /// An unsupported authentication method.
     #[error("the server asks for authentication by {name} (code {code})")]
     UnsupportedAuth {
-        /// Of the request.
+        /// The request's code.
         code: u32,
-        /// In words.
+        /// The method's name.
         name: &'static str,
     },
-    /// SASL without a mechanism we may use.
+    /// The server offers no usable SASL mechanism.
     #[error(
         "the server offers SASL by {}; expected SCRAM-SHA-256",
         mechanisms(*plus, names)
     )]
     NoMechanism {
-        /// SCRAM-SHA-256-PLUS is among them.
+        /// Whether SCRAM-SHA-256-PLUS is offered.
         plus: bool,
-        /// The unknown ones.
+        /// The unknown mechanisms.
         names: Vec<String>,
     },
     /// A request that does not follow from the exchange so far.
     #[error("authentication request {code} does not follow from the exchange so far")]
     AuthOutOfTurn {
-        /// Of the request.
+        /// The request's code.
         code: u32,
     },
     /// SCRAM failed on our side: the server's messages or its signature are wrong.
     #[error("SCRAM failed: {0}")]
     Scram(String),
-    /// The server let us in without its signature.
+    /// The server accepted the login without sending its signature.
     #[error("the server ended SCRAM without proving that it knows the password")]
     ServerUnproven,
-    /// `channel_binding = require` and there is none.
+    /// `channel_binding = require`, and the login is not bound.
     #[error("channel binding is required: {0}")]
     Unbound(&'static str),
-    /// An offer that makes no sense, made by someone in between.
+    /// The server offers channel binding without TLS, which indicates a man in the middle.
     #[error("the server offers SCRAM-SHA-256-PLUS on a connection without TLS")]
     BindingWithoutTls,
-    /// The peer's bytes.
+    /// A protocol error.
     #[error(transparent)]
     Wire(#[from] PgWireError),
     /// The driver called at the wrong time.
@@ -96,12 +96,12 @@ pub enum StartupError {
 }
 
 impl StartupError {
-    /// From the SCRAM library; its text says what was wrong and holds no secret.
+    /// Wraps an error of the SCRAM library, whose text holds no secret.
     pub(super) fn scram(error: io::Error) -> StartupError {
         StartupError::Scram(error.to_string())
     }
 
-    /// Whether the same attempt may succeed later without anybody changing anything.
+    /// Whether the error is transient, so that a retry may succeed.
     pub fn is_passing(&self) -> bool {
         match self {
             StartupError::Refused { error, .. } => {

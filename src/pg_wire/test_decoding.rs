@@ -1,12 +1,12 @@
-//! Lines of the `test_decoding` plugin. All of a line is checked when it is parsed, so that
-//! walking over its columns later cannot fail. Nothing is searched for inside a value: a line
-//! is read from left to right, and a value ends where its own quotes end.
+//! Lines of the `test_decoding` plugin. Parsing validates the whole line, so iterating over its
+//! columns cannot fail. A line is read strictly from left to right and a value ends at its own
+//! closing quote, so text inside a value is never mistaken for syntax.
 //!
 //! ```text
 //! BEGIN [xid]                COMMIT [xid] [(at time)]
 //! table s."T b": INSERT: id[integer]:1 "na me"[character varying]:'it''s' x[text]:null
 //! table s.t: UPDATE: old-key: id[integer]:1 new-tuple: id[integer]:2 b[bit]:B'101'
-//! table s.t: DELETE: id[integer]:1      (no-tuple-data) where no row is said
+//! table s.t: DELETE: id[integer]:1      (no-tuple-data) if no row is sent
 //! table s.t, s.u: TRUNCATE: (no-flags)  or  restart_seqs cascade
 //! message: transactional: 1 prefix: p, sz: 5 content:hello
 //! PREPARE TRANSACTION 'gid', txid 5     COMMIT PREPARED, ROLLBACK PREPARED likewise
@@ -25,13 +25,13 @@ pub use line::{Change, Field, Fields, Identifier, Line, Op, Quoted, Step, Tables
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("test_decoding line, at byte {offset} of {length}: saw {seen:?}, expected {expected}")]
 pub struct LineError {
-    /// How far it could be read.
+    /// The offset at which parsing failed.
     pub offset: usize,
     /// Its length.
     pub length: usize,
-    /// What stands there, cut where it is long.
+    /// The text at that offset, truncated if it is long.
     pub seen: String,
-    /// What should.
+    /// The expected syntax.
     pub expected: &'static str,
 }
 
@@ -67,7 +67,7 @@ fn read<'a, T>(
     })
 }
 
-/// What was expected and did not come.
+/// A description of the syntax that was expected.
 type Expected = &'static str;
 
 fn parse_line<'a>(cursor: &mut Cursor<'a>) -> Result<Line<'a>, Expected> {
@@ -151,8 +151,8 @@ fn last_fields<'a>(cursor: &mut Cursor<'a>) -> Result<Option<Fields<'a>>, Expect
     Ok(Some(fields))
 }
 
-/// Columns until `stop` or the end of the line. No column looks like `stop`: its name would be
-/// in quotes.
+/// Reads columns until `stop` or the end of the line. A column cannot be mistaken for `stop`,
+/// because such a name would be quoted.
 fn fields<'a>(cursor: &mut Cursor<'a>, stop: &[u8]) -> Result<Fields<'a>, Expected> {
     let text = cursor.rest();
     while !cursor.rest().is_empty() && (stop.is_empty() || !cursor.rest().starts_with(stop)) {
@@ -182,7 +182,7 @@ fn transaction(cursor: &mut Cursor<'_>) -> Result<Option<u32>, Expected> {
     if digits && cursor.eat(b" ") { cursor.number().map(Some) } else { Ok(None) }
 }
 
-/// Passes over ` (at 2024-01-02 …)`.
+/// Skips ` (at 2024-01-02 …)`.
 fn timestamp(cursor: &mut Cursor<'_>) -> Result<(), Expected> {
     if !cursor.rest().is_empty() {
         cursor.need(b" (at ", "the time of the commit")?;

@@ -1,4 +1,4 @@
-//! Values as JSON, from the server's text or from the binary form: the same bytes either way.
+//! Converts values to JSON. The text form and the binary form of a value give identical output.
 //!
 //! | type | JSON |
 //! |---|---|
@@ -28,22 +28,22 @@ use super::pgoutput::Column;
 pub use short::{SHORT, SHORT_JSON, json_short};
 pub use string::json_string;
 
-/// Choices about the form of values.
+/// Options for the JSON form of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ValueOptions {
     /// Numeric as a JSON string, for readers that would round it.
     pub numeric_as_string: bool,
 }
 
-/// A value without the form its type should have. Nothing was written: the server's text can
-/// still go out by [`json_string`], a binary value by [`json_opaque`].
+/// A value does not match its type's format. Nothing was written, so the caller can fall back to
+/// [`json_string`] for text or [`json_opaque`] for a binary value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// Text or bytes that the type does not have.
+    /// The text or bytes are not valid for the type.
     #[error("a value of type {type_oid} ({}) reads {seen:?}, expected {expected}",
         oid::name_of(*type_oid).unwrap_or("not builtin"))]
     Malformed {
-        /// Number of the type.
+        /// The type's OID.
         type_oid: u32,
         /// The beginning of the value, bytes outside of ASCII escaped.
         seen: String,
@@ -54,12 +54,12 @@ pub enum ValueError {
     #[error("type {type_oid} ({}) has no known binary form: ask for text",
         oid::name_of(*type_oid).unwrap_or("not builtin"))]
     NoBinaryForm {
-        /// Number of the type.
+        /// The type's OID.
         type_oid: u32,
     },
 }
 
-/// What a value's form should have been.
+/// The format that a malformed value should have had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Malformed(&'static str);
 
@@ -94,7 +94,7 @@ enum Codec {
     Opaque,
 }
 
-/// How values of a type are written, worked out once from its number.
+/// How values of a type are converted, derived once from its OID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Form {
     type_oid: u32,
@@ -161,8 +161,8 @@ pub fn json_from_binary(
         .map_err(|problem| undo(out, before, type_oid, bytes, problem))
 }
 
-/// Bytes that the JSON of a value has at least, without writing it: for values that may grow
-/// beyond what a message holds.
+/// A lower bound on the size of a value's JSON, computed without writing it. It detects values that
+/// would exceed the message size.
 pub fn json_least(form: Form, value: Column<'_>) -> usize {
     let (bytes, is_text) = match value {
         Column::Null | Column::Unchanged => return 0,
@@ -172,14 +172,14 @@ pub fn json_least(form: Form, value: Column<'_>) -> usize {
     match form.codec {
         Codec::Text => string::escaped_len(bytes),
         Codec::Opaque if is_text => string::escaped_len(bytes),
-        // Two digits a byte, and four letters for three bytes.
+        // Hex has two digits per byte, and base64 has four characters per three bytes.
         Codec::Bytea if is_text => bytes.len() / 2,
         Codec::Bytea | Codec::Json => bytes.len(),
         Codec::Jsonb if is_text => bytes.len(),
         Codec::Array(element) if matches!(codec(element), Codec::Text | Codec::Opaque) => {
             array::strings_least(bytes, is_text)
         }
-        // Numbers and elements may be shorter than their other form.
+        // The JSON of numbers and array elements may be shorter than their input.
         _ if is_text => bytes.len() / 2,
         Codec::Numeric => number::numeric_least(bytes),
         Codec::Array(oid::NUMERIC) => array::elements(bytes).map(number::numeric_least).sum(),
@@ -187,7 +187,7 @@ pub fn json_least(form: Form, value: Column<'_>) -> usize {
     }
 }
 
-/// Whether a value of few bytes in binary form can have JSON of any length.
+/// Whether a short binary value can expand to arbitrarily long JSON.
 pub fn may_swell(form: Form) -> bool {
     matches!(form.codec, Codec::Array(oid::NUMERIC))
 }

@@ -1,7 +1,7 @@
-//! What is saved of a capture: how far a replication slot was copied, and of which database.
+//! The saved state of a capture: its position in a replication slot, and the database's identity.
 //!
-//! An LSN is a place in the write-ahead log of one (system identifier, timeline); both are kept,
-//! because the same number in another log means nothing. LSNs are plain `u64` here.
+//! An LSN is meaningful only within one system identifier and timeline, so both are saved with it.
+//! LSNs are plain `u64` here.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::MAX_GAPS;
 use super::format::Fault;
 use crate::batch::{KnownTable, TopicName};
 
-/// One replication slot and where its copy stands.
+/// A replication slot and the capture's position in it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CaptureState {
     /// Slot name, the key of the entry.
@@ -30,7 +30,7 @@ pub struct CaptureState {
     pub timeline: u32,
     /// End of the last complete transaction of which every row is acked.
     pub end_lsn: u64,
-    /// How much of the transaction behind it is acked already.
+    /// The acked part of the transaction after `end_lsn`.
     pub unfinished: Option<UnfinishedState>,
     /// True only in the last save of an orderly stop: nothing was in flight.
     pub clean_stop: bool,
@@ -40,19 +40,19 @@ pub struct CaptureState {
     pub gaps: Vec<LsnGap>,
     /// When a batch was last abandoned, microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
-    /// Routing columns that tables had, at most [`MAX_ROUTED`] tables: one that is gone later
-    /// stops the capture, also after a restart.
+    /// The routing columns of at most [`MAX_ROUTED`] tables. The capture stops if one of these
+    /// columns disappears, also across a restart.
     pub routed: Vec<RoutedTable>,
-    /// Tables that were captured, by their numbers: none is missed when it is renamed. Empty
-    /// in files older than version 4.
+    /// The captured tables with their OIDs, so that a rename is detected. Empty in files older than
+    /// version 4.
     pub tables: Vec<KnownTable>,
-    /// When each destination topic was created, microseconds since the Unix epoch, of at most
-    /// [`MAX_DESTINATIONS`]: one that is made anew is noticed, also after a restart. Empty in
-    /// files older than version 5.
+    /// The creation time of at most [`MAX_DESTINATIONS`] destination topics, in microseconds since
+    /// the Unix epoch, so that a recreated topic is detected across a restart. Empty in files older
+    /// than version 5.
     pub destinations: BTreeMap<TopicName, u64>,
 }
 
-/// A table and the columns of it that rows were routed by.
+/// A table and its routing columns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedTable {
     /// Its schema.
@@ -63,17 +63,17 @@ pub struct RoutedTable {
     pub columns: Vec<String>,
 }
 
-/// The rows of the next transaction that are done. It only saves work: if anything differs, the
-/// transaction repeats whole.
+/// The acked rows of the next transaction. This is an optimization: if any field differs after a
+/// restart, the whole transaction is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnfinishedState {
     /// LSN of its commit record.
     pub final_lsn: u64,
     /// Its transaction id.
     pub xid: u32,
-    /// Rows that are done, from the first on.
+    /// The number of acked rows, counted from the first.
     pub ordinal: u64,
-    /// Of all that decides how rows are counted.
+    /// A hash of all settings that affect how rows are counted.
     pub config_hash: u64,
 }
 
@@ -82,15 +82,15 @@ pub struct UnfinishedState {
 pub struct CaptureCounters {
     /// Messages acked by their destinations.
     pub messages: u64,
-    /// Payload and header bytes of those.
+    /// Payload and header bytes of those messages.
     pub bytes: u64,
     /// Failed operations of any kind.
     pub errors: u64,
-    /// Positions given up: new slots after a reset, accepted gaps.
+    /// Discarded positions: new slots after a reset, and accepted gaps.
     pub resets: u64,
-    /// Transactions that passed whole.
+    /// Transactions that were delivered completely.
     pub transactions: u64,
-    /// Gap records ever made.
+    /// The total number of gap records.
     pub gaps: u64,
 }
 
@@ -99,32 +99,32 @@ pub struct CaptureCounters {
 pub struct LsnGap {
     /// Where delivery ended.
     pub first: u64,
-    /// Where it goes on.
+    /// Where delivery resumed.
     pub last: u64,
     /// When it was found, microseconds since the Unix epoch.
     pub found_at: u64,
-    /// Why, in a sentence.
+    /// The cause, as a sentence.
     pub why: String,
 }
 
-/// Destinations whose identity is kept.
+/// The most destinations whose identity is saved.
 pub const MAX_DESTINATIONS: usize = 4096;
-/// Tables whose routing columns are kept.
+/// The most tables whose routing columns are saved.
 pub const MAX_ROUTED: usize = 4096;
-/// Routing columns of one table: topic, stream and partition key, and those of other settings.
+/// The most routing columns per table: topic, stream and partition key, also under other settings.
 pub const MAX_ROUTED_COLUMNS: usize = 16;
 
 /// Longest reason of a gap, in bytes.
 pub const MAX_WHY: usize = 255;
 
 impl CaptureState {
-    /// Order in which entries of one slot found in several files win.
+    /// Orders the entries of one slot in several files. The greatest wins.
     pub fn version(&self) -> (u64, u64) {
         (self.epoch, self.sequence)
     }
 
-    /// Drops an unfinished transaction that contradicts the position: it only saves work, and a
-    /// state that contradicts itself cannot be saved.
+    /// Drops an unfinished transaction that contradicts the position. It is only an optimization,
+    /// and an inconsistent state cannot be saved.
     #[must_use]
     pub fn consistent(mut self) -> CaptureState {
         let end_lsn = self.end_lsn;
@@ -132,14 +132,14 @@ impl CaptureState {
         self
     }
 
-    /// Remembers when a destination was created; the oldest other one makes room. Gives the time
-    /// that was known before.
+    /// Records a destination's creation time and returns the previous one. At the limit, the oldest
+    /// other destination is evicted.
     pub fn meet(&mut self, topic: &TopicName, created_at: u64) -> Option<u64> {
         super::routed::record_destination(&mut self.destinations, topic, created_at)
     }
 
-    /// Remembers a gap and counts it; the oldest record makes room. An empty one holds its first
-    /// byte.
+    /// Records and counts a gap. At the limit, the oldest record is evicted. An empty range is
+    /// widened to one byte.
     pub fn record_gap(&mut self, mut gap: LsnGap) {
         gap.first = gap.first.min(u64::MAX - 1);
         gap.last = gap.last.max(gap.first + 1);
@@ -151,7 +151,7 @@ impl CaptureState {
     }
 }
 
-/// What the archive's types cannot say.
+/// Checks the constraints that the archive's types cannot express.
 pub(super) fn check(capture: &CaptureState) -> Result<(), Fault> {
     let bad = |seen: String, expected| {
         Err(Fault::Inconsistent { place: format!("slot {:?}", capture.slot), seen, expected })

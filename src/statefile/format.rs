@@ -11,7 +11,8 @@
 //!   │ zeros up to the next multiple of 4096, which is the length of the file               │
 //!   └──────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! Little endian. Refuses whatever is not exactly what one [`encode`] made; never repairs.
+//! Integers are little endian. Decoding accepts only the exact output of [`encode`] and never
+//! repairs a file.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -34,28 +35,28 @@ pub const HEADER_LEN: usize = 64;
 pub const VERSION: u32 = 5;
 /// The newest version that this program reads and writes; it adds opaque checkpoints.
 pub(crate) const LATEST: u32 = 6;
-/// The oldest version it reads: mirrors alone.
+/// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;
-/// First bytes of a file. Not text, and a newline that text tools would change.
+/// The first bytes of a file. The non-ASCII byte and the newline expose damage by text tools.
 pub const MAGIC: [u8; 8] = *b"\x89TDGATE\n";
 
-/// Why bytes are not a state file of ours. Names the file, what was seen and expected, and what
-/// to do.
+/// A state file failed to decode. The message names the file, the seen and expected values, and the
+/// fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatError {
     /// File as the caller named it.
     pub file: String,
-    /// What is wrong with it.
+    /// The defect.
     pub fault: Fault,
 }
 
-/// What is wrong with the bytes.
+/// A defect in a state file's bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// No bytes at all.
+    /// The file is empty.
     #[error("the file is empty, expected at least {BLOCK} bytes")]
     Empty,
-    /// Ends before its own end.
+    /// The file is truncated.
     #[error("cut: {have} bytes, expected {need}")]
     Cut {
         /// Length seen.
@@ -63,7 +64,7 @@ pub enum Fault {
         /// Length by the header, or of the smallest file when the header itself is cut.
         need: u64,
     },
-    /// Goes on after its own end.
+    /// The file is longer than its header declares.
     #[error("longer than it says: {have} bytes, expected {need}")]
     Longer {
         /// Length seen.
@@ -88,15 +89,15 @@ pub enum Fault {
     /// The header was changed after it was written.
     #[error("header checksum is {seen:#018x}, expected {expected:#018x}")]
     HeaderChecksum {
-        /// Of the bytes as they are.
+        /// The computed checksum.
         seen: u64,
-        /// As stored.
+        /// The stored checksum.
         expected: u64,
     },
-    /// The header is intact and says what no writer of this version says.
+    /// The header's checksum is valid, but a field has a value that this version never writes.
     #[error("header field {field} is {seen}, expected {expected}")]
     BadHeader {
-        /// Name in the diagram.
+        /// The field's name in the module's diagram.
         field: &'static str,
         /// Value seen.
         seen: u64,
@@ -106,9 +107,9 @@ pub enum Fault {
     /// The body was changed after it was written.
     #[error("body checksum is {seen:#034x}, expected {expected:#034x}")]
     BodyChecksum {
-        /// Of the bytes as they are.
+        /// The computed checksum.
         seen: u128,
-        /// As stored.
+        /// The stored checksum.
         expected: u128,
     },
     /// Bytes after the body are not zero.
@@ -125,11 +126,11 @@ pub enum Fault {
     /// The archive is valid and its values contradict each other or the file's name.
     #[error("{place}: {seen}, expected {expected}")]
     Inconsistent {
-        /// Which entry.
+        /// The entry with the contradiction.
         place: String,
-        /// What it says.
+        /// Value seen.
         seen: String,
-        /// What it should say.
+        /// Value expected.
         expected: &'static str,
     },
 }
@@ -137,7 +138,7 @@ pub enum Fault {
 /// The bytes of a state file without opaque entries, a multiple of [`BLOCK`] long.
 ///
 /// # Panics
-/// If `state` contradicts itself: a file that no start would read must not replace a good one.
+/// If `state` is inconsistent, because an unreadable file must not replace a good one.
 pub fn encode(state: &SourceState) -> Vec<u8> {
     encode_entries(state, &[])
 }
@@ -166,8 +167,8 @@ pub(super) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
     image
 }
 
-/// Decodes a file of format `known` or older. `file` names the file in errors; when its last part
-/// is a state file's name, source and shard must be those of the name.
+/// Decodes a file of format `known` or older. `file` names the file in errors. If its last
+/// component is a state file name, the source and shard must match that name.
 pub(crate) fn decode_up_to(known: u32, bytes: &[u8], file: &str) -> Result<StateFile, FormatError> {
     decode_unnamed(bytes, known)
         .and_then(|read| check_name(&read.state, file).map(|()| read))
@@ -267,8 +268,8 @@ fn read_header(bytes: &[u8], known: u32) -> Result<Header, Fault> {
     if magic != MAGIC {
         return Err(Fault::BadMagic { seen: magic });
     }
-    // Every later version keeps magic, version and this checksum where they are: a flipped bit in
-    // the version is damage, not news.
+    // Every later version keeps the magic, the version and this checksum in place, so a flipped bit
+    // in the version is reported as damage, not as a newer format.
     let (seen, expected) = (XxHash3_64::oneshot(&header[..56]), u64_at(header, 56));
     if seen != expected {
         return Err(Fault::HeaderChecksum { seen, expected });
@@ -299,13 +300,13 @@ fn read_header(bytes: &[u8], known: u32) -> Result<Header, Fault> {
     if have > need {
         return Err(Fault::Longer { have, need });
     }
-    // Fits: the file is in memory and longer than its body.
+    // The cast is lossless: the file is in memory and longer than its body.
     let body_len = body_len as usize;
     let body_sum = u128::from_le_bytes(field(header, 32));
     Ok(Header { version, body_len, generation: u64_at(header, 24), body_sum })
 }
 
-/// Validated where it lies; copied only when the caller's buffer does not suit the archive.
+/// Validates the body in place. It is copied only if the caller's buffer is misaligned.
 fn read_body(body: &[u8], header: &Header) -> Result<StateFile, Fault> {
     let copy: AlignedVec;
     let aligned = if body.as_ptr().addr().is_multiple_of(AlignedVec::<16>::ALIGNMENT) {
@@ -473,7 +474,7 @@ mod tests {
         decode(bytes, "orders.5.state").expect_err("bytes that are refused").fault
     }
 
-    /// A header that is right for `body`, whatever the body is.
+    /// Prepends a valid header to any `body`.
     fn sealed(body: &[u8], change: impl FnOnce(&mut [u8; HEADER_LEN])) -> Vec<u8> {
         let mut head = header(VERSION, 9, body);
         change(&mut head);

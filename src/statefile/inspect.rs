@@ -1,9 +1,9 @@
-//! Several state files as one picture: names, the newest entry of every feed, and the report of
-//! `tidegate state show`.
+//! A combined view of several state files: their names, the newest entry of every feed, and the
+//! report of `tidegate state show`.
 //!
-//! After a change of shard count a feed has entries in several files; the greatest
-//! (epoch, sequence) wins. A file that cannot be used is part of the picture, never left
-//! out: whoever starts on less than all files would start some feed afresh.
+//! After a change of shard count a feed has entries in several files, and the greatest (epoch,
+//! sequence) wins. Unusable files are always reported, because a start without one of the files
+//! would treat its feeds as new.
 
 mod capture;
 
@@ -19,13 +19,13 @@ use super::format::{Fault, FormatError};
 use super::{Counters, FeedState, SourceState};
 use crate::batch::{Repeat, SourceKey, TopicName};
 
-/// Why a file gives no state.
+/// Why a state file is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    /// Read, and not what was once written.
+    /// The file was read but failed to decode.
     #[error(transparent)]
     Format(#[from] FormatError),
-    /// Not read at all: permissions, an I/O error, something that is not a file.
+    /// The file could not be read: missing permissions, an I/O error, or not a regular file.
     #[error(
         "state file {file} cannot be read: {why}; expected a readable regular file: check owner, \
          permissions and disk"
@@ -33,7 +33,7 @@ pub enum StateError {
     Unreadable {
         /// File or directory.
         file: String,
-        /// The kernel's words.
+        /// The operating system's error.
         why: String,
     },
 }
@@ -48,13 +48,13 @@ impl StateError {
 /// A state file as found in the directory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FoundFile {
-    /// Source by its name, also when the content is of no use.
+    /// The source in the file's name, known even if the content is unusable.
     pub source: SourceKey,
-    /// Shard by its name.
+    /// The shard in the file's name.
     pub shard: u16,
     /// Path, for messages.
     pub file: String,
-    /// What it holds.
+    /// The decoded content.
     pub state: Result<SourceState, StateError>,
 }
 
@@ -67,11 +67,12 @@ pub fn file_name(source: &str, shard: u16) -> String {
 pub fn parse_file_name(name: &str) -> Option<(&str, u16)> {
     let (source, shard) = name.strip_suffix(".state")?.rsplit_once('.')?;
     let number: u16 = shard.parse().ok()?;
-    // One spelling per file: "07" or "+7" is not a name of ours.
+    // Accept only the canonical spelling, not "07" or "+7".
     (is_source_key(source) && number.to_string() == shard).then_some((source, number))
 }
 
-/// One or more of `a-z`, `0-9`, `_`, `-`: what a file name and a TOML key can both be.
+/// Whether `key` is one or more of `a-z`, `0-9`, `_` and `-`, which are valid both in a file name
+/// and in a TOML key.
 pub fn is_source_key(key: &str) -> bool {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
     !key.is_empty() && key.bytes().all(allowed)
@@ -130,7 +131,7 @@ pub struct SourceReport {
     pub files: Vec<FileReport>,
     /// Newest entry of every feed in the files that can be used.
     pub feeds: Vec<FeedReport>,
-    /// Newest entry of every replication slot in those.
+    /// Newest entry of every replication slot in those files.
     pub captures: Vec<CaptureReport>,
 }
 
@@ -139,17 +140,17 @@ pub struct SourceReport {
 pub struct FileReport {
     /// Path.
     pub file: String,
-    /// Shard by its name.
+    /// The shard in the file's name.
     pub shard: u16,
-    /// Null if the file is of no use.
+    /// Null if the file is unusable.
     pub generation: Option<u64>,
-    /// Microseconds since the Unix epoch; null if the file is of no use.
+    /// Microseconds since the Unix epoch; null if the file is unusable.
     pub saved_at_us: Option<u64>,
     /// Entries of feeds in this file, newest or not.
     pub feeds: usize,
     /// Entries of captures in this file, newest or not.
     pub captures: usize,
-    /// Why the file is of no use, null if it is fine.
+    /// Why the file is unusable; null if it is valid.
     pub error: Option<String>,
 }
 
@@ -239,20 +240,20 @@ pub struct CountersReport {
     pub errors: u64,
     /// Histories that ended.
     pub resets: u64,
-    /// Gap records ever made.
+    /// The total number of gap records.
     pub gaps: u64,
-    /// Offsets in them.
+    /// The offsets in those gaps.
     pub gap_messages: u64,
 }
 
 /// Upstream offsets that will never be copied.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct GapReport {
-    /// First.
+    /// The first offset.
     pub first: u64,
-    /// Last, inclusive.
+    /// The last offset, inclusive.
     pub last: u64,
-    /// How many.
+    /// The number of offsets.
     pub messages: u64,
     /// Microseconds since the Unix epoch.
     pub found_at_us: u64,
@@ -261,17 +262,17 @@ pub struct GapReport {
 /// Upstream offsets that were copied before and are copied once more.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct RepeatReport {
-    /// First.
+    /// The first offset.
     pub first: u64,
-    /// Last, inclusive.
+    /// The last offset, inclusive.
     pub last: u64,
-    /// How many.
+    /// The number of offsets.
     pub messages: u64,
-    /// When the operator said so, microseconds since the Unix epoch.
+    /// When the repeat was decided, in microseconds since the Unix epoch.
     pub found_at_us: u64,
 }
 
-/// Everything the files say, in a fixed order.
+/// Builds the report of all files, in a stable order.
 pub fn report(files: &[FoundFile]) -> Report {
     let mut by_source: BTreeMap<&str, Vec<&FoundFile>> = BTreeMap::new();
     for file in files {

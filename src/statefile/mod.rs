@@ -1,8 +1,8 @@
 //! Positions on disk: one file per source and shard, replaced whole by every save.
 //!
-//! [`mod@format`] is the bytes, [`store`] the steps of a safe write as a pure machine over file
-//! operations, [`inspect`] what `tidegate state` shows. Nothing here opens a file: the driver
-//! performs the operations. I4: generations only grow, a torn file never wins.
+//! [`mod@format`] defines the bytes, [`store`] is the state machine of an atomic write, and
+//! [`inspect`] builds the report of `tidegate state`. This module opens no file: the driver
+//! performs the operations. Generations only grow, and a torn file never wins (I4).
 
 mod archive;
 mod capture;
@@ -42,7 +42,7 @@ pub struct SourceState {
     pub captures: Vec<CaptureState>,
 }
 
-/// One mirror feed: an upstream partition and where its copy stands.
+/// One mirror feed: an upstream partition and the position of its copy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FeedState {
     /// Upstream topic.
@@ -80,7 +80,7 @@ pub struct FeedState {
 }
 
 impl FeedState {
-    /// A partition of which nothing is known yet.
+    /// The state of a partition that has no position yet.
     pub fn fresh(upstream: TopicName, downstream: TopicName, partition: u32) -> FeedState {
         FeedState {
             upstream,
@@ -107,32 +107,32 @@ impl FeedState {
 pub struct LastMessage {
     /// Upstream offset.
     pub offset: u64,
-    /// What it looked like.
+    /// The message's fingerprint.
     pub fingerprint: Fingerprint,
 }
 
 /// Counters that survive restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Messages acked by the destination, without those that it lost and is yet to get again.
+    /// Messages acked by the destination, less those that it lost and that are not yet sent again.
     pub messages: u64,
-    /// Payload and header bytes of all that was acked, as batch record bytes.
+    /// Bytes of all acked batch records, payloads and headers included.
     pub bytes: u64,
     /// Failed operations of any kind.
     pub errors: u64,
     /// Histories that ended: restarts after a reset, refills, lost tails, rebuilt positions.
     pub resets: u64,
-    /// Gap records ever made.
+    /// The total number of gap records.
     pub gaps: u64,
     /// Offsets in those gaps.
     pub gap_messages: u64,
 }
 
-/// How many gap records, and how many repeat records, one feed keeps; the counters go on counting.
+/// The most gap records, and the most repeat records, per feed. The counters include evicted ones.
 pub const MAX_GAPS: usize = 256;
 
 impl FeedState {
-    /// Order in which entries of one feed found in several files win.
+    /// Orders the entries of one feed in several files. The greatest wins.
     pub fn version(&self) -> (u64, u64) {
         (self.epoch, self.sequence)
     }
@@ -143,13 +143,13 @@ impl FeedState {
             && upstream_created_at != self.upstream_created_at
     }
 
-    /// How upstream and destination offsets belong together.
+    /// The mapping between upstream and destination offsets.
     pub fn map(&self) -> OffsetMap {
         OffsetMap::from_pieces(self.deltas.clone())
     }
 
-    /// Keeps a gap record, the latest [`MAX_GAPS`] of them, and counts it. `missing`: how many of
-    /// its offsets are in no earlier one.
+    /// Records and counts a gap, keeping the latest [`MAX_GAPS`]. `missing` is the number of its
+    /// offsets that no earlier gap covers.
     pub fn record_gap(&mut self, gap: Gap, missing: u64) {
         self.counters.gaps += 1;
         self.counters.gap_messages += missing;

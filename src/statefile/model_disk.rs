@@ -1,8 +1,8 @@
-//! A disk as hostile as a real one may be, for the tests of a save.
+//! A worst-case model of a disk, for the tests of a save.
 //!
-//! Written sectors reach the platter one by one, in any order, torn or not at all, until a sync.
-//! A failed sync forgets them: the next one succeeds and they are still not there. Of the changes
-//! of names since the last sync of the directory a crash keeps whichever it likes.
+//! Until a sync, written sectors persist in any order, torn, or not at all. A failed sync drops
+//! them: the next sync succeeds without writing them. A crash keeps any subset of the directory
+//! changes since the last directory sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,27 +11,27 @@ use super::store::{Errno, Op};
 
 const SECTOR: usize = 512;
 
-/// What goes wrong with one operation.
+/// A fault injected into one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Not performed; a sync forgets what it should have written.
+    /// The operation fails. A failed sync drops its dirty sectors.
     Fails(i32),
     /// Performed and reported as failed.
     HappensAndFails(i32),
-    /// Only this many bytes are taken.
+    /// Only this many bytes are written.
     Short(usize),
     /// Not performed and reported as done.
     Lies,
 }
 
-/// What a crash leaves of a sector that was written and not synced.
+/// The content of an unsynced sector after a crash.
 #[derive(Clone, Copy, Debug)]
 pub enum Survival {
-    /// What was there before.
+    /// The old content.
     Old,
-    /// What was written.
+    /// The new content.
     New,
-    /// Half of it.
+    /// Half of the new content.
     Torn,
 }
 
@@ -60,7 +60,7 @@ pub enum Direct {
     RefusedAtWrite,
 }
 
-/// Files, names, and what of both a power loss would leave.
+/// Files and directory entries, each with its volatile and its durable state.
 #[derive(Clone, Debug)]
 pub struct Disk {
     inodes: BTreeMap<usize, Inode>,
@@ -68,13 +68,13 @@ pub struct Disk {
     names: BTreeMap<PathBuf, usize>,
     platter_names: BTreeMap<PathBuf, usize>,
     pending: Vec<Change>,
-    /// By save.
+    /// The open files, by save number.
     open: BTreeMap<u64, (usize, bool)>,
     direct: Direct,
 }
 
 impl Disk {
-    /// An empty one.
+    /// An empty disk.
     pub fn new(direct: Direct) -> Disk {
         Disk {
             inodes: BTreeMap::new(),
@@ -87,7 +87,7 @@ impl Disk {
         }
     }
 
-    /// A file that is fully on the platter, as are all names.
+    /// Adds a durable file, and makes all directory entries durable.
     pub fn put(&mut self, path: &Path, bytes: &[u8]) {
         let inode = Inode { data: bytes.to_vec(), platter: bytes.to_vec(), dirty: BTreeSet::new() };
         let inode = self.add(inode);
@@ -95,7 +95,7 @@ impl Disk {
         self.sync_names();
     }
 
-    /// What a reader finds while the machine runs.
+    /// The content that a reader sees before any crash.
     pub fn read(&self, path: &Path) -> Option<&[u8]> {
         self.names.get(path).map(|inode| &*self.inodes[inode].data)
     }
@@ -105,12 +105,12 @@ impl Disk {
         self.names.keys().map(PathBuf::as_path)
     }
 
-    /// How many changes of names a crash may lose.
+    /// The number of directory changes that a crash may lose.
     pub fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// The process is gone: its files are closed, nothing else is lost.
+    /// Simulates a process exit, which closes files and loses nothing.
     pub fn close_all(&mut self) {
         self.open.clear();
     }
@@ -143,8 +143,8 @@ impl Disk {
         }
     }
 
-    /// The machine after power comes back: of the changes of names, in their order, those that are
-    /// `kept`, and of every unsynced sector what `survival` says.
+    /// The disk after a power loss. `kept` selects the directory changes that persist, in order,
+    /// and `survival` decides each unsynced sector.
     pub fn crash(
         &self,
         mut kept: impl FnMut(usize) -> bool,
@@ -235,7 +235,7 @@ impl Disk {
         self.drop_unnamed();
     }
 
-    /// Files without a name are gone once nobody has them open.
+    /// Drops unlinked files that are no longer open.
     fn drop_unnamed(&mut self) {
         let (names, open) = (&self.names, &self.open);
         let is_open = |inode: &usize| open.values().any(|(held, _)| held == inode);
@@ -252,7 +252,7 @@ impl Change {
             Change::Unlink(path) => {
                 names.remove(path);
             }
-            // Also where the crash lost the name it had before.
+            // This applies even if the crash lost the file's previous name.
             Change::Rename(from, to, inode) => {
                 names.remove(from);
                 names.insert(to.clone(), *inode);

@@ -1,4 +1,4 @@
-//! States for the tests of this folder: fixed ones, and any that a feed can be in.
+//! Sample states for the tests of this module, fixed and generated.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
-/// One feed with a value of its own in every field.
+/// A feed with a distinct value in every field.
 pub(super) fn full_feed() -> FeedState {
     FeedState {
         upstream: TopicName::new("orders", "events"),
@@ -66,7 +66,7 @@ pub(super) fn fresh_feed() -> FeedState {
     }
 }
 
-/// One capture with a value of its own in every field.
+/// A capture with a distinct value in every field.
 pub(super) fn full_capture() -> CaptureState {
     CaptureState {
         slot: "tidegate_shop".into(),
@@ -110,7 +110,7 @@ pub(super) fn full_capture() -> CaptureState {
     }
 }
 
-/// One in each custody.
+/// One table for each `Custody` variant.
 fn known_tables(since: u64) -> Vec<KnownTable> {
     let all = [Custody::Captured, Custody::Succeeded(!since), Custody::Disputed, Custody::Released];
     let table = |(oid, custody)| KnownTable {
@@ -158,14 +158,14 @@ pub(super) fn second_state() -> SourceState {
     state
 }
 
-/// That of version 3.
+/// The content of the golden file of version 3.
 pub(super) fn third_state() -> SourceState {
     let mut state = fourth_state();
     state.captures.iter_mut().for_each(|capture| capture.tables.clear());
     state
 }
 
-/// That of version 4.
+/// The content of the golden file of version 4.
 pub(super) fn fourth_state() -> SourceState {
     let mut state = full_state();
     state.captures.iter_mut().for_each(|capture| capture.destinations.clear());

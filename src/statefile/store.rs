@@ -1,4 +1,4 @@
-//! One safe write of a state file, as the order of its file operations.
+//! The atomic write of a state file, as a state machine over file operations.
 //!
 //! ```text
 //!   open temp ──▶ write … ──▶ sync ──▶ close ──▶ rename ──▶ sync_dir ──▶ Done
@@ -6,10 +6,10 @@
 //!     │  └─ unlink ◀┤ O_DIRECT  └────────┴─────────┤           └──────▶ Failed
 //!     └─────────────┘ refused                      └─▶ (close, unlink) ─▶ Failed
 //! ```
-//! Each save makes a new file (O_EXCL): a temp file left by a crash is removed, never read nor
-//! written into. A failed sync ends its save for good; no file is ever synced twice, because
+//! Each save creates a new file (O_EXCL): a temp file left by a crash is removed, never read or
+//! written. A failed sync ends its save for good; no file is ever synced twice, because
 //! the kernel may forget the lost pages and call the second sync good. Until the rename the old
-//! file is untouched. Performs nothing: the driver does, and reports each result.
+//! file is untouched. The driver performs each operation and reports its result.
 
 use std::fmt;
 use std::io;
@@ -22,11 +22,11 @@ use crate::sabotage::{self, Sabotage};
 
 /// Permissions of a state file.
 pub const MODE: u32 = 0o600;
-/// How often one save starts an interrupted operation again.
+/// The most retries of interrupted operations in one save.
 const MAX_INTERRUPTS: u32 = 16;
 
-/// Why a save failed. The old file is still in place, or the new one is and may not survive a
-/// power loss; either is a whole state.
+/// Why a save failed. Either the old file is still in place, or the new one is but may not survive
+/// a power loss. Both hold a complete state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SaveError {
     /// ENOSPC or EDQUOT at any step.
@@ -37,14 +37,14 @@ pub enum SaveError {
         /// File.
         path: String,
     },
-    /// Anything else; a failed fsync fails its save for good.
+    /// Any other error. A failed fsync is never retried within its save.
     #[error("{step} of {path} failed: {why}")]
     Io {
         /// Step of the save.
         step: &'static str,
         /// File.
         path: String,
-        /// The kernel's words.
+        /// The operating system's error.
         why: String,
     },
 }
@@ -65,19 +65,20 @@ impl fmt::Display for Errno {
     }
 }
 
-/// What to do next.
+/// The next file operation of a save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Open for writing, `O_CREAT | O_EXCL`, and `O_DIRECT` if `direct`.
     Open {
         /// Temp file.
         path: PathBuf,
-        /// Past the page cache.
+        /// Whether to bypass the page cache.
         direct: bool,
         /// Permissions.
         mode: u32,
     },
-    /// Write these bytes of the image at the same offset; the result is how many were taken.
+    /// Write these bytes of the image at the same offset. The result is the number of bytes
+    /// written.
     Write {
         /// Offsets in image and file; with O_DIRECT it starts at a block.
         range: Range<usize>,
@@ -105,12 +106,12 @@ pub enum Op {
     },
     /// The new state is durable.
     Done,
-    /// It is not.
+    /// The save failed.
     Failed(SaveError),
 }
 
 impl Op {
-    /// Its name in errors, logs and fault rules.
+    /// The operation's name in errors, logs and fault rules.
     pub fn step(&self) -> &'static str {
         match self {
             Op::Open { .. } => "open",
@@ -152,13 +153,13 @@ enum Step {
     SyncDir,
     /// Close, then [`Step::Remove`].
     Abandon(After),
-    /// Unlink, then what is said.
+    /// Unlink the temp file, then continue as given.
     Remove(After),
     Done,
     Failed(SaveError),
 }
 
-/// What follows when the temp file is gone.
+/// The step after the temp file is removed.
 #[derive(Clone, Debug)]
 enum After {
     Reopen,
@@ -166,7 +167,8 @@ enum After {
 }
 
 impl Save {
-    /// The save of `image` as the file of `source` on `shard`, past the page cache if `direct`.
+    /// Starts a save of `image` as the file of `source` on `shard`. `direct` bypasses the page
+    /// cache.
     pub fn new(dir: &Path, source: &str, shard: u16, image: Vec<u8>, direct: bool) -> Save {
         let name = file_name(source, shard);
         debug_assert_eq!(image.len() % BLOCK, 0, "format::encode pads to whole blocks");
@@ -214,8 +216,8 @@ impl Save {
         }
     }
 
-    /// Takes the result of the operation of [`Save::next_op`]: the bytes taken by a write, any
-    /// number for the others.
+    /// Handles the result of [`Save::next_op`]: the byte count for a write, and any number for
+    /// other operations.
     pub fn on_result(&mut self, result: Result<usize, Errno>) {
         let result = match result {
             Err(Errno(libc::EINTR)) if self.may_repeat() => return,
@@ -227,7 +229,7 @@ impl Save {
             (Step::Sync, Ok(_)) => Step::Close,
             (Step::Sync, Err(_)) if sabotage::is(Sabotage::FsyncRetried) => Step::Sync,
             (Step::Sync, Err(e)) => Step::Abandon(After::Fail(self.error(e))),
-            // Linux has closed the file when it says so, and its data is synced.
+            // Linux closes the file even on EINTR, and the data is already synced.
             (Step::Close, Ok(_) | Err(Errno(libc::EINTR))) => Step::Rename,
             (Step::Close | Step::Rename, Err(e)) => Step::Remove(After::Fail(self.error(e))),
             (Step::Rename, Ok(_)) => Step::SyncDir,
@@ -242,12 +244,12 @@ impl Save {
     fn opened(&mut self, result: Result<usize, Errno>) -> Step {
         match result {
             Ok(_) => Step::Write { done: 0 },
-            // Removed once: another process that makes it again is a second daemon.
+            // Remove a stale file only once. If it reappears, a second daemon is running.
             Err(Errno(libc::EEXIST)) if !self.stale_removed => {
                 self.stale_removed = true;
                 Step::Remove(After::Reopen)
             }
-            // The kernel may have made the file before it refused the flag.
+            // The kernel may have created the file before it refused the flag.
             Err(e) if self.refuses_direct(e) => Step::Remove(After::Reopen),
             Err(e) => Step::Failed(self.error(e)),
         }
@@ -258,7 +260,8 @@ impl Save {
             Ok(n) if n >= self.image.len() - done => Step::Sync,
             Ok(n) => {
                 let taken = done + n;
-                // A direct write starts at a block; the part of one is written again.
+                // A direct write must start at a block boundary, so a partial block is written
+                // again.
                 let next = if self.direct { taken - taken % BLOCK } else { taken };
                 if next > done {
                     return Step::Write { done: next };
@@ -276,7 +279,7 @@ impl Save {
 
     fn removed(&mut self, after: After, result: Result<usize, Errno>) -> Step {
         match (after, result) {
-            // The save failed before; what is left behind is removed by the next one.
+            // The save has already failed. The next save removes any leftover file.
             (After::Fail(error), _) => Step::Failed(error),
             (After::Reopen, Ok(_) | Err(Errno(libc::ENOENT))) => Step::Open,
             (After::Reopen, Err(e)) => Step::Failed(self.error(e)),
@@ -295,7 +298,8 @@ impl Save {
     }
 
     fn may_repeat(&mut self) -> bool {
-        // Not sync: what an interrupted one has lost is not known. Not close: it happened.
+        // An interrupted sync may have lost pages, and an interrupted close has taken effect, so
+        // neither is retried.
         let repeatable =
             !matches!(self.step, Step::Sync | Step::SyncDir | Step::Close | Step::Abandon(_));
         self.interrupts += u32::from(repeatable);
@@ -315,7 +319,7 @@ impl Save {
         SaveError::Io { step: self.next_op().step(), path: self.path(), why }
     }
 
-    /// The file that the current step is about.
+    /// The path that the current step operates on.
     fn path(&self) -> String {
         let path = match self.step {
             Step::SyncDir => &self.dir,
@@ -361,7 +365,8 @@ mod tests {
         Save::new(Path::new(DIR), "orders", 5, IMAGES[generation as usize].clone(), true)
     }
 
-    /// Runs one save to its end; `fault` sees the number of each operation, `after` each disk.
+    /// Runs one save to completion. `fault` gets each operation's number, and `after` gets the disk
+    /// after each operation.
     fn run(
         disk: &mut Disk,
         save: &mut Save,
@@ -412,7 +417,7 @@ mod tests {
 
     fn generation(disk: &Disk) -> Result<Option<u64>, String> {
         let Some(bytes) = disk.read(Path::new(FILE)) else { return Ok(None) };
-        // What equals a whole image decodes; this is run a hundred thousand times.
+        // Skip decoding for a known image, because this runs about 100,000 times.
         if let Some(known) = IMAGES.iter().position(|image| image == bytes) {
             return Ok(Some(known as u64));
         }
@@ -487,7 +492,8 @@ mod tests {
         assert_eq!(generations_after_crash(&after).unwrap(), [Some(3)]);
     }
 
-    /// One fault at every step, of every kind, with and without a second one right behind it.
+    /// Injects every kind of fault at every step, with and without a second fault directly after
+    /// it.
     #[test]
     fn an_error_at_any_step_keeps_a_whole_state_and_the_next_save_succeeds() {
         for case in 0..3 * 2 * 2 * 2 * 2 {
@@ -508,7 +514,7 @@ mod tests {
     ) {
         let mut disk = disk(direct, Some(1), stale);
         let fault = |n: usize, op: &Op| {
-            // A file that failed to open is not open, nor is a failed sync half a sync.
+            // An open or a sync that fails never takes effect.
             let happens = happens && !matches!(op, Op::Open { .. } | Op::Sync);
             let fault = if happens { Fault::HappensAndFails(errno) } else { Fault::Fails(errno) };
             steps.contains(&n).then_some(fault)
@@ -525,7 +531,7 @@ mod tests {
                 let named = failed.iter().any(|op| error.to_string().contains(op.step()));
                 assert!(named, "{error} at {failed:?}");
             }
-            // Closing a file that is given up for a buffered one may fail.
+            // A failed close is harmless when the save falls back to buffered writes.
             (Ok(()), Some(Op::Close)) if direct == Direct::RefusedAtWrite => {}
             (Ok(()), Some(op)) => panic!("{op:?} failed and the save succeeded: {ops:?}"),
             (result, None) => assert_eq!(*result, Ok(()), "the save ended before the fault"),
@@ -593,7 +599,7 @@ mod tests {
         assert_eq!((result, save_2.refused_direct()), (Ok(()), true));
         assert_eq!(generation(&disk), Ok(Some(2)));
 
-        // Buffered ones advance by any number of bytes, but not by none.
+        // Buffered writes may advance by any number of bytes except zero.
         let mut save_4 = Save::new(Path::new(DIR), "orders", 5, vec![0; BLOCK], false);
         let (result, ops) = run(&mut disk, &mut save_4, stuck, |_| ());
         assert_eq!((result, ops.len()), (Ok(()), 1 + BLOCK.div_ceil(100) + 4));
@@ -629,7 +635,7 @@ mod tests {
         assert_eq!(generation(&on_disk), Ok(Some(2)));
     }
 
-    /// I4 over long histories: what was reported durable is never lost, whatever fails.
+    /// Checks I4 over long histories: a generation reported as durable survives any fault.
     #[test]
     fn generations_only_grow_through_faults_and_crashes() {
         for seed in 0..300 {
@@ -681,7 +687,7 @@ mod tests {
         }
     }
 
-    /// The model must be able to tell a bad order from a good one.
+    /// The model must detect a wrong order of operations.
     #[test]
     fn the_model_finds_a_save_that_skips_a_sync() {
         for lie in ["sync", "sync_dir"] {

@@ -14,7 +14,7 @@ use crate::loopback::{
     Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, Times,
 };
 
-/// Bytes that small records may take in this process's memory.
+/// The memory limit for a topic of small records in this process.
 const MOST_BYTES: u64 = 6 << 30;
 
 /// The layout of the upstream topic.
@@ -32,7 +32,7 @@ pub struct Shape {
 pub struct Upstream {
     stream: String,
     shape: Shape,
-    /// Topics of that shape, more than one only on a broker in this process.
+    /// The number of topics of that shape. Only an in-process broker can have several.
     topics: u32,
     /// Records of each partition.
     records: Vec<u64>,
@@ -292,7 +292,7 @@ impl Destination {
     }
 }
 
-/// `discard`: messages are checked and forgotten.
+/// Starts a broker. With `discard`, it checks messages and does not store them.
 fn start(round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
@@ -312,7 +312,7 @@ fn create(at: &Endpoint, stream: &str, topic: &str, partitions: u32) -> io::Resu
     Ok(client)
 }
 
-/// The first topic has the name itself.
+/// The name of topic `number`. The first topic has no suffix.
 fn numbered(name: &str, number: u32) -> String {
     if number == 0 { name.to_owned() } else { format!("{name}-{number}") }
 }

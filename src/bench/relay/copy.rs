@@ -43,9 +43,9 @@ pub const UP: &str = "TIDEGATE_BENCH_UP";
 pub const DOWN: &str = "TIDEGATE_BENCH_DOWN";
 /// Replies of one partition that are held or awaited.
 const AHEAD: usize = 2;
-/// Between two polls that find nothing.
+/// The pause after an empty poll.
 const IDLE: Duration = Duration::from_millis(1);
-/// Records up to this many bytes go out together, as a mirror merges them.
+/// Records up to this size are sent together, as a mirror would merge them.
 const MERGED: u64 = 64 << 10;
 /// Offset of the request number in a frame, and of the poll offset from a frame's end.
 const NUMBER: usize = 168;
@@ -56,7 +56,7 @@ const OFFSET_FROM_END: usize = 13;
 pub struct CopyArgs {
     #[arg(long)]
     stream: String,
-    /// At the destination.
+    /// The topic at the destination.
     #[arg(long)]
     topic: String,
     #[arg(long)]
@@ -108,9 +108,9 @@ struct Feed {
     partition: u32,
     next: Cell<u64>,
     is_asked: Cell<bool>,
-    /// Replies that wait, and the one being sent.
+    /// The number of replies that are queued or being sent.
     held: Cell<usize>,
-    /// Messages of the replies that wait.
+    /// The queued replies, each with its message count.
     ready: RefCell<VecDeque<(u32, Vec<u8>)>>,
     spare: RefCell<Vec<Vec<u8>>>,
     /// Wake the partition's reader and writer.
@@ -160,7 +160,7 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
     })
 }
 
-/// Runs one half of a connection's work; it ends only by failing.
+/// Runs one direction of a connection. It ends only with an error.
 fn start(
     work: impl Future<Output = io::Result<()>> + 'static,
     failure: &Rc<(Notify, Cell<Option<io::Error>>)>,
@@ -202,7 +202,7 @@ impl Wire {
     }
 }
 
-/// Length of what follows a reply's header; a refusal is an error.
+/// The length of a reply's body. An error status is an error.
 fn body_length(header: &HeaderBytes) -> io::Result<usize> {
     match ServerHeader::of(header).map_err(io::Error::other)? {
         ServerHeader::Reply(reply) if reply.status == 0 => Ok(reply.size as usize - HEADER_LEN),
@@ -282,9 +282,9 @@ struct Writer {
     stream: String,
     topic: String,
     size: u32,
-    /// Messages of a send; several records where a mirror would merge them.
+    /// The most messages per send. It covers several records where a mirror would merge them.
     most: u32,
-    /// By partition and number of messages.
+    /// Prepared sends, by partition and message count.
     prepared: HashMap<(u32, u32), (Bytes, Bytes)>,
     acks: Vec<u8>,
 }

@@ -12,7 +12,7 @@ use crate::cli::report;
 /// One run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
-    /// Messages acked after the first that were seen.
+    /// The messages acked after the first observed ack.
     pub counted: u64,
     /// The time in which `counted` messages were acked.
     pub elapsed: Duration,
@@ -22,17 +22,17 @@ pub struct Run {
     pub sends: u64,
     /// CPU time of the process for `messages`.
     pub cpu: Duration,
-    /// Largest memory of the process, bytes.
+    /// The peak memory of the process, in bytes.
     pub peak_memory: u64,
 }
 
 impl Run {
-    /// Messages a second.
+    /// Messages per second.
     pub fn rate(&self) -> f64 {
         self.counted as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// Processor seconds of a million messages.
+    /// CPU seconds per million messages.
     pub fn cpu_per_million(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }

@@ -27,7 +27,7 @@ Every partition gets one message first; when all have arrived the mirror rests f
 its processor time is measured for --seconds, with nothing to copy. Memory is the largest of the
 process, the start included.")]
 pub struct IdleArgs {
-    /// Topics
+    /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub topics: u32,
@@ -35,15 +35,15 @@ pub struct IdleArgs {
     #[arg(long, value_name = "N", default_value_t = 1_024,
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub partitions: u32,
-    /// Threads that copy
+    /// Shards of the mirror
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub shards: u16,
-    /// Seconds of a run
+    /// Seconds per run
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = flags::seconds(1..=600))]
     pub seconds: u64,
-    /// Runs
+    /// Number of runs
     #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,

@@ -32,7 +32,7 @@ use crate::bench::flags;
 use crate::bench::{finish, name_of, progress};
 use crate::cli::Exit;
 
-/// Fewer runs than this make no figure that is worth quoting.
+/// A result from fewer runs is not reliable enough to quote.
 pub const RUNS_WORTH: u32 = 7;
 /// The limit of a wait is `WAIT` seconds plus one for every `SLOWEST` messages.
 const WAIT: u64 = 120;
@@ -42,7 +42,7 @@ const USUAL_BYTES: u64 = 2_000_000_000;
 const USUAL_MESSAGES: u64 = 4_000_000;
 /// With `--duration` the upstream topic is kept this many bytes ahead.
 const AHEAD_BYTES: u64 = 512 << 20;
-/// Messages a second while latency is measured.
+/// Messages per second during the latency run.
 const RATE: u32 = 10_000;
 
 /// Arguments of `tidegate bench relay`.
@@ -59,11 +59,11 @@ How the figures are made:
 All are medians of the runs; runs of both sides take turns. The peers: copy does the polls and
 sends of a mirror without looking at a record; sdk is the official client in a loop.")]
 pub struct RelayArgs {
-    /// Payload bytes of a message
+    /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 1_000,
           value_parser = flags::bytes::<u32>(0..=10_000_000))]
     pub size: u32,
-    /// Messages of a record upstream
+    /// Messages per upstream record
     #[arg(long, value_name = "N", default_value_t = 1_000,
           value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub record: u32,
@@ -71,18 +71,18 @@ pub struct RelayArgs {
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub partitions: u32,
-    /// Threads that copy
+    /// Shards of the mirror
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub shards: u16,
-    /// Seconds of a run, instead of a number of messages
+    /// Seconds per run, instead of a number of messages
     #[arg(long, value_name = "SECONDS", conflicts_with = "messages",
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
-    /// Messages of a run, instead of 2 GB or 4 million of them, whichever is less
+    /// Messages per run [default: 2 GB or 4 million messages, whichever is less]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
-    /// Whether tidegate checks the checksum of every message
+    /// Whether tidegate verifies the checksum of every message
     #[arg(long, value_enum, ignore_case = true, default_value_t = Switch::On)]
     pub verify: Switch,
     /// max_batch_bytes of the source
@@ -95,18 +95,18 @@ pub struct RelayArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
     pub down: Option<Endpoint>,
-    /// Milliseconds by which built-in brokers answer later
+    /// Milliseconds by which the built-in brokers delay each reply
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
           value_parser = flags::millis(0..=10_000))]
     pub round_trip: u64,
-    /// What to compare with
+    /// Peer to compare with
     #[arg(long, value_enum, ignore_case = true, default_value_t = Peer::Copy)]
     pub peer: Peer,
     /// Runs of each side
     #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: u32,
-    /// Seconds of steady messages for each side; 0 leaves that part out
+    /// Seconds of the latency run for each side; 0 skips it
     #[arg(long, value_name = "SECONDS", default_value_t = 5,
           value_parser = flags::seconds(0..=90))]
     pub latency: u64,
@@ -118,9 +118,9 @@ pub struct RelayArgs {
 /// `--verify`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// As the daemon does unless told otherwise
+    /// Verify checksums, which is the daemon's default
     On,
-    /// The framing alone is checked
+    /// Check only the framing
     Off,
 }
 
@@ -129,9 +129,9 @@ pub enum Switch {
 pub enum Peer {
     /// The official SDK, polling, sending and saving in a loop
     Sdk,
-    /// The same polls and sends, records unread: the limit
+    /// The same polls and sends without reading the records, as an upper bound
     Copy,
-    /// Nothing
+    /// No peer
     None,
 }
 
@@ -140,20 +140,20 @@ pub enum Peer {
 pub struct Setting {
     /// The topic.
     pub shape: Shape,
-    /// Threads.
+    /// The number of shards.
     pub shards: u16,
-    /// Checksums of every message.
+    /// Whether every message's checksum is verified.
     pub verify: bool,
-    /// Bound of one poll.
+    /// The size limit of a poll.
     pub max_batch_bytes: u64,
-    /// `state_interval`, where it is not the daemon's own.
+    /// `state_interval`, if it differs from the default.
     pub state_interval: Option<Duration>,
     /// Delay added to each sync of the state directory.
     pub sync: Option<Duration>,
 }
 
 impl Setting {
-    /// One partition of small messages, everything else as the daemon has it.
+    /// One partition of small messages, with the daemon's defaults.
     pub fn usual() -> Setting {
         let shape = Shape { size: 100, record: 1, partitions: 1 };
         Setting {
@@ -166,7 +166,7 @@ impl Setting {
         }
     }
 
-    /// `max_buffered_bytes`: the default, and more where partitions need it.
+    /// `max_buffered_bytes`: the default, or more if the partitions need it.
     pub fn buffers(&self) -> u64 {
         let shards = u64::from(self.shards);
         let feeds = u64::from(self.shape.partitions).div_ceil(shards);
@@ -208,7 +208,7 @@ fn perform(args: &RelayArgs) -> Result<String, BenchError> {
     })
 }
 
-/// What all runs have in common.
+/// The settings shared by all runs.
 struct Bench {
     setting: Setting,
     peer: Option<Who>,

@@ -16,7 +16,7 @@ use crate::bench::scratch::Scratch;
 use crate::bench::wait::Waiter;
 use crate::shard::driver::files::FAULTS_ENV;
 
-/// The example that is the SDK's side.
+/// The example program that implements the SDK peer.
 const SDK_PROGRAM: &str = "sdk_relay";
 
 /// The kinds of copier.
@@ -103,7 +103,7 @@ impl Side {
         procfs::peak_memory(self.process.id())
     }
 
-    /// Its processor time so far, in steps of 10 ms.
+    /// The CPU time so far, in steps of 10 ms.
     pub fn cpu_so_far(&self) -> Duration {
         self.process.cpu_so_far()
     }

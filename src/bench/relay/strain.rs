@@ -32,7 +32,7 @@ const MANY_PARTITIONS: u32 = 1_024;
 const SYNC: Duration = Duration::from_millis(5);
 /// Round trip to a distant cluster.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
-/// Partitions of a destination that stops: more than fill the buffers.
+/// The partitions in the stall run, more than enough to fill the buffers.
 const STALLED_PARTITIONS: u32 = 32;
 /// How long the destination is paused.
 const STALL: Duration = Duration::from_secs(8);
@@ -45,10 +45,10 @@ const NEVER: Duration = Duration::from_secs(3_600);
 Messages have 1,000 bytes and come 1,000 to a record unless the strain is another one. Easy and
 strained runs take turns; kept is the strained median over the easy one.")]
 pub struct StrainArgs {
-    /// What is against the mirror
+    /// Adverse condition to apply
     #[arg(value_enum, ignore_case = true)]
     pub strain: Strain,
-    /// Messages of a run
+    /// Messages per run
     #[arg(long, value_name = "N", default_value_t = 4_000_000,
           value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub messages: u64,
@@ -64,15 +64,15 @@ pub struct StrainArgs {
 /// The adverse conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Strain {
-    /// Every record arrives without its first messages and is renumbered
+    /// Every record arrives without its first messages and must be renumbered
     Cut,
-    /// A sync of the state directory's disk takes 5 ms; easy: nothing is saved on the way
+    /// A sync of the state directory takes 5 ms; the baseline saves nothing during the run
     Disk,
-    /// 1,024 partitions; easy: one
+    /// 1,024 partitions; the baseline has one
     Partitions,
-    /// The round trip is 80 ms; against `max_batch_bytes` for each
+    /// The round trip takes 80 ms; compared with `max_batch_bytes` per round trip
     Far,
-    /// The destination stops answering; against `max_buffered_bytes`
+    /// The destination stops answering; memory is compared with `max_buffered_bytes`
     Stall,
 }
 
@@ -113,7 +113,7 @@ struct Figure {
 struct Figures {
     all: Vec<Figure>,
     kept: f64,
-    /// What `kept` is a part of.
+    /// The reference of which `kept` is a fraction.
     of: &'static str,
 }
 
@@ -173,7 +173,7 @@ fn compared(strain: Strain, easy: &[Run], strained: &[Run]) -> Figures {
     Figures { all: vec![rate, cpu], kept, of }
 }
 
-/// The largest memory of a mirror whose destination stopped while it copied.
+/// Measures the peak memory of a mirror whose destination stalls during the copy.
 fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
     let setting = setting(STALLED_PARTITIONS, RECORD);
     let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;

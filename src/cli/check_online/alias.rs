@@ -1,9 +1,10 @@
-//! Two clusters of the configuration that are one server: reached by two names or addresses, so
-//! that the configuration alone cannot tell. Copies that go in a circle would go round for ever
+//! Detects two configured clusters that are one server under different names or addresses. The
+//! configuration alone cannot show this, and a cycle of mirrors would copy messages for ever.
 //!.
 //!
-//! Servers that were never told who they are all introduce themselves alike, and a restored
-//! backup keeps its creation times; so both must agree, and a stream must be shared.
+//! Servers with default settings all report the same node names, and a restored backup keeps its
+//! creation times. So both the nodes and the creation times must match, and the clusters must share
+//! at least one stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
 use crate::config::Config;
 
-/// A topic of a server, whatever the configuration calls the server.
+/// A topic on a server, independent of the server's configured name.
 type Node<'a> = (&'a str, &'a TopicName);
 
 /// One `include` entry.
@@ -21,11 +22,11 @@ struct Edge<'a> {
     source: &'a str,
     from: Node<'a>,
     to: Node<'a>,
-    /// It reads or writes through a name that is not the server's only one.
+    /// Whether the entry reads or writes a server that has several names.
     aliased: bool,
 }
 
-/// What follows from clusters that are one server.
+/// Reports the problems caused by clusters that are one server.
 pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
     let names = first_names(survey);
     let mut findings: Vec<Finding> = names
@@ -71,7 +72,7 @@ pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// For every cluster the first key, in their order, of the same server.
+/// Maps each cluster key to the first key, in sort order, that names the same server.
 fn first_names(survey: &Survey) -> BTreeMap<Arc<str>, Arc<str>> {
     let reached: Vec<_> = survey.clusters().filter(|(_, answers)| answers.is_reached()).collect();
     let first = |answers: &Answers| {

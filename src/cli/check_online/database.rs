@@ -19,28 +19,29 @@ use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::{PgCommand, PgConnError};
 use crate::statefile::CaptureState;
 
-/// Every question is about the catalogue.
+/// The timeout of a query. All queries read only the catalog.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-/// What came of the questions.
+/// The result of querying a database.
 #[derive(Debug)]
 pub(super) enum Database {
-    /// All were answered.
+    /// All queries were answered.
     Judged(Vec<Finding>),
-    /// There was no session.
+    /// No session could be opened.
     Unusable(PgConnError),
-    /// The session ended in the middle.
+    /// The session ended before the last query.
     BrokenOff(String),
 }
 
-/// Both sessions of a capture. The second one may have been refused by the server, which says
-/// what the role lacks.
+/// Both sessions of a capture. If the server refuses the second, its error names the missing
+/// privilege.
 struct Sessions {
     query: PgLink,
     replication: Result<PgLink, ServerError>,
 }
 
-/// Asks. `saved`: the position to go on from, if there is one, and the publication's members.
+/// Queries the database. `saved` holds the position to resume from, if any, and the publication's
+/// members.
 pub(super) async fn ask(
     plan: Arc<CapturePlan>,
     moves: Option<RowMoves>,
@@ -116,7 +117,7 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     Ok(findings)
 }
 
-/// The server's answer, good or bad; an error when there is none.
+/// The server's result or error response. Fails if the server does not respond.
 async fn answer(
     link: &mut PgLink,
     query: PgCommand,
@@ -149,7 +150,8 @@ impl Sessions {
         let query = PgLink::connect(plan.postgres.clone(), false, resolver.clone()).await?;
         let replication = match PgLink::connect(plan.postgres.clone(), true, resolver).await {
             Ok(link) => Ok(link),
-            // A pooler does not pass replication on; the advice for that comes with the cause.
+            // A connection pooler does not forward replication. The cause carries the advice for
+            // that.
             Err(cause) => match cause.server() {
                 Some(error) if error.code == "42501" || error.code == "53300" => Err(error.clone()),
                 _ => return Err(cause),

@@ -1,4 +1,4 @@
-//! Compares what the clusters said with the plan and the saved positions: no I/O.
+//! Compares the clusters' replies with the plan and the saved positions, without I/O.
 
 use super::LISTED_TOPICS;
 use super::survey::{Answers, Log, Look, Survey, log_at};
@@ -18,7 +18,7 @@ use crate::status::advice::Names;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
-/// Which clusters can be reached and logged in to.
+/// Reports which clusters are reachable and accept the login.
 pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, answers) in survey.clusters() {
@@ -85,7 +85,7 @@ fn unusable(subject: &str, error: &ConnError) -> Finding {
     }
 }
 
-/// Everything about one source. `saved`: its positions, `None` when it would not start.
+/// Checks one source. `saved` holds its positions, or `None` if it would not start.
 pub(super) fn source(
     source: &MirrorPlan,
     survey: &Survey,
@@ -273,7 +273,7 @@ impl<'a> Judge<'a> {
             self.wrong(&self.topic.upstream, seen, "every partition that was copied", &advice);
         }
         if self.running {
-            // Its positions move while we look.
+            // A running daemon moves the positions during the check.
             return;
         }
         let saved = self.saved();
@@ -283,7 +283,7 @@ impl<'a> Judge<'a> {
         self.upstream_log(&logs);
     }
 
-    /// Whether the log of each partition still holds what was copied.
+    /// Checks that each partition's log still holds the last copied message.
     fn upstream_log(&mut self, logs: &[(&FeedState, Log)]) {
         let short = logs.iter().find_map(|(feed, log)| {
             (log.end < feed.position).then_some((feed.partition, log.end, feed.position))
@@ -485,7 +485,7 @@ fn about(partition: u32, advice: &str) -> String {
     Names::default().with("partition", partition).fill(advice)
 }
 
-/// The cluster would not say what the topic is.
+/// Reports that the cluster refused the topic lookup.
 pub(super) fn refused(subject: String, cluster: &str, error: ServerError, verb: &str) -> Finding {
     let advice = if error.is_unauthorized() {
         format!("grant the user of cluster {cluster} the right to {verb} this topic")

@@ -1,4 +1,4 @@
-//! Asks clusters and databases. Reads only: what a daemon would create or grow is left as it is.
+//! Queries clusters and databases. The survey is read-only: it creates and grows no topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,13 +20,13 @@ use crate::statefile::{CaptureState, FeedState};
 /// Positions by source, in the order of the plan.
 #[derive(Debug, Default)]
 pub(super) struct SavedPositions {
-    /// Of mirrors; `None` for one that would not start.
+    /// Mirror positions; `None` for a mirror that would not start.
     pub mirrors: Vec<Option<Vec<FeedState>>>,
-    /// Of captures.
+    /// Capture positions.
     pub captures: Vec<(Option<CaptureState>, Membership)>,
 }
 
-/// What everybody answered.
+/// The replies of all clusters and databases.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     /// Every cluster of the sources, by its key.
@@ -35,49 +35,49 @@ pub(super) struct Survey {
     databases: BTreeMap<SourceKey, Database>,
 }
 
-/// One cluster.
+/// The replies of one cluster.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
-    /// Every address and why it is of no use, in the order a daemon tries them.
+    /// Each address with its connection error, if any, in the order in which a daemon tries them.
     pub addresses: Vec<(String, Option<ConnError>)>,
     /// Names and addresses of its nodes.
     pub nodes: BTreeSet<(String, String, u16)>,
     /// Creation times of its streams.
     pub streams: BTreeMap<String, u64>,
-    /// Topic options it knows; `None` when it does not say.
+    /// The topic options that the cluster supports; `None` if it does not report them.
     pub options: Option<BTreeSet<String>>,
     /// The topics a source reads or writes there.
     pub topics: BTreeMap<TopicName, Look>,
-    /// What partitions with a saved position show.
+    /// The logs of the partitions that have a saved position.
     pub logs: BTreeMap<LogAt, Log>,
-    /// The connection ended in the middle of the questions.
+    /// Set if the connection ended before the last request.
     pub broken_off: Option<String>,
 }
 
-/// One topic.
+/// The result of a topic lookup.
 #[derive(Debug)]
 pub(super) enum Look {
-    /// It is there.
+    /// The topic exists.
     Found(TopicInfo),
-    /// It is not.
+    /// The topic does not exist.
     Missing,
-    /// The cluster would not say.
+    /// The cluster refused the lookup.
     Refused(ServerError),
 }
 
 /// A partition, and the offset of the message that was copied last, if that is known.
 pub(super) type LogAt = (TopicName, u32, Option<u64>);
 
-/// What a partition shows.
+/// The observed log of a partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Log {
-    /// The next offset it will give out.
+    /// The next offset that the partition will assign.
     pub end: u64,
     /// The message at the offset that was asked for, if it is still there.
     pub message: Option<Fingerprint>,
 }
 
-/// What to ask one cluster.
+/// The requests for one cluster.
 #[derive(Debug, Default)]
 struct Questions {
     topics: BTreeSet<TopicName>,
@@ -85,7 +85,7 @@ struct Questions {
 }
 
 impl Survey {
-    /// Asks all clusters and databases at once; to be run inside a runtime.
+    /// Queries all clusters and databases concurrently. Must run inside a runtime.
     pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Survey> {
         let resolver = Resolver::new(ResolverThread::start()?)?;
         let mut asked = Vec::new();
@@ -126,7 +126,7 @@ impl Survey {
         self.clusters.get(key).filter(|answers| answers.is_reached())
     }
 
-    /// What the database of a capture said.
+    /// The result for a capture's database.
     pub(super) fn database(&self, capture: &str) -> Option<&Database> {
         self.databases.get(capture)
     }
@@ -138,7 +138,7 @@ impl Answers {
     }
 }
 
-/// Where the partition of this entry is looked at.
+/// The partition and offset to query for this entry.
 pub(super) fn log_at(feed: &FeedState) -> LogAt {
     (feed.upstream.clone(), feed.partition, feed.last.map(|last| last.offset))
 }
@@ -238,7 +238,7 @@ impl Answers {
     }
 }
 
-/// The cluster's answer, good or bad; an error when there is none.
+/// The cluster's reply or error status. Fails if the cluster does not respond.
 async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerError>, String> {
     match link.ask(&request).await {
         Ok(reply) => Ok(Ok(reply)),
@@ -248,7 +248,7 @@ async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerEr
     }
 }
 
-/// One question for the message and the end; `None` when the message is too large to look at.
+/// Reads the message and the log end with one poll; `None` if the message is too large to read.
 async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
     let (name, partition, offset) = at;
     let (stream, topic) = (name.stream.clone(), name.topic.clone());

@@ -1,9 +1,9 @@
-//! `tidegate state reset --topic`: takes the entries of one topic, or of one partition of it, out
-//! of a source's state files. Every other entry is written back as it was read.
+//! `tidegate state reset --topic`: removes the entries of one topic or partition from a source's
+//! state files. All other entries are written back unchanged.
 //!
-//! All files are read before one is written, and an unreadable one refuses: it may hold the
-//! entries that are to go. The files are written one after the other, each by the daemon's safe
-//! write, so a failure in the middle leaves whole files; the same command then finishes.
+//! All files are read before any is written. An unreadable file fails the command, because it may
+//! hold selected entries. The files are replaced one by one with the daemon's atomic write, so a
+//! failure leaves only complete files, and repeating the command finishes the job.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::inspect::FoundFile;
 use crate::statefile::{FeedState, SourceState, StateFiles};
 
-/// Which entries are to go.
+/// The entries to remove.
 #[derive(Clone, Copy, Debug)]
 pub struct Selection<'a> {
     /// Upstream topic as `stream/topic`.
@@ -22,7 +22,7 @@ pub struct Selection<'a> {
     pub partition: Option<u32>,
 }
 
-/// An entry that goes.
+/// A removed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Removed {
     /// File that holds it.
@@ -37,17 +37,17 @@ pub struct Removed {
     pub position: u64,
 }
 
-/// The files as they are to be, and what they lose.
+/// The new contents of the files, and the removed entries.
 #[derive(Debug, Default, PartialEq)]
 pub struct Rewrite {
     /// Files that change.
     pub states: Vec<SourceState>,
-    /// Entries that go, in order of file.
+    /// The removed entries, in file order.
     pub removed: Vec<Removed>,
 }
 
 impl Selection<'_> {
-    /// What the selection is called in messages.
+    /// The selection's name in messages.
     pub fn text(&self) -> String {
         match self.partition {
             Some(partition) => format!("{} partition {partition}", self.topic),
@@ -55,7 +55,7 @@ impl Selection<'_> {
         }
     }
 
-    /// Whether this upstream topic is meant.
+    /// Whether this upstream topic is selected.
     pub fn names(&self, upstream: &TopicName) -> bool {
         upstream.to_string() == self.topic
     }
@@ -66,8 +66,7 @@ impl Selection<'_> {
     }
 }
 
-/// The rewrite of the files of one source, saved at `now`, or why there is none: a file that
-/// cannot be read.
+/// Plans the rewrite of one source's files, saved at `now`. Fails if a file is unreadable.
 pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<Rewrite, String> {
     let mut rewrite = Rewrite::default();
     for file in files {
@@ -101,7 +100,7 @@ pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<R
 pub fn write(dir: &Path, found: &StateFiles, states: &[SourceState]) -> Result<(), String> {
     let dir = files::StateDir::new(dir);
     let faults = FileFaults::default();
-    // A handful of small files: the driver that every kernel has is fast enough.
+    // Epoll is available on every kernel, and is fast enough for a few small files.
     let (mut runtime, _) =
         Runtimes::new(IoDriver::Epoll).build().map_err(|error| error.to_string())?;
     runtime.block_on(async {

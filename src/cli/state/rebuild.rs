@@ -1,15 +1,16 @@
 //! `tidegate state rebuild`: reads lost or contradicted positions back from the destination, or
 //! accepts the offsets that the operator gives for named partitions.
 //!
-//! [`tail`] reads that word, [`look`] asks the clusters, [`authority`] finds the node of the
-//! destination that counts, [`outcome`] says what follows, [`super::forget`] writes.
-//! The lock is held throughout. Partitions without a clear place keep what is saved, the others
-//! are written: each was judged by itself. Before anything is written the destination's ends
-//! are read once more: who moves them is still at work.
+//! [`tail`] parses those offsets, [`look`] queries the clusters, [`authority`] finds the
+//! authoritative destination node, [`outcome`] decides the result, and [`super::forget`] writes it.
+//! The lock is held throughout. Each partition is decided separately, and one without a clear
+//! position keeps its saved entry. The destination's end offsets are read again before the write,
+//! to detect a writer that is still active.
 //!
-//! A rebuild of the whole source sets an unreadable file aside whatever it finds: nothing in it
-//! can be kept, and while it stands there is no way to name the place of a refused partition.
-//! Those begin as new then, so it is refused where that would not stop them (`check_refused`).
+//! A rebuild of the whole source always renames an unreadable file: none of its content can be
+//! kept, and while it exists the operator cannot set the position of a refused partition. Such
+//! partitions then start as new, so the rebuild fails unless that start would stop them
+//! (`check_refused`).
 
 mod authority;
 mod look;
@@ -43,7 +44,7 @@ pub struct RebuildArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// The source
+    /// Key of the source
     #[arg(long, value_name = "NAME")]
     pub source: String,
     /// Only this upstream topic; the others keep their positions
@@ -52,12 +53,12 @@ pub struct RebuildArgs {
     /// Only this partition of the topic
     #[arg(long, value_name = "N", requires = "topic")]
     pub partition: Option<u32>,
-    /// Do not search: the destination's end belongs to this upstream offset, the next to copy.
-    /// Without --partition each value names its own: 0:4711,3:99. With `auto`, search, and accept
-    /// the offset up to which both sides agree
+    /// Skip the search and resume at this upstream offset, the next one to copy. Without
+    /// --partition, prefix each offset with its partition: 0:4711,3:99. With `auto`, search and
+    /// accept the offset up to which both sides agree
     #[arg(long, value_name = "[N:]OFFSET", requires = "topic", value_delimiter = ',')]
     pub accept_tail: Vec<Tail>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
     /// Print the result as one JSON object
@@ -73,7 +74,8 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
     let dir = StateDir::open(&plan.daemon.state_dir)?;
     let all = dir.read()?;
-    // A plan that cannot start is no reason not to rebuild: a start moves entries by itself.
+    // A plan that cannot start must not block a rebuild. The daemon moves entries between shards
+    // when it starts.
     let shards = plan_shards(&plan, &all).map_or(1, |cpus| cpus.len());
     let shards = u16::try_from(shards).unwrap_or(u16::MAX);
     let files = all.of(&source.key);
@@ -149,8 +151,8 @@ fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a Mir
     Ok((index, source))
 }
 
-/// A file that cannot be read is set aside by a rebuild of everything it may hold, and by nothing
-/// less.
+/// Refuses a partial rebuild if a file is unreadable. Only a rebuild of everything that the file
+/// may hold can replace it.
 fn check_files(files: &[FoundFile], args: &RebuildArgs) -> Result<(), Stop> {
     for error in files.iter().filter_map(|file| file.state.as_ref().err()) {
         if error.is_newer() {
@@ -167,8 +169,8 @@ fn check_files(files: &[FoundFile], args: &RebuildArgs) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The files that hold `entries` in place of what they hold now. An entry goes where the newest
-/// one of its feed is, a new one to the shard that will run it.
+/// Returns the files with `entries` replaced. Each entry goes into the file that holds its feed's
+/// newest entry, or for a new feed into the file of the shard that will run it.
 fn rewrite(
     source: &SourceKey,
     files: &[FoundFile],
@@ -207,7 +209,7 @@ fn rewrite(
     states
 }
 
-/// Shows, asks, looks once more and writes.
+/// Prints the outcomes, asks for confirmation, checks the end offsets again and writes the files.
 fn conclude(
     args: &RebuildArgs,
     source: &MirrorPlan,
@@ -252,7 +254,7 @@ fn conclude(
     Ok(exit)
 }
 
-/// What is said of an unreadable file before it is set aside.
+/// The notice for an unreadable file that is about to be renamed.
 fn to_go(file: &FoundFile) -> String {
     format!(
         "{} cannot be read and will be set aside, with whatever it holds of topics that the \
@@ -261,8 +263,8 @@ fn to_go(file: &FoundFile) -> String {
     )
 }
 
-/// An unreadable file may hold the position of a refused partition. Without it that partition
-/// begins as new, and only `on_nonempty_destination = "fail"` makes that visible.
+/// An unreadable file may hold the position of a refused partition. Without the file that partition
+/// starts as new, which only `on_nonempty_destination = "fail"` detects.
 fn check_refused(
     source: &MirrorPlan,
     outcomes: &[Outcome],
@@ -284,7 +286,7 @@ fn check_refused(
     Err(Stop::Other(Exit::State, message))
 }
 
-/// Nobody wrote to the destination since it was looked at.
+/// Checks that the destination has not been written to since the search.
 fn check_ends(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
     let written = outcomes.iter().filter(|outcome| outcome.entry.is_some());
     let (of, seen): (Vec<_>, Vec<_>) =

@@ -5,9 +5,9 @@
 //! parameter = value  parameter='value with blanks'                               \ escapes
 //! ```
 //!
-//! Stricter than libpq in one point: a parameter that is given twice is refused. Nothing of a
-//! string is quoted in an error but the name of a parameter we know or nearly know: with a quote
-//! missing, anything may be a piece of the password.
+//! Unlike libpq, this parser refuses a parameter that is given twice. Errors quote only parameter
+//! names that are known or close to a known one, because after a missing quote any other text may
+//! be part of the password.
 
 use super::parameters::{self, Parameter};
 use super::{ConnInfoError, error};
@@ -26,7 +26,7 @@ impl Raw {
         found.map(|(_, value)| value.expose()).filter(|value| !value.is_empty())
     }
 
-    /// Everything that was given.
+    /// All given parameters.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Parameter, &str)> {
         self.values.iter().map(|(parameter, value)| (parameter, value.expose()))
     }
@@ -46,7 +46,7 @@ impl Raw {
     }
 }
 
-/// In a list of parameters `://` may stand in a value, but behind a `=` then.
+/// In a `key=value` list, `://` can occur only in a value, that is, after a `=`.
 fn begins_with_a_scheme(connection: &str) -> bool {
     let is_scheme = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
     let scheme = connection.trim_start().split_once("://").map(|(scheme, _)| scheme);
@@ -89,7 +89,7 @@ pub(super) fn read(connection: &str) -> Result<Raw, ConnInfoError> {
     }
 }
 
-/// Percent-encodes what has a meaning in a URI, for display.
+/// Percent-encodes the reserved characters of a URI, for display.
 pub(super) fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -135,7 +135,7 @@ fn read_uri(text: &str) -> Result<Raw, ConnInfoError> {
         };
         parameters.push((decode(name, "a parameter's name")?, decode(value, "a parameter")?));
     }
-    // As in libpq, a host in the parameters takes the place of the one in front.
+    // As in libpq, a `host` parameter overrides the host in the URI's authority.
     let replaced = parameters.iter().any(|(name, _)| name == "host");
     read_places(&mut raw, places, replaced, parameters.iter().any(|(name, _)| name == "port"))?;
     for (name, value) in parameters {
@@ -150,7 +150,7 @@ fn read_uri(text: &str) -> Result<Raw, ConnInfoError> {
     Ok(raw)
 }
 
-/// The query begins at the first '?' behind the password, which may hold one.
+/// The query begins at the first '?' after the password, which may itself contain one.
 fn split_query(text: &str) -> Option<(&str, &str)> {
     let login = text.find(['@', '/']).filter(|at| text[*at..].starts_with('@'));
     let from = login.map_or(0, |at| at + 1);
@@ -247,7 +247,7 @@ fn read_pairs(text: &str) -> Result<Raw, ConnInfoError> {
     Ok(raw)
 }
 
-/// A value and what is behind it.
+/// Parses a value, and returns it with the rest of the text.
 fn read_value(text: &str) -> Result<(String, &str), ConnInfoError> {
     let (quoted, text) = match text.strip_prefix('\'') {
         Some(text) => (true, text),

@@ -1,10 +1,9 @@
-//! Where a Postgres server is and how to log in: libpq's connection strings, as a URI or as
-//! `key=value` pairs, and its password file.
+//! Postgres connection settings: libpq's connection strings, as a URI or as `key=value` pairs, and
+//! its password file.
 //!
-//! [`PostgresPlan::parse`] is pure: neither files nor the environment are looked at (of libpq's
-//! variables only `PGPASSFILE` counts, in [`PostgresPlan::with_passfile`]). A parameter is used,
-//! or refused with what to do; none is ignored. Values never appear in an error, they may hold
-//! a password.
+//! [`PostgresPlan::parse`] is pure: it reads neither files nor the environment. Of libpq's
+//! variables only `PGPASSFILE` is used, in [`PostgresPlan::with_passfile`]. Every parameter is
+//! either used or refused with advice. Errors never contain values, which may hold a password.
 //!
 //! * `conninfo` the two syntaxes; `parameters` what the values mean; `passfile` password files;
 //!   `roots` the default root certificate
@@ -32,29 +31,29 @@ pub struct PostgresPlan {
     pub user: String,
     /// Database; the role's name where none is given.
     pub database: String,
-    /// Password for every host. [`PostgresPlan::password_of`] also knows the password file's.
+    /// The password for every host. [`PostgresPlan::password_of`] also consults the password file.
     pub password: Option<Secret>,
-    /// How much TLS. Unix sockets have none whatever it says. Default `verify-full`, and `prefer`
-    /// where every host is this machine.
+    /// The TLS mode, ignored for Unix sockets. Default `verify-full`, or `prefer` if every host is
+    /// local.
     pub ssl_mode: SslMode,
-    /// TLS begins without a question (`sslnegotiation=direct`); servers before 17 do not know it.
+    /// Start TLS without an SSLRequest (`sslnegotiation=direct`). Requires Postgres 17.
     pub direct_tls: bool,
     /// Certificate authorities. With a file the chain is checked whenever there is TLS; without,
     /// `verify-ca` and `verify-full` use the system's.
     pub root_cert: Option<RootCert>,
-    /// What we prove ourselves with, PEM: certificate chain, and its key, not encrypted.
+    /// The PEM files of the client certificate chain and of its unencrypted key.
     pub client_cert: Option<(PathBuf, PathBuf)>,
     /// Whether SCRAM is tied to the TLS channel. Default `prefer`.
     pub channel_binding: ChannelBinding,
-    /// Password file that is named instead of the usual one.
+    /// A password file to use instead of the default one.
     pub passfile: Option<PathBuf>,
     /// Shown in `pg_stat_activity`. Default `tidegate`.
     pub application_name: String,
-    /// Bound on dial, TLS and login, per host. Default 10 s.
+    /// The timeout for connecting, TLS and login, per host. Default 10 s.
     pub connect_timeout: Duration,
     /// TCP keepalives. Default on; for the next three, `None` leaves the choice to the driver.
     pub keepalives: bool,
-    /// Silence before the first probe.
+    /// The idle time before the first probe.
     pub keepalives_idle: Option<Duration>,
     /// Time between probes.
     pub keepalives_interval: Option<Duration>,
@@ -63,29 +62,30 @@ pub struct PostgresPlan {
     /// How long written bytes may stay unacknowledged; zero is the system's choice, `None` the
     /// driver's.
     pub tcp_user_timeout: Option<Duration>,
-    /// What kind of server will do. Default any.
+    /// The acceptable kind of server. Default any.
     pub target: TargetSession,
-    /// Send a password in clear without TLS if the server asks. Not a parameter of the string.
+    /// Send a cleartext password without TLS if the server requests it. This is not a parameter of
+    /// the connection string.
     pub cleartext_allowed_without_tls: bool,
-    /// What is odd but no reason to refuse.
+    /// Problems that do not prevent a connection.
     pub warnings: Vec<String>,
     /// From the password file, by host; used where `password` is absent.
     pub host_passwords: Vec<Option<Secret>>,
 }
 
-/// One place to connect to.
+/// One host of a connection string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PostgresHost {
     /// Name or address, and port.
     Tcp {
-        /// Without brackets.
+        /// The host name or address, without brackets.
         host: String,
         /// Port.
         port: u16,
     },
     /// A Unix socket; its name in the directory follows from the port.
     Unix {
-        /// Absolute.
+        /// The absolute path of the socket's directory.
         directory: PathBuf,
         /// Port.
         port: u16,
@@ -93,7 +93,7 @@ pub enum PostgresHost {
 }
 
 impl PostgresHost {
-    /// It is this machine: a socket, a loopback address, or `localhost`.
+    /// Whether the host is a Unix socket, a loopback address or `localhost`.
     pub fn is_local(&self) -> bool {
         match self {
             PostgresHost::Unix { .. } => true,
@@ -130,35 +130,35 @@ impl fmt::Display for PostgresHost {
 pub enum SslMode {
     /// No TLS.
     Disable,
-    /// TLS if the server refuses us without.
+    /// TLS only if the server refuses a plain connection.
     Allow,
-    /// No TLS if the server has none or refuses us with it.
+    /// TLS, unless the server lacks it or refuses the encrypted connection.
     Prefer,
-    /// TLS, with whomever.
+    /// TLS, without requiring a trusted certificate.
     Require,
     /// TLS, with a certificate of a known authority.
     VerifyCa,
-    /// TLS, with such a certificate and for this host.
+    /// TLS, with a certificate of a known authority that names this host.
     VerifyFull,
 }
 
 /// `sslrootcert`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RootCert {
-    /// Those the system trusts.
+    /// The system's trusted authorities.
     System,
-    /// Those in this file, PEM.
+    /// The authorities in this PEM file.
     File(PathBuf),
 }
 
 /// `channel_binding`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChannelBinding {
-    /// Never.
+    /// Never bind.
     Disable,
-    /// Where the server can.
+    /// Bind if the server supports it.
     Prefer,
-    /// Or not at all.
+    /// Fail without binding.
     Require,
 }
 
@@ -167,13 +167,13 @@ pub enum ChannelBinding {
 pub enum TargetSession {
     /// Any server.
     Any,
-    /// One whose transactions may write.
+    /// A server that allows write transactions.
     ReadWrite,
-    /// One that is no standby.
+    /// A server that is not a standby.
     Primary,
 }
 
-/// What is wrong with a connection string. Never quotes a value.
+/// An error in a connection string. It never quotes a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{seen}; expected {expected}; {advice}")]
 pub struct ConnInfoError {
@@ -186,8 +186,8 @@ pub struct ConnInfoError {
 }
 
 impl PostgresPlan {
-    /// Reads a connection string. `password`, a key of its own in the configuration, wins over
-    /// one in the string.
+    /// Parses a connection string. `password` is the separate configuration key, and overrides a
+    /// password in the string.
     pub fn parse(connection: &str, password: Option<&str>) -> Result<PostgresPlan, ConnInfoError> {
         let mut plan = parameters::interpret(conninfo::read(connection)?)?;
         let usable = password.filter(|password| !password.is_empty());
@@ -211,7 +211,8 @@ impl PostgresPlan {
         format!("postgresql://{user}@{}/{database}", hosts.join(","))
     }
 
-    /// Whether both lead to one server, as far as their text tells: two names may mean one host.
+    /// Whether both plans name the same server. Only the text is compared, so two names of one host
+    /// are not detected.
     pub fn same_server(&self, other: &PostgresPlan) -> bool {
         self.hosts.iter().any(|host| {
             let host = canonical(host);
@@ -220,7 +221,7 @@ impl PostgresPlan {
     }
 }
 
-/// One text for the names of one host, as far as they are known without asking anybody.
+/// Normalizes a host name without a DNS lookup.
 fn canonical(host: &PostgresHost) -> String {
     let text = host.to_string().to_ascii_lowercase();
     let tail = |name: &str| text.strip_prefix(name).filter(|rest| rest.starts_with(':'));

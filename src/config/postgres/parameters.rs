@@ -1,5 +1,5 @@
-//! What the parameters mean. Every parameter of libpq is in the table: used, accepted where its
-//! value is what happens anyway, or refused.
+//! Interprets connection parameters. The table lists every parameter of libpq: each is used,
+//! accepted if its value matches the fixed behaviour, or refused.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -13,7 +13,7 @@ use super::{
 use crate::config::reader::{list, nearest};
 use crate::secret::Secret;
 
-/// A parameter of libpq and what becomes of it.
+/// A parameter of libpq and how it is handled.
 #[derive(Clone, Copy)]
 pub(super) struct Parameter {
     pub(super) name: &'static str,
@@ -23,7 +23,7 @@ pub(super) struct Parameter {
 #[derive(Clone, Copy)]
 enum Usage {
     Used,
-    /// These values say what happens anyway; any other is refused.
+    /// Only these values, which match the fixed behaviour, are accepted.
     Fixed(&'static [&'static str]),
     Refused(&'static str),
 }
@@ -85,7 +85,7 @@ const REFUSED: &[(&str, &str)] = &[
 
 /// Longest path of a Unix socket, without its NUL.
 const LONGEST_SOCKET: usize = 107;
-/// Bound on the hosts of one connection.
+/// The most hosts in one connection string.
 const MOST_HOSTS: usize = 64;
 
 /// The parameter of that name.
@@ -98,7 +98,7 @@ pub(super) fn find(name: &str) -> Result<Parameter, ConnInfoError> {
     if let Some(found) = all.find(|parameter| parameter.name == name) {
         return Ok(found);
     }
-    // A name that is far from all others may be a piece of a password.
+    // A name that resembles no known parameter may be part of a password, so it is not shown.
     Err(match nearest(name, USED) {
         Some(near) => error(
             format!("the unknown parameter {name:?}"),
@@ -161,7 +161,7 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
         keepalives: number(&raw, "keepalives", 0..=1, "0 or 1")? != Some(0),
         keepalives_idle: keepalive_seconds(&raw, "keepalives_idle")?,
         keepalives_interval: keepalive_seconds(&raw, "keepalives_interval")?,
-        // As in libpq, 0 is no choice.
+        // As in libpq, 0 selects the default.
         keepalives_count: number(&raw, "keepalives_count", 0..=127, "probes")?.filter(|n| *n > 0),
         tcp_user_timeout: number(&raw, "tcp_user_timeout", 0..=86_400_000, "milliseconds")?
             .map(Duration::from_millis),
@@ -226,8 +226,7 @@ struct Tls {
 }
 
 impl Tls {
-    /// Unlike libpq, nobody off this machine is believed without a certificate unless the string
-    /// says so.
+    /// Unlike in libpq, a remote host must present a valid certificate unless the string opts out.
     fn read(raw: &Raw, is_local: bool) -> Result<Tls, ConnInfoError> {
         let root_cert = match raw.value("sslrootcert") {
             Some(word) if word.eq_ignore_ascii_case("system") => Some(RootCert::System),
@@ -241,7 +240,7 @@ impl Tls {
             return Err(error("a weaker sslmode with sslrootcert=system", "verify-full", advice));
         }
         if mode == SslMode::Require && root_cert.is_some() {
-            // As in libpq: who names an authority wants it checked.
+            // As in libpq, naming a root certificate turns on its verification.
             mode = SslMode::VerifyCa;
         }
         let direct = choice(raw, "sslnegotiation", NEGOTIATIONS)?.unwrap_or(false);

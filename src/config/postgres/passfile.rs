@@ -12,9 +12,8 @@ use crate::config::secret::{SecretError, Secrets};
 use crate::secret::Secret;
 
 impl PostgresPlan {
-    /// With the passwords of the password file, unless there is a password already: the file
-    /// `passfile` names, else `PGPASSFILE`, else `~/.pgpass`. What is wrong with the file becomes
-    /// a warning.
+    /// Adds the passwords from the password file, unless the plan has a password. The file is
+    /// `passfile`, else `PGPASSFILE`, else `~/.pgpass`. Problems with the file become warnings.
     pub fn with_passfile(mut self, secrets: &dyn Secrets) -> PostgresPlan {
         if self.password.is_some() {
             return self;
@@ -33,7 +32,7 @@ impl PostgresPlan {
         self
     }
 
-    /// Which file, and whether somebody named it.
+    /// The file's path, and whether it was named explicitly.
     fn passfile_path(&self, secrets: &dyn Secrets) -> Option<(PathBuf, bool)> {
         let set = |name| secrets.env(name).ok().filter(|value| !value.is_empty());
         if let Some(path) = self.passfile.clone().or_else(|| set("PGPASSFILE").map(PathBuf::from)) {
@@ -186,7 +185,7 @@ mod tests {
         let plan = PostgresPlan::parse(URI, None).unwrap().with_passfile(&files);
         assert_eq!((plan.password_of(0), plan.warnings.len()), (None, 1));
         assert!(plan.warnings[0].contains("\"/etc/pw\" may be read by others"), "{plan:?}");
-        // Nobody named this one, so its absence is no news; of a named one it is.
+        // A missing default file causes no warning, but a missing named file does.
         let none = Files { env: [("HOME", "/home/t")].into(), ..Files::default() };
         assert!(PostgresPlan::parse(URI, None).unwrap().with_passfile(&none).warnings.is_empty());
         let named = format!("{URI}?passfile=/gone");

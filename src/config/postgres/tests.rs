@@ -1,5 +1,5 @@
-//! Connection strings: what libpq reads is read alike, what is not understood is refused, and
-//! nothing secret is shown.
+//! Tests that connection strings parse as in libpq, that unsupported ones are refused, and that no
+//! secret is shown.
 
 use proptest::prelude::*;
 
@@ -248,7 +248,7 @@ fn servers_are_the_same_where_a_host_is() {
 }
 
 proptest! {
-    /// Whatever text: a plan or an error, and what was read is what was written.
+    /// Any text gives a plan or an error, and parsed values match the input.
     #[test]
     fn any_text_is_read_or_refused(text in "(postgresql://)?[ -~ä%=&@:/?'\\\\]{0,60}") {
         let _ = PostgresPlan::parse(&text, None);
@@ -273,7 +273,7 @@ proptest! {
     }
 }
 
-/// Every byte as an escape.
+/// Percent-encodes every byte.
 fn every(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }

@@ -33,14 +33,14 @@ pub const TOPIC_KEYS: &[&str] = &[
     "durability",
 ];
 
-/// More than a daemon can serve is a typing error.
+/// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
 const MAX_CONCURRENT: u32 = 1024;
-/// Iggy's own bound.
+/// Iggy's limit.
 const MAX_PARTITIONS: u32 = 1000;
 const ENTRY_EXAMPLE: &str = "write { stream = \"orders\", topic = \"*\" }";
 
-/// Admission, `open` where there is no such table.
+/// Reads the admission table. Without one, the mode is `open`.
 pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     let section = match routing.table("admission") {
         Some(section) => section,

@@ -48,7 +48,7 @@ const DERIVING_KEYS: &[&str] = &[
     "partition_by",
     "by_table",
 ];
-/// Keys that name a stream or topic: a bound source has both already.
+/// Keys that name a stream or topic. They conflict with a source's own `stream` and `topic`.
 const NAMING_KEYS: &[&str] = &[
     "topic_column",
     "stream_column",
@@ -180,7 +180,7 @@ fn refuse_next_to_route(section: &Section<'_>, routing: &Section<'_>) -> Option<
     None
 }
 
-/// One entry of `by_table` and its place.
+/// One entry of `by_table` and its position in the file.
 pub(super) struct TableEntry<'t> {
     pub table: TableName,
     pub to: TopicName,

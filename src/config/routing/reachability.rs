@@ -8,7 +8,7 @@ use crate::config::routing_plan::{
     AdmissionMode, DestinationPattern, OnMissingDestination, RoutingPlan,
 };
 
-/// Every warning about destinations.
+/// Records all warnings about destinations.
 pub(super) fn warn(
     routing: &Section<'_>,
     plan: &RoutingPlan,
@@ -90,7 +90,7 @@ fn warn_default(routing: &Section<'_>, plan: &RoutingPlan, tables: Option<&Table
     }
 }
 
-/// Allowlist entries that no row can match. A denylist may well name what does not come.
+/// Warns of allowlist entries that no row can match. Unmatched denylist entries are normal.
 fn warn_entries(
     routing: &Section<'_>,
     plan: &RoutingPlan,

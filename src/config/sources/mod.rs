@@ -204,7 +204,7 @@ pub(super) fn name_problem(name: &str) -> Option<(&'static str, &'static str)> {
     })
 }
 
-/// The first wait must not be longer than the longest.
+/// The first retry delay must not exceed the maximum.
 fn check_retry_order(section: &Section<'_>, first: Duration, longest: Duration) {
     if first > longest {
         let key =

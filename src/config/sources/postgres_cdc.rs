@@ -112,7 +112,7 @@ fn reads_text(
     true
 }
 
-// The text may hold a password: it is never shown, and the parser's errors do not show it either.
+// The text may hold a password, so neither findings nor the parser's errors show it.
 pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
     if !section.has("connection") {
         let expected = "a connection URI or key=value string, such as \
@@ -232,7 +232,7 @@ pub(super) fn read_numeric_as_string(section: &Section<'_>) -> bool {
     policy(section, "numeric_as", &[("number", false), ("string", true)])
 }
 
-/// A table's name, or what is wrong with it.
+/// Parses a table name.
 pub fn parse_table(text: &Text) -> Result<TableName, Words> {
     let advice = if text.value.contains('*') {
         "list the tables one by one, or write tables = \"*\" and make the publication by hand"

@@ -171,7 +171,7 @@ impl Provisioner {
         }
     }
 
-    /// A feed found its destination absent and its policy is to fill it again.
+    /// Handles a feed whose destination is absent and whose policy is to refill it.
     pub fn ensure(&mut self, now: Now, topic: usize, feed: FeedId) {
         let plan = &self.plan;
         let refusal = if plan.on_destination_lost != OnDestinationLost::Refill {
@@ -234,7 +234,8 @@ impl Provisioner {
         }
     }
 
-    /// The next request, or how long there is none. Not to be called with one outstanding.
+    /// The next request, or the time to sleep until. Must not be called while a request is
+    /// outstanding.
     pub fn next(&mut self, now: Now) -> Next {
         let at = |topic: &Topic| match topic.step {
             Step::Ended => Millis(u64::MAX),
@@ -272,7 +273,7 @@ impl Provisioner {
         Next::Ask { side, request }
     }
 
-    /// The end of the request that [`Provisioner::next`] returned.
+    /// Handles the result of the request that [`Provisioner::next`] returned.
     pub fn answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
         if let Some(topic) = self.asked.take().and_then(|key| self.topics.get_mut(&key)) {
             let is_upstream = topic.step == Step::FindUpstream;

@@ -19,7 +19,7 @@ const COPIED: [&str; 9] = [
     "size_of_messages_required_to_save",
 ];
 
-/// The options to create with, and the keys of those that the destination does not know.
+/// The options for creating the topic, and the keys of those that the destination does not support.
 pub fn options_for(
     upstream: &TopicInfo,
     catalogue: &BTreeSet<String>,

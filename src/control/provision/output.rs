@@ -18,7 +18,7 @@ pub enum Side {
     Downstream,
 }
 
-/// What the provisioner wants next.
+/// The provisioner's next action.
 #[derive(Debug)]
 pub enum Next {
     /// Send this and report with [`super::Provisioner::answer`].
@@ -28,7 +28,7 @@ pub enum Next {
         /// The request.
         request: Request,
     },
-    /// Nothing before this time, unless a feed asks.
+    /// Sleep until this time, or until a feed makes a request.
     Sleep(Millis),
 }
 
@@ -88,7 +88,7 @@ pub enum Output {
     LookAgain {
         /// Index into the plan's topics.
         topic: usize,
-        /// Creation time of the one that is there now, 0 for none.
+        /// The creation time of the current topic, or 0 if there is none.
         created_at: u64,
     },
     /// A line for the log.

@@ -130,7 +130,8 @@ impl Rounds {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
         let created = std::mem::take(&mut topic.changed);
-        // A topic that was copied from is never created again: its history is gone.
+        // An upstream topic that was already mirrored is never recreated, because its history is
+        // gone.
         let is_new = topic.added.is_empty();
         if is_new {
             self.records.handle_missing(&topic.name, now.wall);
@@ -295,7 +296,7 @@ impl Rounds {
         let side = topic.step.side();
         self.links[side as usize].handle_unreachable(now, error, &mut self.rng);
         if side == Side::Downstream {
-            // It may come back as another server.
+            // The next connection may lead to another server.
             self.catalogue = None;
         }
         self.answer_feeds(topic, Err(&error.to_string()));

@@ -29,7 +29,7 @@ struct ModelTopic {
 struct ModelCluster {
     streams: BTreeSet<String>,
     topics: BTreeMap<(String, String), ModelTopic>,
-    /// Names of its nodes; of none it does not know the question.
+    /// The node names. If empty, the cluster does not support the request.
     nodes: Vec<&'static str>,
 }
 
@@ -42,7 +42,7 @@ struct World {
     down: ModelCluster,
     mono: u64,
     next_creation: u64,
-    /// Every request that is not a look-up, in words.
+    /// A description of every request that is not a lookup.
     changes: Vec<String>,
     look_ups: usize,
     /// How often a cluster was asked for its nodes.
@@ -53,7 +53,7 @@ struct World {
     looks: Vec<(usize, u64)>,
     done: Vec<String>,
     unusual: Vec<String>,
-    /// Whether the request is applied all the same, and what the asker learns.
+    /// Whether the request is applied despite the fault, and the result that the caller gets.
     fault: Fault,
     /// Until then, look-ups of a destination topic show this many partitions.
     stale: Option<(u64, u32)>,
@@ -239,7 +239,7 @@ impl World {
         }
     }
 
-    /// Answers requests until the machine sleeps; returns until when.
+    /// Answers requests until the provisioner sleeps, and returns its wake-up time.
     fn settle(&mut self) -> Millis {
         for _ in 0..200 {
             let (side, request) = match self.machine.next(self.now()) {
@@ -288,7 +288,7 @@ impl World {
         panic!("the provisioner never sleeps: {:?}", self.changes);
     }
 
-    /// Lets time pass, answering on the way.
+    /// Advances time and answers the requests that fall due.
     fn run(&mut self, span: Duration) {
         let end = self.mono + u64::try_from(span.as_millis()).expect("short");
         loop {

@@ -29,7 +29,8 @@ pub(super) struct Topic {
     pub due: Millis,
     /// No request is made before this time, because a change may still take effect.
     pub quiet_until: Millis,
-    /// No growth before this: a look-up may still show the count from before the last one.
+    /// No partitions are added before this time, because a lookup may still show the count from
+    /// before the last addition.
     pub grow_at: Millis,
     pub upstream: Option<TopicInfo>,
     /// The creation time of the destination that the feeds belong to, or 0 without feeds.
@@ -52,7 +53,7 @@ pub(super) struct Topic {
     pub missing_at: Option<UnixMicros>,
     /// The creation time of the upstream topic in the saved entries.
     saved_upstream: u64,
-    /// Created or grown in this round: the look-up that follows must show it.
+    /// Whether the topic was created or grown in this round. The next lookup must show the change.
     pub changed: bool,
     pub ensuring: Vec<FeedId>,
     /// The feeds that have released an absent destination.
@@ -176,7 +177,7 @@ impl Topic {
         format!("{step}: {why}")
     }
 
-    /// An entry of this topic was saved: it was started before.
+    /// Records a saved entry, which shows that the topic was started before.
     pub fn resume(&mut self, entry: &FeedState) {
         let saved = entry.partition.saturating_add(1);
         self.saved_count = self.saved_count.max(Some(saved));

@@ -1,40 +1,40 @@
-//! What a message says, borrowed from its bytes.
+//! The decoded `pgoutput` messages, borrowed from the input.
 
 use crate::pg_wire::lsn::Lsn;
 
 use super::relation::{RelationBody, RelationIds};
 use super::tuple::Tuple;
 
-/// One message. Times are microseconds since 2000-01-01 UTC; `xid` before a change is there
-/// between [`Message::StreamStart`] and [`Message::StreamStop`] only.
+/// One message. Times are microseconds since 2000-01-01 UTC. A change has an `xid` only between
+/// [`Message::StreamStart`] and [`Message::StreamStop`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// A transaction begins; all of it follows.
+    /// The start of a committed transaction.
     Begin {
-        /// Where its commit is.
+        /// The LSN of the commit record.
         final_lsn: Lsn,
         /// When it was committed.
         commit_time: i64,
-        /// Its number.
+        /// The transaction id.
         xid: u32,
     },
-    /// It ends.
+    /// The end of a transaction.
     Commit {
-        /// Where its commit is.
+        /// The LSN of the commit record.
         commit_lsn: Lsn,
-        /// Behind its commit: the position to confirm.
+        /// The end of the commit record, which is the position to confirm.
         end_lsn: Lsn,
         /// When it was committed.
         commit_time: i64,
     },
-    /// It was written elsewhere first.
+    /// The transaction was replicated from another server.
     Origin {
-        /// Its commit there.
+        /// The commit LSN on the origin server.
         lsn: Lsn,
         /// Name of the replication origin.
         name: &'a str,
     },
-    /// What a relation looks like from here on.
+    /// A relation's schema for the changes that follow.
     Relation {
         /// The transaction, in a stream.
         xid: Option<u32>,
@@ -45,11 +45,11 @@ pub enum Message<'a> {
     Type {
         /// The transaction, in a stream.
         xid: Option<u32>,
-        /// Its number.
+        /// The type's OID.
         id: u32,
         /// Its schema; empty stands for `pg_catalog`.
         namespace: &'a str,
-        /// Its name; of a domain, the name of the type beneath.
+        /// The type's name; for a domain, the name of its base type.
         name: &'a str,
     },
     /// A new row.
@@ -67,9 +67,9 @@ pub enum Message<'a> {
         xid: Option<u32>,
         /// Its table.
         relation: u32,
-        /// What it was before, as far as the replica identity says so.
+        /// The old row, as far as the replica identity provides it.
         old: Option<(OldKind, Tuple<'a>)>,
-        /// What it is now.
+        /// The new row.
         new: Tuple<'a>,
     },
     /// A removed row.
@@ -78,89 +78,90 @@ pub enum Message<'a> {
         xid: Option<u32>,
         /// Its table.
         relation: u32,
-        /// How much of it is said.
+        /// Whether `old` is the key or the full row.
         kind: OldKind,
         /// The row, or its key with nulls in the other columns.
         old: Tuple<'a>,
     },
-    /// Emptied tables.
+    /// Truncated tables.
     Truncate {
         /// The transaction, in a stream.
         xid: Option<u32>,
         /// The tables.
         relations: RelationIds<'a>,
-        /// Tables that refer to them were emptied too.
+        /// Tables that reference them were truncated too.
         cascade: bool,
-        /// Their sequences began anew.
+        /// Their sequences were restarted.
         restart_identity: bool,
     },
     /// A message of `pg_logical_emit_message`.
     Logical {
         /// The transaction, in a stream.
         xid: Option<u32>,
-        /// Part of the transaction around it; otherwise it stands alone and is never undone.
+        /// Whether the message is part of its transaction. Otherwise it is never rolled back.
         transactional: bool,
         /// Its position.
         lsn: Lsn,
-        /// Whom it is for.
+        /// The prefix, which identifies the intended reader.
         prefix: &'a str,
-        /// What it says.
+        /// The content.
         content: &'a [u8],
     },
-    /// A piece of a transaction that is still open.
+    /// The start of a streamed block of an in-progress transaction.
     StreamStart {
         /// The transaction.
         xid: u32,
-        /// The first piece of it.
+        /// Whether this is the transaction's first block.
         first: bool,
     },
-    /// The piece ends.
+    /// The end of a streamed block.
     StreamStop,
-    /// The transaction whose pieces came is committed.
+    /// A streamed transaction committed.
     StreamCommit {
         /// The transaction.
         xid: u32,
-        /// Where its commit is.
+        /// The LSN of the commit record.
         commit_lsn: Lsn,
-        /// Behind its commit.
+        /// The end of the commit record.
         end_lsn: Lsn,
         /// When it was committed.
         commit_time: i64,
     },
-    /// It, or a part of it, is undone.
+    /// A streamed transaction, or one of its subtransactions, aborted.
     StreamAbort {
         /// The transaction.
         xid: u32,
-        /// The part; the transaction itself if all of it is.
+        /// The subtransaction; equal to `xid` if the whole transaction aborted.
         subxid: u32,
-        /// Where and when, with `streaming = parallel`.
+        /// The LSN and time of the abort, with `streaming = parallel`.
         abort: Option<(Lsn, i64)>,
     },
     /// A transaction begins that ends with [`Message::Prepare`].
     BeginPrepare(Prepared<'a>),
-    /// It is prepared.
+    /// The transaction was prepared.
     Prepare(Prepared<'a>),
-    /// It is committed.
+    /// A prepared transaction committed.
     CommitPrepared(Prepared<'a>),
-    /// It is undone.
+    /// A prepared transaction was rolled back.
     RollbackPrepared {
-        /// Its prepare: `lsn` is the end of the prepare, `end_lsn` that of the rollback.
+        /// The prepared transaction. `lsn` is the end of the prepare record, and `end_lsn` the end
+        /// of the rollback record.
         prepared: Prepared<'a>,
-        /// When it was undone.
+        /// The time of the rollback.
         rollback_time: i64,
     },
-    /// The transaction whose pieces came is prepared.
+    /// A streamed transaction was prepared.
     StreamPrepare(Prepared<'a>),
 }
 
-/// A step of a transaction in two phases.
+/// A step of a two-phase commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prepared<'a> {
     /// The step's record.
     pub lsn: Lsn,
-    /// Behind it.
+    /// The end of that record.
     pub end_lsn: Lsn,
-    /// When it was done (of a rollback: when it was prepared).
+    /// The time of the step; for a rollback, the time of the prepare.
     pub time: i64,
     /// The transaction.
     pub xid: u32,
@@ -168,11 +169,11 @@ pub struct Prepared<'a> {
     pub gid: &'a str,
 }
 
-/// How much of an old row is said.
+/// How much of the old row the server sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldKind {
     /// Columns of the replica identity; the others read null.
     Key,
-    /// All of it.
+    /// The full row.
     Full,
 }

@@ -1,15 +1,15 @@
-//! The longer parts of a message that are not rows: what a relation looks like, and the list of
-//! relations in a truncate. Both are walked once when they are read.
+//! The variable-length parts of messages other than rows: a relation's description and the relation
+//! list of a truncate. Both are validated when they are decoded.
 
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
 use super::unknown;
 
-/// What a relation looks like.
+/// The description of a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelationBody<'a> {
-    /// Its number.
+    /// The relation's OID.
     pub id: u32,
     /// Its schema; empty stands for `pg_catalog`.
     pub namespace: &'a str,
@@ -27,7 +27,7 @@ pub struct ColumnInfo<'a> {
     pub key: bool,
     /// Its name, without quotes.
     pub name: &'a str,
-    /// Number of its type.
+    /// The OID of the column's type.
     pub type_oid: u32,
     /// Length, precision or -1.
     pub type_modifier: i32,
@@ -56,7 +56,7 @@ impl<'a> RelationBody<'a> {
     }
 }
 
-/// Columns of a relation, one after the other.
+/// An iterator over a relation's columns.
 #[derive(Clone, Copy, Debug)]
 pub struct Columns<'a> {
     reader: Reader<'a>,
@@ -68,7 +68,7 @@ impl<'a> Iterator for Columns<'a> {
 
     fn next(&mut self) -> Option<ColumnInfo<'a>> {
         self.left = self.left.checked_sub(1)?;
-        // Read once before, so this cannot fail.
+        // The bytes were validated during decoding, so this cannot fail.
         column(&mut self.reader).ok()
     }
 
@@ -98,7 +98,7 @@ fn column<'a>(reader: &mut Reader<'a>) -> Result<ColumnInfo<'a>, PgWireError> {
     })
 }
 
-/// Numbers of relations, one after the other.
+/// An iterator over relation OIDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelationIds<'a> {
     rest: &'a [u8],

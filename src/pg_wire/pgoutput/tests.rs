@@ -1,4 +1,4 @@
-//! Messages made by hand: what recordings do not have, and what no server sends.
+//! Tests with constructed messages: cases that the recordings lack, and malformed input.
 
 use proptest::prelude::*;
 

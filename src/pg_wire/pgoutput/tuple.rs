@@ -1,19 +1,19 @@
-//! Rows: checked once, walked many times; and the builder that makes the same bytes.
+//! Rows in `pgoutput` format, which are validated once and iterated many times, and their builder.
 //!
 //! ```text
 //! tuple   count:2 column * count
 //! column  'n' | 'u' | 't' length:4 bytes | 'b' length:4 bytes
 //! ```
 //!
-//! Invariant: the slice behind a [`Tuple`] was walked to its end by [`Tuple::read`] or written by
-//! [`TupleBuilder`]; nothing else makes one.
+//! Invariant: the slice of a [`Tuple`] was either validated by [`Tuple::read`] or written by
+//! [`TupleBuilder`].
 
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
 /// Kind and length in front of a value.
 const VALUE_HEAD: usize = 5;
-/// Bytes that a builder keeps from row to row.
+/// The most capacity that a builder keeps between rows, in bytes.
 const KEPT: usize = 1 << 20;
 
 /// One value of a row.
@@ -21,7 +21,7 @@ const KEPT: usize = 1 << 20;
 pub enum Column<'a> {
     /// NULL.
     Null,
-    /// A large value that the change did not touch and the server did not send: not NULL.
+    /// An unchanged TOAST value that the server did not send. It is not NULL.
     Unchanged,
     /// The server's text, in the encoding of the session.
     Text(&'a [u8]),
@@ -41,7 +41,7 @@ impl<'a> Tuple<'a> {
     #[inline]
     pub(super) fn read(reader: &mut Reader<'a>) -> Result<Tuple<'a>, PgWireError> {
         let count = reader.u16("number of columns")?;
-        // The plain walk is several times as fast as one that can say what is wrong.
+        // A scan without error details is several times faster, so try it first.
         match behind(count.into(), reader.rest()) {
             Some(behind) => {
                 let length = reader.rest().len().saturating_sub(behind.len());
@@ -51,7 +51,7 @@ impl<'a> Tuple<'a> {
         }
     }
 
-    /// One row and nothing behind it; `None` for anything else.
+    /// Reads exactly one row; `None` if it is invalid or has trailing bytes.
     #[inline]
     pub(super) fn whole(bytes: &'a [u8]) -> Option<Tuple<'a>> {
         let (count, columns) = bytes.split_first_chunk()?;
@@ -84,7 +84,7 @@ impl<'a> Tuple<'a> {
         usize::from(self.count)
     }
 
-    /// Whether it has none.
+    /// Whether the row has no columns.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -95,13 +95,13 @@ impl<'a> Tuple<'a> {
         TupleColumns { rest: self.columns }
     }
 
-    /// The value at `index`, found by walking to it.
+    /// The value at `index`, found by a linear scan.
     #[inline]
     pub fn nth(&self, index: usize) -> Option<Column<'a>> {
         self.iter().nth(index)
     }
 
-    /// The values at `first` and at `last`, which is behind it, if both are text.
+    /// The values at `first` and at the later index `last`, if both are text.
     #[inline(always)]
     pub fn two_texts(&self, first: usize, last: usize) -> Option<[&'a [u8]; 2]> {
         let between = last.checked_sub(first)?.checked_sub(1)?;
@@ -109,13 +109,13 @@ impl<'a> Tuple<'a> {
         Some([one, text_of(behind(between, rest)?)?.0])
     }
 
-    /// The columns as they are on the wire, without the number in front of them.
+    /// The columns in wire format, without the leading count.
     pub fn wire(&self) -> &'a [u8] {
         self.columns
     }
 }
 
-/// What follows `count` columns, if these are sound.
+/// Skips `count` columns; `None` if one is malformed.
 #[inline(always)]
 fn behind(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
     for _ in 0..count {
@@ -124,7 +124,7 @@ fn behind(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
     Some(rest)
 }
 
-/// What follows one column, if it is sound.
+/// Skips one column; `None` if it is malformed.
 #[inline(always)]
 fn behind_one(columns: &[u8]) -> Option<&[u8]> {
     match text_of(columns) {
@@ -133,7 +133,7 @@ fn behind_one(columns: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// The first column and what follows it, if it is text as most are.
+/// Splits off the first column if it is text, which is the common case.
 #[inline(always)]
 fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
     let ([b't', length @ ..], after) = columns.split_first_chunk::<VALUE_HEAD>()? else {
@@ -142,7 +142,7 @@ fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
     after.split_at_checked(wide(u32::from_be_bytes(*length)))
 }
 
-/// The same if it is of another kind.
+/// Splits off the first column if it is not text.
 #[inline(always)]
 fn other_of(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
     std::hint::cold_path();
@@ -175,14 +175,14 @@ impl<'a> IntoIterator for Tuple<'a> {
     }
 }
 
-/// Values of a row, one after the other.
+/// An iterator over a row's values.
 #[derive(Clone, Copy, Debug)]
 pub struct TupleColumns<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> TupleColumns<'a> {
-    /// `N` bytes from where the next value begins, if it has any and the row goes on so far.
+    /// The `N` bytes at the start of the next value, if it has data and the row is long enough.
     #[inline(always)]
     pub fn peek<const N: usize>(&self) -> Option<&'a [u8; N]> {
         self.rest.get(VALUE_HEAD..)?.first_chunk()
@@ -209,13 +209,12 @@ impl<'a> Iterator for TupleColumns<'a> {
     }
 }
 
-/// More columns, or a longer value, than a row can have.
+/// The row has too many columns, or a value is too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a row of more than 65535 columns, or a value of more than 2147483647 bytes")]
 pub struct Full;
 
-/// Makes rows with the bytes that pgoutput would have sent. Reused from row to row, it stops
-/// allocating.
+/// Builds rows in `pgoutput` format. A reused builder stops allocating.
 #[derive(Clone, Debug, Default)]
 pub struct TupleBuilder {
     columns: Vec<u8>,
@@ -228,7 +227,7 @@ impl TupleBuilder {
         TupleBuilder::default()
     }
 
-    /// Begins anew and keeps the memory of a usual row.
+    /// Starts a new row, and keeps enough capacity for a typical one.
     pub fn clear(&mut self) {
         self.columns.clear();
         self.columns.shrink_to(KEPT);
@@ -287,7 +286,7 @@ impl TupleBuilder {
         Ok(())
     }
 
-    /// A value that turns out to be too long leaves the row as it was.
+    /// Adds a value. If it is too long, the row stays unchanged.
     fn value(&mut self, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Full> {
         let before = self.columns.len();
         self.mark(kind)?;

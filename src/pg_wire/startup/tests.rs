@@ -1,5 +1,5 @@
-//! Start-up against recorded bytes of a 15.18, against a SCRAM server made for the purpose and
-//! checked by recorded exchanges, and against whatever may come.
+//! Tests the start-up against recordings of Postgres 15.18, a test SCRAM server that is itself
+//! checked against recordings, and arbitrary input.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -148,7 +148,8 @@ fn scram_plus_is_bound_to_the_certificate() {
         let mut startup = over_tls(binding, Some(b"hash"));
         assert!(server.accept(&mut startup, OFFER_OVER_TLS, header, b"hash").tls);
     }
-    // The server did not offer it: say that we could, so that a removed offer is noticed.
+    // The server did not offer binding. The client signals support, so that a removed offer is
+    // detected.
     server.accept(&mut over_tls(ChannelBinding::Prefer, Some(b"hash")), OFFER, b"y,,", &[]);
     for (binding, end_point) in
         [(ChannelBinding::Disable, Some(&b"hash"[..])), (ChannelBinding::Prefer, None)]
@@ -340,7 +341,7 @@ fn a_server_without_room_is_not_asked_twice() {
         let refused = startup.message(b'E', body.as_bytes());
         assert!(matches!(refused, Err(StartupError::Refused { .. })), "{refused:?}");
     }
-    // Nor after the login: the database is missing with TLS and without.
+    // No second attempt after the login either: the database is missing with or without TLS.
     let mut startup = with(SslWish::Allow, ChannelBinding::Prefer);
     startup.begin();
     startup.message(b'R', b"\0\0\0\0").unwrap();
@@ -474,7 +475,7 @@ proptest! {
     }
 }
 
-/// The other side of SCRAM (RFC 5802), by hand.
+/// A minimal SCRAM server (RFC 5802).
 struct ScramServer {
     password: String,
     salt: Vec<u8>,

@@ -1,8 +1,8 @@
-//! Reading a line from left to right: names, types and values, each by its own quotes.
+//! A left-to-right reader of the names, types and values in a line.
 
 use super::{Expected, Quoted, Value};
 
-/// What is left of a line.
+/// The unread part of a line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
     rest: &'a [u8],
@@ -17,7 +17,7 @@ impl<'a> Cursor<'a> {
         self.rest
     }
 
-    /// What was read since the rest was `before`.
+    /// The bytes consumed since the unread part was `before`.
     pub(super) fn since(&self, before: &'a [u8]) -> &'a [u8] {
         before.get(..before.len().saturating_sub(self.rest.len())).unwrap_or_default()
     }
@@ -26,7 +26,7 @@ impl<'a> Cursor<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    /// Passes over `token` if it comes next.
+    /// Consumes `token` if it comes next.
     #[inline]
     pub(super) fn eat(&mut self, token: &[u8]) -> bool {
         let rest = self.rest.strip_prefix(token);
@@ -103,8 +103,7 @@ impl<'a> Cursor<'a> {
         self.quoted(b'\'')
     }
 
-    /// What stands before the closing quote, which is passed over. A doubled quote does not
-    /// close.
+    /// Reads up to the closing quote and consumes it. A doubled quote is an escape.
     fn quoted(&mut self, quote: u8) -> Result<Quoted<'a>, Expected> {
         const OPEN: Expected = "a closing quote";
         let text = self.rest;
@@ -136,7 +135,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Place of the first `byte`, looked for eight bytes at a time.
+/// The index of the first `byte`, searched eight bytes at a time.
 fn place_of(byte: u8, text: &[u8]) -> Option<usize> {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x8080_8080_8080_8080;

@@ -1,5 +1,5 @@
-//! What a line says, borrowed from its bytes. Only the parser makes these, after it has read
-//! them to their end once.
+//! The parsed `test_decoding` lines, borrowed from the input. Only the parser creates them, after
+//! validating the whole line.
 
 use crate::pg_wire::pgoutput::{Full, TupleBuilder};
 
@@ -9,66 +9,66 @@ use super::{field, table_name};
 /// One line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Line<'a> {
-    /// A transaction begins; all of it follows.
+    /// The start of a committed transaction.
     Begin {
-        /// Its number, with `include-xids`.
+        /// The transaction id, with `include-xids`.
         xid: Option<u32>,
     },
-    /// It ends.
+    /// The end of a transaction.
     Commit {
-        /// Its number, with `include-xids`.
+        /// The transaction id, with `include-xids`.
         xid: Option<u32>,
     },
     /// A changed row.
     Change(Change<'a>),
-    /// Emptied tables.
+    /// Truncated tables.
     Truncate {
         /// The tables.
         tables: Tables<'a>,
-        /// Tables that refer to them were emptied too.
+        /// Tables that reference them were truncated too.
         cascade: bool,
-        /// Their sequences began anew.
+        /// Their sequences were restarted.
         restart_identity: bool,
     },
     /// A message of `pg_logical_emit_message`.
     Message {
         /// Part of the transaction around it.
         transactional: bool,
-        /// Whom it is for.
+        /// The prefix, which identifies the intended reader.
         prefix: &'a [u8],
-        /// What it says.
+        /// The content.
         content: &'a [u8],
     },
-    /// A step of a transaction in two phases.
+    /// A step of a two-phase commit.
     TwoPhase {
         /// The step.
         step: Step,
         /// Name under which it was prepared.
         gid: Quoted<'a>,
-        /// Its number, with `include-xids`.
+        /// The transaction id, with `include-xids`.
         xid: Option<u32>,
     },
 }
 
-/// A step of a transaction in two phases.
+/// A step of a two-phase commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The rows so far are prepared.
     Prepare,
-    /// What was prepared is committed.
+    /// The prepared transaction committed.
     Commit,
-    /// What was prepared is undone.
+    /// The prepared transaction was rolled back.
     Rollback,
 }
 
-/// What happened to a row.
+/// The operation on a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// It is new.
+    /// INSERT.
     Insert,
-    /// It changed.
+    /// UPDATE.
     Update,
-    /// It is gone.
+    /// DELETE.
     Delete,
 }
 
@@ -79,23 +79,23 @@ pub struct Change<'a> {
     pub schema: Identifier<'a>,
     /// The table.
     pub table: Identifier<'a>,
-    /// What happened.
+    /// The operation.
     pub op: Op,
-    /// What it was before: columns of the replica identity, those that are null left out.
+    /// The old row's replica identity columns, without those that are null.
     pub old: Option<Fields<'a>>,
-    /// What it is now; `None` if the server does not say, and of a delete.
+    /// The new row; `None` for a delete, or if the server sent none.
     pub new: Option<Fields<'a>>,
 }
 
-/// A name as the line has it. [`Identifier::write`] takes the quotes off.
+/// A name as it appears in the line. [`Identifier::write`] removes the quotes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identifier<'a>(pub(super) Quoted<'a>);
 
-/// Text between quotes, in which a quote stands twice.
+/// Quoted text, in which inner quotes are doubled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quoted<'a> {
     pub(super) inside: &'a [u8],
-    /// The quote that stands twice; without any, the text is taken as it is.
+    /// The quote character that is doubled. With `None`, the text needs no unescaping.
     pub(super) doubled: Option<u8>,
 }
 
@@ -121,7 +121,7 @@ pub struct Field<'a> {
 pub enum Value<'a> {
     /// NULL.
     Null,
-    /// A large value that the change did not touch and the server did not send: not NULL.
+    /// An unchanged TOAST value that the server did not send. It is not NULL.
     Unchanged,
     /// A number, or `true` or `false`.
     Bare(&'a [u8]),
@@ -139,7 +139,7 @@ impl<'a> Fields<'a> {
     /// The columns in the order of the line.
     pub fn iter(&self) -> impl Iterator<Item = Field<'a>> + use<'a> {
         let mut cursor = Cursor::new(self.text);
-        // Read once before, so this cannot fail.
+        // The bytes were validated during parsing, so this cannot fail.
         std::iter::from_fn(
             move || {
                 if cursor.rest().is_empty() { None } else { field(&mut cursor).ok() }
@@ -147,7 +147,7 @@ impl<'a> Fields<'a> {
         )
     }
 
-    /// Whether there is none.
+    /// Whether there are no columns.
     pub fn is_empty(&self) -> bool {
         self.text.is_empty()
     }
@@ -157,7 +157,7 @@ impl<'a> Tables<'a> {
     /// Schema and name of each.
     pub fn iter(&self) -> impl Iterator<Item = (Identifier<'a>, Identifier<'a>)> + use<'a> {
         let mut cursor = Cursor::new(self.text);
-        // Read once before, so this cannot fail.
+        // The bytes were validated during parsing, so this cannot fail.
         std::iter::from_fn(move || {
             if cursor.rest().is_empty() {
                 return None;
@@ -191,7 +191,7 @@ impl<'a> Identifier<'a> {
 }
 
 impl<'a> Quoted<'a> {
-    /// Appends the text, each doubled quote once.
+    /// Appends the unescaped text.
     pub fn write(&self, out: &mut Vec<u8>) {
         self.pieces().for_each(|piece| out.extend_from_slice(piece));
     }
@@ -221,7 +221,7 @@ impl<'a> Quoted<'a> {
 }
 
 impl Value<'_> {
-    /// Adds it to a row as pgoutput would have sent it: `true` and `false` as `t` and `f`.
+    /// Adds the value to a row in `pgoutput` form, with `true` and `false` as `t` and `f`.
     pub fn add_to(&self, row: &mut TupleBuilder) -> Result<(), Full> {
         match self {
             Value::Null => row.null(),

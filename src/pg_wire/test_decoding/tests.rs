@@ -1,4 +1,4 @@
-//! Lines made by hand: names and values that look like syntax, and damaged ones.
+//! Tests with constructed lines: names and values that resemble syntax, and malformed lines.
 
 use super::*;
 use crate::pg_wire::pgoutput::TupleBuilder;

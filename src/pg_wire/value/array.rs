@@ -13,7 +13,7 @@ use crate::pg_wire::reader::{Reader, wide};
 const TEXT: Malformed = Malformed("an array such as {1,NULL,\"a b\"}");
 const BINARY: Malformed = Malformed("an array in binary form");
 
-/// Dimensions the server allows.
+/// The most dimensions that the server allows.
 const DEEPEST: usize = 6;
 
 pub(super) fn from_text(
@@ -58,7 +58,7 @@ pub(super) fn from_text(
     }
 }
 
-/// What follows `[2:3]=`.
+/// Skips the bounds prefix, such as `[2:3]=`.
 fn without_bounds(text: &[u8]) -> Result<&[u8], Malformed> {
     if text.first() != Some(&b'[') {
         return Ok(text);
@@ -106,7 +106,7 @@ impl Items {
         }
     }
 
-    /// An element without the form of its type still goes out, as a string.
+    /// Writes an element. One that is malformed for its type is written as a string.
     fn value(&self, out: &mut Vec<u8>, text: &[u8]) {
         let before = out.len();
         if super::from_text(out, self.codec, text, self.options).is_err() {
@@ -115,8 +115,8 @@ impl Items {
         }
     }
 
-    /// An element with backslashes to take out. Strings are written piece by piece, JSON and
-    /// bytea in hex form in place; what else holds a backslash is rare enough for a copy.
+    /// Writes an element that contains backslash escapes. Strings are written in pieces, and JSON
+    /// and hex bytea are unescaped in place. Other types rarely have escapes and are copied.
     fn unescaped(&self, out: &mut Vec<u8>, inside: &[u8]) {
         let before = out.len();
         match (self.codec, inside) {
@@ -146,7 +146,7 @@ impl Items {
     }
 }
 
-/// What stands before the closing quote, whether a backslash is in it, and what follows.
+/// Returns the text before the closing quote, whether it contains a backslash, and the rest.
 fn quotation(text: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     let (mut end, mut escaped) = (0usize, false);
     loop {
@@ -162,8 +162,8 @@ fn quotation(text: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     }
 }
 
-/// The stretches that are left when each escaping backslash is taken out. One begins with the
-/// byte behind a backslash, so none begins inside of a character.
+/// Visits the pieces between the escaping backslashes. Each later piece begins directly after a
+/// backslash, so none begins inside a character.
 fn pieces(inside: &[u8], mut each: impl FnMut(&[u8])) {
     let mut start = 0usize;
     let mut from = 0usize;
@@ -178,17 +178,17 @@ fn pieces(inside: &[u8], mut each: impl FnMut(&[u8])) {
     each(inside.get(start..).unwrap_or_default());
 }
 
-/// Bytes that the JSON of an array of strings has at least.
+/// A lower bound on the JSON size of an array of strings.
 pub(super) fn strings_least(bytes: &[u8], is_text: bool) -> usize {
     if is_text {
-        // Quotes and backslashes are escaped already, as JSON has them.
+        // Quotes and backslashes are already escaped as JSON requires.
         let between = without_bounds(bytes).unwrap_or(bytes).split(|byte| b"\"\\".contains(byte));
         return between.map(string::escaped_len).sum();
     }
     elements(bytes).map(string::escaped_len).sum()
 }
 
-/// The elements of an array in binary form, as far as they can be read; NULL as no bytes.
+/// The readable elements of a binary array. NULL is an empty slice.
 pub(super) fn elements(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let dimensions = bytes.first_chunk().map_or(0, |count| wide(u32::from_be_bytes(*count)));
     let mut rest = bytes.get(dimensions.saturating_mul(8).saturating_add(12)..).unwrap_or_default();
@@ -214,7 +214,7 @@ pub(super) fn from_binary(
     if dimensions > DEEPEST || of_type != element {
         return Err(BINARY);
     }
-    // Elements below one bracket of each level; the innermost level has one below each.
+    // The number of elements within one bracket of each level, which is 1 at the innermost level.
     let mut below = [1usize; DEEPEST];
     let mut lengths = [1usize; DEEPEST];
     for length in lengths.iter_mut().take(dimensions) {
@@ -226,7 +226,7 @@ pub(super) fn from_binary(
         total = total.checked_mul(length).ok_or(BINARY)?;
         *place = total;
     }
-    // An element has a length of four bytes, so what is there bounds what can be written.
+    // Each element has a four-byte length, so the input size bounds the output.
     if dimensions > 0 && total == 0 || total > reader.rest().len() / 4 {
         return Err(BINARY);
     }

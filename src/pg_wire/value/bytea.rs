@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::Malformed;
 
-/// Bytes decoded at a time: a multiple of three, so that padding comes at the end only.
+/// The bytes decoded per step. It is a multiple of three, so that only the last step is padded.
 const STEP: usize = 384;
 
 pub(super) fn from_text(out: &mut Vec<u8>, text: &[u8]) -> Result<(), Malformed> {
@@ -88,7 +88,7 @@ fn encode(out: &mut Vec<u8>, bytes: &[u8]) {
     let length = bytes.len().div_ceil(3).saturating_mul(4);
     out.resize(start.saturating_add(length), 0);
     let written = out.get_mut(start..).map(|place| STANDARD.encode_slice(bytes, place));
-    // The place is as long as the formula says, so this keeps all of it.
+    // The buffer has exactly the encoded length, so nothing is truncated.
     let written = written.and_then(Result::ok).unwrap_or(0);
     out.truncate(start.saturating_add(written));
 }

@@ -1,8 +1,8 @@
 //! Dates and times: from the server's ISO text and from microseconds since 2000.
 //!
-//! A timestamp with a four-digit year after Christ becomes `2024-01-02T03:04:05.12`, with `Z`
-//! if it has a zone; the fraction keeps the digits the server has. Infinity, years beyond 9999
-//! and BC have no such form and keep the server's text.
+//! A timestamp with a four-digit AD year becomes `2024-01-02T03:04:05.12`, with `Z` if it has a
+//! zone; the fraction keeps the digits the server has. Infinity, years beyond 9999 and BC have no
+//! such form and keep the server's text.
 
 use super::number::{digits, padded, signed, two};
 use super::{Malformed, json_string};
@@ -126,7 +126,7 @@ pub(super) fn interval(out: &mut Vec<u8>, micros: i64, days: i32, months: i32) {
     }
     out.push(b'"');
     let start = out.len();
-    // A part after a negative one says its sign.
+    // A field after a negative one has an explicit sign.
     let mut negative = false;
     for (count, unit) in [(months / 12, "year"), (months % 12, "mon"), (days, "day")] {
         if count == 0 {
@@ -161,8 +161,8 @@ pub(super) fn interval(out: &mut Vec<u8>, micros: i64, days: i32, months: i32) {
     out.push(b'"');
 }
 
-/// Appends the date, at least four digits of the year as people count it, and returns the
-/// astronomical year, where 0 is 1 BC.
+/// Appends the date with a calendar year of at least four digits, and returns the astronomical
+/// year, where 0 is 1 BC.
 fn year_month_day(out: &mut Vec<u8>, since_2000: i64) -> i64 {
     let (year, month, day) = civil_from_days(since_2000 + EPOCH_DAYS);
     padded(out, (if year > 0 { year } else { 1 - year }).unsigned_abs(), 4);
@@ -219,7 +219,7 @@ fn offset(zone: &[u8]) -> Option<i64> {
     sound.then(|| sign * (value(&a) * 3600 + value(&b) * 60 + value(&c)))
 }
 
-/// Number of a few digits.
+/// Parses a short run of digits.
 fn value(digits: &[u8]) -> i64 {
     digits.iter().fold(0, |value, digit| value * 10 + i64::from(digit.wrapping_sub(b'0')))
 }

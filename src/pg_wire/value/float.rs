@@ -1,9 +1,9 @@
 //! Floats as the server prints them: the shortest digits that read back to the same bits, with
 //! an exponent where C's `%g` would have one.
 //!
-//! One rule is the server's own. Where the shortest digits lie exactly half-way between two
-//! floats (1e23), reading them back relies on the reader's rounding; the server then prints the
-//! next longer digits (9.999999999999999e+22), and so does this.
+//! One rule is specific to Postgres. If the shortest digits lie exactly halfway between two floats
+//! (1e23), parsing them depends on the reader's rounding. The server then prints the next longer
+//! digits (9.999999999999999e+22), and so does this module.
 
 use std::fmt::Write;
 
@@ -39,7 +39,7 @@ pub(super) fn float8(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-/// Writes what is no number, or the sign of one; zero is done with it.
+/// Writes NaN, an infinity or zero completely, and only the sign of any other value.
 fn begin(out: &mut Vec<u8>, value: f64) -> Option<Digits> {
     if value.is_nan() {
         json_string(out, b"NaN");
@@ -59,10 +59,10 @@ fn begin(out: &mut Vec<u8>, value: f64) -> Option<Digits> {
     Some(Digits { text: [0; ROOM], length: 0, power: 0 })
 }
 
-/// Significant digits of a float at most, and what [`ryu`] pads them to.
+/// Room for a float's significant digits, including the padding of [`ryu`].
 const ROOM: usize = 32;
 
-/// A positive decimal: `d.ddd` times ten to the `power`, neither end a zero.
+/// A positive decimal, `d.ddd` times ten to the `power`, without leading or trailing zeros.
 struct Digits {
     text: [u8; ROOM],
     length: usize,
@@ -70,7 +70,7 @@ struct Digits {
 }
 
 impl Digits {
-    /// From any decimal notation.
+    /// Parses any decimal notation.
     fn read(&mut self, text: &str) {
         let (mut behind_point, mut length, mut power) = (false, 0usize, 0i32);
         let mut rest = text.as_bytes();
@@ -83,13 +83,14 @@ impl Digits {
                     power += exponent.and_then(|text| text.parse().ok()).unwrap_or(0);
                     break;
                 }
-                // In front of the first digit a zero behind the point shifts, another is nothing.
+                // A leading zero lowers the exponent if it is after the point, and is ignored
+                // otherwise.
                 b'0' if length == 0 => power -= i32::from(behind_point),
                 digit => {
                     if let Some(place) = self.text.get_mut(length) {
                         *place = *digit;
                     }
-                    // The first digit stands in front of the point of this notation.
+                    // Normalize so that the first digit is before the point.
                     power += match (length, behind_point) {
                         (0, true) => -1,
                         (0, false) | (_, true) => 0,
@@ -119,8 +120,8 @@ impl Digits {
         (number, self.power.saturating_sub(behind))
     }
 
-    /// Takes the next longer digits while these lie half-way to a neighbour: a handful of
-    /// numbers, all of them large and even.
+    /// Adds digits while the decimal lies halfway to a neighbouring float. This affects only a few
+    /// large, even numbers.
     fn leave_the_middle(
         &mut self,
         parts: &Parts,
@@ -200,7 +201,7 @@ fn raised(mut number: u64, mut power: i32, length: usize) -> (u64, i32) {
 struct Parts {
     mantissa: u64,
     power: i32,
-    /// The neighbour below is at half the distance of the one above.
+    /// Whether the lower neighbour is half as far away as the upper one.
     narrow_below: bool,
 }
 
@@ -226,10 +227,10 @@ impl Parts {
     }
 }
 
-/// Whether `number * 10^ten` equals `odd * 2^two`. Both sides without their factors of two must
-/// be the same odd number; a larger power of five than 27 cannot divide what a float can hold.
+/// Whether `number * 10^ten` equals `odd * 2^two`. Without their factors of two, both sides must be
+/// the same odd number. A power of five above 5^27 cannot divide a float's mantissa.
 fn same_value(number: u128, ten: i32, odd: u128, two: i32) -> bool {
-    // The left side has at least `ten` factors of two; this is the answer for nearly all.
+    // The left side has at least `ten` factors of two, which decides almost every case.
     if two < ten {
         return false;
     }

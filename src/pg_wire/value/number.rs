@@ -30,7 +30,7 @@ pub(super) fn integer_text(out: &mut Vec<u8>, text: &[u8]) -> Result<(), Malform
     Ok(())
 }
 
-/// Whether all of it is digits: eight bytes at a time, the last ones twice.
+/// Whether all bytes are digits. Checks eight at a time, with an overlapping last block.
 #[inline]
 fn are_digits(text: &[u8]) -> bool {
     let (words, _) = text.as_chunks::<8>();
@@ -40,7 +40,7 @@ fn are_digits(text: &[u8]) -> bool {
     }
 }
 
-/// A digit's high half is 3, also with 6 added.
+/// A byte is a digit if its high nibble is 3, and is still 3 after adding 6.
 #[inline]
 fn are_eight_digits(word: [u8; 8]) -> bool {
     const HALVES: u64 = 0xf0f0_f0f0_f0f0_f0f0;
@@ -49,7 +49,7 @@ fn are_eight_digits(word: [u8; 8]) -> bool {
     (word & HALVES) | ((more & HALVES) >> 4) == 0x3333_3333_3333_3333
 }
 
-/// The server's digits, checked, or the name of a value that is not a number.
+/// Writes the server's digits after checking them, or the name of a non-finite value.
 pub(super) fn number_text(out: &mut Vec<u8>, text: &[u8], quoted: bool) -> Result<(), Malformed> {
     if matches!(text, b"NaN" | b"Infinity" | b"-Infinity") {
         json_string(out, text);
@@ -66,7 +66,7 @@ pub(super) fn number_text(out: &mut Vec<u8>, text: &[u8], quoted: bool) -> Resul
     Ok(())
 }
 
-/// Whether JSON has this as a number.
+/// Whether the text is a valid JSON number.
 fn is_number(text: &[u8]) -> bool {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     let (whole, rest) = digits(text);
@@ -146,7 +146,7 @@ pub(super) fn upper_hex(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Digits that a numeric in binary form has at least: ten bytes may stand for 147,000.
+/// A lower bound on the digits of a binary numeric. Ten bytes can encode 147,000 digits.
 pub(super) fn numeric_least(bytes: &[u8]) -> usize {
     let (fields, _) = bytes.as_chunks::<2>();
     let [_, weight, sign, scale, ..] = *fields else { return 0 };
@@ -191,7 +191,7 @@ pub(super) fn numeric_binary(
     Ok(())
 }
 
-/// Digits with exactly `scale` of them behind the point; groups that are not there are zeros.
+/// Writes the number with exactly `scale` digits after the point. Missing groups are zeros.
 fn decimal(out: &mut Vec<u8>, groups: &[[u8; 2]], weight: i32, scale: u16) -> Option<()> {
     let group = |power: i32| -> Option<u64> {
         let place = usize::try_from(weight.checked_sub(power)?).ok();

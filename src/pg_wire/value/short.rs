@@ -1,6 +1,6 @@
-//! Short values whose JSON is their text, with quotes or without: most keys, names and counts.
-//! They are checked and copied as one block, with whatever follows them: there is no loop, no call
-//! and no branch on their length.
+//! The fast path for short values whose JSON is their text, quoted or not: most keys, names and
+//! counts. A value is checked and copied as one fixed-size block that includes the bytes after it,
+//! so there is no loop, call or branch on its length.
 
 use wide::i8x16;
 
@@ -8,14 +8,14 @@ use super::string::{lanes, odd};
 use super::{Codec, Form};
 use crate::pg_wire::reader::wide;
 
-/// Bytes of a short value, at most.
+/// The maximum length of a short value.
 pub const SHORT: usize = 16;
-/// Bytes of its JSON.
+/// The maximum length of its JSON.
 pub const SHORT_JSON: usize = SHORT + 2;
 
-/// Writes what [`super::json_from_text`] would append for the first `length` bytes of `block`, and
-/// gives how long that is; behind it anything may be in `room`. `None` if the value is not of this
-/// kind.
+/// Writes the output of [`super::json_from_text`] for the first `length` bytes of `block`, and
+/// returns its length. The rest of `room` is unspecified. Returns `None` if the fast path does not
+/// apply.
 #[inline(always)]
 pub fn json_short(
     room: &mut [u8; SHORT_JSON],
@@ -38,7 +38,7 @@ pub fn json_short(
     ends_before(no_digits(block)).then_some(length)
 }
 
-/// A bit for each byte that is no digit.
+/// A bit for each byte that is not a digit.
 #[inline(always)]
 fn no_digits(block: &[u8; SHORT]) -> u32 {
     let [zero, nine] = [b'0', b'9'].map(|digit| i8x16::splat(digit.cast_signed()));

@@ -15,7 +15,8 @@ pub fn json_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-/// ASCII of which nothing has to be escaped: a block at a time, the last bytes twice.
+/// Whether the text is ASCII that needs no escaping. Checks whole blocks, with an overlapping last
+/// one.
 #[inline]
 fn is_plain(text: &[u8]) -> bool {
     match text.last_chunk() {
@@ -38,18 +39,18 @@ pub(super) fn odd(block: &[u8; 16]) -> u32 {
     (bytes.simd_lt(i8x16::splat(0x20)) | are(b'"') | are(b'\\')).to_bitmask()
 }
 
-/// Whether it has to be escaped.
+/// Whether the byte must be escaped.
 fn is_special(byte: u8) -> bool {
     matches!(byte, ..0x20 | b'"' | b'\\')
 }
 
-/// Whether it is UTF-8; most of it is ASCII, which is told faster.
+/// Whether the text is UTF-8. Most text is ASCII, which is faster to check.
 #[inline(always)]
 pub(super) fn is_utf8(text: &[u8]) -> bool {
     is_ascii(text) || std::str::from_utf8(text).is_ok()
 }
 
-/// Faster than the library's on the lengths of usual values, and as soon done with others.
+/// Faster than the standard library's check for typical value lengths, and no slower for others.
 #[inline(always)]
 fn is_ascii(text: &[u8]) -> bool {
     let Some(last) = text.last_chunk() else { return text.is_ascii() };
@@ -57,7 +58,7 @@ fn is_ascii(text: &[u8]) -> bool {
     text.as_chunks().0.iter().all(is_low) && is_low(last)
 }
 
-/// Bytes of [`inside`], if the text is UTF-8.
+/// The length that [`inside`] writes, if the text is UTF-8.
 pub(super) fn escaped_len(text: &[u8]) -> usize {
     let length = |byte: &u8| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 8 | 12 => 2,
@@ -67,7 +68,7 @@ pub(super) fn escaped_len(text: &[u8]) -> usize {
     text.iter().map(length).sum()
 }
 
-/// What stands between the quotes.
+/// Writes the content of the string, without its quotes.
 pub(super) fn inside(out: &mut Vec<u8>, text: &[u8]) {
     if std::str::from_utf8(text).is_ok() {
         return escaped(out, text);
@@ -103,7 +104,7 @@ fn escaped(out: &mut Vec<u8>, mut text: &[u8]) {
     }
 }
 
-/// Place of the first byte that must be escaped, or the length.
+/// The index of the first byte that must be escaped, or the length.
 fn special(text: &[u8]) -> usize {
     let mut rest = text;
     let within = loop {

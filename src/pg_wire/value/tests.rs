@@ -1,4 +1,4 @@
-//! Forms of values: text against binary, and what is refused.
+//! Tests that text and binary values give the same JSON, and that malformed values are refused.
 
 use proptest::prelude::*;
 
@@ -311,8 +311,7 @@ fn special_characters_are_found_at_every_place_of_a_word() {
     }
 }
 
-/// Text and binary form of one value, each made by itself.
-/// Eight bytes are looked at together, so every place and length counts.
+/// Bytes are checked in blocks, so the test covers every position and length.
 #[test]
 fn a_short_text_reads_back_with_any_byte_at_any_place() {
     for length in 1..=20 {
@@ -515,7 +514,7 @@ proptest! {
         prop_assert_eq!(json.parse::<f64>().unwrap(), value, "{}", json);
         let even = value.to_bits() & 1 == 0;
         let shortest = format!("{value:e}");
-        // The standard library's digits, except where they lie in the middle: then one more.
+        // The digits match the standard library's, except that a halfway case has one more.
         let same = json.replace("e+", "e") == shortest;
         prop_assert!(same || even && json.len() > shortest.len(), "{} {}", json, shortest);
     }

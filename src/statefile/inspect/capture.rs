@@ -1,5 +1,5 @@
-//! Captures in the picture of several state files. LSNs are text as Postgres writes them, so
-//! that a position can be held against `pg_replication_slots` by eye.
+//! The captures in the combined view of several state files. LSNs use the text format of Postgres,
+//! for comparison with `pg_replication_slots`.
 
 use serde::Serialize;
 
@@ -39,9 +39,9 @@ pub struct CaptureReport {
     pub system_id: String,
     /// Timeline of `position`.
     pub timeline: u32,
-    /// End of the last complete transaction that is done.
+    /// End of the last transaction that is completely acked.
     pub position: String,
-    /// What is done of the transaction behind it, null for nothing.
+    /// The acked part of the next transaction, or null.
     pub unfinished: Option<UnfinishedReport>,
     /// True if the capture was stopped with nothing in flight.
     pub clean_stop: bool,
@@ -53,7 +53,7 @@ pub struct CaptureReport {
     pub last_abandon_at_us: Option<u64>,
     /// Tables with the columns that rows were routed by.
     pub routed: Vec<RoutedReport>,
-    /// Topics that were seen.
+    /// The known destination topics.
     pub destinations: Vec<DestinationReport>,
 }
 
@@ -79,14 +79,14 @@ pub struct RoutedReport {
     pub columns: Vec<String>,
 }
 
-/// A transaction that is done in part.
+/// A partly acked transaction.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct UnfinishedReport {
-    /// Where its commit record lies.
+    /// The LSN of its commit record.
     pub final_lsn: String,
     /// Its id.
     pub xid: u32,
-    /// Rows that are done.
+    /// The number of acked rows.
     pub rows: u64,
 }
 
@@ -99,11 +99,11 @@ pub struct CaptureCountersReport {
     pub bytes: u64,
     /// Failed operations.
     pub errors: u64,
-    /// Positions given up.
+    /// Discarded positions.
     pub resets: u64,
-    /// Transactions that passed whole.
+    /// Transactions that were delivered completely.
     pub transactions: u64,
-    /// Gap records ever made.
+    /// The total number of gap records.
     pub gaps: u64,
 }
 
@@ -112,13 +112,13 @@ pub struct CaptureCountersReport {
 pub struct LsnGapReport {
     /// Where delivery ended.
     pub first: String,
-    /// Where it goes on.
+    /// Where delivery resumed.
     pub last: String,
     /// Bytes of log between them.
     pub bytes: u64,
     /// Microseconds since the Unix epoch.
     pub found_at_us: u64,
-    /// Why.
+    /// The cause.
     pub why: String,
 }
 

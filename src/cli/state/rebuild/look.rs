@@ -25,18 +25,19 @@ use crate::shard::rebuild::{
 };
 use crate::statefile::FeedState;
 
-/// Pause before a question is repeated.
+/// The pause before a request is retried.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
-/// Time between two lines about a long search.
+/// The interval between progress lines of a long search.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// The partitions to search, and what is known of them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted<'a> {
     pub source: &'a MirrorPlan,
-    /// Everything of the source without it.
+    /// `None` selects the whole source.
     pub selection: Option<Selection<'a>>,
-    /// The operator's places, the next upstream offset by partition; then only these are looked at.
+    /// The next upstream offset by partition, as given by the operator. If any is given, only these
+    /// partitions are examined.
     pub accept: &'a BTreeMap<u32, u64>,
     /// The newest entry of every partition.
     pub saved: &'a [FeedState],
@@ -44,7 +45,7 @@ pub(super) struct Wanted<'a> {
     pub quiet: bool,
 }
 
-/// One partition, or a topic of which none can be looked at.
+/// The result for one partition, or for a topic of which no partition can be examined.
 #[derive(Debug)]
 pub(super) struct Looked {
     /// Index into the source's topics.
@@ -53,10 +54,10 @@ pub(super) struct Looked {
     pub answer: Answer,
 }
 
-/// What the clusters say.
+/// The result of querying the clusters.
 #[derive(Debug)]
 pub(super) enum Answer {
-    /// It is not there: what, and what to do.
+    /// A topic or partition is missing. Holds the description and the advice.
     Missing(String, &'static str),
     /// What came of the search, and the offset at which the upstream log begins, if that was read.
     Verdict(Identity, Verdict, Option<u64>),
@@ -72,10 +73,10 @@ struct Links<'a> {
     resolver: Rc<Resolver>,
 }
 
-/// Looks at every wanted partition, one after the other. The error is that of a cluster.
+/// Examines the selected partitions one by one. Fails on a cluster error.
 pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
     with_links(wanted.source, async |links| {
-        // What a daemon that died just now had sent may still be appended.
+        // A send of a daemon that has just died may still be appended.
         let several = links.nodes().await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
         let mut looked = Vec::new();
@@ -88,7 +89,7 @@ pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
     })
 }
 
-/// Where these partitions of the destination end now.
+/// The current end offsets of these destination partitions.
 pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u64>, String> {
     with_links(source, async |links| {
         let mut ends = Vec::new();
@@ -192,7 +193,7 @@ impl Links<'_> {
             return Ok(Answer::Missing(why, "add the partition to the destination first"));
         }
         if partition >= down.partitions_count {
-            // A start adds it.
+            // The daemon creates the partition when it starts.
             return Ok(Answer::Verdict(identity, Verdict::Empty, None));
         }
         let counted =

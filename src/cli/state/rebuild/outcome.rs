@@ -1,5 +1,5 @@
-//! What follows for one partition from what was found and what is saved, for people and for
-//! programs. No I/O.
+//! Decides the outcome for one partition from the search result and the saved entry, and renders it
+//! as text or JSON. No I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,13 +22,13 @@ pub(super) struct Outcome {
     pub downstream: TopicName,
     pub partition: Option<u32>,
     pub kind: Kind,
-    /// Where the destination ends, if that was seen.
+    /// The destination's end offset, if known.
     pub end: Option<u64>,
     /// Saved position, if there is one.
     pub saved: Option<u64>,
-    /// What to save; `None` changes nothing.
+    /// The entry to save; `None` changes nothing.
     pub entry: Option<FeedState>,
-    /// Messages compared, and those that were to be.
+    /// The number of messages compared, and the number requested.
     compared: Option<(u64, u64)>,
     gap: Option<Gap>,
     repeats: Option<Repeat>,
@@ -36,24 +36,24 @@ pub(super) struct Outcome {
     detail: String,
     /// What to do about it.
     advice: String,
-    /// Upstream offsets that could be meant, each the next one to copy.
+    /// Possible values of the next upstream offset to copy.
     candidates: Vec<u64>,
-    /// The one of them up to which both sides agree; others are guesses.
+    /// The candidate up to which both sides agree. The others are guesses.
     agreed: Option<u64>,
 }
 
-/// How a partition came off.
+/// The result for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Its place was found and differs from what is saved.
+    /// The position was found and differs from the saved one.
     Found,
-    /// Its place was found and is saved already.
+    /// The position was found and equals the saved one.
     Unchanged,
-    /// The operator named its place.
+    /// The operator gave the position.
     Accepted,
-    /// Nothing was ever copied there.
+    /// Nothing was ever copied to the partition.
     Empty,
-    /// It keeps what is saved.
+    /// No position was found, and the saved entry is kept.
     Refused,
 }
 
@@ -253,17 +253,17 @@ impl Outcome {
             "nothing was copied yet: a start begins where the configuration says".to_owned();
     }
 
-    /// Whether the command as a whole has something to complain of.
+    /// Whether this outcome makes the command report a problem.
     pub(super) fn is_refused(&self) -> bool {
         self.kind == Kind::Refused
     }
 
-    /// Neither found nor saved in a file that can be read.
+    /// Whether the position was neither found nor saved in a readable file.
     pub(super) fn begins_anew(&self) -> bool {
         self.is_refused() && self.saved.is_none()
     }
 
-    /// Topic and partition, for people.
+    /// The topic and partition, for messages.
     pub(super) fn name(&self) -> String {
         let topic = if self.upstream == self.downstream {
             self.upstream.to_string()
@@ -302,7 +302,7 @@ impl Outcome {
         ]
     }
 
-    /// For programs.
+    /// Renders the outcome as JSON.
     pub(super) fn json(&self) -> Value {
         let topic = |name: &TopicName| json!({"stream": *name.stream, "topic": *name.topic});
         let gap = self.gap.map(|gap| span(gap.first, gap.last));
@@ -326,7 +326,7 @@ impl Outcome {
     }
 }
 
-/// For people: a table, and what it has no room for.
+/// Renders the outcomes as a table, followed by their details.
 pub(super) fn text(outcomes: &[Outcome]) -> String {
     let head = ["partition", "end", "saved", "position", "delta", "compared", "result", "topic"];
     let rows: Vec<_> = outcomes.iter().map(Outcome::row).collect();
@@ -340,8 +340,8 @@ pub(super) fn text(outcomes: &[Outcome]) -> String {
     text + &together(outcomes)
 }
 
-/// Where both sides of several partitions of a topic agree up to a place: all of them in one
-/// command. A guess is not among them, somebody has to look at it.
+/// Suggests one command for all partitions of a topic that have an agreed offset. Guesses are left
+/// out, because an operator has to verify them.
 fn together(outcomes: &[Outcome]) -> String {
     let mut topics: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for outcome in outcomes {
@@ -362,7 +362,7 @@ fn span(first: u64, last: u64) -> Value {
     json!({"first": first, "last": last, "messages": last - first + 1})
 }
 
-/// Fewer messages than usual decided.
+/// Notes that the result rests on fewer messages than usual.
 fn thin(place: Place, tail: u64) -> String {
     use crate::shard::rebuild::TAIL_MESSAGES;
     let compared = place.compared;

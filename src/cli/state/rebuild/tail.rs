@@ -1,4 +1,4 @@
-//! Values of `--accept-tail`: which partition goes on where, each named by the operator. No I/O.
+//! Parses the values of `--accept-tail`, which give the offset at which each partition resumes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -47,7 +47,7 @@ impl fmt::Display for Tail {
     }
 }
 
-/// The next upstream offset to copy by partition; the error is one of usage.
+/// The next upstream offset to copy, by partition. The error is a usage error.
 pub(super) fn places(only: Option<u32>, tails: &[Tail]) -> Result<BTreeMap<u32, u64>, String> {
     let mut places = BTreeMap::new();
     for tail in tails.iter().filter(|_| tails != [Tail::AUTO]) {

@@ -1,4 +1,4 @@
-//! Which partitions count as there at the first start of a topic.
+//! Tests which partitions count as existing at a topic's first start.
 
 use super::*;
 
@@ -31,7 +31,8 @@ fn partitions_between_saved_ones_were_there_at_the_first_start() {
 
 #[test]
 fn one_saved_partition_tells_how_many_there_were_at_the_first_start() {
-    // Killed after the first of three saves; a fourth partition came while it was down.
+    // Killed after the first of three saves. A fourth partition was added while the daemon was
+    // down.
     let first = FeedState { first_count: Some(3), ..saved("a", 0, 200) };
     let mut world = World::new(plan(&["a"]), &[first]);
     world.up.put("s", "a", 4, 100);

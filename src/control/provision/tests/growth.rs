@@ -84,7 +84,7 @@ fn one_address_of_a_cluster_settles_as_long_as_the_cluster() {
         world.up.put("s", "a", 3, 100);
         world.down.put("copy", "a", 1, 200);
         world.down.nodes = nodes.to_vec();
-        // A follower answers: the growth shows late.
+        // A follower answers, so the new partitions appear late.
         world.stale = Some((pause * 1000 - 100, 1));
         world.fault = Box::new(move |_, request| match request {
             Request::CreatePartitions { .. } => {

@@ -95,7 +95,7 @@ fn a_topic_that_no_feed_began_in_is_made_again() {
         world.run(Duration::from_secs(20));
         world.down.topics.clear();
         world.run(Duration::from_secs(6));
-        // A feed may have something on its way there.
+        // A feed may have a send in flight to that topic.
         assert_eq!((&world.changes[..], &world.releases[..]), (&[][..], &[0][..]), "{policy:?}");
         world.machine.released(world.now(), 0, FeedId(0), None);
         world.machine.released(world.now(), 0, FeedId(1), None);
@@ -144,7 +144,7 @@ fn removed_partitions_with_copied_messages_are_a_lost_destination() {
         assert_eq!((lost.status, lost.reason), (Status::Error, "destination_lost"));
         let words = "copy/a has 1 partitions, messages were copied to partitions 1, 3 that";
         assert!(lost.detail.contains(words), "{}", lost.detail);
-        // Those that are left never had a message.
+        // The remaining partitions never had a message.
         world.down.put("copy", "a", 4, 200);
         world.run(Duration::from_secs(61));
         assert_eq!((world.finding("a"), world.added().len()), (None, 4));
@@ -175,7 +175,7 @@ fn a_feed_that_refills_gets_its_topic_made_again() {
     world.machine.ensure(world.now(), 0, FeedId(5));
     world.settle();
     assert_eq!((&world.changes[..], &world.releases[..]), (&[][..], &[0][..]));
-    // Nothing is made as long as a feed may still write there, or have something on its way.
+    // The topic is not created while a feed may still write to it or have a send in flight.
     world.machine.released(world.now(), 0, FeedId(4), Some(200));
     world.run(Duration::from_secs(10));
     assert_eq!(world.changes, [""; 0]);
