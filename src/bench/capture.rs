@@ -33,20 +33,20 @@ const SLOWEST: u64 = 2_000;
 /// Arguments of `tidegate bench capture`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-How the figures are made:
+How the figures are measured:
   rows_per_second          rows over the time from the moment the server begins to decode for the
-                           slot (its log says when) until the last row is acked by the sink, or
+                           slot (taken from its log) until the last row is acked by the sink, or
                            received by pg_recvlogical
   cpu_seconds_per_million  user and system time of the process from its start to its end, set-up
                            and stop included, per million rows
-  walsender_cpu_…          the same of the server's sessions with it
-  bare_reader              the same of a thread that reads as tidegate does and does nothing else
+  walsender_cpu_…          the same for the server's sessions with that process
+  bare_reader              the same for a thread that only reads the stream, as tidegate reads it
   p50_us, p99_us           from the server's commit time until the sink has acked, at 450 one-row
-                           transactions a second; for pg_recvlogical those of a reader in this
-                           process that does nothing but read
-All are medians of the runs. Both drain the same log from identical slots. With --sink null they
-are the capture's alone: there is no network hop and no broker's work in them but the acks, which
-the daemon gives itself, in the thread that sends.")]
+                           transactions a second; for pg_recvlogical, measured with a bare reader
+                           in this process
+All figures are medians of the runs. Both sides drain the same WAL from identical slots. With
+--sink null the figures cover only the capture: there is no network hop and no broker, and the
+daemon acks each send in its own thread.")]
 pub struct CaptureArgs {
     /// Kind of changes to write
     #[arg(long, value_enum, ignore_case = true, default_value_t = Workload::Bulk)]

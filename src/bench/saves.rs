@@ -35,9 +35,9 @@ const AHEAD: u64 = 2_000_000;
 /// Arguments of `tidegate bench commit`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A save makes a file, writes it past the page cache where the file system allows that, syncs it,
-renames it over the old one and syncs the directory. Saves follow each other without a pause; a
-mirror keeps them apart. The latency of a save is the time of all its steps.")]
+A save creates a file, writes it with O_DIRECT if the file system allows that, syncs it, renames it
+over the old one and syncs the directory. The benchmark saves without a pause, whereas a mirror
+spaces its saves. The latency of a save covers all its steps.")]
 pub struct CommitArgs {
     /// Directory on the disk to measure; the benchmark removes its files afterwards
     #[arg(long, value_name = "DIR")]

@@ -1,4 +1,4 @@
-//! Is this still the log we were reading? Fingerprints of messages and what a poll's shape says.
+//! Detects a replaced upstream log, from message fingerprints and the end offsets in poll replies.
 
 use twox_hash::XxHash3_64;
 
@@ -19,15 +19,15 @@ pub fn fingerprint(message: &MessageView<'_>) -> Fingerprint {
     }
 }
 
-/// Next offset the log will give out, as far as a reply without messages tells: 0 when the
-/// reply says 0, which means "empty" or "one message at offset 0".
+/// The log's end offset according to a reply without messages. It is 0 if the reply reports 0,
+/// which means either an empty log or one message at offset 0.
 pub fn end_of_empty_reply(polled: &Polled) -> u64 {
     if polled.current_offset == 0 { 0 } else { polled.current_offset.saturating_add(1) }
 }
 
-/// The same of a log that was read up to offset `cursor`. Behind one message "0" is taken to mean
-/// that one, which retention may have removed: if the log is a new one instead, the next message
-/// in its place tells.
+/// The end offset of a log that was read up to `cursor`. After one message, a reported 0 is taken
+/// to mean that message, which retention may have removed. If the log was replaced instead, the
+/// next message at that offset reveals it.
 pub fn end_of_log_read(polled: &Polled, cursor: u64) -> u64 {
     if polled.current_offset == 0 && cursor == 1 { 1 } else { end_of_empty_reply(polled) }
 }
@@ -37,7 +37,7 @@ pub(crate) fn end_of_last_poll(polled: &Polled, records: &[Record]) -> u64 {
     records.last().map_or_else(|| end_of_empty_reply(polled), Record::next_offset)
 }
 
-/// Next offset the log will give out, from a reply that carries messages.
+/// The log's end offset according to a reply with messages.
 pub fn end_of_reply(polled: &Polled, last: &Record) -> u64 {
     polled.current_offset.saturating_add(1).max(last.next_offset())
 }

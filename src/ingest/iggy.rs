@@ -17,13 +17,13 @@ use crate::time::Millis;
 
 /// Longest pause between two polls of an idle partition.
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
-/// Shortest pause.
+/// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
 /// How many polls are made between two messages that arrive at a steady pace.
 const PAUSES: u32 = 3;
 /// A reply with this many messages is followed by the next poll at once.
 const DENSE: u32 = 8;
-/// A pause longer than this between replies makes the next poll prove the history.
+/// After a longer interval between replies, the next poll verifies the history.
 pub const STALL: Duration = Duration::from_secs(1);
 /// Most messages one poll asks for: bounds the server's work on tiny messages.
 pub const COUNT_MOST: u32 = 65_536;
@@ -48,24 +48,24 @@ pub struct PollRequest {
     pub reserve: u64,
 }
 
-/// What a reply meant.
+/// The interpretation of a poll reply.
 #[derive(Debug)]
 pub enum Outcome {
     /// New records in order.
     Records(Box<Run>),
     /// Caught up.
     Idle,
-    /// The log is empty or shorter than it was, or answers nothing where messages are: it may be
-    /// starting. Ask for the topic's identity and poll again later.
+    /// The log is empty, is shorter than before, or returns nothing where it has messages. The
+    /// server may be starting: look up the topic's identity and poll again later.
     NotReady(String),
-    /// The log does not hold what comes next: ask for its earliest message.
+    /// The log lacks the next offset: poll its earliest message.
     Jump {
         /// First offset it returned.
         found: u64,
     },
     /// The reply does not fit what was asked: reconnect and poll again.
     Wrong(String),
-    /// Another message stands where the last one was.
+    /// A different message is at the offset of the last one read.
     OtherHistory(String),
     /// A record that must not be sent on.
     Bad(RecordError),
@@ -77,7 +77,8 @@ pub struct Reader {
     verify: Verify,
     cursor: u64,
     last: Option<Fingerprint>,
-    /// The copy begins at the cursor, which was chosen by number: the log may end before it.
+    /// Whether the copy starts at a cursor that was given as a number, which may be past the log's
+    /// end.
     ahead: bool,
     prove: bool,
     asked: Option<PollRequest>,
@@ -89,7 +90,7 @@ pub struct Reader {
     is_dense: bool,
     /// The pause before the next poll.
     idle: Duration,
-    /// When messages came last.
+    /// When messages last arrived.
     found_at: Millis,
     /// A moving average of the time between such replies.
     gap: Duration,
@@ -127,7 +128,7 @@ impl Reader {
         }
     }
 
-    /// Go on at `cursor`; `last` is the message before it, if it is known.
+    /// Continues at `cursor`. `last` is the message before it, if known.
     pub fn seek(&mut self, cursor: u64, last: Option<Fingerprint>) {
         self.cursor = cursor;
         self.last = last;
@@ -138,13 +139,13 @@ impl Reader {
         self.not_ready_since = None;
     }
 
-    /// Nothing was read yet and the cursor was chosen by number: until the log has grown up to it,
-    /// this is caught up. Holds until the first record or the next [`Reader::seek`].
+    /// Marks the cursor as an explicit start offset. The reader counts as caught up until the log
+    /// reaches it. This lasts until the first record or the next [`Reader::seek`].
     pub fn wait_for_cursor(&mut self) {
         self.ahead = true;
     }
 
-    /// The connection is a new one: whatever was asked will not be answered.
+    /// Forgets the outstanding poll after a reconnect.
     pub fn reconnected(&mut self) {
         self.asked = None;
         self.prove = self.last.is_some();
@@ -167,12 +168,12 @@ impl Reader {
         self.end.max(self.cursor)
     }
 
-    /// The end as upstream last said it, even if it lies below the cursor.
+    /// The end offset that upstream last reported, even if it is below the cursor.
     pub fn reported_end(&self) -> u64 {
         self.end
     }
 
-    /// Whether upstream ever said where it ends.
+    /// Whether upstream has reported an end offset.
     pub fn knows_end(&self) -> bool {
         self.heard_end
     }
@@ -198,12 +199,12 @@ impl Reader {
         self.idle >= IDLE_LONGEST
     }
 
-    /// Since when the log answers less than it held.
+    /// Since when the log has been shorter than before.
     pub fn not_ready_since(&self) -> Option<Millis> {
         self.not_ready_since
     }
 
-    /// The log was out of sight: how long it answers less counts from its next reply.
+    /// Restarts that timer at the next reply, because the log was unreachable meanwhile.
     pub fn forget_not_ready(&mut self) {
         self.not_ready_since = None;
     }
@@ -213,7 +214,7 @@ impl Reader {
         self.next_at = Millis(0);
     }
 
-    /// The last reply could not be trusted: no poll before `at`, on no connection.
+    /// Backs off after an untrusted reply: no poll before `at`, even on a new connection.
     pub fn punish_until(&mut self, at: Millis) {
         self.back_off_until = at;
         self.next_at = at;
@@ -242,7 +243,7 @@ impl Reader {
         })
     }
 
-    /// Bytes that are known to wait upstream and that the next poll would take if it had room.
+    /// The known upstream backlog that the next poll would fetch if it had room, in bytes.
     pub fn appetite(&self) -> u64 {
         self.wanted().min(self.end.saturating_sub(self.cursor)).saturating_mul(self.per_message)
     }
@@ -252,14 +253,15 @@ impl Reader {
         self.asked = Some(ask);
     }
 
-    /// The reply was larger than its reservation: ask for less, expect more per message.
+    /// Handles a reply that exceeded its reservation: lowers the count and raises the size
+    /// estimate.
     pub fn too_large(&mut self, size: u64) {
         let count = self.asked.take().map_or(1, |ask| u64::from(ask.count));
         self.per_message = (size / count.max(1)).max(self.per_message.saturating_mul(2));
         self.count = (self.count / 2).max(1);
     }
 
-    /// No reply came; the same is asked again.
+    /// Handles a poll without a reply, which is then repeated.
     pub fn unanswered(&mut self) {
         self.asked = None;
     }
@@ -293,12 +295,12 @@ impl Reader {
         }
     }
 
-    /// New messages to ask for; an idle poll goes at the least count.
+    /// The number of new messages to request. An idle poll uses the minimum.
     fn wanted(&self) -> u64 {
         if self.is_probing() { 1 } else { u64::from(self.count) }
     }
 
-    /// Nothing is expected: the next poll only sees whether there is any.
+    /// Whether no messages are expected, so that the next poll only checks for any.
     fn is_probing(&self) -> bool {
         self.was_empty || self.is_idle()
     }
@@ -311,7 +313,7 @@ impl Reader {
     fn replied_empty(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
         self.prove = true;
         self.pause(now);
-        // Below the cursor the log must hold the message asked for; at the cursor it may end.
+        // A poll below the cursor must return a message. At the cursor, the log may end.
         self.end = end_of_log_read(polled, self.cursor);
         let not_there_yet = self.ahead && self.end < self.cursor;
         let caught_up = asked == self.cursor && (self.end == self.cursor || not_there_yet);
@@ -366,14 +368,14 @@ impl Reader {
     ) -> Outcome {
         self.not_ready_since = None;
         self.learn(count, size);
-        // All that was asked for came and there is more: the last record may be cut.
+        // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
         let cut = count >= ask.count && self.end > until;
         let probing = self.is_probing();
         let run = if cut { run.and_then(|run| drop_cut_record(run, probing)) } else { run };
         let Some(run) = run else {
             if self.end > self.cursor {
-                // Only the proof, or only a piece of a record: ask again, for more.
+                // The reply held only the overlap message or a partial record, so request more.
                 self.count = self.count.max(2).saturating_mul(GROWTH).min(COUNT_MOST);
                 self.wake();
                 return Outcome::Idle;
@@ -424,7 +426,7 @@ impl Reader {
         (self.was_empty, self.is_dense) = (true, false);
     }
 
-    /// Whole milliseconds, rounded up.
+    /// Delays the next poll by `pause`, rounded up to whole milliseconds.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
         self.idle = pause.clamp(IDLE_FIRST, IDLE_LONGEST);
         self.next_at = now + (self.idle + Duration::from_micros(999));

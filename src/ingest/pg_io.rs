@@ -36,7 +36,7 @@ pub enum PgCommand {
     Connect {
         /// The server and the credentials.
         plan: Arc<PostgresPlan>,
-        /// Ask for a walsender.
+        /// Open a replication connection.
         replication: bool,
     },
     /// A simple query → [`PgEvent::Answer`], or [`PgEvent::CopyStarted`] for START_REPLICATION.
@@ -70,10 +70,10 @@ pub enum PgCommand {
 pub enum PgEvent {
     /// Logged in and ready for a query.
     Up(Box<ServerInfo>),
-    /// Dial or login failed, or the connection ended; the last event of the slot. Queries without
-    /// an answer will not have one.
+    /// Dial or login failed, or the connection ended. This is the slot's last event, and pending
+    /// queries get no answer.
     Down(PgConnError),
-    /// The end of one [`PgCommand::Query`]: an entry per statement, or what the server refused.
+    /// The result of one [`PgCommand::Query`]: an entry per statement, or the server's error.
     Answer(Result<Vec<Rows>, ServerError>),
     /// Messages flow in both directions; [`PgCommand::Read`] gets them.
     CopyStarted,
@@ -82,11 +82,11 @@ pub enum PgEvent {
     /// Whole CopyData messages, or the description and rows of a named portal, headers
     /// included; uses up a grant.
     Chunk(Bytes),
-    /// The copy is over on both sides and the connection takes queries again; an error says why
-    /// the server ended it.
+    /// The copy has ended on both sides, and the connection accepts queries again. The error, if
+    /// any, is why the server ended it.
     CopyEnded(Option<ServerError>),
-    /// The next message has this many bytes, more than allowed. It is read once a grant allows
-    /// it; uses up a grant.
+    /// The next message exceeds the limit. This event uses up a grant, and the message is read once
+    /// a later grant allows its size.
     TooLarge {
         /// Its size, header included.
         size: u32,
@@ -111,7 +111,7 @@ pub enum PgConnError {
         /// The resolver's error.
         why: String,
     },
-    /// Nothing accepted the connection, or no login came about in time.
+    /// The connection was not accepted, or the login timed out.
     #[error("{address} cannot be reached: {why}")]
     Dial {
         /// As configured.
@@ -119,7 +119,7 @@ pub enum PgConnError {
         /// The kernel's error.
         why: String,
     },
-    /// No TLS session came about.
+    /// The TLS handshake failed.
     #[error("TLS to {address}: {fault}: {why}")]
     Tls {
         /// As configured.
@@ -129,9 +129,9 @@ pub enum PgConnError {
         /// What was seen.
         why: String,
     },
-    /// The server refused the session, with an SQLSTATE, or we did: it asks for what the
-    /// configuration forbids, does not prove who it is, or is no Postgres. What to do is in
-    /// [`StartupError::advice`].
+    /// The server refused the session with an SQLSTATE, or the client did because the server
+    /// requests something that the configuration forbids, fails to authenticate itself, or is not
+    /// Postgres. [`StartupError::advice`] gives the fix.
     #[error("login to {address}: {error}")]
     Login {
         /// As configured.
@@ -139,21 +139,21 @@ pub enum PgConnError {
         /// The cause, with the server's message if it sent one.
         error: StartupError,
     },
-    /// The server is not of the kind that is wanted; another host may be.
+    /// The server does not match `target_session_attrs`. Another host may.
     #[error("{address} {why}")]
     Unsuitable {
         /// As configured.
         address: String,
-        /// What it is, and what is wanted.
+        /// The actual and the required kind of server.
         why: &'static str,
     },
     /// Bytes that do not follow the protocol, or commands that do not.
     #[error("protocol violation: {0}")]
     Protocol(String),
-    /// The server ended the session and said why.
+    /// The server ended the session with an error.
     #[error("ended by the server: {0}")]
     Ended(ServerError),
-    /// No byte came for this long although the server was to send keepalives.
+    /// No byte arrived for this long, although keepalives were expected.
     #[error("nothing heard from the server for {0:?}")]
     Silent(Duration),
     /// Closed by the peer or the network.
@@ -185,12 +185,12 @@ impl PgConnError {
     }
 }
 
-/// What is wrong with TLS.
+/// The kind of a TLS failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsFault {
-    /// The server has none and `sslmode` asks for it.
+    /// `sslmode` requires TLS, and the server does not support it.
     NotOffered,
-    /// A certificate or key of ours cannot be used.
+    /// A local certificate or key is unusable.
     Setup,
     /// The certificate is signed by an authority that is not trusted.
     WrongAuthority,
@@ -198,9 +198,9 @@ pub enum TlsFault {
     WrongName,
     /// The certificate is not valid at this time.
     WrongTime,
-    /// Something else about the certificate.
+    /// The certificate is invalid for another reason.
     BadCertificate,
-    /// The server ended the handshake, for example for want of a client certificate.
+    /// The server aborted the handshake, for example because a client certificate is missing.
     RefusedByServer,
     /// The handshake failed for another reason.
     Handshake,

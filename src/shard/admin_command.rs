@@ -15,11 +15,12 @@ use crate::pg_wire::Lsn;
 /// An admin command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Stop reading and sending once what is outstanding has ended; survives restarts.
+    /// Stop reading and sending once the outstanding requests have ended. A pause survives
+    /// restarts.
     Pause,
     /// Continue after a pause.
     Resume,
-    /// Begin again from the saved positions, stopped feeds included.
+    /// Restart from the saved positions, stopped feeds included.
     Restart,
     /// Abandon what a capture cannot deliver.
     Abandon(Abandon),
@@ -44,7 +45,8 @@ impl fmt::Display for Action {
 /// The range to abandon, in log positions of the upstream. The operator accepts its loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abandon {
-    /// The stuck position the operator saw; refused when another one is stuck by now.
+    /// The stuck position that the operator saw. The request is refused if another position is
+    /// stuck by now.
     pub oldest: u64,
     /// Abandon everything up to the end of the transaction that holds this position; `None`:
     /// everything read so far.
@@ -57,18 +59,18 @@ pub enum Refused {
     /// No such source in the configuration.
     #[error("there is no source {0:?}")]
     Unknown(String),
-    /// It contradicts what the source is doing.
+    /// The action conflicts with the source's current state.
     #[error("{0}")]
     Conflict(String),
     /// This kind of source has no such action.
     #[error("{0}")]
     Unsuited(String),
-    /// It could not be made durable; nothing has changed.
+    /// The action could not be made durable, and nothing has changed.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What was done, in words, or why not.
+/// A description of what was done, or the refusal.
 pub type Answer = Result<String, Refused>;
 
 /// One command, with the callback for its answer.
@@ -77,7 +79,7 @@ pub struct AdminRequest {
     pub source: SourceKey,
     /// The command.
     pub action: Action,
-    /// Called once with the answer; a caller that went away does not matter.
+    /// Called once with the answer, even if the caller has disconnected.
     pub reply: Box<dyn FnOnce(Answer) + Send>,
 }
 

@@ -1,9 +1,10 @@
 //! A shard: one pinned thread that owns its feeds, connections and state files.
 //!
-//! [`pipeline`] decides and is pure; [`event`] is the language between it and [`driver`], which
-//! is the only code that touches the kernel; [`snapshot`] is what a shard publishes. [`rebuild`]
-//! reads a lost position back, for the command line; [`nodes`] tells the servers of a cluster
-//! apart, [`ballot`] what they say together.
+//! [`pipeline`] makes the decisions and is pure. [`driver`] is the only code that touches the
+//! kernel, and [`event`] defines the commands and events between the two. [`snapshot`] holds the
+//! values that a shard publishes. [`rebuild`] recovers a lost position for the command line.
+//! [`nodes`] identifies the servers of a cluster, and [`ballot`] reads an end offset from a quorum
+//! of them.
 
 pub(crate) mod admin_command;
 pub(crate) mod cluster;

@@ -1,19 +1,19 @@
 //! Which CPUs the shards run on.
 //!
-//! The inherited affinity mask (numactl, taskset, cgroup cpuset) is the only source of CPUs.
-//! It is read once, before any thread is pinned, and never widened. More shards than
-//! allowed CPUs are refused, because two pinned shards on one CPU halve each other.
+//! The inherited affinity mask (numactl, taskset, cgroup cpuset) is the only source of CPUs. It is
+//! read once, before any thread is pinned, and never widened. More shards than allowed CPUs are
+//! refused, because two pinned shards on one CPU would each run at half speed.
 //!
-//! The two calls into the kernel are here; what to do with the answer is pure.
+//! This file makes the two system calls. The choice of CPUs is a pure function.
 
 use std::io;
 
 use crate::config::Shards;
 
-/// Why no CPU can be given to every shard.
+/// Why the shards cannot each get a CPU.
 #[derive(Debug, thiserror::Error)]
 pub enum PinError {
-    /// The kernel did not tell the mask.
+    /// The affinity mask could not be read.
     #[error("cannot read the CPU affinity mask: {0}")]
     Mask(io::Error),
     /// `shards = N` with a larger N than the mask allows.

@@ -1,5 +1,5 @@
-//! What a shard publishes for status and metrics: plain values, made twice a second, read by the
-//! admin thread, never shared memory.
+//! The values that a shard publishes for status and metrics. They are copied twice a second and
+//! sent to the admin thread, so no memory is shared.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(crate) struct ShardStatus {
 pub struct ShardSnapshot {
     /// Shard number.
     pub shard: u16,
-    /// When, microseconds since the Unix epoch.
+    /// The time of the snapshot, in microseconds since the Unix epoch.
     pub taken_at: u64,
     /// Turns of the shard's loop since start: a shard that does not turn is stuck.
     pub loop_turns: u64,
@@ -63,7 +63,7 @@ pub struct ShardSnapshot {
 pub struct Stages {
     /// From the commit of a batch's last row, by the server's clock, until the batch is closed.
     pub read: Latency,
-    /// From then until the position passes it.
+    /// From the close of the batch until the position passes it.
     pub send: Latency,
     /// One save of the position.
     pub save: Latency,
@@ -104,15 +104,15 @@ pub struct CaptureSnapshot {
     pub condition: Condition,
     /// End of the last transaction that is acked whole.
     pub position: u64,
-    /// Rows of the transaction behind it that are acked.
+    /// The acked rows of the next transaction.
     pub position_rows: u64,
     /// The position on disk.
     pub durable_position: u64,
     /// End of the last transaction that was read.
     pub received: u64,
-    /// What the server was told it may forget; 0 while nothing streams.
+    /// The LSN last confirmed to the server; 0 while no stream is open.
     pub confirmed: u64,
-    /// End of the server's log, as it last said.
+    /// The end of the server's WAL, as last reported.
     pub upstream_end: u64,
     /// max(0, upstream_end − position).
     pub lag_bytes: u64,
@@ -122,21 +122,22 @@ pub struct CaptureSnapshot {
     pub held_by: Option<TopicName>,
     /// Batches that are not acked whole.
     pub pending_batches: usize,
-    /// Bytes of them.
+    /// The bytes of those batches.
     pub pending_bytes: u64,
-    /// What the slot keeps from being removed, as last asked.
+    /// The WAL that the slot retains, as last queried.
     pub wal: Option<Watch>,
     /// Counters since the first start.
     pub counters: CaptureCounters,
-    /// What passed without becoming a message, since this start.
+    /// Counts of the replication stream, since this start.
     pub stream: StreamCounters,
     /// Rows whose `payload_column` gave no payload, since this start.
     pub without_payload: u64,
-    /// Values sent as the server's text for want of the form of their type, since this start.
+    /// Values sent as the server's text because they do not match their type's format, since this
+    /// start.
     pub odd_values: u64,
-    /// How long things took.
+    /// The latency of each stage.
     pub stages: Stages,
-    /// Messages by what became of them, since this start.
+    /// Messages by routing outcome, since this start.
     pub outlet: ProducerCounters,
     /// Every destination, refused ones included.
     pub destinations: Vec<DestinationSnapshot>,
@@ -144,7 +145,7 @@ pub struct CaptureSnapshot {
     pub gaps: Vec<LsnGap>,
     /// Last error of any kind, empty if none.
     pub last_error: Arc<str>,
-    /// Tries in a row that moved nothing.
+    /// Consecutive attempts without progress.
     pub failures: u32,
     /// When a batch was last abandoned, microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
@@ -152,7 +153,7 @@ pub struct CaptureSnapshot {
     pub epoch: u64,
 }
 
-/// An address that a cluster advertises and that is not believed.
+/// An advertised address that is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignNode {
     /// `host:port`.
@@ -176,14 +177,14 @@ pub struct FeedSnapshot {
     pub partition: u32,
     /// Status.
     pub condition: Condition,
-    /// Upstream has said where it ends since the process began; until then `upstream_end` and
-    /// `lag_messages` are 0 and mean nothing.
+    /// Whether upstream has reported its end offset since the process started. Until then,
+    /// `upstream_end` and `lag_messages` are 0 and meaningless.
     pub knows_end: bool,
     /// Next offset upstream will give out, as last seen; 0 when empty or unknown.
     pub upstream_end: u64,
     /// Next upstream offset to copy; everything below is acked.
     pub position: u64,
-    /// Same, on disk.
+    /// The position on disk.
     pub durable_position: u64,
     /// Destination − upstream at `position`.
     pub delta: i64,
@@ -199,9 +200,9 @@ pub struct FeedSnapshot {
     pub last_error: Arc<str>,
     /// Epoch and sequence of the saved entry.
     pub epoch: u64,
-    /// Where the connection to upstream leads, `host:port` as dialled, while it is up.
+    /// The `host:port` of the upstream connection, while it is up.
     pub upstream_node: Option<Arc<str>>,
-    /// The same of the destination: the node that is sent to.
+    /// The `host:port` of the destination connection, while it is up.
     pub downstream_node: Option<Arc<str>>,
     /// Addresses that the destination's nodes name and that lead to another cluster.
     pub foreign_nodes: Vec<ForeignNode>,
@@ -209,17 +210,17 @@ pub struct FeedSnapshot {
     pub sends: u64,
     /// Upstream records that they carried, whole or in part.
     pub sent_records: u64,
-    /// Shortest way to the destination and back since it was connected to, in whole milliseconds.
+    /// The minimum round trip to the destination on the current connection, in whole milliseconds.
     pub round_trip: Option<Duration>,
 }
 
-/// What the control thread found about a source, or one topic of it, that no feed can say: the
-/// upstream is unreachable, a topic is missing, a state file cannot be read.
+/// A problem of a source or topic that the control thread found and no feed can report: an
+/// unreachable upstream, a missing topic, an unreadable state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceFinding {
     /// Which source.
     pub source: SourceKey,
-    /// Which topic of it, upstream name; `None`: all of it.
+    /// The topic's upstream name; `None` for the whole source.
     pub topic: Option<TopicName>,
     /// Status with reason.
     pub condition: Condition,

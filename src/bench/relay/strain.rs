@@ -42,8 +42,8 @@ const NEVER: Duration = Duration::from_secs(3_600);
 /// Arguments of `tidegate bench strain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Messages have 1,000 bytes and come 1,000 to a record unless the strain is another one. Easy and
-strained runs take turns; kept is the strained median over the easy one.")]
+Messages have 1,000 bytes and a record has 1,000 messages, unless the strain changes that. Easy
+(baseline) and strained runs alternate. Kept is the strained median divided by the easy median.")]
 pub struct StrainArgs {
     /// Adverse condition to apply
     #[arg(value_enum, ignore_case = true)]
@@ -66,9 +66,9 @@ pub struct StrainArgs {
 pub enum Strain {
     /// Every record arrives without its first messages and must be renumbered
     Cut,
-    /// A sync of the state directory takes 5 ms; the baseline saves nothing during the run
+    /// A sync of the state directory takes 5 ms; the easy run saves nothing
     Disk,
-    /// 1,024 partitions; the baseline has one
+    /// 1,024 partitions; the easy run has one
     Partitions,
     /// The round trip takes 80 ms; compared with `max_batch_bytes` per round trip
     Far,

@@ -1,35 +1,35 @@
 //! How long rows may gather while a capture catches up.
 //!
-//! A row that was committed seconds ago loses nothing by some milliseconds more, and both sides
-//! gain by every wake-up that is spared. That *patience* is earned while the server sends without a
-//! break, and lost at one: a break may mean that its socket was full and it waited for us. Our
-//! clock has no part in it; on a standby, that of its primary has.
+//! A row that was committed seconds ago can wait a few more milliseconds, and fewer wake-ups help
+//! both sides. This allowed delay (`patience`) grows while the server sends continuously, and
+//! shrinks at a break, which may mean that the server was blocked on a full socket. Only the
+//! server's timestamps are used; on a standby, commit times come from its primary's clock.
 
 use std::time::Duration;
 
 use super::stream::POSTGRES_EPOCH_US;
 
-/// Longest patience, µs.
+/// The longest delay, in µs.
 const LONGEST_US: i64 = 100_000;
-/// A shorter one is none, µs: rows that come thick gather so long anyway.
+/// A shorter delay counts as none, because a busy stream already lingers this long. In µs.
 const SHORTEST_US: i64 = 4_000;
-/// Patience is at most one part in so many of the age of the rows,
+/// The delay is at most the age of the rows divided by this.
 const OF_AGE: i64 = 32;
-/// and of the time that the server has been sending.
+/// The delay is at most the duration of continuous sending divided by this.
 const OF_STREAK: i64 = 8;
-/// A silence is a break from one part in so many of what was earned on.
+/// A silence counts as a break if it exceeds the current delay divided by this.
 const BREAK: i64 = 4;
 
-/// Watches when the messages of one capture were sent, in µs since 2000-01-01.
+/// Tracks the send times of one capture's messages, in µs since 2000-01-01.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backlog {
     last: i64,
-    /// From when the streak counts.
+    /// The start of continuous sending.
     since: i64,
 }
 
 impl Backlog {
-    /// The next message was sent then.
+    /// Records the send time of the next message.
     #[inline]
     pub fn sent(&mut self, at: i64) {
         if !(0..=SHORTEST_US).contains(&at.wrapping_sub(self.last)) {
@@ -38,7 +38,8 @@ impl Backlog {
         self.last = at;
     }
 
-    /// For rows of a commit at this time, µs since the Unix epoch; zero unless they are late.
+    /// The allowed delay for rows committed at this time, in µs since the Unix epoch. It is zero
+    /// unless the capture is lagging.
     pub fn patience(&self, commit_time_us: i64) -> Duration {
         let age = self.last.saturating_sub(commit_time_us.saturating_sub(POSTGRES_EPOCH_US));
         match self.earned().min(age / OF_AGE) {
@@ -51,7 +52,8 @@ impl Backlog {
         (self.last.saturating_sub(self.since) / OF_STREAK).clamp(0, LONGEST_US)
     }
 
-    /// A server that waited could send for the rest of the pause: half of that is kept.
+    /// Handles a silence that ends at `at`. If it was a break, the new delay is half of the part of
+    /// the old one during which the server was not blocked.
     #[cold]
     fn silent_until(&mut self, at: i64) {
         let (earned, silence) = (self.earned(), at.saturating_sub(self.last).saturating_abs());

@@ -1,77 +1,76 @@
 //! When to let data gather before the next read of the replication socket.
 //!
-//! A server sends one small packet per row. A reader that takes each at once is woken once per
-//! row, and every wake-up slows the sender. Where small reads come thick, a pause of a
-//! millisecond lets hundreds of rows arrive together. Pauses go on for as long as they bring much;
-//! then they have to be earned again, so that at low rates nothing is delayed.
+//! A server sends one small packet per row. A reader that takes each at once is woken once per row,
+//! and every wake-up slows the sender. When small reads are frequent, a pause of a millisecond lets
+//! hundreds of rows arrive together. Pauses continue while they collect enough data. After that, a
+//! new streak of small reads is required, so nothing is delayed at low rates.
 //!
-//! A server on this host is left alone for longer. What finds no window waits in this kernel,
-//! which packs it, and is there as soon as the window opens: then everything is read. Longest of
-//! all while its rows are late anyway ([`super::backlog`]).
+//! Pauses are longer for a server on this host. Data that does not fit the window is merged by the
+//! local kernel and arrives as soon as the window opens, so the reader then drains all of it.
+//! Pauses are longest while the capture is lagging ([`super::backlog`]).
 //!
-//! What counts is how many reads a stretch of time saw, not how long one took: between two reads
-//! the same thread works on the rows of the first.
+//! The rate is measured as reads per interval, not as the duration of a read, because the same
+//! thread processes rows between reads.
 
 use std::time::Duration;
 
-/// Small reads that make a streak,
+/// The number of small reads that starts the pauses.
 pub const STREAK: u32 = 32;
-/// if they come within this time: 4,000 a second.
+/// The time within which those reads must occur, which amounts to 4,000 a second.
 pub const WINDOW: Duration = Duration::from_millis(8);
-/// A read of fewer bytes is small, and fewer for each millisecond are too little to go on pausing.
+/// A read below this size is small. Pauses shrink if they collect less than this per millisecond.
 pub const SMALL: usize = 4 * 1024;
-/// The pause.
+/// The initial pause.
 pub const PAUSE: Duration = Duration::from_millis(1);
-/// The longest one between reads from this host: rows gather as long for their batch anyway
+/// The longest pause for a server on this host. Rows linger this long in their batch anyway
 /// ([`crate::fanout::linger`]).
 pub const PAUSE_ON_HOST: Duration = Duration::from_millis(4);
-/// A read of this size from this host emptied the window: the rest follows at once. So it does
-/// behind the first read after a pause, whatever that brings: a server sends no packet before all
-/// of it fits the window.
+/// A read of this size from this host has emptied the window, so more data follows at once. The
+/// same holds after the first read that follows a pause, whatever its size, because a server holds
+/// a packet until all of it fits the window.
 pub const WINDOWFUL: usize = 8 * 1024;
-/// Receive buffer of a stream from this host, bytes; the kernel adds as much again for itself. It
-/// is set before the connection is made: a sender goes by the largest window it has seen, and what
-/// it packed for a larger one would wait for a timer.
+/// The receive buffer for a stream from this host, in bytes; the kernel doubles it. It is set
+/// before connecting, because a sender sizes packets by the largest window it has seen, and packets
+/// for a larger window would wait for a timer.
 pub const HOST_BUFFER: usize = 32 * 1024;
-/// A pause that patience makes longer gathers at most so many bytes: Linux gives a sender on this
-/// host room for 2.5 MiB at first, its own books included.
+/// The most bytes that a pause extended by lag may collect. Linux initially gives a local sender a
+/// buffer of 2.5 MiB, including its own overhead.
 const MOST_GATHERED: u32 = 2 << 20;
 
 /// Watches the reads of one socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coalescer {
-    /// The server is on this host, and not behind a unix socket.
+    /// Whether the server is on this host and reached over TCP.
     on_host: bool,
-    /// When the first of the reads that are counted came, or the last pause began; since any fixed
-    /// moment.
+    /// The time of the first counted read or the start of the last pause, from an arbitrary origin.
     began: Duration,
     reads: u32,
-    /// The last pause, while they go on.
+    /// The last pause, while pausing is active.
     pause: Option<Duration>,
-    /// Bytes read since.
+    /// The bytes read since that pause.
     brought: usize,
     patience: Duration,
 }
 
 impl Coalescer {
-    /// For a server on this host that is reached over TCP, or any other.
+    /// `on_host` is true for a server on this host that is reached over TCP.
     pub fn new(on_host: bool) -> Coalescer {
         Coalescer { on_host, ..Coalescer::default() }
     }
 
-    /// Rows may wait so long from now on: see [`super::backlog`].
+    /// Sets how long rows may be delayed; see [`super::backlog`].
     pub fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
     }
 
-    /// A read brought `bytes` at `now`, counted from any fixed moment, and had room for more if
-    /// not `filled`: how long to wait before the next one.
+    /// Records a read of `bytes` at `now`, from an arbitrary origin, and returns the pause before
+    /// the next read. `filled` is true if the read filled its buffer.
     #[inline]
     pub fn after_read(&mut self, now: Duration, bytes: usize, filled: bool) -> Option<Duration> {
         let is_first = self.brought == 0;
         self.brought += bytes;
         if filled || self.pause.is_some() && self.on_host && (is_first || bytes >= WINDOWFUL) {
-            // More is there already, or comes with the window that this read has opened.
+            // More data is waiting, or will arrive through the window that this read opened.
             return None;
         }
         let brought = std::mem::take(&mut self.brought);
@@ -91,8 +90,8 @@ impl Coalescer {
         self.pause
     }
 
-    /// The pause behind one since which so much time passed and so much came. A sender that was
-    /// held up for a moment has the long ones back soon.
+    /// The next pause, given the time `passed` and the bytes `brought` since the last one began.
+    /// Pauses shrink gradually, so a briefly stalled sender soon gets long pauses again.
     fn next(self, pause: Duration, passed: Duration, brought: usize) -> Option<Duration> {
         let bytes = u32::try_from(brought).unwrap_or(u32::MAX).max(1);
         let patience = self.patience.min(passed.saturating_mul(MOST_GATHERED) / bytes);
@@ -115,7 +114,8 @@ mod tests {
         Duration::from_micros(micros)
     }
 
-    /// Reads of single rows so far apart; the time of the last.
+    /// Performs a streak of single-row reads `apart` µs apart. Returns the pause and the last
+    /// read's time.
     fn streak(coalescer: &mut Coalescer, apart: u64) -> (Option<Duration>, u64) {
         let ends: Vec<_> = (1..=u64::from(STREAK))
             .map(|read| coalescer.after_read(at(read * apart), ROW, false))
@@ -152,7 +152,7 @@ mod tests {
             assert_eq!(read(WINDOWFUL), None);
             assert_eq!(read(ROW), Some(PAUSE_ON_HOST), "all reads since the last pause count");
         }
-        // A moment of little is no reason to wake up for every row again.
+        // A brief lull must not return to one wake-up per row.
         for pause in [Some(PAUSE * 2), Some(PAUSE), None] {
             assert_eq!([read(ROW), read(ROW)], [None, pause]);
         }
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_busy_moment_delays_nothing_that_comes_later_at_a_low_rate() {
-        // Transactions so far apart, in two reads each.
+        // Transactions at this interval, in two reads each.
         for apart in [1_000_000, 5_000] {
             let mut coalescer = Coalescer::new(true);
             let (_, mut now) = streak(&mut coalescer, 20);

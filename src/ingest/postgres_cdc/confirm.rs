@@ -1,43 +1,46 @@
-//! What the server is told, and when.
+//! Decides which LSN to confirm to the server, and when.
 //!
-//! Told ≤ durable (I1): the flush LSN of a status update is what the server may forget. Written
-//! is only how far we have read, so that an idle server does not ask all the time.
+//! Confirmed ≤ durable (I1): the server may discard WAL up to the flush LSN of a status update. The
+//! write LSN only reports how far the capture has read, so that an idle server does not keep
+//! requesting replies.
 //!
-//! Between transactions, with nothing pending, the position follows keepalives: first saved, then
-//! told. A keepalive inside a transaction moves nothing. One that comes while rows wait for their
-//! acks is remembered: a quiet server sends it right behind the last commit and the next one only
-//! when we speak, so it counts once those rows are durable, unless something began behind it.
+//! Between transactions, with nothing pending, the position follows keepalives. It is first saved
+//! and then confirmed. A keepalive inside a transaction moves nothing. A keepalive that arrives
+//! while rows await their acks is remembered, because a quiet server sends it directly after the
+//! last commit and sends the next only on request. It takes effect once those rows are durable,
+//! unless a later transaction has begun.
 //!
-//! A server that shuts down asks again and again at its last position until that is flushed. Each
-//! answer draws the next question, so answers that say nothing new are spaced; and if the rows
-//! cannot be delivered in time the connection is closed, so that the database can stop.
+//! A server that shuts down keeps requesting replies at its last position until that is flushed.
+//! Each reply triggers the next request, so replies without progress are spaced out. If the rows
+//! cannot be delivered in time, the connection is closed so that the database can stop.
 
 use std::time::Duration;
 
 use crate::pg_wire::Lsn;
 use crate::time::Millis;
 
-/// How often, how long. [`ConfirmOptions::new`] has the usual values.
+/// The timing of status updates. [`ConfirmOptions::new`] sets the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmOptions {
     /// A status update at least this often.
     pub interval: Duration,
-    /// Pause between two status updates, unless a question can be answered with something new.
+    /// The minimum time between status updates, unless a reply request can be answered with
+    /// progress.
     pub spacing: Duration,
     /// An idle position is saved at most this often …
     pub idle_spacing: Duration,
     /// … unless it moved by this many bytes.
     pub idle_bytes: u64,
-    /// Questions in a row at one position that mean a shutdown.
+    /// The number of consecutive reply requests at one position that indicates a shutdown.
     pub shutdown_questions: u32,
-    /// Two such questions are at most this far apart.
+    /// The longest interval between two such requests.
     pub shutdown_gap: Duration,
-    /// How long a server that shuts down waits for the rows that are left.
+    /// How long the remaining rows may delay the server's shutdown.
     pub shutdown_grace: Duration,
 }
 
 impl ConfirmOptions {
-    /// For a server that cuts a silent connection after `wal_sender_timeout`; `None` for never.
+    /// The defaults for a server with this `wal_sender_timeout`; `None` means no timeout.
     pub fn new(wal_sender_timeout: Option<Duration>) -> ConfirmOptions {
         let third = wal_sender_timeout.map_or(Duration::MAX, |timeout| timeout / 3);
         ConfirmOptions {
@@ -73,18 +76,18 @@ pub enum Verdict {
     Advance {
         /// The new position.
         to: Lsn,
-        /// An answer that is due.
+        /// A status update that is due.
         status: Option<Status>,
     },
-    /// The server shuts down and waits for rows that do not get delivered: close the connection.
-    /// Nothing is lost, they come again.
+    /// The server is shutting down and waits for rows that cannot be delivered: close the
+    /// connection. The rows are sent again later.
     CloseForShutdown {
         /// Bytes of log that were read and are not durable.
         unconfirmed: u64,
     },
 }
 
-/// The feedback of one connection. Make a new one for every START_REPLICATION.
+/// The feedback of one connection. Create a new one for every START_REPLICATION.
 #[derive(Clone, Debug)]
 pub struct Confirm {
     options: ConfirmOptions,
@@ -98,22 +101,22 @@ pub struct Confirm {
     last_advance: Millis,
     /// The newest keepalive that came between transactions.
     kept: Option<Lsn>,
-    /// Something is due at [`Confirm::wake_at`] before the interval is over.
+    /// Work that falls due at [`Confirm::wake_at`], before the regular interval ends.
     due: Due,
     /// A transaction is half received.
     inside: bool,
-    /// Questions in a row that look like a shutdown.
+    /// Consecutive reply requests that suggest a shutdown.
     questions: Questions,
     closing_since: Option<Millis>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Due {
-    /// A question was not answered yet.
+    /// A reply request is unanswered.
     answer: bool,
-    /// The durable position moved and was not told yet.
+    /// The durable position moved and is not confirmed yet.
     told: bool,
-    /// An idle position waits for its turn.
+    /// An idle position that waits for its save.
     idle: Option<Lsn>,
 }
 
@@ -150,8 +153,8 @@ impl Confirm {
         self.read = self.read.max(end_lsn);
     }
 
-    /// The server says how far it has read; `between` is whether no transaction has begun to
-    /// arrive ([`super::Stream::is_between`]).
+    /// Handles a keepalive with the server's read position. `between` is true if no transaction is
+    /// partly received ([`super::Stream::is_between`]).
     pub fn keepalive(
         &mut self,
         now: Millis,
@@ -175,7 +178,8 @@ impl Confirm {
     /// The state file holds position `lsn`.
     ///
     /// # Panics
-    /// If nothing ended there: a wrong acknowledgement costs data, a crash costs a replay.
+    /// If no transaction or idle position ended at `lsn`. A wrong acknowledgement costs data, while
+    /// a crash costs only a replay.
     pub fn durable(&mut self, now: Millis, lsn: Lsn) -> Verdict {
         assert!(lsn <= self.ended, "durable {lsn}, but no transaction ended behind {}", self.ended);
         self.durable = self.durable.max(lsn);
@@ -187,7 +191,7 @@ impl Confirm {
         self.decide(now, false)
     }
 
-    /// With nothing pending and nothing begun, the newest keepalive is where it may move.
+    /// Lets the position follow the newest keepalive if no transaction is pending or open.
     fn follow(&mut self) {
         self.kept = self.kept.filter(|kept| *kept > self.ended);
         if self.ended <= self.durable && !self.inside {
@@ -195,23 +199,24 @@ impl Confirm {
         }
     }
 
-    /// Whether a transaction is half received now. A server that shuts down waits for its rest.
+    /// Records whether a transaction is partly received. A server that shuts down waits for the
+    /// rest.
     pub fn set_inside(&mut self, inside: bool) {
         self.inside = inside;
     }
 
-    /// Time passed.
+    /// Handles the timers.
     pub fn tick(&mut self, now: Millis) -> Verdict {
         self.decide(now, false)
     }
 
-    /// A sign from elsewhere that the server shuts down, such as another session ended by it.
-    /// Matters when back-pressure keeps us from reading its questions.
+    /// Records other evidence of a shutdown, such as another session that the server ended. It
+    /// matters when back-pressure keeps the capture from reading the reply requests.
     pub fn server_stops(&mut self, now: Millis) {
         self.closing_since.get_or_insert(now);
     }
 
-    /// A sign from elsewhere that it does not: it takes new sessions.
+    /// Records evidence against a shutdown: the server accepts new sessions.
     pub fn server_runs(&mut self) {
         self.questions = Questions::default();
         self.closing_since = None;
@@ -222,9 +227,9 @@ impl Confirm {
         self.closing_since.is_some()
     }
 
-    /// Whether the status update that goes out now should ask for an answer: about once an
-    /// interval. A server with nothing to send that hears of us says nothing for ever, and that
-    /// cannot be told from one that is gone.
+    /// Whether this status update should request a reply, which happens about once per interval. An
+    /// idle server that receives updates otherwise stays silent, and is indistinguishable from a
+    /// dead one.
     pub fn asks(&mut self, now: Millis) -> bool {
         let asks = now.since(self.last_asked) >= self.options.interval;
         if asks {
@@ -233,7 +238,7 @@ impl Confirm {
         asks
     }
 
-    /// What the server was last told it may forget.
+    /// The LSN last confirmed to the server.
     pub fn told(&self) -> Lsn {
         self.told
     }
@@ -284,8 +289,9 @@ impl Confirm {
         Status { written: self.read.max(self.durable), flushed: self.durable }
     }
 
-    /// An idle position whose turn it is. A server that asks may be waiting for it. It stays good
-    /// whatever begins behind it: every later commit lies at or behind a keepalive's position.
+    /// The idle position to save now, if one is due. A server that requests a reply may be waiting
+    /// for it. The position stays valid if a transaction begins, because every later commit is at
+    /// or after a keepalive's position.
     fn advance(&mut self, now: Millis, asked: bool) -> Option<Lsn> {
         self.due.idle = self.due.idle.filter(|to| *to > self.ended);
         let to = self.due.idle?;
@@ -387,7 +393,8 @@ mod tests {
         assert_eq!(confirm.keepalive(Millis(5_000), Lsn(900), false, false), Verdict::Nothing);
         confirm.ended(Lsn(200));
         confirm.set_inside(false);
-        // Not even afterwards: what the keepalive skipped is not known to be ours.
+        // The keepalive is not used later either, because the WAL that it skipped may hold rows to
+        // deliver.
         assert_eq!(confirm.durable(Millis(5_002), Lsn(200)), send(900, 200));
         assert_eq!(confirm.tick(Millis(9_000)), Verdict::Nothing);
         assert_eq!(confirm.keepalive(Millis(9_001), Lsn(960), false, true), advance(960));
@@ -403,7 +410,7 @@ mod tests {
             assert_eq!(verdict, Verdict::Nothing, "rows wait");
         }
         assert_eq!(confirm.durable(Millis(5_001), Lsn(200)), send(250, 200), "some still wait");
-        // Saved first: what is told meanwhile is what was durable before.
+        // The position is saved first. Until then, the previous durable position is confirmed.
         assert_eq!(confirm.durable(Millis(5_050), Lsn(220)), advance(250));
         assert_eq!(confirm.tick(Millis(5_101)), send(250, 220));
         assert_eq!(confirm.durable(Millis(5_110), Lsn(250)), Verdict::Nothing, "spaced");
@@ -439,7 +446,7 @@ mod tests {
     fn an_idle_position_stays_good_while_the_next_transaction_arrives() {
         let mut confirm = confirm();
         assert_eq!(confirm.keepalive(Millis(10), Lsn(300), false, true), Verdict::Nothing);
-        // A transaction begins; its commit lies at 300 or behind.
+        // A transaction begins. Its commit is at 300 or later.
         assert_eq!(confirm.tick(Millis(1_000)), advance(300));
         assert_eq!(confirm.durable(Millis(1_001), Lsn(300)), send(300, 300));
         confirm.ended(Lsn(400));
@@ -495,12 +502,13 @@ mod tests {
         let status = Some(Status { written: Lsn(300), flushed: Lsn(100) });
         let verdict = confirm.keepalive(Millis(500), Lsn(300), true, true);
         assert_eq!(verdict, Verdict::Advance { to: Lsn(300), status });
-        // The server that shuts down asks again before the save is done; the news goes at once.
+        // The stopping server asks again before the save ends. The new position is then confirmed
+        // at once.
         assert_eq!(confirm.keepalive(Millis(510), Lsn(300), true, true), Verdict::Nothing);
         assert_eq!(confirm.durable(Millis(520), Lsn(300)), send(300, 300));
     }
 
-    /// Questions as a server in shutdown puts them: the next one after every answer.
+    /// Requests replies as a stopping server does, with a new request after every reply.
     fn shut_down(confirm: &mut Confirm, from: u64, until: u64, at: Lsn) -> (u32, Option<u64>) {
         let (mut asked, mut answers) = (true, 0);
         for ms in from..until {

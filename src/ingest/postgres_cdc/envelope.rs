@@ -9,8 +9,8 @@
 //! ```
 //! Field order is frozen. A column whose value is not known is left out, never written as null:
 //! an unchanged large value (named in `unchanged`), the rest of a row of which only the key is
-//! sent. Everything is appended in place; a row allocates nothing, and what all rows of a
-//! transaction, table and operation have in common is written once and copied.
+//! sent. Everything is appended in place; a row allocates nothing, and the part that all rows
+//! of a transaction, table and operation share is written once and copied.
 
 mod column;
 mod size;
@@ -35,13 +35,13 @@ use crate::time::civil_from_days;
 /// Kinds of header values.
 const KIND_STRING: u8 = 2;
 const KIND_UINT64: u8 = 12;
-/// Bytes of the values of a key that is still worth telling.
+/// The size limit of a key's values in a report.
 const LARGEST_KEY: usize = 4096;
 
-/// What a message looks like.
+/// The options for a message's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EnvelopeOptions {
-    /// Which form.
+    /// The payload format.
     pub form: EnvelopePlan,
     /// Table, operation and time in the payload of `record`.
     pub include_metadata: bool,
@@ -57,7 +57,7 @@ pub struct Envelope {
     common: Common,
 }
 
-/// What rows of one transaction, table and operation have in common.
+/// The parts that all rows of one transaction, table and operation share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Common {
     of: Option<(TxHead, u32, Op)>,
@@ -67,17 +67,17 @@ struct Common {
     headers: Vec<u8>,
 }
 
-/// What was made of a row.
+/// The result of rendering a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rendered {
     /// A payload was appended.
     Payload {
-        /// Values that do not have the form of their type and went out as the server's text.
+        /// Values that did not match their type's format and were sent as the server's text.
         odd_values: u32,
     },
-    /// It would fit no frame. Nothing was appended.
+    /// The payload would exceed the frame limit. Nothing was appended.
     TooLarge {
-        /// Bytes of the payload, at least.
+        /// A lower bound on the payload's size.
         least: usize,
     },
     /// There is nothing to send: Iggy's SDK takes no empty payload. Nothing was appended.
@@ -104,9 +104,9 @@ impl Rendered {
 pub enum NoPayload {
     /// The column is NULL.
     Null,
-    /// It is empty.
+    /// The column is empty.
     Empty,
-    /// A large value that the change did not touch and the server did not send.
+    /// The column is an unchanged TOAST value that the server did not send.
     Unchanged,
     /// DELETE without that column in the replica identity, or TRUNCATE.
     NoRow,
@@ -130,25 +130,25 @@ impl std::fmt::Display for NoPayload {
 /// Why a row cannot be written as configured. The feed stops: an operator has to decide.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    /// The payload column is gone, or never was.
+    /// The table lacks the payload column.
     #[error(
         "payload_column {column:?}: table {table} has no such column in the transaction at {lsn}"
     )]
     NoColumn {
-        /// Its name.
+        /// The column's name.
         column: String,
         /// The table.
         table: String,
         /// The transaction.
         lsn: Lsn,
     },
-    /// The payload column holds something else.
+    /// The payload column's value does not match `payload_format`.
     #[error(
         "payload_column {column:?} of {table} reads {seen:?} in the transaction at {lsn}, expected \
          {expected}; choose another payload_format"
     )]
     WrongForm {
-        /// Its name.
+        /// The column's name.
         column: String,
         /// The table.
         table: String,
@@ -162,7 +162,7 @@ pub enum EnvelopeError {
 }
 
 impl Envelope {
-    /// Writes as configured.
+    /// Creates an envelope with these options.
     pub fn new(options: EnvelopeOptions) -> Envelope {
         let values = ValueOptions { numeric_as_string: options.numeric_as_string };
         Envelope { options, values, common: Common::default() }
@@ -190,7 +190,7 @@ impl Envelope {
         Ok(Rendered::Payload { odd_values })
     }
 
-    /// The columns that name a row, as a JSON object; `null` where they are not known or large.
+    /// The row's key columns as a JSON object, with `null` where they are unknown or large.
     pub fn key(&self, row: &Row<'_, '_>) -> Vec<u8> {
         let size = |tuple: &Tuple<'_>| {
             let keys = tuple.iter().zip(&row.relation.columns).filter(|(_, column)| column.key);
@@ -216,7 +216,7 @@ impl Envelope {
         out.extend_from_slice(&self.common.headers);
     }
 
-    /// Makes [`Common`] that of the row.
+    /// Updates [`Common`] for this row.
     #[inline(always)]
     fn look_at(&mut self, row: &Row<'_, '_>) {
         let of = Some((row.tx, row.relation.version, row.op));
@@ -373,7 +373,7 @@ impl Envelope {
         written
     }
 
-    /// Appends members for as long as their values are NULL or sound text; gives how many.
+    /// Appends members while their values are NULL or valid text, and returns their number.
     #[inline(never)] // a loop with so little to keep has it all in registers
     fn texts(
         &self,
@@ -405,7 +405,7 @@ impl Envelope {
         columns.len()
     }
 
-    /// Appends key and value, or nothing if that does not have the form of its type.
+    /// Appends a key and its value, or nothing if the value does not match its type's format.
     #[inline(never)]
     fn member(&self, out: &mut Vec<u8>, column: &RelationColumn, text: &[u8]) -> bool {
         let start = out.len();
@@ -413,7 +413,7 @@ impl Envelope {
         json_from_text(out, column.form, text, self.values).map_err(|_| out.truncate(start)).is_ok()
     }
 
-    /// Appends a value; 1 if it does not have the form of its type.
+    /// Appends a value. Returns 1 if it does not match its type's format.
     #[inline(never)]
     fn value(&self, out: &mut Vec<u8>, column: &RelationColumn, value: Column<'_>) -> u32 {
         match value {
@@ -476,7 +476,7 @@ fn unchanged(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
     out.push(b']');
 }
 
-/// What was appended since `start` begins with a comma, if it is anything: puts `bracket` there.
+/// Replaces the leading comma of the output since `start`, if there is any, with `bracket`.
 #[inline]
 fn open(out: &mut Vec<u8>, start: usize, bracket: u8) {
     match out.get_mut(start) {
@@ -519,7 +519,7 @@ fn lsn_text(lsn: Lsn, room: &mut [u8; 17]) -> &[u8] {
     &room[start..]
 }
 
-/// Hexadecimal digits that end before `end`; gives where they begin.
+/// Writes hexadecimal digits that end before `end`, and returns their start.
 fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
     let mut at = end;
     loop {

@@ -1,34 +1,34 @@
-//! Why a stream of replication messages cannot go on.
+//! Errors that end a replication stream.
 
 use super::spill::SpillError;
 use crate::pg_wire::pgoutput::DecodeError;
 use crate::pg_wire::test_decoding::LineError;
 use crate::pg_wire::{Lsn, PgWireError};
 
-/// What ends a replication connection from our side. Nothing is lost by it: the server sends
-/// again from the durable position.
+/// An error for which the client ends a replication connection. No data is lost, because the server
+/// resends from the durable position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
-    /// A replication message that is none.
+    /// A malformed replication message.
     #[error("replication message: {0}")]
     Wire(#[from] PgWireError),
-    /// A pgoutput message that is none.
+    /// A malformed pgoutput message.
     #[error("at {start}: {error}")]
     Decode {
-        /// Its position, as far as the server tells.
+        /// The message's LSN, if the server reports one.
         start: Lsn,
-        /// What is wrong with it.
+        /// The cause.
         error: DecodeError,
     },
-    /// A line of test_decoding that is none.
+    /// A malformed test_decoding line.
     #[error("at {start}: {error}")]
     Line {
         /// Its position.
         start: Lsn,
-        /// What is wrong with it.
+        /// The cause.
         error: LineError,
     },
-    /// A line without the number of its transaction.
+    /// A line without its transaction id.
     #[error("at {start}: BEGIN without a transaction id, expected option include-xids = on")]
     NoXid {
         /// Its position.
@@ -43,19 +43,19 @@ pub enum StreamError {
     /// Messages in an order that no server sends.
     #[error("saw {seen} {during}, expected {expected}")]
     Misplaced {
-        /// What came.
+        /// The message seen.
         seen: &'static str,
-        /// When.
+        /// The state in which it arrived.
         during: &'static str,
-        /// What should have come.
+        /// The expected message.
         expected: &'static str,
     },
-    /// A transaction that ends elsewhere than it said.
+    /// A transaction whose Begin and Commit have different commit LSNs.
     #[error("a transaction that began with commit LSN {begun} ended with {ended}")]
     OtherCommit {
-        /// At its begin.
+        /// The LSN in Begin.
         begun: Lsn,
-        /// At its end.
+        /// The LSN in Commit.
         ended: Lsn,
     },
     /// A row of a table that was not described.
@@ -63,7 +63,7 @@ pub enum StreamError {
         "a row of relation {oid} in the transaction at {lsn}, which the server has not described"
     )]
     UnknownRelation {
-        /// Its number.
+        /// The relation's OID.
         oid: u32,
         /// The transaction.
         lsn: Lsn,
@@ -86,7 +86,7 @@ pub enum StreamError {
         /// The transaction.
         lsn: Lsn,
     },
-    /// Descriptions are kept up to a bound.
+    /// The connection has described too many relations.
     #[error("more than {most} tables were described on one connection; a new one begins with none")]
     TooManyRelations {
         /// The bound.
@@ -103,13 +103,13 @@ pub enum StreamError {
         /// Its position.
         start: Lsn,
     },
-    /// A captured table got a name that nobody asks for, and rows under it.
+    /// A captured table was renamed to a name that is not configured, and has rows under it.
     #[error(
         "{was} was renamed to {table}, which `tables` does not name, and has a row in the \
          transaction at {lsn}"
     )]
     Renamed {
-        /// Its number.
+        /// The table's OID.
         oid: u32,
         /// Its name before.
         was: String,
@@ -118,9 +118,9 @@ pub enum StreamError {
         /// The transaction.
         lsn: Lsn,
     },
-    /// Values come in binary form, and a table got a column without a known one. Connect again
-    /// with `binary` off, and leave it off: the log may have such a column that the catalogue has
-    /// no more.
+    /// Values arrive in binary form, and a table has a column whose type has no binary codec.
+    /// Reconnect with `binary` off and leave it off, because the WAL may hold such a column that
+    /// the catalog no longer has.
     #[error(
         "column {column:?} of {table} has type {type_oid}, of which no binary form is known; \
          values are read as text from here on"
@@ -130,7 +130,7 @@ pub enum StreamError {
         table: String,
         /// Its column.
         column: String,
-        /// Number of the type.
+        /// The type's OID.
         type_oid: u32,
     },
     /// Open transactions cannot be kept.
@@ -139,8 +139,7 @@ pub enum StreamError {
 }
 
 impl StreamError {
-    /// Whether a new connection may get past it. The others come again and again: an operator
-    /// has to change something.
+    /// Whether a new connection may get past the error. Other errors recur until an operator acts.
     pub fn is_transient(&self) -> bool {
         match self {
             StreamError::TwoPhase { .. }

@@ -1,4 +1,4 @@
-//! Which rows of a stream are delivered: those of captured tables and operations that are not done.
+//! Selects the rows to deliver: those of captured tables and operations that are not acked yet.
 
 use super::StreamError;
 use super::relation::Relations;
@@ -6,7 +6,7 @@ use super::row::{Item, Op, Row, TxHead};
 use super::stream::{StreamCounters, StreamOptions};
 use crate::pg_wire::pgoutput::{OldKind, Tuple};
 
-/// A row that is not done yet.
+/// A row that is not acked yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numbered {
     pub tx: TxHead,

@@ -1,4 +1,4 @@
-//! Message ids that a replay gives out again.
+//! Message ids that are stable across replays.
 //!
 //! ```text
 //! XXH3-128, seed 0, of 28 bytes, all little endian:
@@ -12,16 +12,16 @@ use twox_hash::XxHash3_128;
 use super::position::Timelines;
 use crate::pg_wire::Lsn;
 
-/// Where the ordinal stands in what is hashed.
+/// The offset of the ordinal in the hashed bytes.
 const ORDINAL: usize = 20;
 
-/// Gives the rows of one history their ids. What the rows of a transaction have in common is put
-/// together once.
+/// Computes row ids for one database history. The part that a transaction's rows share is built
+/// once.
 #[derive(Clone, Debug)]
 pub struct RowIds {
     system_id: u64,
     timelines: Timelines,
-    /// The transaction that came last, and what its rows' ids are made of.
+    /// The last transaction, for which the hash input is prepared.
     last: Option<Lsn>,
     fields: [u8; 28],
 }

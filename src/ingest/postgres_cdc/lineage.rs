@@ -1,8 +1,9 @@
 //! Which tables were captured under which names, over all connections and restarts.
 //!
-//! The configuration names tables as they are called today, the log as they were called then. A
-//! table that was captured once is owed whatever it is called: its rows are delivered if it has a
-//! configured name again later on, and stop the capture if not, until an operator lets it go.
+//! The configuration uses the current table names, and the WAL uses the names at the time of each
+//! change. So a table that was once captured is tracked under any name. Its rows are delivered if
+//! it later has a configured name again. Otherwise they stop the capture until an operator accepts
+//! the loss.
 
 use hashbrown::HashMap;
 
@@ -11,24 +12,24 @@ use crate::batch::{Custody, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 
-/// Tables that are remembered beside the configured ones (I5); the oldest make room.
+/// The most tables remembered besides the configured ones (I5). The oldest are evicted.
 pub const MAX_FORMER: usize = 256;
 
-/// What rows of a table come to while it has a name that is not configured.
+/// How a table's rows are handled while it has a name that is not configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// Its configured name, by which they are routed.
+    /// The configured name, by which the rows are routed.
     pub table: TableName,
-    /// Commits before this were made before it was captured.
+    /// Commits before this LSN predate the table's capture.
     pub since: Lsn,
-    /// It had that name here: commits up to this are delivered.
+    /// The table had the configured name at this LSN, so commits up to it are delivered.
     pub as_of: Lsn,
-    /// Later ones stop the capture; else they are left out.
+    /// Whether later commits stop the capture. Otherwise they are skipped.
     pub holds: bool,
 }
 
 impl Claim {
-    /// Of a table that is not known to get its name back.
+    /// The claim of a table that is not known to regain its name.
     pub fn lost(table: TableName) -> Claim {
         Claim { table, since: Lsn::INVALID, as_of: Lsn::INVALID, holds: true }
     }
@@ -37,14 +38,14 @@ impl Claim {
 /// All claims of a connection.
 #[derive(Debug, Default)]
 pub struct Claims {
-    /// For a decoder that tells numbers.
+    /// The claims by OID, for a decoder that reports OIDs.
     pub by_oid: HashMap<u32, Claim>,
-    /// For one that tells names alone: by those that tables had before.
+    /// The claims by former name, for a decoder that reports only names.
     pub by_name: HashMap<TableName, Claim>,
 }
 
 impl Claims {
-    /// Of tables as [`review`] left them with these `facts`.
+    /// Builds the claims from `known`, as updated by [`review`] with these `facts`.
     pub fn new(known: &[KnownTable], facts: &[TableFact], has_oids: bool) -> Claims {
         let facts = by_oid(facts);
         let mut claims = Claims::default();
@@ -66,7 +67,7 @@ impl Claims {
     }
 }
 
-/// Takes in that a table has a configured name.
+/// Records that a table has a configured name.
 pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
     let Tables::List(listed) = tables else { return };
     let mut is_new = true;
@@ -89,7 +90,7 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
     }
 }
 
-/// Takes in what set-up found, for a stream that starts at `position`.
+/// Updates `known` with the tables that set-up found, for a stream that starts at `position`.
 pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact], position: Lsn) {
     if *tables == Tables::All {
         return known.clear();
@@ -107,7 +108,7 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
             (Some(_), Custody::Succeeded(at)) => return position.0 < at,
             (Some(now), _) => Custody::Succeeded(now.as_of.0),
             (None, Custody::Succeeded(_)) => return false,
-            // A name that is taken out of the configuration takes its tables along.
+            // Removing a name from the configuration also forgets its tables.
             (None, _) => return tables.includes(&table.schema, &table.name),
         };
         true

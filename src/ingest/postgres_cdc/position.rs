@@ -1,50 +1,52 @@
-//! How far a capture is, and on which branch of history.
+//! The position of a capture, and its timeline history.
 //!
 //! A position is the end of a complete transaction. A transaction is a repeat exactly when its
-//! final LSN is below that; LSNs of rows are never compared, they are not ordered. The rows of the
-//! next transaction that are done only save work: whoever doubts them repeats it whole.
+//! final LSN is below that position. Row LSNs are not ordered and are never compared. The count of
+//! acked rows in the next transaction is an optimization: in any doubt, the transaction is repeated
+//! whole.
 
 use twox_hash::XxHash3_64;
 
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::Fork;
 
-/// Where a capture stands.
+/// The position of a capture.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// End of the last complete transaction of which every row is done.
+    /// The end of the last transaction that is completely acked.
     pub end_lsn: Lsn,
-    /// What is done of the one behind it.
+    /// The acked part of the next transaction.
     pub unfinished: Option<Unfinished>,
 }
 
-/// The rows of an incomplete transaction that are done.
+/// The acked rows of an incomplete transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unfinished {
     /// LSN of its commit record.
     pub final_lsn: Lsn,
     /// Its id.
     pub xid: u32,
-    /// How many of its rows are done, from the first on.
+    /// The number of acked rows, counted from the first.
     pub ordinal: u64,
     /// [`config_hash`] under which they were counted.
     pub config_hash: u64,
 }
 
 impl Position {
-    /// Nothing is done behind `end_lsn`.
+    /// The position at `end_lsn`, with no later row acked.
     pub fn at(end_lsn: Lsn) -> Position {
         Position { end_lsn, unfinished: None }
     }
 
-    /// No transaction ends between here and `end`: one that was to end there is counted no longer.
+    /// Advances to `end`, before which no further transaction ends. Drops an unfinished transaction
+    /// that was expected in that range.
     pub fn skip_to(&mut self, end: Lsn) {
         self.end_lsn = self.end_lsn.max(end);
         let from = self.end_lsn;
         self.unfinished.take_if(|unfinished| unfinished.final_lsn < from);
     }
 
-    /// Whether all of it is part of a log that ends at `end`, or is left there for another branch.
+    /// Whether the whole position lies within a WAL that ends, or forks, at `end`.
     pub fn lies_before(&self, end: Lsn) -> bool {
         self.end_lsn <= end && self.unfinished.is_none_or(|unfinished| unfinished.final_lsn < end)
     }
@@ -62,8 +64,8 @@ impl Position {
     }
 }
 
-/// All that decides which rows a transaction has and in which order they are counted. Another
-/// value of any of it makes counted rows worthless.
+/// Hashes all settings that decide which rows a transaction has and in which order they are
+/// counted. A change of any of them invalidates the row count.
 pub fn config_hash(
     slot: &str,
     publications: &[String],
@@ -86,7 +88,7 @@ pub fn config_hash(
     XxHash3_64::oneshot(&fields)
 }
 
-/// The branch of history a server is on: its timeline and where it left the earlier ones.
+/// A server's timeline history: its current timeline and the fork points of earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timelines {
     current: u32,
@@ -94,18 +96,18 @@ pub struct Timelines {
     earlier: Vec<(u32, Lsn)>,
 }
 
-/// A history that contradicts itself.
+/// An inconsistent timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "history of timeline {timeline}: saw a fork of timeline {fork} at {at}; expected earlier \
      timelines and positions, ascending"
 )]
 pub struct TimelineError {
-    /// Whose history.
+    /// The timeline whose history was read.
     pub timeline: u32,
     /// The timeline that forked.
     pub fork: u32,
-    /// Where.
+    /// The fork point.
     pub at: Lsn,
 }
 
@@ -139,8 +141,9 @@ impl Timelines {
         earlier.map_or(self.current, |(timeline, _)| *timeline)
     }
 
-    /// Where this branch of history left `timeline`: records behind that are not part of it.
-    /// `None` if it never was on that timeline; `Lsn(u64::MAX)` for the current one.
+    /// The LSN at which this history left `timeline`; later records of that timeline are not part
+    /// of it. `None` if the history never included that timeline, and `Lsn(u64::MAX)` for the
+    /// current one.
     pub fn end_of(&self, timeline: u32) -> Option<Lsn> {
         if timeline == self.current {
             return Some(Lsn(u64::MAX));

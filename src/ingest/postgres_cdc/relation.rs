@@ -1,8 +1,8 @@
-//! What tables look like, as far as the server has said so on this connection.
+//! The table descriptions that the server has sent on this connection.
 //!
-//! Kept by OID, used by name: a table that was dropped and made again is another relation under
-//! the old name. A description that changes gets a new version; whoever derives something from a
-//! relation (routes, column numbers) keeps it by that number, which no two descriptions share.
+//! Relations are stored by OID and used by name: a table that was dropped and recreated is a new
+//! relation under the old name. Every changed description gets a unique version, which is the cache
+//! key for anything derived from it, such as routes and column indexes.
 
 use std::cell::Cell;
 
@@ -19,20 +19,20 @@ use crate::pg_wire::value::{
     Form, SHORT, SHORT_JSON, has_binary_codec, json_short, json_string, may_swell,
 };
 
-/// Relations kept per connection (I5). Beyond that the connection is made anew: the server then
-/// describes again what it still needs.
+/// The most relations per connection (I5). Beyond that the capture reconnects, and the server
+/// describes again the relations that are still in use.
 pub const MAX_RELATIONS: usize = 65_536;
 
 /// One description of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
-    /// Its number in the database; made up for decoders that do not tell it.
+    /// The table's OID, or a synthetic number if the decoder reports none.
     pub oid: u32,
     /// Unique to this description, also across reconnects.
     pub version: u32,
     /// Schema, without quotes.
     pub schema: String,
-    /// Name in it, without quotes.
+    /// Table name, without quotes.
     pub name: String,
     /// `schema.name`.
     pub table: String,
@@ -40,37 +40,38 @@ pub struct Relation {
     pub table_json: Vec<u8>,
     /// In the order of a row's values.
     pub columns: Vec<RelationColumn>,
-    /// Replica identity: `d`efault, `n`othing, `f`ull or `i`ndex; 0 where the decoder does not
-    /// tell it.
+    /// Replica identity: `d`efault, `n`othing, `f`ull or `i`ndex; 0 if the decoder does not report
+    /// it.
     pub identity: u8,
-    /// A column can make a large message of a small row: see [`may_swell`].
+    /// Whether a column can expand a small row into a large message; see [`may_swell`].
     pub swells: bool,
-    /// Whether the configuration asks for this table.
+    /// Whether the configuration selects this table.
     pub captured: bool,
-    /// It does not under this name, and does under another that the table had or will have.
+    /// Set if the table is not selected under this name, but is under an earlier or later one.
     pub claim: Option<Claim>,
 }
 
-/// Bytes of a key that are copied at once: most leave room for a short value in them.
+/// The bytes of a JSON key that are copied as one block. Most keys leave room in it for a short
+/// value.
 const KEY_START: usize = 48;
 
-/// One of its columns.
+/// A column of a relation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelationColumn {
     /// Name, without quotes, as the database has it.
     pub name: String,
     /// `,"name":`, in snake case if so configured.
     pub json_key: Vec<u8>,
-    /// The beginning of that, with zeros behind it.
+    /// The start of `json_key`, padded with zeros.
     key_start: [u8; KEY_START],
-    /// Number of its type.
+    /// The OID of the column's type.
     pub type_oid: u32,
     /// The builtin type beneath a domain, and else the same.
     pub(crate) base_oid: u32,
     /// How values of that type are written.
     pub form: Form,
-    /// Part of what names the row: the replica identity, or with REPLICA IDENTITY FULL the primary
-    /// key as far as set-up knows it.
+    /// Whether the column is part of the row's key: the replica identity, or with REPLICA IDENTITY
+    /// FULL the primary key that set-up found.
     pub key: bool,
 }
 
@@ -79,7 +80,7 @@ pub struct RelationColumn {
 pub struct ColumnDraft<'a> {
     /// Name, without quotes.
     pub name: &'a str,
-    /// Number of its type.
+    /// The OID of the column's type.
     pub type_oid: u32,
     /// Part of the replica identity.
     pub key: bool,
@@ -102,21 +103,21 @@ pub struct Relations {
     /// Columns of tables that have a key, by schema, NUL and table, as set-up found them.
     row_keys: HashMap<String, Vec<FactColumn>>,
     claims: Claims,
-    /// Types of arrays that are not builtin, and as which their text is read.
+    /// Maps each non-builtin array type to the builtin type with the same text format.
     arrays: HashMap<u32, u32>,
     /// The base type of each domain, and the domains by name.
     bases: HashMap<u32, u32>,
     domains: HashMap<String, u32>,
     known: Vec<Relation>,
-    /// Their places by number.
+    /// The index of each relation, by OID.
     places: HashMap<u32, usize>,
-    /// The one asked for last: most rows are of the table of the row before.
+    /// The index of the last lookup. Most rows belong to the same table as the row before.
     recent: Cell<usize>,
     next_version: u32,
 }
 
 impl Relations {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new(tables: Tables, snake_case: bool) -> Relations {
         Relations {
             tables,
@@ -133,7 +134,7 @@ impl Relations {
         }
     }
 
-    /// A connection begins, as set-up left it: nothing is known but the versions given out.
+    /// Resets for a new connection with the facts from set-up. Only the version counter is kept.
     pub fn restart(&mut self, facts: &[TableFact]) {
         self.row_keys = row_keys(facts);
         self.known.clear();
@@ -151,13 +152,14 @@ impl Relations {
         self.domains.get(name).copied()
     }
 
-    /// What is owed under names that are not configured, for descriptions to come.
+    /// Sets the claims that apply to later descriptions of tables whose names are not configured.
     pub fn owe(&mut self, claims: Claims) {
         self.claims = claims;
     }
 
-    /// The server names a type before a relation that has it. That of an array is its element's
-    /// behind an underscore; without a schema it is the builtin type beneath a domain.
+    /// Handles a Type message, which precedes the relations that use the type. An array type has
+    /// its element's name with a leading underscore. A type without a schema is the builtin base
+    /// type of a domain.
     pub fn learn_type(&mut self, id: u32, schema: &str, name: &str) -> Result<(), StreamError> {
         let element = name.strip_prefix('_').filter(|_| !schema.is_empty());
         self.arrays.extend(element.and_then(like_array_of).map(|like| (id, like)));
@@ -168,7 +170,7 @@ impl Relations {
         }
     }
 
-    /// The server describes a relation, whose values come in `binary` form or as text.
+    /// Handles a Relation message. `binary` is true if its values arrive in binary form.
     pub fn learn(&mut self, body: &RelationBody<'_>, binary: bool) -> Result<(), StreamError> {
         let schema = if body.namespace.is_empty() { "pg_catalog" } else { body.namespace };
         let row_key = self.row_key(schema, body);
@@ -187,9 +189,9 @@ impl Relations {
         }
     }
 
-    /// With REPLICA IDENTITY FULL the server marks every column, so that a row that changes would
-    /// be another one. What tells it apart is its primary key, if that is published whole. A
-    /// column of it that was renamed, before set-up or since, is known by its place and type.
+    /// The key of a table with REPLICA IDENTITY FULL. The server marks every column, which would
+    /// give a row a new key on each update, so the primary key is used if all of it is published. A
+    /// renamed key column is recognized by its position and type.
     fn row_key(&self, schema: &str, body: &RelationBody<'_>) -> Option<Vec<String>> {
         let known = self.row_keys.get(&table_key(schema, body.name)).or_else(|| {
             let TableName { schema, name } = &self.claims.by_oid.get(&body.id)?.table;
@@ -207,7 +209,7 @@ impl Relations {
         known.iter().enumerate().filter(|(_, fact)| fact.key).map(name_now).collect()
     }
 
-    /// The same from its parts.
+    /// Defines a relation from its parts.
     pub fn define<'a>(
         &mut self,
         oid: u32,
@@ -260,7 +262,7 @@ impl Relations {
         Ok(())
     }
 
-    /// Of a relation that is about to be described under a name that is not configured.
+    /// The claim on a relation that is about to be described under a name that is not configured.
     pub fn claim(&self, oid: u32, schema: &str, name: &str) -> Option<Claim> {
         let named =
             |schema: &str, name: &str| TableName { schema: schema.into(), name: name.into() };
@@ -319,8 +321,8 @@ impl Relations {
 }
 
 impl Relation {
-    /// Whether UPDATE and DELETE can name their row. A table that lost its key while we read
-    /// it is described anew with its next row; the application's statements fail by then.
+    /// Whether UPDATE and DELETE can identify their row. A table that loses its key is described
+    /// again with its next row. By then the application's statements already fail.
     pub fn can_identify(&self) -> bool {
         match self.identity {
             b'd' | b'i' => self.columns.iter().any(|column| column.key),
@@ -328,12 +330,12 @@ impl Relation {
         }
     }
 
-    /// Whether any of its rows can be.
+    /// Whether any of the table's rows may be delivered.
     pub fn may_be_wanted(&self) -> bool {
         self.captured || self.claim.is_some()
     }
 
-    /// Schema and name by which the configuration knows it.
+    /// The schema and name under which the table is configured.
     pub fn configured(&self) -> (&str, &str) {
         match &self.claim {
             Some(Claim { table, .. }) => (&table.schema, &table.name),
@@ -341,8 +343,8 @@ impl Relation {
         }
     }
 
-    /// Whether a row committed at `lsn` is delivered although this name is not configured. An
-    /// error if an operator has to say.
+    /// Whether a row committed at `lsn` is delivered although this name is not configured. Fails if
+    /// an operator has to decide.
     pub fn is_owed(&self, lsn: Lsn) -> Result<bool, StreamError> {
         match self.claim.as_ref().filter(|claim| lsn >= claim.since) {
             Some(claim) if lsn <= claim.as_of => Ok(true),
@@ -367,8 +369,8 @@ impl Relation {
 }
 
 impl RelationColumn {
-    /// Appends [`RelationColumn::json_key`]: as a piece of fixed size, which needs no call, and of
-    /// which the rest is cut off.
+    /// Appends [`RelationColumn::json_key`] by copying a fixed-size block and truncating it, which
+    /// avoids a call.
     #[inline]
     pub fn put_key(&self, out: &mut Vec<u8>) {
         let end = out.len() + self.json_key.len();
@@ -379,7 +381,8 @@ impl RelationColumn {
         }
     }
 
-    /// Appends key and value as one such piece if both are short ([`json_short`]), else nothing.
+    /// Appends the key and value as one such block if both are short ([`json_short`]), and
+    /// otherwise nothing.
     #[inline(always)]
     pub fn put_short(&self, out: &mut Vec<u8>, block: &[u8; SHORT], length: usize) -> bool {
         let (start, key) = (out.len(), self.json_key.len());
@@ -414,7 +417,7 @@ fn snake_case(name: &str) -> String {
             snake.push('_');
         }
         if upper {
-            // The first character, as that source takes it.
+            // Keep only the first lower-case character, as Iggy's source does.
             snake.extend(c.to_lowercase().next());
         } else {
             snake.push(c);

@@ -1,4 +1,4 @@
-//! What the stream hands out: rows that borrow from the bytes they came in.
+//! The items that a stream produces. Rows borrow from the received bytes.
 
 use super::position::{Position, Unfinished};
 use super::relation::Relation;
@@ -11,14 +11,15 @@ use crate::pg_wire::pgoutput::{Column, OldKind, Tuple};
 pub struct TxHead {
     /// Its id.
     pub xid: u32,
-    /// Where its commit record is; the end of that record with test_decoding, which does not tell.
+    /// The LSN of the commit record. With test_decoding, which does not report that, the record's
+    /// end.
     pub final_lsn: Lsn,
     /// When it was committed, µs since the Unix epoch.
     pub commit_time_us: i64,
 }
 
 impl TxHead {
-    /// The position when the rows below `ordinal + 1` are done, and everything before it.
+    /// The position once all rows up to and including `ordinal` are acked.
     pub fn position_after(&self, end_lsn: Lsn, ordinal: u64, config_hash: u64) -> Position {
         let unfinished = Unfinished {
             final_lsn: self.final_lsn,
@@ -30,21 +31,21 @@ impl TxHead {
     }
 }
 
-/// What happened to a row.
+/// The operation on a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Op {
-    /// It is new.
+    /// INSERT.
     Insert,
-    /// It changed.
+    /// UPDATE.
     Update,
-    /// It is gone.
+    /// DELETE.
     Delete,
-    /// All rows of the table are gone.
+    /// TRUNCATE.
     Truncate,
 }
 
 impl Op {
-    /// As SQL says it.
+    /// The SQL keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Op::Insert => "INSERT",
@@ -68,9 +69,9 @@ impl Op {
 /// One change.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'s, 'a> {
-    /// The table as it looked at that commit.
+    /// The table's description at that commit.
     pub relation: &'s Relation,
-    /// What happened.
+    /// The operation.
     pub op: Op,
     /// The row afterwards; none after DELETE and TRUNCATE.
     pub new: Option<Tuple<'a>>,
@@ -78,14 +79,13 @@ pub struct Row<'s, 'a> {
     pub old: Option<(OldKind, Tuple<'a>)>,
     /// Its transaction.
     pub tx: TxHead,
-    /// Its number in the transaction, from 0; counted before any filter of ours.
+    /// The row's index in the transaction, from 0, counted before any filter.
     pub ordinal: u64,
 }
 
 impl<'a> Row<'_, 'a> {
-    /// A column's value for routing and for payloads: that of the new row, where that is an
-    /// unchanged large value the old one's, and of a deleted row what is known of it. `None`: not
-    /// known, which is not NULL.
+    /// A column's value for routing and payloads. It comes from the new row, or from the old row
+    /// for an unchanged TOAST value or a delete. `None` means unknown, which differs from NULL.
     #[inline(always)]
     pub fn column(&self, index: usize) -> Option<Column<'a>> {
         match self.new {
@@ -97,8 +97,8 @@ impl<'a> Row<'_, 'a> {
         }
     }
 
-    /// What the old row supplies for a large value that did not change. That is never NULL, which
-    /// is how a partition's key-only row looks below a root with REPLICA IDENTITY FULL.
+    /// The old row's value for an unchanged TOAST column. NULL counts as unknown, because a
+    /// partition under a root with REPLICA IDENTITY FULL sends its key-only row with NULLs.
     pub fn unchanged_value(&self, index: usize) -> Option<Column<'a>> {
         self.old_value(index).filter(|column| *column != Column::Null)
     }
@@ -121,21 +121,21 @@ impl Columns for Row<'_, '_> {
     }
 }
 
-/// What one message, or the next piece of a longer one, amounts to.
+/// The result of one message, or of the next part of a longer one.
 #[derive(Debug)]
 pub enum Item<'s, 'a> {
     /// A change to deliver.
     Row(Row<'s, 'a>),
-    /// One that no message holds.
+    /// A change that is too large for an Iggy message.
     TooLarge {
-        /// All but its values, which were not read.
+        /// The row without its values, which were not read.
         row: Row<'s, 'a>,
-        /// Bytes that the server sent of it.
+        /// The size of the server's message.
         size: u32,
     },
-    /// A transaction is complete, whether it had rows for us or not.
+    /// A transaction is complete, with or without captured rows.
     TransactionEnd {
-        /// Behind its commit record: the position, once all its rows are done.
+        /// The end of the commit record, which becomes the position once all rows are acked.
         end_lsn: Lsn,
         /// Its commit record.
         final_lsn: Lsn,
@@ -146,38 +146,38 @@ pub enum Item<'s, 'a> {
     Keepalive {
         /// How far the server has read.
         wal_end: Lsn,
-        /// It wants an answer.
+        /// Whether the server requests a reply.
         reply_requested: bool,
     },
-    /// Something to do with a spill file.
+    /// An operation on a spill file.
     Spill(Spill),
     /// Nothing to deliver.
     Nothing,
 }
 
-/// An operation on the file of one transaction that was not committed when it arrived. These
-/// files mean nothing to another connection: at start and after a reconnect all are deleted.
+/// An operation on the spill file of a transaction that was uncommitted when it arrived. The files
+/// are valid for one connection, and are deleted at the start and after a reconnect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Spill {
-    /// Write these bytes at `offset`, the end of the file; 0 makes it.
+    /// Write these bytes at `offset`, the end of the file. Offset 0 creates the file.
     Append {
         /// The transaction.
         xid: u32,
-        /// Where.
+        /// The offset in the file.
         offset: u64,
-        /// What.
+        /// The bytes to write.
         bytes: Vec<u8>,
     },
     /// Read `length` bytes at `offset` and hand them to [`super::Stream::spilled`].
     Read {
         /// The transaction.
         xid: u32,
-        /// Where.
+        /// The offset in the file.
         offset: u64,
-        /// How many.
+        /// The number of bytes.
         length: usize,
     },
-    /// The file is of no more use.
+    /// Delete the file.
     Drop {
         /// The transaction.
         xid: u32,

@@ -1,12 +1,13 @@
-//! From two sessions to a stream that can start: a machine that asks one question at a time.
+//! The set-up of a capture: a state machine that issues one query at a time on two sessions, until
+//! the stream can start.
 //!
-//! The order is the point. Everything is looked at before anything is made; a publication is made
-//! before the slot, because a slot decodes with the catalogue of its own time; the position of a
-//! new slot is saved before streaming starts. Whatever does not fit what is saved or configured
-//! is refused with its name; a slot is never taken from another client, never made again in
-//! silence, never dropped.
+//! The order of steps matters. All checks run before anything is created. The publication is
+//! created before the slot, because a slot decodes with the catalog as of each change. The position
+//! of a new slot is saved before streaming starts. Any mismatch with the saved state or the
+//! configuration is refused by name. A slot is never taken from another client, silently recreated,
+//! or dropped.
 //!
-//! In check mode the same questions are asked, nothing is changed and all findings are kept.
+//! Check mode runs the same queries, changes nothing, and keeps all findings.
 
 mod facts;
 mod finding;
@@ -52,7 +53,7 @@ pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::{Poison, StreamFailure, of_notice, of_passing_login, of_stream_error};
 pub use watch::Watch;
 
-/// The machine.
+/// The set-up state machine.
 #[derive(Debug)]
 pub struct Setup {
     options: SetupOptions,
@@ -85,9 +86,9 @@ enum State {
     Columns,
     CreatePublication,
     CreateSlot,
-    /// The slot is being made, and somebody looks who holds it up.
+    /// The slot is being created, and the other session queries the transactions that block it.
     Blockers,
-    /// It is given up.
+    /// The creation of the slot is being aborted.
     Abort,
     Done,
 }
@@ -95,7 +96,7 @@ enum State {
 type Answer = Result<Vec<Rows>, ServerError>;
 
 impl Setup {
-    /// Nothing is known yet. Begin with [`Setup::begin`].
+    /// Creates the state machine. Start it with [`Setup::begin`].
     pub fn new(options: SetupOptions) -> Setup {
         Setup {
             options,
@@ -126,19 +127,19 @@ impl Setup {
         self.columns.iter().filter_map(ColumnFact::domain).collect()
     }
 
-    /// The first question.
+    /// The first query.
     pub fn begin(&mut self) -> Step {
         self.ask(State::Server)
     }
 
-    /// An answer, from the session it was asked on.
+    /// Handles a query's result from the session `from`.
     pub fn answer(&mut self, from: Session, answer: Answer) -> Step {
         let result = match (self.state, from) {
             (State::Blockers, Session::Query) => return self.blockers(answer),
             (State::Abort, Session::Query) => {
                 return self.refuse(self.blocked("it was given up"));
             }
-            // The slot was made, or failed, while somebody looked.
+            // The slot's creation ended while its blockers were being queried.
             (State::Blockers, Session::Replication) => {
                 self.state = State::CreateSlot;
                 self.take(answer)
@@ -154,7 +155,7 @@ impl Setup {
         self.ask(State::Slot)
     }
 
-    /// The answer to a question with a time limit is not there.
+    /// Handles the timeout of a query.
     pub fn overdue(&mut self) -> Step {
         if self.state != State::CreateSlot {
             return self.pending();
@@ -214,7 +215,7 @@ impl Setup {
         self.compare()
     }
 
-    /// Without the file, only a position of this very timeline can be judged.
+    /// Without the history file, only a position on the current timeline can be verified.
     fn no_history(&mut self, error: &ServerError) -> Result<Step, Finding> {
         let current = self.timelines.current();
         let found = format!("the history of timeline {current} cannot be read: {error}");
@@ -230,7 +231,7 @@ impl Setup {
         self.compare()
     }
 
-    /// What is saved against the server.
+    /// Compares the saved state with the server.
     fn compare(&mut self) -> Result<Step, Finding> {
         if let (Some(saved), Some(identity)) = (&self.options.saved, &self.identity) {
             let verdict = resume::server(saved, identity, &self.timelines, self.options.accept_gap);
@@ -272,7 +273,7 @@ impl Setup {
         }
     }
 
-    /// Twice as long each time, up to ten seconds.
+    /// Waits twice as long each time, up to ten seconds.
     fn wait(&mut self, why: String) -> Step {
         let (least, most) = (Duration::from_millis(250), Duration::from_secs(10));
         let after = self.waited.clamp(least, most);
@@ -316,7 +317,7 @@ impl Setup {
         self.tables = Table::read(rows)?;
         let mut found = judge::tables(&self.tables, !self.publications.is_empty(), &self.options);
         if self.lacks_publication() {
-            // Only a complete list of tables can be judged, and published.
+            // Only a complete list of tables can be checked and published.
             if found.is_empty() {
                 found = self.missing_publication();
             }
@@ -333,7 +334,7 @@ impl Setup {
                 ));
             }
         }
-        // A start learns of them from the stream, behind the rows that came before.
+        // A real start learns of them from the stream, after the earlier rows.
         if self.options.check {
             found.extend(names::disputes(&self.tables, &self.options));
         }
@@ -345,7 +346,8 @@ impl Setup {
         if self.needs_columns() { Ok(self.ask(State::Columns)) } else { self.make() }
     }
 
-    /// A database may have very many: they are asked for only where something depends on them.
+    /// Whether a check depends on the columns. A database may have very many, so they are queried
+    /// only then.
     fn needs_columns(&self) -> bool {
         let options = &self.options;
         let reads_by_them =
@@ -383,7 +385,7 @@ impl Setup {
         self.make()
     }
 
-    /// Everything was looked at.
+    /// Creates the missing objects, after all checks have passed.
     fn make(&mut self) -> Result<Step, Finding> {
         match self.lacks_publication() && !self.options.check {
             true => Ok(self.ask(State::CreatePublication)),
@@ -459,7 +461,7 @@ impl Setup {
         })))
     }
 
-    /// Who holds the new slot up.
+    /// Handles the list of transactions that block the new slot.
     fn blockers(&mut self, answer: Answer) -> Step {
         let who = match &answer {
             Ok(rows) => facts::records("open transactions", rows)

@@ -1,15 +1,16 @@
 //! Transactions that arrive before they are committed: kept until then, in bounded memory.
 //!
-//! The messages of each are a byte stream, `( length:4 | message ) *`, of which full pieces are
-//! chunks of a file and the rest stays in memory. Little endian:
+//! The messages of each transaction form a byte stream, `( length:4 | message ) *`. Full chunks go
+//! to a file, and the rest stays in memory. Integers are little endian:
 //!
 //! ```text
 //! chunk, CHUNK bytes, number n at n × CHUNK
 //! magic:4 | xid:4 | n:8 | length:4 | zero:4 | XXH3-64 of the 24 bytes before and the body:8
 //! body, `length` bytes of the stream | zeros
 //! ```
-//! Messages of aborted sub-transactions are left out when it is read back. The checksum guards
-//! against a disk that returns something else, never against a crash: no file outlives its
+//! Messages of aborted sub-transactions are left out when the stream is read back. The checksum
+//! guards
+//! against a disk that returns wrong data, not against a crash: no file outlives its
 //! connection.
 
 use hashbrown::HashMap;
@@ -27,20 +28,20 @@ pub const CHUNK_HEADER: usize = 32;
 pub const MAX_OPEN: usize = 4_096;
 
 const BODY: usize = CHUNK - CHUNK_HEADER;
-/// A message of so many bytes begins a chunk of its own, and is never copied to make room.
+/// A message of this size starts its own chunk, and is never copied to make room.
 const LARGE: usize = 16 * CHUNK;
 const MAGIC: [u8; 4] = *b"TGSP";
 
 /// Why a transaction cannot be kept or read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpillError {
-    /// Too many at once.
+    /// Too many transactions are open.
     #[error(
         "{MAX_OPEN} large transactions are open at once, no more can be kept; set \
          streaming = \"off\", the server then keeps them"
     )]
     TooManyOpen,
-    /// Too many aborted pieces.
+    /// Too many separate runs of aborted sub-transactions.
     #[error(
         "transaction {xid} has more than {MAX_RUNS} separate runs of aborted \
          sub-transactions; set streaming = \"off\", the server then leaves them out"
@@ -49,7 +50,7 @@ pub enum SpillError {
         /// The transaction.
         xid: u32,
     },
-    /// A message longer than a length can say.
+    /// A message is too long for its length field.
     #[error("a message of {length} bytes in transaction {xid}, expected less than 4 GiB")]
     TooLong {
         /// The transaction.
@@ -67,7 +68,7 @@ pub enum SpillError {
         xid: u32,
         /// Number of the chunk.
         chunk: u64,
-        /// Which part.
+        /// The field that differs.
         what: &'static str,
         /// As read.
         seen: u64,
@@ -80,7 +81,7 @@ pub enum SpillError {
 #[derive(Debug)]
 pub struct Spool {
     open: HashMap<u32, Open>,
-    /// Bytes of all tails.
+    /// The bytes of all in-memory tails.
     in_memory: usize,
     most_in_memory: usize,
 }
@@ -113,7 +114,7 @@ impl Spool {
         self.open.is_empty()
     }
 
-    /// A piece of a transaction begins.
+    /// Starts a streamed block of a transaction.
     pub fn begin(&mut self, xid: u32) -> Result<(), SpillError> {
         if self.open.len() >= MAX_OPEN && !self.open.contains_key(&xid) {
             return Err(SpillError::TooManyOpen);
@@ -122,7 +123,7 @@ impl Spool {
         Ok(())
     }
 
-    /// A change of pgoutput, or its beginning, is about to be kept: its sub-transaction has rows.
+    /// Records that the sub-transaction of this pgoutput change, or of its head, has rows.
     pub fn meet(&mut self, xid: u32, change: &[u8]) {
         let subxid =
             change.get(1..).and_then(<[u8]>::first_chunk).map(|it| u32::from_be_bytes(*it));
@@ -133,7 +134,7 @@ impl Spool {
         }
     }
 
-    /// Keeps a message; gives what is to be written now.
+    /// Stores a message, and returns the write that is due, if any.
     pub fn append(&mut self, xid: u32, message: &[u8]) -> Result<Option<Spill>, SpillError> {
         let length = u32::try_from(message.len())
             .map_err(|_| SpillError::TooLong { xid, length: message.len() })?;
@@ -161,7 +162,7 @@ impl Spool {
         Ok(None)
     }
 
-    /// A sub-transaction, or the transaction itself, never happened. Gives the file to delete.
+    /// Aborts a sub-transaction or the whole transaction, and returns the file to delete.
     pub fn abort(&mut self, xid: u32, subxid: u32) -> Result<Option<Spill>, SpillError> {
         if xid == subxid {
             return Ok(self.take(xid).has_file().then_some(Spill::Drop { xid }));
@@ -174,14 +175,14 @@ impl Spool {
         Ok(None)
     }
 
-    /// The transaction is committed: what is needed to read it back.
+    /// Removes a committed transaction and returns its replay.
     pub fn take(&mut self, xid: u32) -> Replay {
         let Open { chunks, tail, subtransactions } = self.open.remove(&xid).unwrap_or_default();
         self.in_memory -= tail.len();
         Replay { xid, chunks, next: 0, tail, subtransactions, window: Vec::new(), at: 0 }
     }
 
-    /// Forgets everything; gives the transactions that have a file.
+    /// Forgets all transactions, and returns those that have a file.
     pub fn clear(&mut self) -> Vec<u32> {
         self.in_memory = 0;
         let files = self.open.drain().filter(|(_, open)| open.chunks > 0);
@@ -206,7 +207,7 @@ impl Spool {
     }
 }
 
-/// A committed transaction on its way back.
+/// Reads back a committed transaction.
 #[derive(Debug)]
 pub struct Replay {
     xid: u32,
@@ -220,14 +221,14 @@ pub struct Replay {
     at: usize,
 }
 
-/// What a replay needs or has.
+/// The next step of a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplayStep {
-    /// The next message lies there in [`Replay::bytes`].
+    /// The next message is this range of [`Replay::bytes`].
     Message(std::ops::Range<usize>),
     /// Read this first, and hand it to [`Replay::chunk`].
     Read(Spill),
-    /// That was all.
+    /// The replay is complete.
     End,
 }
 
@@ -247,12 +248,12 @@ impl Replay {
         self.tail.capacity() + self.window.capacity()
     }
 
-    /// Bytes that are read and not taken.
+    /// The bytes that are read but not consumed.
     pub fn left(&self) -> usize {
         self.window.len().saturating_sub(self.at)
     }
 
-    /// Everything was read: the file can go.
+    /// Forgets the file once it is completely read.
     pub fn forget_file(&mut self) {
         (self.chunks, self.next) = (0, 0);
     }
@@ -262,24 +263,23 @@ impl Replay {
         self.subtransactions.is_aborted(subxid)
     }
 
-    /// What has to be asked before a row of it is believed: a query about its sub-transactions.
+    /// The query about its sub-transactions that must be answered before any row is used.
     pub fn question(&self, final_lsn: Lsn) -> Option<String> {
         self.subtransactions.question(self.xid, final_lsn)
     }
 
-    /// The answer: those that were rolled back.
+    /// Records the sub-transactions that were rolled back.
     pub fn answer(&mut self, aborted: &[u32]) -> Result<(), SpillError> {
         let fits = self.subtransactions.answer(aborted);
         fits.then_some(()).ok_or(SpillError::TooManyAborted { xid: self.xid })
     }
 
-    /// What the ranges of [`ReplayStep::Message`] point into, until the next call of
-    /// [`Replay::step`].
+    /// The buffer for the ranges of [`ReplayStep::Message`], valid until the next [`Replay::step`].
     pub fn bytes(&self) -> &[u8] {
         &self.window
     }
 
-    /// The next message or what is missing for it. Asks again until the chunk is there.
+    /// The next message, or the read that it needs. The read is repeated until its chunk arrives.
     pub fn step(&mut self) -> Result<ReplayStep, SpillError> {
         loop {
             let rest = self.window.get(self.at..).unwrap_or_default();
@@ -357,7 +357,7 @@ impl Replay {
     }
 }
 
-/// A buffer that one large message made large gets small again when that is gone.
+/// Shrinks a buffer after the large message that grew it is gone.
 fn shrink(buffer: &mut Vec<u8>) {
     if buffer.capacity() > 4 * CHUNK && buffer.len() < buffer.capacity() / 4 {
         buffer.shrink_to(2 * CHUNK);

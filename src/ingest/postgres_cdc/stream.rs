@@ -1,11 +1,12 @@
 //! From replication messages to rows: one pure machine per replication connection.
 //!
-//! Transactions come whole and in the order of their commits, or, with `streaming = on`, in pieces
-//! before that; those wait in the [`Spool`] and come out of it at their commit, as the same items.
-//! test_decoding says only at the end where a transaction was committed: its lines do likewise.
+//! Transactions arrive whole and in commit order. With `streaming = on` they may also arrive in
+//! blocks before the commit; those wait in the [`Spool`] and yield the same items at the commit.
+//! test_decoding reports the commit LSN only at the end, so its lines are spooled too.
 //!
-//! Refuses what does not follow the protocol's order. A row has its number before any filter; a
-//! repeat yields nothing; relations of a piece wait with its rows and count from the commit on.
+//! Messages out of protocol order are refused. Rows are numbered before any filter, and a repeated
+//! transaction yields nothing. Relation messages in a streamed block are spooled with its rows and
+//! take effect at the commit.
 
 mod lines;
 mod oversized;
@@ -29,14 +30,14 @@ use crate::pg_wire::replication::{self, Replication};
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
 pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
-/// What a stream is made with.
+/// The options of a stream.
 #[derive(Clone, Debug)]
 pub struct StreamOptions {
     /// Output plugin of the slot.
     pub decoder: Decoder,
-    /// Whose rows are wanted.
+    /// The tables to capture.
     pub tables: Tables,
-    /// Which changes are wanted.
+    /// The operations to capture.
     pub operations: Operations,
     /// Column names in snake case.
     pub snake_case_columns: bool,
@@ -44,29 +45,29 @@ pub struct StreamOptions {
     pub binary: bool,
     /// [`super::position::config_hash`] of this connection.
     pub config_hash: u64,
-    /// What set-up knows of the tables; test_decoding describes only what a line mentions, and
-    /// pgoutput no primary key next to REPLICA IDENTITY FULL.
+    /// The table facts from set-up. test_decoding describes only the columns in a line, and
+    /// pgoutput does not mark the primary key under REPLICA IDENTITY FULL.
     pub facts: Vec<TableFact>,
     /// Bytes of open transactions that may stay in memory.
     pub spool_memory: usize,
 }
 
-/// What passed without becoming an item.
+/// Counts of transactions, and of input that produced no item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamCounters {
     /// Transactions that came to their end, repeats not counted.
     pub transactions: u64,
-    /// Transactions that were done already.
+    /// Transactions that were already delivered.
     pub repeated_transactions: u64,
-    /// Rows that were done already, of the transaction the last run ended in.
+    /// Already delivered rows of the transaction in which the last run ended.
     pub repeated_rows: u64,
-    /// Rows of tables and operations that are not asked for.
+    /// Rows of tables and operations that are not captured.
     pub filtered_rows: u64,
     /// Logical messages.
     pub logical_messages: u64,
 }
 
-/// The machine.
+/// The state machine of one replication stream.
 #[derive(Debug)]
 pub struct Stream {
     options: StreamOptions,
@@ -86,11 +87,11 @@ pub struct Stream {
 enum Inside {
     /// No transaction is half received.
     Nothing,
-    /// All of this one follows, or is being replayed.
+    /// A committed transaction is arriving or being replayed.
     Transaction(OpenTx),
-    /// A piece of one that is not committed.
+    /// A streamed block of an uncommitted transaction.
     Piece { xid: u32 },
-    /// Lines of one whose commit is not known yet.
+    /// The lines of a transaction whose commit LSN is not known yet.
     Lines { xid: u32 },
 }
 
@@ -98,9 +99,9 @@ enum Inside {
 struct OpenTx {
     head: TxHead,
     end_lsn: Lsn,
-    /// All of it is done.
+    /// Whether the whole transaction was already delivered.
     repeat: bool,
-    /// Rows of it that are done.
+    /// The number of rows already delivered.
     done: u64,
     /// Number of the next row.
     ordinal: u64,
@@ -125,8 +126,8 @@ impl Stream {
         }
     }
 
-    /// Another connection, as set-up left it: everything half received is forgotten, what was
-    /// learned too. Gives the transactions whose spill files are to be deleted.
+    /// Resets for a new connection with the results of set-up. Forgets partial transactions and
+    /// relation descriptions, and returns the transactions whose spill files must be deleted.
     pub fn restart(
         &mut self,
         position: Position,
@@ -149,7 +150,8 @@ impl Stream {
         files
     }
 
-    /// The tables that were captured ([`super::lineage`]), for each connection and when they grow.
+    /// Sets the captured tables ([`super::lineage`]). Call it for each connection and when tables
+    /// are added.
     pub fn remember(&mut self, known: &[KnownTable]) {
         let has_oids = self.options.decoder == Decoder::PgOutput;
         self.relations.owe(Claims::new(known, &self.options.facts, has_oids));
@@ -165,18 +167,18 @@ impl Stream {
         matches!(self.inside, Inside::Nothing) && !self.has_more()
     }
 
-    /// Whether [`Stream::more`] has something to give before the next message.
+    /// Whether [`Stream::more`] has an item before the next message.
     #[inline]
     pub fn has_more(&self) -> bool {
         self.replay.is_some() || !self.truncated.is_empty()
     }
 
-    /// What passed without becoming an item, over all connections.
+    /// The counters, summed over all connections.
     pub fn counters(&self) -> StreamCounters {
         self.counters
     }
 
-    /// Of the transaction that came last, if it is committed: see [`TxHead::commit_time_us`].
+    /// The commit time of the last transaction, if it is committed; see [`TxHead::commit_time_us`].
     pub fn commit_time_us(&self) -> Option<i64> {
         self.commit_time_us
     }
@@ -186,13 +188,13 @@ impl Stream {
         (self.spool.in_memory(), self.spool.len())
     }
 
-    /// Of the one that comes back: bytes in memory, and those that are read and not yet taken.
+    /// For the transaction being replayed: its bytes in memory, and those read but not consumed.
     pub fn returning(&self) -> (usize, usize) {
         self.replay.as_ref().map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
     }
 
-    /// A new row that is wanted, which nearly every message is. `None` for anything else: then
-    /// nothing has happened, and [`Stream::message`] takes it.
+    /// The fast path for an insert into a captured table, the most common message. For anything
+    /// else it returns `None` without side effects, and the caller uses [`Stream::message`].
     #[inline(always)] // the row is made where it is used, and moved about in no enum
     pub fn inserted<'a>(&mut self, body: &'a [u8]) -> Option<Row<'_, 'a>> {
         let has_more = self.has_more();
@@ -226,7 +228,8 @@ impl Stream {
         }
     }
 
-    /// A query whose answer [`Stream::more`] needs first, or it gives rows that were rolled back.
+    /// A query that must be answered before [`Stream::more`], which would otherwise return
+    /// rolled-back rows.
     pub fn question(&self) -> Option<String> {
         let Inside::Transaction(tx) = &self.inside else { return None };
         self.replay.as_ref()?.question(tx.head.final_lsn)
@@ -246,7 +249,7 @@ impl Stream {
         }
     }
 
-    /// The next item of a message that amounts to several; `None` after the last one.
+    /// The next item of a message that yields several; `None` after the last one.
     pub fn more(&mut self) -> Result<Option<Item<'_, '_>>, StreamError> {
         if let Some(relation) = self.truncated.pop() {
             let number = self.number()?;
@@ -313,7 +316,7 @@ impl Stream {
         }
     }
 
-    /// What comes once per transaction, table or day.
+    /// Handles the infrequent messages, which occur at most once per transaction or table.
     #[inline(never)]
     fn rare<'a>(&mut self, start: Lsn, message: Message<'_>) -> Result<Item<'_, 'a>, StreamError> {
         match message {
@@ -354,7 +357,8 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// A message between Stream Start and Stream Stop: kept as it is, read at the commit.
+    /// Spools a message between Stream Start and Stream Stop unchanged, to be decoded at the
+    /// commit.
     fn piece<'a>(
         &mut self,
         start: Lsn,
@@ -379,7 +383,7 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// A message that waited for its commit.
+    /// Handles a spooled message.
     fn replayed(&mut self, range: std::ops::Range<usize>) -> Result<Item<'_, '_>, StreamError> {
         let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
         let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
@@ -399,8 +403,8 @@ impl Stream {
                 }
                 return Ok(Item::Nothing);
             }
-            // Also of an aborted sub-transaction: the server does not describe the table again
-            // unless its shape changed.
+            // This applies even in an aborted sub-transaction, because the server does not repeat
+            // an unchanged description.
             Message::Relation { relation, .. } => {
                 self.relations.learn(&relation, self.options.binary)?;
                 return Ok(Item::Nothing);
@@ -471,7 +475,7 @@ impl Stream {
         Ok(())
     }
 
-    /// The number of the next row; `None` if that row is done.
+    /// The number of the next row; `None` if that row was already delivered.
     #[inline]
     fn number(&mut self) -> Result<Option<Numbered>, StreamError> {
         match &mut self.inside {
@@ -543,7 +547,8 @@ fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, Str
     pgoutput::decode(data, is_streamed).map_err(|error| StreamError::Decode { start, error })
 }
 
-/// Facts about tables that the server describes. The numbers of the others are made up.
+/// The facts that apply to this decoder's relations. Without descriptions from the server, relation
+/// numbers are synthetic.
 fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
     if decoder == Decoder::PgOutput { facts } else { &[] }
 }

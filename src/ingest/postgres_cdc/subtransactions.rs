@@ -1,9 +1,10 @@
 //! Which sub-transactions of a streamed transaction were rolled back.
 //!
-//! The server says so with Stream Abort, but not always: of one that it had spilled to its own disk
-//! before streaming it, it sends the rows and never the abort (seen on 14 to 18). Those rows would
-//! be delivered, and would shift the numbers of all behind them. So at the commit the server's
-//! commit log is asked about every sub-transaction that had rows. The slot keeps that log.
+//! The server normally reports a rollback with Stream Abort. But if it spilled the sub-transaction
+//! to its own disk before streaming it, it sends the rows and no abort (seen on 14 to 18). Those
+//! rows would be delivered, and would shift the numbers of all later rows. So at the commit, the
+//! capture queries the server's commit log for every sub-transaction that had rows. The slot
+//! retains that log.
 
 use std::fmt::Write;
 
@@ -12,24 +13,24 @@ use crate::pg_wire::Lsn;
 
 /// Runs of sub-transactions at most, per transaction (I5).
 pub const MAX_RUNS: usize = 1 << 20;
-/// Sub-transactions in one question.
+/// The most sub-transactions in one query.
 const ASKED_AT_ONCE: u32 = 16_384;
 
-/// Those of one transaction.
+/// The sub-transactions of one transaction.
 #[derive(Debug, Default)]
 pub struct Subtransactions {
     aborted: XidRuns,
-    /// Had rows, and were not asked about yet.
+    /// The sub-transactions that had rows and are not queried yet.
     unchecked: XidRuns,
 }
 
 impl Subtransactions {
-    /// It has a row.
+    /// Records that a sub-transaction has a row.
     pub fn meet(&mut self, subxid: u32) {
         self.unchecked.cover(subxid);
     }
 
-    /// It never happened. False if there is no more room to note that.
+    /// Records an abort. Returns false if the limit is reached.
     pub fn abort(&mut self, subxid: u32) -> bool {
         self.aborted.insert(subxid)
     }
@@ -39,16 +40,18 @@ impl Subtransactions {
         self.aborted.contains(subxid)
     }
 
-    /// The next query, `None` when all is known. Its answer has a row for each aborted one, in
-    /// column `xid`. A server that cannot know names their transaction `xid` itself: one that
-    /// calls it aborted, or whose log does not reach beyond its commit at `final_lsn`.
+    /// The next query; `None` once every status is known. Its result has a row for each aborted
+    /// sub-transaction, in column `xid`. A server that cannot know returns the top-level `xid`
+    /// instead: one that considers it aborted, or whose WAL does not reach past its commit at
+    /// `final_lsn`.
     pub fn question(&self, xid: u32, final_lsn: Lsn) -> Option<String> {
         let mut runs = String::new();
         for (first, last) in self.unchecked.top(ASKED_AT_ONCE) {
             // Writing into a String does not fail.
             let _ = write!(runs, ", ({first}, {last})");
         }
-        // The stream has the low 32 bits of an id: the whole one is the nearest to the present.
+        // The stream carries the low 32 bits of an id. The full id is the one nearest to the
+        // current id.
         (!runs.is_empty()).then(|| {
             format!(
                 "SELECT xid FROM (VALUES ({xid}, {xid}){runs}) r (first, last), \
@@ -63,7 +66,7 @@ impl Subtransactions {
         })
     }
 
-    /// What [`Subtransactions::question`] found. False as for [`Subtransactions::abort`].
+    /// Records the result of [`Subtransactions::question`]. Returns false if the limit is reached.
     pub fn answer(&mut self, aborted: &[u32]) -> bool {
         if let Some((lowest, _)) = self.unchecked.top(ASKED_AT_ONCE).last() {
             self.unchecked.remove_from(lowest);
@@ -72,12 +75,12 @@ impl Subtransactions {
     }
 }
 
-/// A set of transaction ids that mostly come one after the other.
+/// A set of mostly consecutive transaction ids.
 #[derive(Debug, Default)]
 struct XidRuns(Vec<(u32, u32)>);
 
 impl XidRuns {
-    /// False if there is no more room.
+    /// Inserts an id. Returns false if the limit is reached.
     fn insert(&mut self, xid: u32) -> bool {
         let at = self.0.partition_point(|(_, last)| *last < xid);
         if self.0.get(at).is_some_and(|(first, _)| *first <= xid) {
@@ -98,12 +101,12 @@ impl XidRuns {
         true
     }
 
-    /// The same; without room a run grows up to it, and the set has more than was put in.
+    /// Like `insert`, but at the limit extends a run to the id, so the set may hold extra ids.
     fn cover(&mut self, xid: u32) {
         if self.insert(xid) {
             return;
         }
-        // Not across the wrap-around of ids: what lies between was never given out.
+        // Never extend across the wrap-around, because the ids in between were never assigned.
         let is_near = |other: u32| other.abs_diff(xid) < 1 << 31;
         let at = self.0.partition_point(|(_, last)| *last < xid);
         if at > 0 && is_near(self.0[at - 1].1) {

@@ -1,4 +1,4 @@
-//! What a server sends, made by hand for tests.
+//! Builds server messages for tests.
 
 use super::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
@@ -41,7 +41,7 @@ pub fn commit(commit_lsn: Lsn, end_lsn: Lsn, commit_time_us: i64) -> Vec<u8> {
     message
 }
 
-/// A message that has a transaction id in front inside a piece.
+/// Starts a message, with a transaction id inside a streamed block.
 fn change(tag: u8, xid: Option<u32>) -> Vec<u8> {
     let mut message = vec![tag];
     message.extend(xid.into_iter().flat_map(u32::to_be_bytes));
@@ -51,7 +51,7 @@ fn change(tag: u8, xid: Option<u32>) -> Vec<u8> {
 /// Columns as name, type and whether it is a key.
 pub type Columns<'c> = &'c [(&'c str, u32, bool)];
 
-/// What a table looks like. `xid`: inside a piece of that transaction, here and below.
+/// A Relation message. Here and below, `xid` is set inside a streamed block.
 pub fn relation(
     xid: Option<u32>,
     oid: u32,
@@ -91,7 +91,7 @@ fn old(message: &mut Vec<u8>, old: Option<(OldKind, &[Column<'_>])>) {
     }
 }
 
-/// A row that is new.
+/// An Insert message.
 pub fn insert(xid: Option<u32>, oid: u32, new: &[Column<'_>]) -> Vec<u8> {
     let mut message = change(b'I', xid);
     message.extend(oid.to_be_bytes());
@@ -99,7 +99,7 @@ pub fn insert(xid: Option<u32>, oid: u32, new: &[Column<'_>]) -> Vec<u8> {
     message
 }
 
-/// A row that changed, with what is said of it as it was.
+/// An Update message, with its old row if any.
 pub fn update(
     xid: Option<u32>,
     oid: u32,
@@ -113,7 +113,7 @@ pub fn update(
     message
 }
 
-/// A row that is gone.
+/// A Delete message.
 pub fn delete(xid: Option<u32>, oid: u32, kind: OldKind, columns: &[Column<'_>]) -> Vec<u8> {
     let mut message = change(b'D', xid);
     message.extend(oid.to_be_bytes());
@@ -121,7 +121,7 @@ pub fn delete(xid: Option<u32>, oid: u32, kind: OldKind, columns: &[Column<'_>])
     message
 }
 
-/// Tables that are empty.
+/// A Truncate message.
 pub fn truncate(xid: Option<u32>, oids: &[u32]) -> Vec<u8> {
     let mut message = change(b'T', xid);
     message.extend((oids.len() as u32).to_be_bytes());
@@ -141,26 +141,26 @@ pub fn logical(xid: Option<u32>, transactional: bool) -> Vec<u8> {
     message
 }
 
-/// A piece of a transaction begins.
+/// A Stream Start message.
 pub fn stream_start(xid: u32, first: bool) -> Vec<u8> {
     let mut message = change(b'S', Some(xid));
     message.push(u8::from(first));
     message
 }
 
-/// It ends.
+/// A Stream Stop message.
 pub fn stream_stop() -> Vec<u8> {
     vec![b'E']
 }
 
-/// The transaction of all its pieces is committed.
+/// A Stream Commit message.
 pub fn stream_commit(xid: u32, commit_lsn: Lsn, end_lsn: Lsn, commit_time_us: i64) -> Vec<u8> {
     let mut message = change(b'c', Some(xid));
     message.extend(&commit(commit_lsn, end_lsn, commit_time_us)[1..]);
     message
 }
 
-/// What a subtransaction did is undone; all of it if it is the transaction itself.
+/// A Stream Abort message, for the whole transaction if `subxid` equals `xid`.
 pub fn stream_abort(xid: u32, subxid: u32) -> Vec<u8> {
     let mut message = change(b'A', Some(xid));
     message.extend(subxid.to_be_bytes());

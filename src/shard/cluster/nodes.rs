@@ -17,7 +17,7 @@ use crate::shard::event::Place;
 /// The most redirects that are followed in a row.
 pub const MOST_HOPS: u32 = 3;
 
-/// What is known of a cluster's nodes.
+/// The known nodes of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nodes {
     configured: Vec<Arc<str>>,
@@ -72,7 +72,7 @@ impl Nodes {
         nodes
     }
 
-    /// More than one node: a follower's answers may lag.
+    /// Whether there is more than one node, so that a follower's replies may lag.
     pub fn are_several(&self) -> bool {
         self.count > 1
     }
@@ -150,8 +150,8 @@ impl Nodes {
         self.to_try().iter().any(|known| same_address(known, address))
     }
 
-    /// Where else a send may be tried, in order: configured addresses, then advertised ones that
-    /// are not among them.
+    /// The other addresses to try for a send: the configured ones, then the remaining advertised
+    /// ones.
     pub fn to_try(&self) -> Vec<Arc<str>> {
         let mut all = self.configured.clone();
         for address in &self.advertised {
@@ -195,7 +195,7 @@ pub(crate) fn next_after<T>(
     (from..from + all.len()).map(|index| index % all.len()).find(|index| accept(&all[*index]))
 }
 
-/// The address, unless it is known.
+/// Returns the address unless it is already in `known`.
 fn once(known: &[Arc<str>], address: Arc<str>) -> Option<Arc<str>> {
     (!known.iter().any(|known| same_address(known, &address))).then_some(address)
 }
@@ -304,7 +304,8 @@ mod tests {
         assert!(all.too_few(heard(1, 2), "").contains("2 addresses answered"));
     }
 
-    /// How many nodes these addresses are for certain; `name@peer` or the peer alone.
+    /// The number of nodes that these addresses are certain to cover. Each is `name@peer` or only
+    /// the peer.
     fn apart(nodes: &Nodes, heard: &[&str]) -> usize {
         let place_of = |text: &&str| {
             let (address, peer) = text.split_once('@').unwrap_or((text, text));
@@ -322,7 +323,7 @@ mod tests {
         assert_eq!(apart(&twice, &["[fd00::1]:1", "10.0.0.2:1"]), 1, "who the first is, who knows");
         assert_eq!(apart(&twice, &["[fd00::1]:1"]), 1, "one at least");
         assert_eq!(apart(&twice, &["10.0.0.1:1", "[fd00::1]:1", "10.0.0.2:1"]), 2);
-        // Names: what they lead to tells.
+        // Host names are distinguished by their peer addresses.
         let named = nodes(&["a:1", "a6:1", "b:1"], &three);
         assert_eq!(apart(&named, &["a:1@10.0.0.1:1", "a6:1@[fd00::1]:1"]), 1);
         assert_eq!(apart(&named, &["a:1@10.0.0.1:1", "b:1@10.0.0.2:1"]), 2);
@@ -338,11 +339,11 @@ mod tests {
         let each = nodes(&["a:1", "b:1", "c:1"], &hidden);
         assert_eq!(apart(&each, &["a:1", "b:1"]), 2);
         assert_eq!(apart(&each, &["a:1@10.0.0.1:1", "b:1@10.0.0.1:1"]), 1);
-        // One too many: any of them may be the second one of any other.
+        // With one address too many, any two of them may be the same node.
         let more = nodes(&["a:1", "a6:1", "b:1", "c:1"], &hidden);
         assert_eq!(apart(&more, &["a:1", "a6:1"]), 1);
         assert_eq!(apart(&more, &["a:1", "a6:1", "b:1"]), 2);
-        // Unless it is known which.
+        // Known peer addresses resolve the ambiguity.
         assert_eq!(apart(&more, &["a:1@10.0.0.1:1", "a6:1@10.0.0.1:1", "b:1"]), 2);
         let alike = nodes(&["10.0.0.1:1", "b:1", "c:1"], &[("10.0.0.1", 1); 3]);
         assert_eq!(apart(&alike, &["10.0.0.1:1", "b:1"]), 2, "what all are called tells nothing");

@@ -1,10 +1,10 @@
 //! The quorum read of a partition's end offset: the queries to each node and the count of answers.
 //!
 //! ```text
-//! node ─▶ is the topic the one we mean? ─▶ poll behind the end ─┬─ end
-//!                     │ no                                     └─ 0 ─▶ its last message ─▶ end
-//!                     ▼                                     (one message there looks like none)
-//!               not this cluster
+//! node ─▶ same topic identity? ─▶ poll past the end ─┬─ end
+//!                  │ no                              └─ 0 ─▶ poll the last message ─▶ end
+//!                  ▼                                 (0 means empty, or one message)
+//!           another cluster
 //! ```
 //!
 //! An advertised address may lead to another cluster, so a node counts only if its topic has the
@@ -41,10 +41,11 @@ enum Question {
 /// Why a node has no vote.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Silence {
-    /// It has another topic of that name, or none: most likely it is of another cluster.
+    /// The node lacks the topic or has another one of that name, so it probably belongs to another
+    /// cluster.
     #[error("{0}")]
     Stranger(String),
-    /// It gave no answer.
+    /// The node did not answer.
     #[error("{0}")]
     Mute(String),
 }
@@ -52,19 +53,19 @@ pub enum Silence {
 /// One node's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown {
-    /// Where it is.
+    /// The node's address.
     pub place: Place,
-    /// Where the partition ends there.
+    /// The partition's end offset on that node.
     pub end: u64,
 }
 
 impl EndOffsetQuery {
-    /// `created_at`: of the topic, as a configured address shows it.
+    /// `created_at` is the topic's creation time as a configured address reports it.
     pub fn new(topic: &TopicName, partition: u32, created_at: u64) -> EndOffsetQuery {
         EndOffsetQuery { topic: topic.clone(), partition, created_at, question: Question::Identity }
     }
 
-    /// The next question.
+    /// The next request.
     pub fn request(&self) -> Request {
         let TopicName { stream, topic } = self.topic.clone();
         let from = match self.question {
@@ -75,7 +76,7 @@ impl EndOffsetQuery {
         Request::Poll { stream, topic, partition: self.partition, from, count: 1 }
     }
 
-    /// Takes an answer. `None`: there is one more question.
+    /// Handles a reply. Returns `None` if another request is needed.
     pub fn answered(&mut self, result: &Result<Reply, Failure>) -> Option<Result<u64, Silence>> {
         match (self.question, result) {
             (Question::Identity, Ok(Reply::Topic(info))) => {
@@ -140,7 +141,7 @@ pub fn heard(nodes: &Nodes, home: Option<&Place>, shown: &[Shown]) -> Heard {
     Heard { nodes: nodes.told_apart(&places), answers: places.len() }
 }
 
-/// The node that shows the most, the first of several.
+/// The node with the highest end offset. The first one wins a tie.
 pub fn highest(shown: &[Shown]) -> Option<&Shown> {
     shown.iter().reduce(|a, b| if b.end > a.end { b } else { a })
 }

@@ -1,8 +1,8 @@
-//! The timer of a shard's loop, which rings on time.
+//! A precise timer for a shard's loop.
 //!
-//! The runtime's own timers round up to its next millisecond and then sleep for whole ones: what is
-//! due in one comes after up to three. A message that waits for the next poll would pay that each
-//! time, so the loop has a timer of the kernel. Its ring is an ordinary wait on both drivers.
+//! The runtime's timers round up to its next millisecond and then sleep whole milliseconds, so a 1
+//! ms timer can take 3 ms. Every message that waits for the next poll would pay that, so the loop
+//! uses a kernel timer. Both drivers wait for it like for a socket.
 
 use std::cell::Cell;
 use std::io;
@@ -18,7 +18,7 @@ use super::clock::Clock;
 use super::queue::EventQueue;
 use crate::time::Millis;
 
-/// How late it rings where the runtime cannot wait for it.
+/// The extra delay if the runtime cannot wait for the timer.
 const RETRY: Duration = Duration::from_millis(1);
 
 /// One timer of one thread.
@@ -27,14 +27,14 @@ pub struct Alarm {
 }
 
 struct Timer {
-    /// Nothing but readiness is asked of it, which a timer has like any socket.
+    /// The timer's descriptor. Only its readiness is used, so it can be wrapped as a socket.
     fd: UnixStream,
-    /// When it rings; `None`: it rang, or was never set.
+    /// The expiry time; `None` if the timer has fired or was never set.
     at: Cell<Option<Millis>>,
 }
 
 impl Alarm {
-    /// Its ring wakes the reader of `events`.
+    /// Starts a timer that wakes the reader of `events`.
     pub fn start(events: Rc<EventQueue>) -> io::Result<Alarm> {
         let fd = UnixStream::from_std(StdStream::from(create()?))?;
         let timer = Rc::new(Timer { fd, at: Cell::new(None) });
@@ -52,14 +52,14 @@ impl Alarm {
         Ok(alarm)
     }
 
-    /// Rings at `at`, perhaps once before: a ring that was on its way is not taken back.
+    /// Sets the timer to `at`. It may fire once early, because a pending expiry is not cancelled.
     pub fn set(&self, clock: &Clock, at: Millis) {
         if self.timer.at.replace(Some(at)) != Some(at) {
             arm(self.timer.fd.as_raw_fd(), clock.until(at));
         }
     }
 
-    /// It rang, perhaps for an earlier time, since it was set.
+    /// Whether the timer has fired since it was set, possibly for an earlier expiry.
     pub fn has_rung(&self) -> bool {
         self.timer.at.get().is_none()
     }
@@ -67,15 +67,15 @@ impl Alarm {
 
 fn create() -> io::Result<OwnedFd> {
     let flags = libc::TFD_NONBLOCK | libc::TFD_CLOEXEC;
-    // SAFETY: takes two integers and gives a descriptor that nobody else owns, or -1.
+    // SAFETY: the call takes two integers and returns a new descriptor or -1.
     match unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, flags) } {
         -1 => Err(io::Error::last_os_error()),
-        // SAFETY: open, and owned by nobody yet.
+        // SAFETY: the descriptor is open and has no other owner.
         fd => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
     }
 }
 
-/// Expires once after `wait`; the kernel takes zero for never.
+/// Arms the timer to expire once after `wait`. The kernel treats zero as never.
 fn arm(fd: RawFd, wait: Duration) {
     let wait = wait.max(Duration::from_nanos(1));
     let value = libc::timespec {
@@ -88,7 +88,7 @@ fn arm(fd: RawFd, wait: Duration) {
     unsafe { libc::timerfd_settime(fd, 0, &raw const spec, ptr::null_mut()) };
 }
 
-/// Takes the ring, so that the next wait is for the next one.
+/// Consumes the expiry, so that the next wait blocks.
 fn quieten(fd: RawFd) {
     let mut rings = 0_u64;
     // SAFETY: the kernel writes at most eight bytes to the address of a live `u64`.

@@ -1,20 +1,20 @@
-//! The kernel's side of a child process: its life is bound to ours, and its end tells what it
-//! used. [`std::process`] has neither. Decides nothing and keeps nothing.
+//! System calls for child processes that [`std::process`] lacks: binding a child's life to its
+//! parent's, and reading its resource usage when it exits.
 
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-/// How a child ended and what it used.
+/// A child's exit status and resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ended {
     /// Exit code or signal.
     pub status: ExitStatus,
     /// Processor time of all its threads, user and system.
     pub cpu: Duration,
-    /// Largest resident set, bytes. Counts the parent's at the start too: a child is a copy of
-    /// it before it becomes another program.
+    /// The peak resident set, in bytes. It includes the parent's size at the fork, because the
+    /// child is a copy of the parent until exec.
     pub max_memory: u64,
 }
 
@@ -37,7 +37,7 @@ pub fn die_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(bind) };
 }
 
-/// Sends a signal. The caller vouches that the child was not reaped: its id is then still its.
+/// Sends a signal. The child must not have been reaped, or its pid may belong to another process.
 pub fn send_signal(pid: u32, signal: i32) -> io::Result<()> {
     let pid = libc::pid_t::try_from(pid).map_err(io::Error::other)?;
     // SAFETY: no pointers.

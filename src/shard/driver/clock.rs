@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::time::{Millis, Now, UnixMicros};
 
-/// Counts from its making.
+/// A monotonic clock that counts from its creation, and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,

@@ -30,22 +30,22 @@ use crate::shard::event::{ConnError, ConnId, Event, Failure, Ticket};
 
 /// An idle connection is pinged after this long.
 pub const IDLE_PING: Duration = Duration::from_secs(5);
-/// Largest reply to the driver's own pings, frame.
+/// The frame size limit for replies to the driver's own pings.
 const PING_LIMIT: u32 = 4096;
 /// How long the watchdog sleeps when there is nothing to watch.
 const FAR: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
 pub struct Dial {
-    /// Slot.
+    /// The connection slot.
     pub conn: ConnId,
     /// Where and how to log in.
     pub cluster: Arc<ClusterPlan>,
     /// The node to reach; `None`: the configured addresses in order.
     pub node: Option<Arc<str>>,
-    /// Where events go.
+    /// The queue that receives the connection's events.
     pub events: Rc<EventQueue>,
-    /// For host names.
+    /// Resolves host names.
     pub resolver: Rc<Resolver>,
 }
 
@@ -66,7 +66,7 @@ struct State {
     /// Present while logged in.
     session: Option<Session>,
     unsent: VecDeque<Frame>,
-    /// By number, which is the order of asking.
+    /// The outstanding requests by number, which is the order of submission.
     flights: BTreeMap<u64, Flight>,
     pinging: bool,
     heard_at: Option<Instant>,
@@ -82,7 +82,8 @@ struct Flight {
     reply_limit: u32,
     timeout: Duration,
     stage: Stage,
-    /// A later read or ping was answered before this one: it is not queued behind others.
+    /// Whether a later read or ping was answered first, which shows that this request is not queued
+    /// behind others.
     overtaken: bool,
     /// Its reply was announced, and a buffer of that size is being filled.
     arriving: bool,
@@ -95,7 +96,7 @@ enum Kind {
     Send(Ticket),
 }
 
-/// How far a request is, and since when nothing has moved.
+/// A request's stage, and the time of its last progress.
 #[derive(Clone, Copy)]
 enum Stage {
     /// Waiting for the writer; the requests ahead of it have deadlines.
@@ -134,7 +135,7 @@ impl Conn {
         self.shared.task.fail(ConnError::Closed);
     }
 
-    /// Replies nobody had asked for, so far.
+    /// The number of unsolicited replies so far.
     pub fn strays(&self) -> u64 {
         self.shared.state.borrow().strays
     }
@@ -189,12 +190,12 @@ impl Shared {
         take(&mut self.state.borrow_mut().unsent);
     }
 
-    /// There is a frame to write.
+    /// Whether a frame waits to be written.
     pub(super) fn has_unsent(&self) -> bool {
         !self.state.borrow().unsent.is_empty()
     }
 
-    /// These requests are at the socket, and bytes moved just now.
+    /// Records write progress for these requests.
     pub(super) fn writing(&self, numbers: impl Iterator<Item = u64>, now: Instant) {
         let mut state = self.state.borrow_mut();
         for number in numbers {
@@ -202,12 +203,12 @@ impl Shared {
         }
     }
 
-    /// This request is written.
+    /// Records that this request is completely written.
     pub(super) fn written(&self, number: u64, now: Instant) {
         self.state.borrow_mut().move_to(number, Stage::Waiting(now), now);
     }
 
-    /// A byte of the reply to `number`, or of no reply in particular, arrived.
+    /// Records that reply bytes arrived, for request `number` if it is known.
     pub(super) fn heard(&self, number: Option<u64>, now: Instant) {
         let mut state = self.state.borrow_mut();
         state.heard_at = Some(now);
@@ -221,7 +222,7 @@ impl Shared {
         self.state.borrow_mut().session.as_mut().map(f)
     }
 
-    /// A reply of `size` bytes to `number` is announced; false ends the connection.
+    /// Checks the announced `size` of the reply to `number`. False ends the connection.
     pub(super) fn admits(&self, number: u64, size: u32) -> bool {
         let mut state = self.state.borrow_mut();
         let Some(flight) = state.flights.get_mut(&number) else { return true };
@@ -239,7 +240,7 @@ impl Shared {
         false
     }
 
-    /// The end of request `number`.
+    /// Completes request `number`.
     pub(super) fn answered(&self, number: u64, result: Result<Reply, Failure>) {
         let mut state = self.state.borrow_mut();
         let Some(flight) = state.flights.remove(&number) else { return };
@@ -254,7 +255,7 @@ impl Shared {
         }
     }
 
-    /// Counts a reply nobody had asked for, or no longer waits for.
+    /// Counts a reply that is unsolicited or no longer awaited.
     pub(super) fn stray(&self, size: usize, now: Instant) {
         let mut state = self.state.borrow_mut();
         state.strays += 1;
@@ -304,7 +305,8 @@ impl Shared {
 }
 
 impl Kind {
-    /// The server answers these in the order of asking; a send when it is stored.
+    /// Whether the server answers this kind of request in order. A send is answered only once it is
+    /// stored.
     fn is_in_order(self) -> bool {
         matches!(self, Kind::Ping | Kind::Read(_))
     }
@@ -331,7 +333,7 @@ impl Flight {
         }
     }
 
-    /// `heard`: when a byte of any reply arrived last.
+    /// The request's deadline. `heard` is when the last byte of any reply arrived.
     fn deadline(&self, heard: Option<Instant>) -> Option<Instant> {
         let moved = match self.stage {
             Stage::Queued => return None,
@@ -375,7 +377,7 @@ impl State {
             let arriving =
                 |flight: &&Flight| flight.arriving && matches!(flight.kind, Kind::Read(_));
             if let Some(flight) = self.flights.get(&number).filter(arriving) {
-                // Ends with the connection, when its buffer is gone.
+                // The request ends with the connection, once its buffer is released.
                 found.cause.get_or_insert(ConnError::Silent(flight.timeout));
                 continue;
             }

@@ -1,11 +1,11 @@
-//! State files on a real disk: performs the operations of a save, reads all files at start, and
-//! holds the directory's lock ([`lock`](mod@lock)).
+//! State file I/O: performs the operations of a save, reads all files at the start, and holds the
+//! directory's lock ([`lock`](mod@lock)).
 //!
-//! Decides nothing: [`Save`] has the order, `on_result` gets every error as it came. On io_uring
-//! each operation is awaited. On monoio's epoll driver the same calls are plain blocking
-//! syscalls (its files have no readiness to wait for), so a slow disk stalls that shard; that is
-//! part of what the fallback costs. Reading and locking block and are for the control thread.
-//! Temp files are neither read nor removed here: the next save replaces them.
+//! [`Save`] decides the order of operations and receives every error unchanged. On io_uring each
+//! operation is awaited. On monoio's epoll driver the same calls are blocking system calls, because
+//! files have no readiness, so a slow disk stalls the shard. Reading and locking always block and
+//! belong on the control thread. Temp files are neither read nor removed here: the next save
+//! replaces them.
 
 #![allow(clippy::disallowed_methods, reason = "the driver's files live here")]
 
@@ -33,11 +33,12 @@ use crate::statefile::inspect::{FoundFile, StateError, parse_file_name};
 use crate::statefile::store::{Errno, Op, Save, SaveError};
 use crate::statefile::{StateFiles, control};
 
-/// A larger file is not ours: ten thousand feeds with all their gap records fill a tenth of it.
+/// The size limit of a state file. Ten thousand feeds with all their gap records fill a tenth of
+/// it.
 const MAX_FILE_LEN: u64 = 1 << 30;
 
-/// A state directory and whether it takes `O_DIRECT`. One per daemon, so that the fallback is
-/// logged once.
+/// A state directory and whether it supports `O_DIRECT`. There is one per daemon, so that the
+/// fallback is logged once.
 #[derive(Debug)]
 pub struct StateDir {
     path: PathBuf,
@@ -50,7 +51,7 @@ impl StateDir {
         StateDir { path: path.into(), direct: AtomicBool::new(true) }
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -75,8 +76,8 @@ impl StateDir {
     }
 }
 
-/// Performs one save to its end. Needs a monoio runtime, with timers if `faults` pause. Not to be
-/// dropped half way: what it had done by then stays.
+/// Performs one save to completion. It needs a monoio runtime, with timers if `faults` has pauses.
+/// Do not drop the future early, because completed operations are not undone.
 pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result<(), SaveError> {
     let mut open = OpenFile { file: None, image: Some(Image::copy_of(save.image())) };
     loop {
@@ -131,15 +132,15 @@ pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
     Ok(files)
 }
 
-/// Makes the files that were found durable. A process that was killed in the middle of a save may
-/// have left a file that readers see and a power loss takes back. Blocks.
+/// Makes the found files durable. A process that was killed during a save may have left a file that
+/// is visible but would not survive a power loss. Blocks.
 pub fn settle(dir: &Path, found: &[FoundFile]) -> io::Result<()> {
     let files = found.iter().filter(|file| file.state.is_ok()).map(|file| Path::new(&file.file));
     files.chain([dir]).try_for_each(|path| fs::File::open(path)?.sync_all())
 }
 
-/// Gives a state file another name, `<file>.aside-<stamp>`, which no start reads, and makes that
-/// durable. Returns the new path. Blocks.
+/// Durably renames a state file to `<file>.aside-<stamp>`, which the daemon ignores, and returns
+/// the new path. Blocks.
 pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".aside-{stamp}"));
@@ -154,7 +155,7 @@ pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
 }
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    // Asked before opening: opening a FIFO waits for its writer.
+    // Check the type first, because opening a FIFO blocks until it has a writer.
     let meta = fs::metadata(path)?;
     if !meta.is_file() {
         return Err(io::Error::other("not a regular file"));
@@ -173,7 +174,7 @@ fn unreadable(path: &Path, error: &io::Error) -> StateError {
 /// The temp file while it is open, and the bytes to write.
 struct OpenFile {
     file: Option<File>,
-    /// `None` only while the kernel has it.
+    /// `None` only while a write holds the buffer.
     image: Option<Image>,
 }
 
@@ -221,8 +222,8 @@ impl OpenFile {
         result
     }
 
-    /// Closes the file and says what the kernel said. monoio's own close has no result; closing
-    /// a duplicate flushes the same file and has one.
+    /// Closes the file and returns the kernel's result. monoio's close reports no errors, so a
+    /// duplicate is closed first, which flushes the same file.
     async fn close(&mut self) -> io::Result<()> {
         let Some(file) = self.file.take() else { return Ok(()) };
         // SAFETY: `file` owns the descriptor and outlives this borrow.
@@ -247,7 +248,7 @@ async fn sync_dir(path: &Path) -> io::Result<()> {
     dir.close().await
 }
 
-/// A copy of the image at an address that O_DIRECT takes.
+/// A copy of the image, aligned for O_DIRECT.
 struct Image(AlignedVec<BLOCK>);
 
 impl Image {
@@ -307,7 +308,7 @@ mod tests {
         }
     }
 
-    /// Past the harness, which keeps to itself what a test that passes prints.
+    /// Prints past the test harness, which hides the output of passing tests.
     fn skipped(why: &str) {
         let _ = io::Write::write_all(&mut io::stderr(), format!("skipped: {why}\n").as_bytes());
     }
@@ -355,7 +356,7 @@ mod tests {
         names
     }
 
-    /// Saves in the usual temporary directory and in one that is memory.
+    /// Runs the test in the default temporary directory and in a memory-backed one.
     fn in_directories(test: impl Fn(&Path)) {
         for root in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
             match tempfile::tempdir_in(&root) {
@@ -484,7 +485,7 @@ mod tests {
     fn a_full_or_read_only_disk_fails_saves_until_it_is_neither() {
         let tmp = tempfile::tempdir().unwrap();
         let path = tmp.path().to_owned();
-        // A thread of its own may have mounts of its own; they go with it.
+        // A separate thread can have its own mount namespace, which ends with it.
         let end = std::thread::spawn(move || tiny_disk::full_then_read_only(&path)).join();
         if let Err(reason) = end.unwrap() {
             skipped(&format!("a mount: {reason}"));

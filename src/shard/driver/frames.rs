@@ -1,8 +1,7 @@
 //! Frames on their way to a socket, gathered into one vectored write.
 //!
-//! The batch owns every byte the kernel is told about and goes into the write by value, so
-//! nothing is reused or freed while the kernel refers to it (I3), even if the task that waits
-//! for the write is dropped.
+//! The batch owns every byte that the kernel refers to and moves into the write by value. So
+//! nothing is reused or freed during the write (I3), even if the waiting task is dropped.
 
 use std::collections::VecDeque;
 
@@ -28,9 +27,9 @@ pub struct Frame {
 #[derive(Default)]
 pub struct WriteBatch {
     frames: VecDeque<Frame>,
-    /// Bytes of the first frame that are written.
+    /// The bytes of the first frame that are already written.
     skip: usize,
-    /// Bytes that are not.
+    /// The bytes left to write.
     left: usize,
     iov: Vec<iovec>,
 }
@@ -55,7 +54,7 @@ impl WriteBatch {
         self.frames.iter().map(|frame| frame.number)
     }
 
-    /// Points at the bytes that are not written yet; to be called before each write.
+    /// Points the iovecs at the unwritten bytes. Call it before each write.
     pub fn point(&mut self) {
         self.iov.clear();
         let mut skip = self.skip;
@@ -72,7 +71,7 @@ impl WriteBatch {
         }
     }
 
-    /// `written` bytes went out: drops the frames that are complete and names them to `done`.
+    /// Consumes `written` bytes, drops the completed frames and passes their numbers to `done`.
     pub fn advance(&mut self, written: usize, mut done: impl FnMut(u64)) {
         self.left = self.left.saturating_sub(written);
         self.skip += written;

@@ -1,8 +1,8 @@
-//! Bytes from a socket, cut into headers and bodies.
+//! Splits the bytes from a socket into headers and bodies.
 //!
-//! One small buffer per connection takes what arrives while a header is awaited: a short reply
-//! costs one read. What a long body has beyond that goes straight into a buffer of exactly its
-//! size that is not zeroed first; it is handed on and never reused (I3).
+//! Headers are read through one small buffer per connection, so a short reply costs one read. The
+//! rest of a long body is read directly into an uninitialized buffer of exactly the body's size,
+//! which is handed on and never reused (I3).
 
 use std::io;
 
@@ -13,10 +13,10 @@ use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes};
 
 /// Size of the small buffer.
 const AHEAD: usize = 4096;
-/// Piece in which an unwanted body is thrown away.
+/// The read size for discarding an unwanted body.
 const DISCARD: usize = 64 * 1024;
 
-/// What arrived and is not taken yet.
+/// The received bytes that are not consumed yet.
 #[derive(Default)]
 pub struct Intake {
     buffer: Vec<u8>,
@@ -47,7 +47,7 @@ impl Intake {
         self.body_in(stream, Vec::with_capacity(len), len, progress).await
     }
 
-    /// The same in a buffer that was used before; what it held is gone.
+    /// Like `body`, but overwrites a reused buffer.
     pub async fn body_in(
         &mut self,
         stream: &mut impl AsyncReadRent,
@@ -67,7 +67,7 @@ impl Intake {
         Ok(body)
     }
 
-    /// Throws away the `len` bytes that follow, whatever their number.
+    /// Discards the next `len` bytes, however many they are.
     pub async fn discard(
         &mut self,
         stream: &mut impl AsyncReadRent,
@@ -81,7 +81,7 @@ impl Intake {
         Ok(())
     }
 
-    /// Up to `len` of the bytes that are here.
+    /// Consumes up to `len` buffered bytes.
     fn take(&mut self, len: usize) -> &[u8] {
         let start = self.taken.min(self.buffer.len());
         let end = self.buffer.len().min(start.saturating_add(len));

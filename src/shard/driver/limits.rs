@@ -1,5 +1,5 @@
-//! What is set for the whole process before it has a second thread: the limit of open files, core
-//! dumps, the size of pages, and how long the allocator keeps what is free.
+//! Process-wide settings that are applied before a second thread starts: the open file limit, core
+//! dumps, huge pages, and how long the allocator keeps free memory.
 //!
 //! A shard's sockets, ring and state files count towards the limit, and service managers start
 //! processes with a soft one far below the hard one.
@@ -8,15 +8,16 @@ use std::io;
 
 /// mimalloc's `purge_delay`, by its number in the C library.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-/// Free memory is given back after so many milliseconds. Replies come and go a hundred times a
-/// second: given back every second, the allocator's own rule, a part of them was mapped and cleared
-/// anew for up to a tenth of the CPU.
+/// The milliseconds after which free memory is returned to the kernel. Reply buffers are allocated
+/// and freed a hundred times a second. With the allocator's default of one second, mapping and
+/// zeroing them again cost up to a tenth of the CPU.
 const KEEP_FREE_MS: libc::c_long = 10_000;
 
-/// Fewer than this are refused: files that cannot be opened later would look like lost clusters.
+/// A lower limit is refused, because running out of descriptors would look like unreachable
+/// clusters.
 pub const MIN_OPEN_FILES: u64 = 128;
 
-/// Why the limit does not do.
+/// Why the open file limit is insufficient.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenFilesError {
     /// Even the hard limit is too low.
@@ -26,16 +27,16 @@ pub enum OpenFilesError {
          the container"
     )]
     TooFew {
-        /// What is allowed.
+        /// The effective limit.
         limit: u64,
     },
-    /// The kernel says no.
+    /// The limit could not be read.
     #[error("the limit of open files (RLIMIT_NOFILE) cannot be read: {0}")]
     Unknown(#[from] io::Error),
 }
 
-/// Keeps this process's memory, and with it passwords and rows, out of core dumps, whatever the
-/// system does with those. Nobody but root can trace the process from then on.
+/// Keeps this process's memory, which holds passwords and rows, out of core dumps under any system
+/// setting. Afterwards only root can trace the process.
 pub fn refuse_core_dumps() -> io::Result<()> {
     // SAFETY: this option takes one integer and touches no memory of ours.
     match unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0) } {
@@ -44,21 +45,21 @@ pub fn refuse_core_dumps() -> io::Result<()> {
     }
 }
 
-/// Keeps free memory for a while: what is read next takes it again.
+/// Makes the allocator keep free memory for [`KEEP_FREE_MS`], so that later reads reuse it.
 pub fn keep_free_memory() {
     // SAFETY: the option exists and the value fits it; no other thread runs yet, as is required.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREE_MS) };
 }
 
-/// Takes memory in small pages from now on. A capture works in a few megabytes that it uses again
-/// and again: huge pages make those three times as many. A kernel that refuses changes nothing.
+/// Disables transparent huge pages. A capture reuses a few megabytes, and huge pages would triple
+/// that. A refusal by the kernel is ignored.
 pub fn forgo_huge_pages() {
     let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
     // SAFETY: this option takes four integers and touches no memory of ours.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
 }
 
-/// Raises the soft limit of this process to the hard one and returns what is allowed then.
+/// Raises the soft limit of this process to the hard limit, and returns the effective limit.
 pub fn raise_open_files() -> Result<u64, OpenFilesError> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel writes one `rlimit` to the address of a live, exclusive one.

@@ -1,10 +1,10 @@
-//! The way of the control thread and of commands to one cluster: dialled when needed, one request
-//! at a time.
+//! The connection of the control thread and of commands to one cluster. It is dialled on demand and
+//! carries one request at a time.
 //!
-//! A node that does not lead refuses changes (58). Then the next request goes to the leader, as
-//! the roster names it, or to the next configured address if that one cannot be reached. A
-//! leader that was not configured must name the same nodes: else it is of another cluster, and
-//! what is asked there would be made and seen there.
+//! A follower refuses changes with code 58. The next request then goes to the leader in the roster,
+//! or to the next configured address if the leader is unreachable. A leader that is not configured
+//! must report the same nodes. Otherwise it belongs to another cluster, and requests would act on
+//! the wrong one.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
 
-/// Largest reply to `ask`: a topic with a thousand partitions and every option is a tenth of it.
+/// The reply limit of `ask`. A topic with a thousand partitions and every option takes a tenth of
+/// it.
 const REPLY_LIMIT: u32 = 1 << 20;
 const CONN: ConnId = ConnId(0);
 
@@ -27,13 +28,13 @@ pub struct Link {
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
     conn: Option<Conn>,
-    /// Where it leads, or led.
+    /// The current or last peer.
     place: Option<Place>,
     /// The node to dial; `None`: whichever configured address answers first.
     node: Option<Arc<str>>,
-    /// Where it dials again after a loss; it never goes elsewhere from a certain node.
+    /// The node to dial after a lost connection. A link to a specific node never moves to another.
     home: Option<Arc<str>>,
-    /// What the node said that named the leader.
+    /// The roster of the node that named the leader.
     roster: Vec<Node>,
     /// A leader that the cluster named and that could not be reached.
     unreachable: Option<Arc<str>>,
@@ -41,12 +42,12 @@ pub struct Link {
 }
 
 impl Link {
-    /// Not connected yet.
+    /// Creates an unconnected link.
     pub fn new(cluster: Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Link {
         Link::to(cluster, resolver, None)
     }
 
-    /// The same to one node and no other, if there is one.
+    /// Creates a link that connects only to `node`, if one is given.
     pub fn to(cluster: Arc<ClusterPlan>, resolver: Rc<Resolver>, node: Option<Arc<str>>) -> Link {
         Link {
             cluster,
@@ -67,7 +68,7 @@ impl Link {
         self.ask_within(request, REPLY_LIMIT).await
     }
 
-    /// The same with another bound on the reply.
+    /// Like `ask`, with another reply limit.
     pub async fn ask_within(
         &mut self,
         request: &Request,
@@ -115,7 +116,7 @@ impl Link {
         Ok(if let Reply::Cluster(roster) = reply { roster } else { Vec::new() })
     }
 
-    /// This node does not lead: the next connection leads to another one, if there is one.
+    /// Leaves a follower, so that the next connection goes to another node if there is one.
     async fn go_elsewhere(&mut self) {
         if self.home.is_some() {
             return;
@@ -130,7 +131,7 @@ impl Link {
         }
     }
 
-    /// Closes the connection, if there is one, and waits until it is.
+    /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
         let Some(conn) = self.conn.take() else { return };
         conn.close();
@@ -161,7 +162,7 @@ impl Link {
         }
     }
 
-    /// A leader that only the cluster names must know the cluster.
+    /// Checks that an advertised leader belongs to this cluster.
     async fn check_leader(&mut self) -> Result<(), RequestError> {
         let is_known = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
@@ -184,12 +185,12 @@ impl Link {
         }))
     }
 
-    /// Where it leads, while it is connected or was.
+    /// The current or last peer.
     pub fn place(&self) -> Option<&Place> {
         self.place.as_ref()
     }
 
-    /// The connection may have ended while nobody asked anything.
+    /// Detects a connection that ended while it was idle.
     fn notice_the_end(&mut self) {
         let mut events = Vec::new();
         self.events.take_into(&mut events, usize::MAX);
@@ -211,8 +212,7 @@ fn are_same(left: &[Node], right: &[Node]) -> bool {
     names(left) == names(right)
 }
 
-/// Where to go from a node that does not lead: to the leader, or to the configured address behind
-/// this one.
+/// The address to try after a follower: the leader, or the next configured address.
 fn elsewhere(
     configured: &[String],
     roster: &[Node],

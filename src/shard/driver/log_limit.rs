@@ -1,8 +1,8 @@
-//! A bound on log lines about one problem: a peer that misbehaves all day must not fill a disk.
+//! Rate-limits the log lines about one problem, so that a misbehaving peer cannot fill a disk.
 
 use std::time::{Duration, Instant};
 
-/// Lines about one problem within [`WINDOW`].
+/// The most lines about one problem within [`WINDOW`].
 pub const LINES: u32 = 10;
 /// See [`LINES`].
 pub const WINDOW: Duration = Duration::from_secs(60);

@@ -47,12 +47,12 @@ impl EventQueue {
         self.events.borrow().is_empty()
     }
 
-    /// Remembers whom to wake; there is one reader.
+    /// Registers the waker of the single reader.
     pub fn register(&self, reader: &Waker) {
         self.reader.set(Some(reader.clone()));
     }
 
-    /// The next event, waited for.
+    /// Waits for the next event.
     pub async fn next(&self) -> Event {
         poll_fn(|cx| match self.events.borrow_mut().pop_front() {
             Some(event) => Poll::Ready(event),

@@ -1,8 +1,8 @@
-//! Which kernel interface a thread's runtime uses: io_uring, or epoll where it is not to be had.
+//! Chooses the kernel interface of a thread's runtime: io_uring, or epoll if that is unavailable.
 //!
 //! A container's seccomp profile, `kernel.io_uring_disabled`, a locked-memory limit or an old
-//! kernel must not keep the daemon from running: the cause is told in one line, for the
-//! whole process, and everything goes on over epoll. Nothing here panics.
+//! kernel must not keep the daemon from running. The cause is logged once per process, and the
+//! daemon continues on epoll. Nothing here panics.
 //!
 //! `TIDEGATE_IO_DRIVER=epoll` forces the fallback; a value that names no driver is refused.
 
@@ -23,14 +23,14 @@ pub const DRIVER_VARIABLE: &str = "TIDEGATE_IO_DRIVER";
 /// The kernel interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoDriver {
-    /// Completion queue.
+    /// io_uring, which reports completions.
     Uring,
-    /// Readiness.
+    /// epoll, which reports readiness.
     Epoll,
 }
 
 impl IoDriver {
-    /// The word in status.
+    /// The name in status reports.
     pub fn as_str(self) -> &'static str {
         match self {
             IoDriver::Uring => "io_uring",
@@ -48,7 +48,7 @@ pub struct UnknownDriver {
     seen: String,
 }
 
-/// Builds runtimes for the threads of one process and tells a fallback once.
+/// Builds runtimes for the threads of one process, and logs a fallback once.
 #[derive(Clone, Debug)]
 pub struct Runtimes {
     wanted: IoDriver,
@@ -99,7 +99,7 @@ impl Runtimes {
 
 /// A ring with COOP_TASKRUN, without it on kernels before 5.19.
 fn ring() -> io::Result<Runtime> {
-    // Asked before monoio, whose own probe hides the error.
+    // Probe before monoio does, because its own probe hides the error.
     IoUring::new(2)?;
     if !monoio::utils::detect_uring() {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel lacks operations"));
@@ -116,7 +116,7 @@ fn ring() -> io::Result<Runtime> {
     Ok(runtime.into())
 }
 
-/// The error and what usually lies behind it.
+/// Describes the error and its usual cause.
 fn cause(error: &io::Error) -> String {
     let hint = match error.raw_os_error() {
         Some(libc::ENOSYS) => "the kernel has no io_uring, or a seccomp profile hides it",

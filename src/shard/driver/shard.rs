@@ -1,10 +1,10 @@
 //! The loop of one shard thread: events in, one step, commands out, sleep.
 //!
-//! A turn takes at most [`EVENTS`] events, lets the pipeline step once, starts what it asked for
-//! and never waits. Connections and saves run as tasks of the same thread and put their ends
-//! into the event queue. The loop counts its turns and its longest one; a shard whose count
-//! stands still is stuck. What does not fit into the control thread's mailbox is kept for the
-//! next turn, except snapshots, which are dropped: the next one is as good.
+//! A turn takes at most [`EVENTS`] events, steps the pipeline once and starts its commands, without
+//! blocking. Connections and saves run as tasks on the same thread and put their completions into
+//! the event queue. The loop counts its turns and tracks the longest one; a shard whose count stops
+//! is stuck. Messages that do not fit the control thread's mailbox are kept for the next turn,
+//! except snapshots, which the next one replaces.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -58,7 +58,7 @@ const RETRY_SEND: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// What decides on a shard: the pipeline, or a test's stand-in.
+/// The decision logic of a shard: the pipeline, or a test double.
 #[expect(private_interfaces, reason = "only the pipeline overrides the hidden methods")]
 pub trait Decide {
     /// See [`Pipeline::step`].
@@ -130,11 +130,11 @@ impl Decide for Pipeline {
 
 /// What a shard thread is started with. `In` and `Out` are the messages of its two mailboxes.
 pub struct ShardStart<In = ToShard, Out = FromShard> {
-    /// Its number.
+    /// The shard's number.
     pub shard: u16,
-    /// Where to run; `None` leaves it to the kernel.
+    /// The CPU to pin the thread to; `None` leaves the choice to the kernel.
     pub cpu: Option<u16>,
-    /// Makes its runtime.
+    /// Builds the shard's runtime.
     pub runtimes: Runtimes,
     /// `[clusters]`.
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
@@ -142,9 +142,9 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
     pub state_dir: Arc<StateDir>,
     /// Injected file errors, none in production.
     pub faults: FileFaults,
-    /// Host names.
+    /// Resolves host names.
     pub resolver: ResolverThread,
-    /// A broker in this thread in the place of every cluster; `None`: clusters are dialled.
+    /// An in-process broker that replaces every cluster. With `None`, clusters are dialled.
     pub inside: Option<MakeBroker>,
     /// Commands of the control thread, and the socket that signals them.
     pub inbox: (Inbox<In>, UnixStream),
@@ -198,7 +198,8 @@ fn run<D: Decide>(
     });
     let (mut runtime, driver) = start.runtimes.build()?;
     runtime.block_on(async move {
-        // Made here, so that its memory is touched first by the CPU that uses it.
+        // Construct the shard on its own thread, so that its memory is first touched by the CPU
+        // that uses it.
         Shard::new(start, cpu, driver, make())?.run().await;
         Ok(())
     })
@@ -303,7 +304,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         self.end().await;
     }
 
-    /// Everything that is due, without waiting.
+    /// Performs all due work without waiting.
     fn turn(&mut self) -> Wake {
         let now = self.clock.now();
         // A new source must see a pause that was sent before it, so that turn takes every event.
@@ -345,7 +346,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             Command::Request { conn, ticket, request, reply_limit, timeout } => {
                 match self.conns.get(&conn) {
                     Some(conn) => conn.request(ticket, &request, reply_limit, timeout),
-                    // Its end is in the queue and the pipeline has not seen it yet.
+                    // The connection has ended, and the pipeline has not seen that event yet.
                     None => self.events.push(Event::Replied { ticket, result: Err(Failure::Lost) }),
                 }
             }
@@ -359,7 +360,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
                 assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
             }
             Command::Pg { conn, command } => {
-                // Else its end is in the queue and the pipeline has not seen it yet.
+                // A missing connection has ended, and the pipeline has not seen that event yet.
                 if let Some(conn) = self.pg_conns.get(&conn) {
                     conn.command(command);
                 }
@@ -438,8 +439,8 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 
-    /// Sleeps until there is an event or something is due; if that is now, only lets the other
-    /// tasks run, and every so often the timers.
+    /// Sleeps until an event arrives or a deadline is due. If work is due now, it only yields to
+    /// other tasks, and periodically to the timers.
     async fn sleep(&mut self, wake: Wake) {
         let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
         if !self.outbox.is_empty() {
@@ -466,8 +467,8 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         .await;
     }
 
-    /// Shows the last state, closes every connection and waits, not for ever, until they and the
-    /// saves are done.
+    /// Publishes a last snapshot, closes every connection, and waits a limited time for the
+    /// connections and saves to end.
     async fn end(mut self) {
         self.publish(self.clock.now());
         self.conns.values().for_each(Peer::close);

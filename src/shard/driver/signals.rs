@@ -23,12 +23,12 @@ pub fn stop_signals() -> io::Result<StopWaker> {
     let (writer, reader) = UnixStream::pair()?;
     let requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
-        // In this order: the first signal finds the flag unset.
+        // The order matters: the first signal must find the flag unset.
         flag::register_conditional_shutdown(signal, SECOND_SIGNAL, requested.clone())?;
         flag::register(signal, requested.clone())?;
         low_level::pipe::register(signal, writer.try_clone()?)?;
     }
-    // A flag that nobody reads: a handler of any kind replaces the default.
+    // The flag is never read. Registering any handler disables the default action.
     flag::register(SIGHUP, Arc::default())?;
     Ok(reader)
 }

@@ -74,10 +74,10 @@ pub async fn finish_connect(stream: &TcpStream) -> io::Result<()> {
     socket.set_nonblocking(monoio::utils::is_legacy())
 }
 
-/// Resets the connection of `fd`, which the caller still owns. Whatever waits on it ends.
+/// Resets the connection of `fd`, which the caller still owns. Pending operations on it fail.
 pub fn abort(fd: RawFd) {
-    // A connect to no address disconnects: RST, send queue dropped. Where the kernel refuses
-    // that, shutdown still ends every wait, and closing resets.
+    // Connecting to `AF_UNSPEC` sends RST and drops the send queue. If the kernel refuses that,
+    // shutdown still ends every wait, and the close resets the connection.
     //
     // SAFETY: all-zero is a valid `sockaddr`.
     let mut nowhere: libc::sockaddr = unsafe { std::mem::zeroed() };

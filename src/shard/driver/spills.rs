@@ -1,4 +1,4 @@
-//! Spill files: what a capture keeps of transactions that are not committed yet.
+//! Spill files, which hold a capture's uncommitted transactions.
 //!
 //! ```text
 //! <state_dir>/<feed>.<xid>.spill   0600, never read after a restart
@@ -24,7 +24,7 @@ use crate::ingest::postgres_cdc::Spill;
 use crate::shard::event::Event;
 use crate::statefile::store::MODE;
 
-/// The queue in front of the task.
+/// The queue of the spill task.
 #[derive(Clone)]
 pub struct Spills {
     inner: Rc<Inner>,
@@ -46,14 +46,14 @@ impl Spills {
         Spills { inner }
     }
 
-    /// One more operation.
+    /// Queues an operation.
     pub fn push(&self, feed: FeedId, op: Spill) {
         self.inner.queue.borrow_mut().push_back((feed, op));
         self.inner.changed.notify();
     }
 }
 
-/// Removes what an earlier daemon left in `dir`. Blocks.
+/// Removes the spill files of an earlier daemon from `dir`. Blocks.
 pub fn remove_all(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -103,7 +103,7 @@ async fn drop_file(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Closes also after a failure; the first error counts.
+/// Closes the file even after a failure, and returns the first error.
 async fn close(file: File, result: io::Result<()>) -> io::Result<()> {
     let closed = file.close().await;
     result.and(closed)

@@ -54,8 +54,8 @@ pub async fn listen<T>(
     Ok(())
 }
 
-/// Runs `work` to its end; if `alarm` ends first, `expire` is called once and the work, which it
-/// should make fail, is still awaited. An I/O operation in progress is never dropped.
+/// Runs `work` to completion. If `alarm` fires first, `expire` is called once and should make the
+/// work fail. The work is still awaited, so an I/O operation in progress is never dropped.
 pub async fn with_alarm<W: Future>(
     work: W,
     alarm: impl Future<Output = ()>,

@@ -40,7 +40,7 @@ pub(super) enum Verdict {
 
 #[derive(Debug)]
 pub(super) struct Comparison {
-    /// Where the destination ends.
+    /// The destination's end offset.
     pub end: u64,
     /// The upstream offset that corresponds to `end`.
     pub position: u64,
@@ -239,7 +239,7 @@ impl Comparison {
         Verdict::Pending
     }
 
-    /// Takes the destination's message that should be the saved one.
+    /// Handles the destination's message that should match the saved fingerprint.
     fn handle_saved(&self, parts: &mut Parts, records: &[Record]) -> Verdict {
         let Some((at, saved)) = saved_copy(&parts.ledger) else { return Verdict::Pending };
         if let Some(seen) = records.iter().flat_map(Record::messages).find(|it| it.offset == at) {

@@ -91,7 +91,7 @@ pub(super) fn confirm_absence(
 /// A query to all other nodes. If one set of voters yields no majority, the next set is asked.
 #[derive(Debug, Default)]
 pub(super) struct QuorumRead {
-    /// The creation time of the topic that is meant.
+    /// The creation time of the expected topic.
     created_at: u64,
     /// Set if the question is whether the topic is gone, and not where the partition ends.
     absent: Option<String>,

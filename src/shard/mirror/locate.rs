@@ -24,7 +24,7 @@ const CLOCK_MARGIN_MICROS: u64 = 2_000_000;
 
 #[derive(Debug)]
 pub(super) struct StartSearch {
-    /// Where the destination ends.
+    /// The destination's end offset.
     pub end: u64,
     /// The result of the first poll, which the second must confirm.
     candidate: Option<u64>,

@@ -21,7 +21,7 @@ use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 /// Bytes of the daemon-wide slot: one message that fills a frame.
 pub const LARGE_SLOT: u64 = 64 * 1024 * 1024 + 64 * 1024;
 
-/// The accounts of one shard.
+/// The memory accounting of one shard.
 #[derive(Debug)]
 pub struct Budget {
     limit: u64,
@@ -90,7 +90,7 @@ impl Budget {
         self.freed = true;
     }
 
-    /// Bytes reserved, buffered or lent. Passes the limit by the daemon-wide slot.
+    /// Bytes reserved, buffered or lent. The daemon-wide slot can take this above the limit.
     pub fn held(&self) -> u64 {
         self.polled + self.slots + self.reserve.lent()
     }
@@ -100,12 +100,13 @@ impl Budget {
         self.limit
     }
 
-    /// True once after bytes of polls were given back: feeds that could not reserve try again.
+    /// True once after poll memory was released, so that waiting feeds can retry.
     pub fn take_freed(&mut self) -> bool {
         std::mem::take(&mut self.freed)
     }
 
-    /// Bytes a feed could reserve now. `moving`: its destination acked lately or owes nothing.
+    /// The bytes that a feed could reserve now. `moving` means that its destination acked recently
+    /// or has no send outstanding.
     pub fn available(&self, reservation: &Reservation, moving: bool) -> u64 {
         let share = FEED_SHARE.saturating_sub(reservation.drawn());
         let ahead = self.fair_queue.ahead();
@@ -147,7 +148,8 @@ impl Budget {
         true
     }
 
-    /// The reply is there: `bytes` stay until `until` (upstream offset) is acked.
+    /// Records an arrived reply, whose `bytes` stay reserved until upstream offset `until` is
+    /// acked.
     pub fn arrived(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
         reservation.reserved = 0;
         if bytes > 0 {
@@ -202,7 +204,7 @@ impl Budget {
         self.limit.saturating_sub(SHARD_RESERVE)
     }
 
-    /// Brings the accounts in line with what the feed holds.
+    /// Updates the totals to match the feed's reservation.
     fn settle(&mut self, reservation: &mut Reservation) {
         let known = reservation.counted;
         let now = reservation.count();
@@ -441,7 +443,7 @@ mod tests {
         }
         assert_eq!(plain, budget.ceiling());
         assert!(budget.held() <= budget.limit() + LARGE_SLOT);
-        // The message is acked, the rest is not: the slot can go.
+        // The large message is acked and the rest is not, so the slot can be released.
         budget.keep(&mut reservation, 0, plain, 0);
         budget.hold_slot(&mut reservation, None);
         assert_eq!(budget.held(), plain);

@@ -47,7 +47,7 @@ pub enum Side {
 pub struct Waiter {
     /// The feed that made the request.
     pub feed: FeedId,
-    /// Its round when it asked.
+    /// The feed's round at the time of the request.
     pub round: u32,
     /// The purpose of the request.
     pub purpose: Purpose,
@@ -60,13 +60,13 @@ pub enum Purpose {
     UpstreamTopic,
     /// Identity of the destination topic, before resuming.
     DownstreamTopic,
-    /// Which nodes the destination cluster has; asked in the name of a whole slot.
+    /// The nodes of the destination cluster, requested on behalf of the whole slot.
     Roster,
-    /// The same of the upstream cluster.
+    /// The nodes of the upstream cluster.
     UpstreamRoster,
     /// Which node leads the destination partition.
     Primary,
-    /// Where another node says that the destination ends.
+    /// The destination's end offset on another node.
     Vote,
     /// Where the destination ends.
     Tail,
@@ -94,7 +94,7 @@ pub enum Purpose {
     Send,
     /// A request of a capture.
     Capture(Token),
-    /// Whether a node that was not configured is of the capture's cluster.
+    /// Whether an advertised node belongs to the capture's cluster.
     Vet,
 }
 
@@ -113,9 +113,9 @@ pub struct ConnOptions<'a> {
     pub feed: FeedId,
     /// Its source.
     pub source: &'a SourceKey,
-    /// Which end.
+    /// The side of the mirror.
     pub side: Side,
-    /// The cluster there.
+    /// The cluster on that side.
     pub cluster: &'a Arc<ClusterPlan>,
     /// One node of it; `None`: whichever configured address answers first.
     pub node: Option<&'a Arc<str>>,
@@ -143,14 +143,14 @@ pub struct Slot {
     backoff: Backoff,
     /// Feeds that use this slot.
     pub feeds: Vec<FeedId>,
-    /// Feeds that ask something here and use another slot.
+    /// Feeds that send queries here but are assigned to another slot.
     pub visitors: Vec<FeedId>,
     /// Why it is down, if it failed since it was last up.
     pub failure: Option<ConnError>,
-    /// Where it led when it last came up.
+    /// The peer of the last successful dial.
     place: Option<Place>,
     roster: Roster,
-    /// The server answers which node leads a partition.
+    /// Whether the server can report the leader of a partition.
     names_primaries: bool,
     /// The round trip to its server was seen to be short.
     pub is_near: bool,
@@ -173,8 +173,8 @@ pub struct Conns {
 }
 
 impl Conns {
-    /// Gives a feed a slot to use: a new one until there are the most that may lead there, then
-    /// the one with the fewest feeds.
+    /// Assigns a slot to a feed: a new one until the limit for that target is reached, then the one
+    /// with the fewest feeds.
     pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let most = match options.side {
             Side::Upstream => UPSTREAM_CONNECTIONS,
@@ -191,7 +191,7 @@ impl Conns {
         conn_of(index)
     }
 
-    /// Gives a feed a slot to visit, of those that lead there already if there is one.
+    /// Gives a feed a slot for queries, reusing one to that target if possible.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
         let index = known.unwrap_or_else(|| self.vacant(&options, now, backoff));
@@ -318,7 +318,7 @@ impl Conns {
         roster.map(drop)
     }
 
-    /// The nodes of the cluster, once the server has said.
+    /// The nodes of the cluster, once the server has reported them.
     pub fn nodes(&self, conn: ConnId) -> Option<&Nodes> {
         match &self.slot(conn).roster {
             Roster::Known(nodes) => Some(nodes),
@@ -357,12 +357,12 @@ impl Conns {
         matches!(self.slot(conn).state, State::Up { .. })
     }
 
-    /// Told to close and not down yet.
+    /// Whether a close was commanded and the slot is not down yet.
     pub fn is_closing(&self, conn: ConnId) -> bool {
         matches!(self.slot(conn).state, State::Closing { .. })
     }
 
-    /// Dials what is due; returns when the next one is.
+    /// Dials the slots that are due, and returns the time of the next dial.
     pub fn dial(&mut self, now: Millis, out: &mut Vec<Command>) -> Option<Millis> {
         let mut next = None;
         for (index, slot) in self.slots.iter_mut().enumerate() {
@@ -407,7 +407,7 @@ impl Conns {
         slot.failure = (!ours).then_some(cause);
     }
 
-    /// A request succeeded: the next failure starts the back-off anew.
+    /// Resets the back-off after a successful request.
     pub fn proven(&mut self, conn: ConnId) {
         let slot = &mut self.slots[conn.0 as usize];
         if let State::Up { proven } = &mut slot.state {
@@ -425,7 +425,7 @@ impl Conns {
         }
     }
 
-    /// Sends a request in the name of a feed.
+    /// Sends a request on behalf of a feed.
     pub fn request(
         &mut self,
         conn: ConnId,
@@ -471,7 +471,7 @@ impl Slot {
         }
     }
 
-    /// The node it is to lead to, if it is a certain one.
+    /// The slot's target, if it is a specific node.
     pub fn node(&self) -> Option<&Arc<str>> {
         self.node.as_ref()
     }
@@ -484,12 +484,12 @@ impl Slot {
         self.node.as_ref().filter(|node| !is_configured(node))
     }
 
-    /// Whether it leads to the server at `address`, or did when it was last up.
+    /// Whether the current or last peer is the server at `address`.
     pub fn is_at(&self, address: &str) -> bool {
         self.place.as_ref().is_some_and(|place| place.is(address))
     }
 
-    /// Where it leads, as it was last dialled.
+    /// The address that was last dialled.
     pub fn address(&self) -> &str {
         match (&self.place, &self.node) {
             (Some(place), _) => &place.address,

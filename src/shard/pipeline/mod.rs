@@ -54,7 +54,7 @@ pub struct PipelineConfig {
     pub seed: u64,
 }
 
-/// A shard's decisions.
+/// The decision logic of a shard.
 pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,

@@ -41,7 +41,7 @@ pub struct Reserve {
 #[derive(Clone, Copy, Debug)]
 struct Loan {
     bytes: u64,
-    /// Its place in line, until it is lent.
+    /// The position in the queue, until the loan is granted.
     place: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ impl Reserve {
         self.loans.insert((feed, what), Loan { bytes, place: None });
     }
 
-    /// Serves the line from its front, as far as it fits.
+    /// Grants loans from the front of the queue while they fit.
     fn serve(&mut self) {
         while let Some((_, &(feed, what))) = self.line.first_key_value() {
             let Some(loan) = self.loans.get(&(feed, what)).copied() else { return };
@@ -149,7 +149,7 @@ mod tests {
         reserve.take_granted().map(|feed| feed.0).collect()
     }
 
-    /// What the books must say at any moment.
+    /// Checks the invariants of the accounting.
     fn audit(reserve: &Reserve) {
         let lent = reserve.loans.values().filter(|loan| loan.place.is_none());
         assert_eq!(lent.map(|loan| loan.bytes).sum::<u64>(), reserve.lent);

@@ -1,5 +1,5 @@
-//! The state file's entry that follows from a rebuild, and what it means for the upstream offsets
-//! between the saved position and the new one.
+//! Builds the state entry that results from a rebuild, with a gap or repeat record for the upstream
+//! offsets between the saved position and the new one.
 //!
 //! Every entry opens a new epoch, so it wins over a file restored from a backup. It claims no clean
 //! stop, so the next start settles and compares before it sends. The offset map is kept only if the
@@ -57,7 +57,7 @@ pub fn found(
     let mut entry = identity.next_epoch(saved);
     match known {
         Some(known) => {
-            // Fewer than were acked if the destination lost some, which are sent again.
+            // If the destination lost acked messages, they are sent again and are not counted here.
             let acked = map.downstream(known.position).unwrap_or(end);
             entry.counters.messages = (entry.counters.messages + end).saturating_sub(acked);
         }
@@ -71,8 +71,8 @@ pub fn found(
     Some(entry)
 }
 
-/// How many messages the destination lacks below its end, as the saved distance counts them: a
-/// distance that became smaller means a hole in the copy, which no place can make good.
+/// The number of messages that the destination lacks below its end, according to the saved delta. A
+/// smaller delta means a hole in the copy, which no position can repair.
 pub fn missing(
     identity: &Identity,
     saved: Option<&FeedState>,
@@ -113,7 +113,7 @@ pub fn accepted(
 ) -> Accepted {
     let mut entry = identity.next_epoch(saved);
     forget_sole_message(&mut entry, end);
-    // Offsets of another upstream topic cannot be compared with today's.
+    // Offsets of a replaced upstream topic are not comparable with the current ones.
     let known = saved.filter(|saved| saved.upstream_created_at == identity.upstream_created_at);
     let map = known.map(FeedState::map).unwrap_or_default();
     let agreed = lost(identity, saved, end, agreed).map(|lost| lost.start).or(agreed);
@@ -134,7 +134,7 @@ pub fn accepted(
 }
 
 impl Identity {
-    /// The entry is of this partition, and both topics are still those of it.
+    /// Whether the entry belongs to this partition and neither topic has been recreated.
     pub fn is_of(&self, saved: &FeedState) -> bool {
         (&saved.upstream, &saved.downstream, saved.partition)
             == (&self.upstream, &self.downstream, self.partition)

@@ -11,9 +11,9 @@
 /// The search, in destination offsets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fork {
-    /// All below are equal or gone.
+    /// All messages below this offset are equal or expired.
     low: u64,
-    /// All from here on differ.
+    /// All messages from this offset on differ.
     high: u64,
     step: u64,
     equal: Option<u64>,
@@ -44,7 +44,7 @@ impl Fork {
         self.equal = is_equal.map(|_| at);
     }
 
-    /// The destination offset from which on nothing equals its counterpart.
+    /// The destination offset from which no message equals its upstream counterpart.
     pub fn parted(&self) -> u64 {
         self.high
     }

@@ -12,18 +12,18 @@
 
 use crate::batch::Fingerprint;
 
-/// Where the tail's last message stands upstream.
+/// The upstream location of the tail's last message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     /// Upstream offset of that message.
     pub offset: u64,
-    /// Upstream offset of the earliest message that is known to have the same distance.
+    /// The upstream offset of the earliest message that is known to have the same delta.
     pub from: u64,
     /// Messages that are equal on both sides.
     pub compared: u64,
 }
 
-/// The longest piece of the tail that upstream has somewhere; of its end, if there is one.
+/// The longest run of the tail that occurs upstream, preferably one at the tail's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
     /// Index in the tail of its last message.
@@ -45,11 +45,12 @@ impl Stretch {
 #[derive(Debug)]
 pub struct Matcher {
     tail: Vec<Fingerprint>,
-    /// For every message of the tail: how many up to it equal the last ones that went by.
+    /// For each message of the tail, the length of the match that ends with it and with the last
+    /// upstream message read.
     runs: Vec<u64>,
-    /// Messages that went by since the log's beginning or its last hole.
+    /// The messages read since the start of the log or its last hole.
     unbroken: u64,
-    /// Offsets missing before those.
+    /// The offsets missing before those messages.
     missing: u64,
     places: Vec<Place>,
     nearest: Option<Stretch>,
@@ -90,12 +91,13 @@ impl Matcher {
         }
     }
 
-    /// The places so far, at most two: a second one settles that the tail's place is not known.
+    /// The matches so far. At most two are kept, because a second one already makes the position
+    /// ambiguous.
     pub fn places(&self) -> &[Place] {
         &self.places
     }
 
-    /// What comes nearest when there is no place.
+    /// The closest partial match, for when there is no full one.
     pub fn nearest(&self) -> Option<Stretch> {
         self.nearest
     }

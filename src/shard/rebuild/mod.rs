@@ -29,7 +29,7 @@ use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 
-/// Messages of the destination that are looked for upstream.
+/// The number of destination messages to search for upstream.
 pub const TAIL_MESSAGES: u64 = 16;
 /// With fewer equal messages than this, the operator must confirm the position.
 pub const COMPARE_LEAST: u64 = 4;
@@ -43,7 +43,7 @@ const POLL_BYTES: u64 = 2 * 1024 * 1024;
 const POLL_MOST: u64 = 65_536;
 /// Messages of the first poll, when their size is not known.
 const POLL_FIRST: u64 = 64;
-/// How often a question without a usable answer is repeated.
+/// The most attempts of a request without a usable reply.
 const TRIES: u32 = 8;
 
 /// Which cluster.
@@ -71,20 +71,20 @@ pub struct ReadRequest {
 /// What to do next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Ask this.
+    /// Send this poll.
     Ask(ReadRequest),
-    /// Ask this after a moment, on a new connection.
+    /// Send this poll after a pause, on a new connection.
     AskAgain(ReadRequest),
     /// Finished.
     Done(Verdict),
 }
 
-/// What was found.
+/// The result of the search.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     /// The destination holds no message and never did.
     Empty,
-    /// Its last messages stand at exactly one place upstream.
+    /// The destination's last messages occur at exactly one place upstream.
     Found {
         /// Where the destination ends.
         end: u64,
@@ -95,7 +95,7 @@ pub enum Verdict {
         /// The destination's last message.
         last: Fingerprint,
     },
-    /// The operator's place; both logs were asked where they end.
+    /// The operator's position, checked against the end offsets of both logs.
     Accepted {
         /// Where the destination ends.
         end: u64,
@@ -104,7 +104,7 @@ pub enum Verdict {
         /// The upstream offset up to which the destination holds the copy, if that could be seen.
         agreed: Option<u64>,
     },
-    /// No position follows from what both sides show.
+    /// No position can be derived from the two logs.
     Refused(Refusal),
 }
 
@@ -113,7 +113,8 @@ pub enum Verdict {
 pub struct Search {
     stage: Stage,
     accept: Option<u64>,
-    /// Messages each topic counts in the partition: an empty answer is then not believed.
+    /// The partition's message count on each side. An empty reply is not trusted if the count is
+    /// above zero.
     counted: Counted,
     end: u64,
     tail: Vec<(u64, Fingerprint)>,
@@ -123,7 +124,7 @@ pub struct Search {
     map: Option<OffsetMap>,
     fork: Fork,
     sift: Sift,
-    /// The destination's message whose counterpart is asked for.
+    /// The destination's message whose upstream counterpart is being polled.
     copy: Option<Fingerprint>,
     /// Next offset to read, on the side that is being read.
     cursor: u64,
@@ -135,7 +136,7 @@ pub struct Search {
     tries: u32,
 }
 
-/// Messages that the topics' descriptions count in the partition.
+/// The partition's message counts in the topics' metadata.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counted {
     /// Upstream.
@@ -152,15 +153,15 @@ enum Stage {
     Scan,
     /// A message of the destination, to find the fork.
     Copy,
-    /// Its counterpart.
+    /// That message's upstream counterpart.
     Original,
     /// Reads one side's messages after the fork.
     Sift(Side),
 }
 
 impl Search {
-    /// A search; with `accept` the operator says which upstream offset comes next. `map` is the
-    /// saved mapping of the same two topics.
+    /// Starts a search. `accept` is the operator's next upstream offset, and `map` is the saved
+    /// mapping of the same two topics.
     pub fn new(accept: Option<u64>, counted: Counted, map: Option<OffsetMap>) -> Search {
         Search {
             stage: Stage::End,
@@ -183,7 +184,7 @@ impl Search {
         }
     }
 
-    /// What to ask now.
+    /// The next poll.
     pub fn ask(&self) -> ReadRequest {
         let side = self.side();
         let limit = if self.wide { LARGEST_REPLY } else { REPLY_LIMIT };
@@ -199,12 +200,12 @@ impl Search {
         ReadRequest { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
     }
 
-    /// How far the upstream log has been read, and to where it goes.
+    /// The progress through the upstream log, and its end.
     pub fn progress(&self) -> Option<(u64, u64)> {
         (self.stage == Stage::Scan).then_some((self.cursor, self.upstream_end))
     }
 
-    /// The answer to [`Search::ask`].
+    /// Handles the reply to [`Search::ask`].
     pub fn polled(&mut self, polled: &Polled) -> Step {
         let records = match polled.scan(Verify::FramingOnly) {
             Ok(records) => records,
@@ -220,7 +221,7 @@ impl Search {
         }
     }
 
-    /// There is no answer to [`Search::ask`].
+    /// Handles the failure of [`Search::ask`].
     pub fn failed(&mut self, failure: &Failure) -> Step {
         if let Failure::TooLarge { size } = failure {
             if self.wide {
@@ -263,8 +264,8 @@ impl Search {
         self.enter(Stage::Tail)
     }
 
-    /// The tail comes in one reply, or in several where messages are large. Its own retention may
-    /// have left fewer.
+    /// Collects the tail, which takes several replies if messages are large. Retention at the
+    /// destination may have shortened it.
     fn destination_tail(&mut self, records: &[Record]) -> Step {
         let before = self.tail.len();
         for message in records.iter().flat_map(Record::messages) {
@@ -337,7 +338,7 @@ impl Search {
         self.next()
     }
 
-    /// The log goes on at `first` instead of at the cursor: true once two replies say so.
+    /// Whether the log has a hole from the cursor to `first`. Two replies must agree on it.
     fn is_hole(&mut self, first: u64) -> bool {
         let jump = (self.cursor, first);
         if self.jump != Some(jump) {
@@ -345,14 +346,14 @@ impl Search {
             return false;
         }
         self.jump = None;
-        // Below its beginning a log misses everything.
+        // All offsets below the start of a log are missing.
         let missing = if self.first.is_none() { u64::MAX } else { first - self.cursor };
         self.matcher.hole(missing);
         self.cursor = first;
         true
     }
 
-    /// The next poll is as large as the messages of this one suggest, at most twice this one.
+    /// Sizes the next poll from this reply's messages, growing by at most a factor of two.
     fn adapt(&mut self, polled: &Polled) {
         let bytes = (polled.records.len() as u64).max(1);
         let fitting = POLL_BYTES * u64::from(polled.count.max(1)) / bytes;
@@ -425,7 +426,7 @@ impl Search {
         }))
     }
 
-    /// The upstream offset that belongs at this one of the destination.
+    /// The upstream offset that corresponds to destination offset `at`.
     fn counterpart(&self, at: u64) -> Option<u64> {
         self.map.as_ref()?.upstream(at)
     }
@@ -498,7 +499,8 @@ impl Search {
         if let (Some(position), Stage::Copy | Stage::Original | Stage::Sift(_)) =
             (self.accept, self.stage)
         {
-            // Only the records of what is skipped or repeated depend on it.
+            // The comparison only affects the gap and repeat records, so the position is still
+            // accepted.
             return Step::Done(Verdict::Accepted { end: self.end, position, agreed: None });
         }
         Step::Done(Verdict::Refused(Refusal::NoAnswer { side: self.side(), why }))

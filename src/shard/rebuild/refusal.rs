@@ -3,10 +3,10 @@
 use super::matching::{Place, Stretch};
 use super::{COMPARE_LEAST, Side};
 
-/// Why no position follows.
+/// Why a search found no position.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
-    /// No place.
+    /// The tail occurs nowhere upstream.
     #[error(
         "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
          in the upstream log, which begins at {first} and ends at {upstream_end}{}",
@@ -21,10 +21,10 @@ pub enum Refusal {
         first: u64,
         /// Where upstream ends.
         upstream_end: u64,
-        /// What comes nearest.
+        /// The closest partial match.
         nearest: Option<Stretch>,
     },
-    /// Both sides agree up to a place and hold other messages behind it.
+    /// Both sides agree up to an offset and hold different messages after it.
     #[error(
         "both sides agree up to upstream offset {}; the {surplus} messages that the destination \
          has behind that, up to its end at offset {end}, are not upstream",
@@ -33,7 +33,7 @@ pub enum Refusal {
     Forked {
         /// Where the destination ends.
         end: u64,
-        /// The first upstream offset behind the place.
+        /// The first upstream offset after the common part.
         position: u64,
         /// Messages that the destination alone has.
         surplus: u64,
@@ -47,14 +47,14 @@ pub enum Refusal {
     Mingled {
         /// Where the destination ends.
         end: u64,
-        /// Destination offset of the first other message.
+        /// The destination offset of the first foreign message.
         at: u64,
-        /// The first upstream offset that is not among them.
+        /// The first upstream offset that was not found at the destination.
         position: u64,
         /// Messages of the copy from `at` on.
         met: u64,
     },
-    /// More than one place.
+    /// The tail occurs at more than one place upstream.
     #[error(
         "the destination, which ends at offset {end}, could belong to two places upstream: \
          behind offset {} ({} equal messages) and behind offset {} ({} equal messages)",
@@ -65,7 +65,7 @@ pub enum Refusal {
         end: u64,
         /// The first place.
         first: Place,
-        /// The next one; there may be more.
+        /// The second place. There may be more.
         second: Place,
     },
     /// One place, but with too few equal messages.
@@ -80,7 +80,7 @@ pub enum Refusal {
         /// The place.
         place: Place,
     },
-    /// The operator's place does not exist.
+    /// The operator's offset is past the upstream end.
     #[error("upstream offset {position} lies behind the end of the upstream log, {upstream_end}")]
     BehindEnd {
         /// Named by the operator.
@@ -149,7 +149,7 @@ fn side_name(side: Side) -> &'static str {
     }
 }
 
-/// The nearest stretch in the words of an error.
+/// Describes the closest partial match for an error message.
 fn near(nearest: &Option<Stretch>, end: u64, tail: u64) -> String {
     let Some(near) = nearest else { return String::new() };
     let there = end - tail + near.index as u64;

@@ -13,21 +13,21 @@ use std::collections::VecDeque;
 use super::Side;
 use crate::batch::Fingerprint;
 
-/// Both logs, read on from where they part.
+/// Reads both logs on from the offset where they diverge.
 #[derive(Debug, Default)]
 pub struct Sift {
-    /// Next destination offset to judge.
+    /// The next destination offset to compare.
     at: u64,
-    /// First upstream offset that was not met.
+    /// The first upstream offset not yet found at the destination.
     pub position: u64,
-    /// Messages of the copy that were met.
+    /// The number of copied messages found.
     pub met: u64,
     copies: VecDeque<Fingerprint>,
     originals: VecDeque<Fingerprint>,
 }
 
 impl Sift {
-    /// Upstream offset `position` belongs at destination offset `at`, and is not there.
+    /// Starts where destination offset `at` should hold upstream offset `position` but does not.
     pub fn new(at: u64, position: u64) -> Sift {
         Sift { at, position, ..Sift::default() }
     }

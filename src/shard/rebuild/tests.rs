@@ -1,4 +1,4 @@
-//! The search against partitions that a test makes up.
+//! Tests the search against constructed partitions.
 
 mod entries;
 
@@ -110,7 +110,7 @@ fn verdict(up: &Shown, down: &Shown, accept: Option<u64>) -> Verdict {
     known(up, down, accept, None).0
 }
 
-/// Runs a search to its end; every answer is that of the sides. With the number of questions.
+/// Runs a search to completion against both sides, and also returns the number of polls.
 fn known(up: &Shown, down: &Shown, accept: Option<u64>, map: Option<OffsetMap>) -> (Verdict, u64) {
     let counted = Counted { upstream: up.counted(), destination: down.counted() };
     let mut search = Search::new(accept, counted, map);
@@ -204,7 +204,7 @@ fn one_foreign_message_is_no_match_and_the_nearest_place_is_named() {
     assert!(refused.to_string().contains("15 messages up to destination offset 99"), "{refused}");
     assert!(refused.advice().contains("--accept-tail 100"));
 
-    // In the middle: what the copy wrote behind it counts more, however little.
+    // A foreign message in the middle: the copied messages after it take precedence, however few.
     let mut inside = Shown::of(8, 0..100);
     inside.append([9_999, 100, 101]);
     let refused = refusal(search(&up, &inside));
@@ -293,7 +293,7 @@ fn a_server_that_answers_as_if_empty_is_not_believed() {
         let step = search.polled(&nothing.answer(ask.from, ask.count));
         assert_eq!(step, Step::AskAgain(ask));
     }
-    // It has started.
+    // The server has finished starting.
     let ask = search.ask();
     let step = search.polled(&down.answer(ask.from, ask.count));
     assert!(

@@ -92,7 +92,7 @@ impl Envelope {
     }
 }
 
-/// Bytes that the payload has at least.
+/// A lower bound on the payload's size.
 pub(super) fn column_least(row: &Row<'_, '_>, name: &str, format: PayloadFormat) -> usize {
     let columns = &row.relation.columns;
     let found = columns.iter().enumerate().find(|(_, column)| column.name == name);

@@ -1,5 +1,5 @@
-//! How long the payload of a large row is at least, before it is written: a value of control
-//! characters grows sixfold as JSON, and nothing that fits no frame is to be built.
+//! Computes a lower bound on a large row's payload before it is written. Control characters grow
+//! sixfold as JSON, and a payload that exceeds the frame limit must not be built.
 
 use super::column::column_least;
 use super::{Envelope, Row};
@@ -8,14 +8,14 @@ use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::pg_wire::pgoutput::{Column, Tuple};
 use crate::pg_wire::value::json_least;
 
-/// Rows of less than this need no look.
+/// Rows below this size need no check.
 const LARGE: usize = 4 << 20;
-/// The same where values may swell: what is less fits a frame.
+/// The threshold for rows whose values may expand greatly. Smaller rows always fit a frame.
 const SWELLING: usize = 4 << 10;
 
 impl Envelope {
-    /// Makes room for a large row at once, rather than by doubling; gives the least length of its
-    /// payload if that fits no frame.
+    /// Reserves room for a large row at once instead of by doubling. Returns the lower bound on its
+    /// payload if that exceeds the frame limit.
     #[inline]
     pub(super) fn too_large(
         &self,
@@ -39,7 +39,7 @@ impl Envelope {
         None
     }
 
-    /// Only what is sent counts.
+    /// A lower bound on the payload's size, counting only the columns that are sent.
     #[cold]
     fn least(&self, row: &Row<'_, '_>, strip: &[usize]) -> usize {
         let of = |tuple| object_least(row, tuple, strip);

@@ -43,7 +43,7 @@ pub struct Server {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// Output plugin; none of a physical slot.
+    /// The output plugin; `None` for a physical slot.
     pub plugin: Option<String>,
     pub logical: bool,
     pub database: Option<String>,
@@ -55,7 +55,7 @@ pub struct Slot {
     pub confirmed: Option<Lsn>,
     /// `reserved`, `extended`, `unreserved`, `lost`.
     pub wal_status: String,
-    /// Bytes until it may be lost.
+    /// The bytes of WAL that can be written before the slot may be lost.
     pub safe_wal_size: Option<i64>,
     /// Decodes at PREPARE.
     pub two_phase: bool,
@@ -71,7 +71,7 @@ pub struct Publication {
     pub all_tables: bool,
     /// What it publishes, in the order of INSERT, UPDATE, DELETE, TRUNCATE.
     pub operations: [bool; 4],
-    /// Partitions under the name of their root.
+    /// Whether partitions are published under the name of their root.
     pub via_root: bool,
     /// The number of transactions since the publication was created or altered.
     pub age: i64,
@@ -93,9 +93,9 @@ pub struct Table {
     pub identity: char,
     /// The role owns it.
     pub owned: bool,
-    /// A primary key that can be an identity.
+    /// Whether the table has a primary key that can serve as replica identity.
     pub has_key: bool,
-    /// An index that is the identity.
+    /// Whether an index is set as the replica identity.
     pub has_index: bool,
     /// Up to ten inheriting tables that are not configured, separated by commas.
     pub children: Option<String>,
@@ -104,7 +104,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Whether UPDATE and DELETE can name the row.
+    /// Whether UPDATE and DELETE can identify the row.
     pub fn can_identify(&self) -> bool {
         match self.identity {
             'f' => true,
@@ -154,8 +154,8 @@ pub struct ColumnFact {
     pub long: bool,
     /// Generated: not part of changes unless so published.
     pub generated: bool,
-    /// Part of what names the row: the replica identity, or with REPLICA IDENTITY FULL the primary
-    /// key if there is one.
+    /// Whether the column is part of the row's key: the replica identity, or with REPLICA IDENTITY
+    /// FULL the primary key if there is one.
     pub key: bool,
 }
 

@@ -1,5 +1,4 @@
-//! What set-up has to say: findings with a stable code, what was found, what was wanted and what
-//! to do about it.
+//! The findings of set-up. Each has a stable code, the found and expected state, and advice.
 
 use std::fmt;
 
@@ -7,29 +6,29 @@ use crate::pg_wire::ServerError;
 use crate::status::advice::{TO_DO, with_fix};
 use crate::status::reason::Reason;
 
-/// How much a finding matters.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Good to know.
+    /// Information that needs no action.
     Info,
-    /// Works, and may hurt.
+    /// A risk that does not prevent the start.
     Warning,
-    /// No start while it is so; it may pass by itself.
+    /// Prevents the start, but may clear by itself.
     Wait,
-    /// No start until somebody changes something.
+    /// Prevents the start until an operator acts.
     Refusal,
 }
 
-/// One of them.
+/// One finding of set-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Stable, for programs: `slot_lost`.
+    /// A stable code for programs, such as `slot_lost`.
     pub code: &'static str,
-    /// How much it matters.
+    /// The severity.
     pub level: Level,
-    /// What is so.
+    /// The state that was found.
     pub found: String,
-    /// What should be so.
+    /// The expected state.
     pub wanted: String,
     /// What to do. Reports fill in placeholders such as `<source>`.
     pub fix: String,
@@ -92,8 +91,8 @@ impl Finding {
         with_fix(reason, &format!("{}: {seen}", self.code), fix)
     }
 
-    /// The same of a standby. What it lacks may come with its primary's log, and it may be
-    /// promoted. Only an invalidated slot stays so.
+    /// Adjusts the finding for a standby, where a problem may clear through the primary's WAL or a
+    /// promotion. Only an invalidated slot is permanent.
     pub(super) fn of_standby(mut self) -> Finding {
         if self.level == Level::Refusal && self.code != "slot_lost" {
             self.level = Level::Wait;
@@ -146,8 +145,8 @@ impl Finding {
     }
 }
 
-/// Whether the server refused because it is a standby. Set-up asks before; behind a proxy the other
-/// session may lead to another server.
+/// Whether the server refused because it is a standby. Set-up checks that earlier, but behind a
+/// proxy the two sessions may reach different servers.
 pub(super) fn is_in_recovery(error: &ServerError) -> bool {
     match error.code.as_str() {
         "0A000" if error.routine.as_deref() == Some("CheckLogicalDecodingRequirements") => true,

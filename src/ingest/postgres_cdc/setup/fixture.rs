@@ -1,4 +1,4 @@
-//! A database made of answers, for the tests of whatever sets a capture up.
+//! A fake database with canned query results, for tests that set up a capture.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub type Record<V = String> = Vec<(&'static str, V)>;
 /// System identifier of the first server.
 pub const SYSTEM: u64 = 7_523_190_467_211_098_765;
 
-/// Answers to the questions, and what was asked.
+/// The canned results, and a log of the queries.
 #[derive(Clone, Debug)]
 pub struct Fake {
     /// About server and role.
@@ -24,7 +24,7 @@ pub struct Fake {
     pub timeline: u32,
     /// End of the log.
     pub wal_end: Lsn,
-    /// The file that says where timelines ended.
+    /// The timeline history file.
     pub history: Result<String, ServerError>,
     /// The slot that is asked for.
     pub slot: Option<Record<Option<String>>>,
@@ -36,13 +36,13 @@ pub struct Fake {
     pub tables: Vec<Record>,
     /// Their columns.
     pub columns: Vec<Record>,
-    /// Every question.
+    /// Every query received.
     pub asked: Vec<QueryRequest>,
-    /// How long was waited.
+    /// Every wait requested.
     pub waits: Vec<Duration>,
 }
 
-/// What a server says that refuses.
+/// A server error.
 pub fn error(code: &str, message: &str) -> ServerError {
     let (code, message) = (code.to_owned(), message.to_owned());
     ServerError(Box::new(Notice { severity: "ERROR".into(), code, message, ..Notice::default() }))
@@ -65,7 +65,7 @@ fn records(records: &[Record]) -> Vec<Rows> {
     rows(&columns, values.collect())
 }
 
-/// Another value in a record.
+/// Replaces a value in a record.
 pub fn set(record: &mut [(&'static str, String)], name: &str, value: &str) {
     let field = record.iter_mut().find(|(column, _)| *column == name);
     field.unwrap_or_else(|| panic!("{name}")).1 = value.to_owned();
@@ -76,7 +76,7 @@ pub fn table(name: &str) -> TableName {
     TableName { schema: "public".into(), name: name.into() }
 }
 
-/// Number of table orders; others have none.
+/// The OID of table `orders`. Other tables have none.
 pub const ORDERS: u32 = 16_400;
 
 /// A plain table with a primary key.
@@ -98,7 +98,7 @@ pub fn table_record(name: &str) -> Record {
     ]
 }
 
-/// A publication of everything that happens.
+/// A publication of all operations.
 pub fn publication_record(name: &str) -> Record {
     let text = |text: &str| text.to_owned();
     vec![
@@ -173,7 +173,7 @@ impl Fake {
         }
     }
 
-    /// The same after a first start.
+    /// The healthy database after a first start.
     pub fn set_up() -> Fake {
         let text = |text: &str| Some(text.to_owned());
         let slot = vec![
@@ -200,7 +200,7 @@ impl Fake {
         fake
     }
 
-    /// What became of the tables.
+    /// The result of the query for the tables' current names.
     fn names(&self) -> Vec<Rows> {
         let columns = ["schema", "name", "now_schema", "now_name", "holder", "is_published"];
         let flag = |flag: bool| if flag { "t" } else { "f" }.to_owned();
@@ -218,7 +218,7 @@ impl Fake {
     /// The answer of a server.
     ///
     /// # Panics
-    /// If nobody asks such a question.
+    /// If the query is not one that set-up issues.
     pub fn answer(&mut self, ask: &QueryRequest) -> Answer {
         self.asked.push(ask.clone());
         let one = |columns: &[&str], values: &[&str]| {

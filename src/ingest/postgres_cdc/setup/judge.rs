@@ -1,5 +1,4 @@
-//! What is wrong with a database for a capture: facts in, findings out. Nothing is asked here and
-//! nothing changed.
+//! Derives findings from the facts about a database. It runs no query and changes nothing.
 
 mod columns;
 mod identity;
@@ -18,7 +17,7 @@ use crate::status::advice::{is_inert, sql_name};
 
 const LEAVE_OUT: &str = "leave it out of `tables`";
 
-/// The server and the role.
+/// Checks the server and the role.
 pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
     let mut findings = Vec::new();
     if server.version < 140_000 {
@@ -29,7 +28,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "upgrade the server",
         ));
     }
-    // First: what else is wrong with it says little about the primary.
+    // Check this first, because a standby's other problems say little about its primary.
     if server.standby && server.version < 160_000 {
         findings.push(Finding::new(
             Level::Wait,
@@ -124,7 +123,7 @@ fn synchronous_standby() -> Finding {
     )
 }
 
-/// A slot that is there.
+/// Checks an existing slot.
 pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding> {
     let name = &options.slot;
     let another = "name another slot in [sources.<source>]; or, if nobody needs this one, drop it \
@@ -175,7 +174,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
     findings
 }
 
-/// Somebody else reads the slot.
+/// Reports a slot that another client is reading.
 pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
     let pid = slot.active_pid?;
     let client =
@@ -190,7 +189,7 @@ pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
     ))
 }
 
-/// No slot can be made.
+/// Reports why no slot can be created.
 pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
     (server.slots >= server.max_slots).then(|| {
         Finding::new(
@@ -206,7 +205,7 @@ pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
     })
 }
 
-/// The tables the configuration names. `is_published`: their publication exists.
+/// Checks the configured tables. `is_published` is true if their publication exists.
 pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
     let mut findings = Vec::new();
@@ -254,7 +253,8 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
     findings
 }
 
-/// Rows that a query of a captured table shows, and that are changes of other tables.
+/// Reports inheriting tables, whose rows appear in queries of a captured table but not in its
+/// changes.
 pub fn children(tables: &[Table]) -> Vec<Finding> {
     let finding = |table: &Table| {
         Some(Finding::new(
@@ -272,7 +272,7 @@ pub fn children(tables: &[Table]) -> Vec<Finding> {
     tables.iter().filter_map(finding).collect()
 }
 
-/// Partitions whose rows are in no log.
+/// Reports unlogged partitions.
 pub fn unlogged(tables: &[Table]) -> Option<Finding> {
     let unlogged = tables
         .iter()
@@ -301,8 +301,8 @@ fn kind_name(table: &Table) -> &'static str {
     }
 }
 
-/// Whether UPDATE and DELETE can name their rows. `level` is a refusal for a publication that we
-/// would make: the application's own statements would begin to fail.
+/// Checks that UPDATE and DELETE can identify their rows. `level` is a refusal if Tidegate would
+/// create the publication, because the application's statements would then begin to fail.
 pub fn identities(catalog: Identities<'_>, level: Level) -> Vec<Finding> {
     let (tables, operations) = (catalog.tables, catalog.options.operations);
     let mut findings = Vec::new();
@@ -349,7 +349,7 @@ pub fn identities(catalog: Identities<'_>, level: Level) -> Vec<Finding> {
     findings
 }
 
-/// Whether the changes of a row have something that stays the same.
+/// Checks that each table has a key that is stable across a row's changes.
 pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
     let changes = |table: &&Table| table.identity == 'f' && !table.has_key && table.kind == 'r';
     let tables = tables.iter().filter(|_| options.row_keys).filter(changes);
@@ -372,7 +372,7 @@ pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
     tables.map(finding).collect()
 }
 
-/// The publications that are there, against the configuration.
+/// Compares the existing publications with the configuration.
 pub fn publications(
     found: &[Publication],
     published: &[Published],
@@ -395,8 +395,8 @@ pub fn publications(
             ));
         }
     }
-    // Ages are a guess, since other slots hold a new one back. One that was read by is told by the
-    // stream if it was made anew.
+    // Ages are only an estimate, because other slots hold back a new slot's horizon. Skip a
+    // publication that was read before: the stream reports it if it was recreated.
     let was_read =
         options.saved.is_some() && options.known_by.as_ref() == Some(&options.publication);
     for publication in found.iter().filter(|_| !was_read) {
@@ -469,7 +469,7 @@ pub fn unpublished(name: &TableName, publication: &str) -> Finding {
     )
 }
 
-/// A publication that has to be made by us, or by somebody else.
+/// Checks whether Tidegate can create the missing publication, or an operator must.
 pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     let Identities { tables, options, .. } = catalog;
     let Tables::List(wanted) = &options.tables else {
@@ -515,7 +515,7 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
     findings
 }
 
-/// From Postgres 18 on an identity must not have generated columns that are not published.
+/// From Postgres 18 on, a replica identity must not include unpublished generated columns.
 fn generated_identity(table: &Table) -> Option<Finding> {
     (table.kind == 'r' && table.generated_identity == Some(true)).then(|| {
         Finding::refusal(

@@ -1,5 +1,5 @@
-//! Whether the tables that are captured still are those that set-up found. The server says nothing
-//! when one of them leaves the publication: its rows just do not come any more.
+//! Checks that the captured tables are still those that set-up found. The server does not report a
+//! table that leaves the publication: its rows just stop.
 
 use super::facts::{Record, Table, read_all};
 use super::finding::{Finding, Level};
@@ -10,10 +10,10 @@ use crate::config::{Decoder, TableName, Tables};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 
-/// The tables that the configuration names, and by what their changes come.
+/// The configured tables, and the plugin and publication that deliver their changes.
 #[derive(Clone, Copy, Debug)]
 pub struct Names<'a> {
-    /// Which.
+    /// The configured tables.
     pub tables: &'a Tables,
     /// Output plugin.
     pub decoder: Decoder,
@@ -21,14 +21,14 @@ pub struct Names<'a> {
     pub publication: &'a str,
 }
 
-/// A table whose rows do not come any more.
+/// A table whose rows no longer arrive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Missed {
-    /// The server does not send them, or as those of its partitions.
+    /// The server does not send the rows, or sends them under the names of partitions.
     Unpublished(Finding),
-    /// It sends them under a name that is not configured.
+    /// The server sends the rows under a name that is not configured.
     Renamed {
-        /// The table's number.
+        /// The table's OID.
         oid: u32,
         /// Its configured name.
         was: TableName,
@@ -38,7 +38,7 @@ pub enum Missed {
 }
 
 impl Names<'_> {
-    /// The question about those of `known` whose rows are owed; `None` without any.
+    /// The query for the tables of `known` that are still captured; `None` if there are none.
     pub fn sql(&self, known: &[KnownTable]) -> Option<String> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
         let is_owed =
@@ -47,7 +47,7 @@ impl Names<'_> {
         (!owed.is_empty()).then(|| sql::names(&owed, publication))
     }
 
-    /// The first table whose rows do not come any more.
+    /// The first table whose rows no longer arrive.
     pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
         let found = read_all("captured tables", answer, |row| self.judge(row))?;
         Ok(found.into_iter().flatten().next())
@@ -72,18 +72,18 @@ impl Names<'_> {
         if row.value("is_partitioned") == Some("t") && !comes_as_root {
             return Ok(Some(Missed::Unpublished(partitioned(&table))));
         }
-        // One that was dropped has no rows to miss.
+        // A dropped table has no rows to miss.
         if row.value("holder").is_some() && !is_published {
             return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
         }
-        // One that was replaced before may have left the publication on purpose.
+        // A table that was replaced earlier may have left the publication on purpose.
         let is_latest = row.value("is_latest") == Some("t");
         if let Some(now) = now.as_ref().filter(|_| is_latest && !is_published) {
             let mut finding = self.unpublished(now, None);
             finding.found.push_str(&format!("; it was captured as {table}"));
             return Ok(Some(Missed::Unpublished(finding)));
         }
-        // pgoutput tells of a new name with the first row that comes under it.
+        // pgoutput reports a new name with the first row under it.
         let now = now.filter(|_| self.decoder == Decoder::TestDecoding);
         now.map(|now| Ok(Missed::Renamed { oid: row.parsed("id")?, was: table, now })).transpose()
     }
@@ -108,9 +108,9 @@ fn partitioned(table: &TableName) -> Finding {
     )
 }
 
-/// A configured name that no table has. The log may still hold rows of one that was captured under
-/// it, so the capture goes on where the stream alone tells all about them: through their
-/// publication, and without need of the table's key.
+/// Reports a configured name that no table has. The WAL may still hold rows of a table that had it.
+/// So the capture continues if the stream alone describes those rows: they come through the
+/// publication, and the table's key is not needed.
 pub(super) fn missing(
     name: &TableName,
     found: &[Table],
@@ -126,7 +126,7 @@ pub(super) fn missing(
         let found = format!("there is no table {name}");
         return Finding::refusal("table_missing", found, expected, fix);
     };
-    // A name is watched only for as long as a table is owed under it.
+    // A name is watched only while a captured table is recorded under it.
     let is_owed =
         *custody == Custody::Captured || *custody == Custody::Disputed && !options.accept_gap;
     let is_same = options.known_by.as_ref() == Some(&options.publication);
@@ -142,7 +142,7 @@ pub(super) fn missing(
     Finding::new(level, "table_missing", found, expected, fix)
 }
 
-/// For `tidegate check`: tables for which the capture has stopped, and that nobody asks for yet.
+/// For `tidegate check`: the renamed tables that stopped the capture and are still not configured.
 pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
     let is_open = |known: &&KnownTable| {
         known.custody == Custody::Disputed

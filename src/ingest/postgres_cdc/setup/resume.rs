@@ -9,7 +9,7 @@ use crate::ingest::postgres_cdc::position::Timelines;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::Identity;
 
-/// What is saved of an earlier run.
+/// The saved state of an earlier run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saved {
     /// System identifier.
@@ -20,16 +20,16 @@ pub struct Saved {
     pub end_lsn: Lsn,
 }
 
-/// Log whose changes never arrive, accepted by the operator.
+/// A range of WAL whose changes will never arrive, accepted by the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// Where delivery ended.
     pub first: Lsn,
-    /// End of what is missing; behind `first`.
+    /// The end of the missing range, which is after `first`.
     pub last: Lsn,
-    /// Streaming goes on here, unless the slot was confirmed further.
+    /// Streaming resumes here, unless the slot's confirmed position is later.
     pub resume: Lsn,
-    /// Why, in a sentence.
+    /// The cause, as a sentence.
     pub why: String,
 }
 

@@ -1,5 +1,5 @@
-//! The questions set-up asks, in the words of the server's version. Every name is qualified:
-//! whatever search_path the role has, these find the catalogue.
+//! The queries of set-up, for each server version. Every name is schema-qualified, so the role's
+//! search_path does not matter.
 
 use std::fmt::Write;
 
@@ -32,13 +32,14 @@ pub const SERVER: &str = "SELECT \
     pg_catalog.current_setting('lc_monetary') AS lc_monetary, \
     pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE') AS may_create";
 
-/// Settings of the session that streams which depend on the server, so that no start-up message
-/// can have them. Empty if there are none.
+/// The settings of the streaming session that depend on the server, and so cannot be in the
+/// start-up message. Empty if there are none.
 pub fn settings(server: &Server) -> String {
     let settings = [
-        // As UTF8 the server would refuse the first row that is none, again and again.
+        // With UTF8, the server would fail for ever on the first row with invalid bytes.
         (server.encoding == "SQL_ASCII", "SET client_encoding TO 'SQL_ASCII'"),
-        // A transaction is decoded inside one, which lasts for as long as we take to read it.
+        // Decoding runs inside a transaction, which lasts as long as the capture takes to read the
+        // changes.
         (server.version >= 170_000, "SET transaction_timeout TO 0"),
         (server.has_money_locale, money::SETTINGS),
     ];
@@ -84,7 +85,8 @@ pub fn publications(names: &[String]) -> String {
     )
 }
 
-/// Which tables they hold, and from Postgres 15 on which rows and columns of those they leave out.
+/// The tables of these publications and, from Postgres 15 on, their row filters and excluded
+/// columns.
 pub fn published(names: &[String], version: u32) -> String {
     const NARROWING: &str = ", rowfilter AS filter, \
         (SELECT pg_catalog.json_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a \
@@ -110,14 +112,14 @@ pub fn published(names: &[String], version: u32) -> String {
     )
 }
 
-/// Which tables a question is about.
+/// The tables that a query covers.
 #[derive(Clone, Copy, Debug)]
 pub enum Which<'a> {
-    /// These.
+    /// The named tables.
     Named(&'a [TableName]),
-    /// Those of these publications.
+    /// The tables of these publications.
     Published(&'a [String]),
-    /// All that are not the system's.
+    /// All tables outside the system schemas.
     Every,
 }
 
@@ -207,8 +209,8 @@ pub fn columns(which: Which<'_>) -> String {
     )
 }
 
-/// Makes a publication of these tables and their partitions. Not of tables that inherit from them:
-/// those have no key of their parent, and their UPDATE would begin to fail.
+/// Creates a publication of these tables and their partitions. Inheriting tables are excluded: they
+/// lack their parent's key, so their UPDATEs would begin to fail.
 pub fn create_publication(
     name: &str,
     tables: &[TableName],
@@ -232,7 +234,7 @@ pub fn create_publication(
     )
 }
 
-/// Who keeps a new slot from its consistent point: it waits for every transaction that is open.
+/// The open transactions, which keep a new slot from reaching its consistent point.
 pub const BLOCKERS: &str = "SELECT pid::pg_catalog.text AS who, \
     pg_catalog.concat_ws(' ', usename, application_name, state) AS what, \
     pg_catalog.date_trunc('second', pg_catalog.now() - xact_start)::pg_catalog.text AS since \
@@ -242,7 +244,7 @@ pub const BLOCKERS: &str = "SELECT pid::pg_catalog.text AS who, \
     pg_catalog.date_trunc('second', pg_catalog.now() - prepared)::pg_catalog.text \
     FROM pg_catalog.pg_prepared_xacts ORDER BY 3 DESC LIMIT 10";
 
-/// Ends the session that makes a slot. A slot that is not finished goes with it.
+/// Terminates the session that is creating a slot, which also drops the unfinished slot.
 pub fn abort_creation(slot: &str) -> String {
     format!(
         "SELECT pg_catalog.pg_terminate_backend(active_pid) \
@@ -272,9 +274,9 @@ pub fn watch_sql(slot: &str, version: u32) -> String {
 /// Begins a query that locks tables.
 pub const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout TO '1s'";
 
-/// What became of these tables: what is called so now, and whether that, or else the table itself,
-/// is in the publication, if one is asked for. A publication that is gone is told by the stream.
-/// Postgres 18 locks published tables for it; it gives up soon, since others wait behind it.
+/// Finds the table that now has each name, and whether it, or else the original table, is in
+/// `publication`. A dropped publication is reported by the stream instead. Postgres 18 locks the
+/// published tables for this query, so it gives up quickly to avoid blocking others.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let table = |(at, KnownTable { oid, schema, name, .. }): (usize, &KnownTable)| {
         let (schema, name) = (quote_literal(schema), quote_literal(name));

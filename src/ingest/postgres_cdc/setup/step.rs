@@ -1,4 +1,4 @@
-//! What set-up is asked for, what it asks, and what it ends with.
+//! The options, the queries and the result of set-up.
 
 use std::time::Duration;
 
@@ -13,28 +13,28 @@ use crate::ingest::postgres_cdc::test_decoding::TableFact;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::publication_list;
 
-/// What a capture wants of its database.
+/// A capture's requirements on its database.
 #[derive(Clone, Debug)]
 pub struct SetupOptions {
     /// Slot, `[a-z0-9_]{1,63}`.
     pub slot: String,
     /// Publication; not used by test_decoding.
     pub publication: String,
-    /// Which tables.
+    /// The tables to capture.
     pub tables: Tables,
     /// Output plugin.
     pub decoder: Decoder,
-    /// Which changes.
+    /// The operations to capture.
     pub operations: Operations,
-    /// By what rows are routed.
+    /// The routing columns.
     pub routed: RoutedBy,
     /// The column that is the payload.
     pub payload_column: Option<String>,
-    /// Transactions before their commit.
+    /// Stream transactions before their commit.
     pub streaming: bool,
     /// Binary values, if every type has a codec.
     pub binary: bool,
-    /// Rows are kept together by their keys.
+    /// Whether rows are partitioned by their keys.
     pub row_keys: bool,
     /// A slot that standbys copy (from Postgres 17).
     pub failover: bool,
@@ -42,24 +42,24 @@ pub struct SetupOptions {
     pub database: Option<String>,
     /// The saved position.
     pub saved: Option<Saved>,
-    /// Go on behind changes that are gone, and record that.
+    /// Continue after changes that are lost, and record the gap.
     pub accept_gap: bool,
-    /// Look only.
+    /// Only check, and change nothing.
     pub check: bool,
     /// The saved tables.
     pub known: Vec<KnownTable>,
-    /// The publication by which they were read.
+    /// The publication through which the saved tables were read.
     pub known_by: Option<String>,
     /// How long another client of the slot is waited for, beyond wal_sender_timeout.
     pub active_slack: Duration,
-    /// After which time somebody looks who holds a new slot up.
+    /// How long the creation of a slot may take before its blockers are queried.
     pub create_patience: Duration,
-    /// How often that happens before it is given up.
+    /// The number of such queries before the creation is aborted.
     pub create_looks: u32,
 }
 
 impl SetupOptions {
-    /// For a slot and a publication, with everything else as usual.
+    /// The default options for a slot and a publication.
     pub fn new(slot: &str, publication: &str) -> SetupOptions {
         SetupOptions {
             slot: slot.to_owned(),
@@ -85,7 +85,7 @@ impl SetupOptions {
         }
     }
 
-    /// For a capture of which nothing is saved.
+    /// The options for a capture without saved state.
     pub fn of(plan: &CapturePlan) -> SetupOptions {
         SetupOptions {
             tables: plan.tables.clone(),
@@ -104,17 +104,17 @@ impl SetupOptions {
     }
 }
 
-/// By what rows are routed, as far as the tables have to know.
+/// The routing settings that set-up checks against the tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutedBy {
-    /// Columns.
+    /// The routing columns.
     pub columns: Vec<String>,
-    /// Tables whose rows have a destination whatever their columns say.
+    /// Tables with a fixed destination.
     pub fixed: Vec<TableName>,
 }
 
 impl RoutedBy {
-    /// What a plan says.
+    /// Extracts the settings from a plan.
     fn of(plan: &RoutingPlan) -> RoutedBy {
         let RoutingPlan { topic_column, stream_column, partition_key_column, by_table, .. } = plan;
         let mut columns: Vec<String> = Vec::new();
@@ -127,46 +127,46 @@ impl RoutedBy {
     }
 }
 
-/// Which session a question is for.
+/// The session that a query runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Session {
-    /// An ordinary one.
+    /// The ordinary session.
     Query,
-    /// The one that will stream: `replication=database`.
+    /// The session that will stream: `replication=database`.
     Replication,
 }
 
-/// A question.
+/// A query of set-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryRequest {
-    /// For whom.
+    /// The session to use.
     pub on: Session,
-    /// What.
+    /// The statement.
     pub sql: String,
-    /// Call [`super::Setup::overdue`] when the answer is not there after this time.
+    /// Call [`super::Setup::overdue`] if the result has not arrived after this time.
     pub within: Option<Duration>,
 }
 
-/// What comes next.
+/// The next step of set-up.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Put this question and hand its answer to [`super::Setup::answer`].
+    /// Run this query and pass its result to [`super::Setup::answer`].
     Ask(QueryRequest),
     /// Wait and call [`super::Setup::waited`]; `why` is for status.
     Wait {
         /// How long.
         after: Duration,
-        /// What for.
+        /// The reason for the wait.
         why: String,
     },
     /// The answer of the other session is still to come; `why` is for status.
     Pending {
-        /// What for.
+        /// The reason for the wait.
         why: String,
     },
-    /// Save what is in it, then start.
+    /// Save the result, then start streaming.
     Ready(Box<SetupDone>),
-    /// Not like this.
+    /// The capture cannot start.
     Refused(Refusal),
     /// End of a check.
     Checked(Vec<Finding>),
@@ -181,36 +181,35 @@ pub struct SetupDone {
     pub timeline: u32,
     /// Its history, for message ids.
     pub timelines: Timelines,
-    /// Where its log ended when it was asked.
+    /// The end of the server's WAL at the time of set-up.
     pub wal_end: Lsn,
     /// Database.
     pub database: String,
     /// Server version, `150004` for 15.4.
     pub version: u32,
-    /// After which silence the server cuts a connection; `None` for never.
+    /// The silence after which the server closes a connection; `None` for never.
     pub wal_sender_timeout: Option<Duration>,
     /// Where streaming starts.
     pub start_at: Lsn,
     /// The slot is new.
     pub slot_created: bool,
-    /// Where it begins; to be saved before the start.
+    /// The start of the new slot, which must be saved before streaming.
     pub consistent_point: Option<Lsn>,
-    /// Changes that are gone; to be saved before the start.
+    /// The lost changes, which must be saved before streaming.
     pub gap: Option<Gap>,
-    /// The command that starts it.
+    /// The START_REPLICATION command.
     pub start_sql: String,
-    /// Of all that decides how rows are counted.
+    /// A hash of all settings that affect how rows are counted.
     pub config_hash: u64,
     /// Values come in binary form.
     pub binary: bool,
     /// What is known of the tables.
     pub facts: Vec<TableFact>,
-    /// What should be known.
+    /// The findings that do not prevent the start.
     pub notes: Vec<Finding>,
 }
 
-/// Options of START_REPLICATION, as far as this version knows them and they differ from its own
-/// choice.
+/// The options of START_REPLICATION that this version supports and that differ from its defaults.
 pub(super) fn start_options(options: &SetupOptions, version: u32) -> Vec<(String, String)> {
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     if options.decoder == Decoder::TestDecoding {

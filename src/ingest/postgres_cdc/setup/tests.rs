@@ -1,4 +1,4 @@
-//! The machine against a database made of answers.
+//! Tests the set-up state machine against a fake database.
 
 mod refusals;
 mod waiting;

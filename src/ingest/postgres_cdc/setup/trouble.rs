@@ -1,18 +1,18 @@
-//! What the server says while it streams, and whether another try can help.
+//! Classifies the errors and notices that the server sends while it streams.
 //!
-//! Messages come in the language of `lc_messages`, which only a superuser may set: what matters is
-//! told by SQLSTATE and routine.
+//! Messages are in the language of `lc_messages`, which only a superuser may set, so the
+//! classification relies on the SQLSTATE and the routine.
 
 use super::finding::{Finding, is_in_recovery};
 use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SKIP};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
-/// The end of a stream by the server.
+/// The reaction to a stream that the server ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamFailure {
     /// Connect again after a pause.
     Retry(Finding),
-    /// Somebody has to do something first.
+    /// An operator has to act first.
     Stop(Finding),
 }
 
@@ -44,8 +44,8 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
     }
 }
 
-/// A login that the server refused for want of room or because it starts or stops: nothing is
-/// wrong with role and password.
+/// The finding for a login that was refused because the server is full, starting or stopping, not
+/// because of the credentials.
 pub fn of_passing_login(address: &str, error: &ServerError) -> Finding {
     Finding::of_error(&format!("login to {address}"), error)
 }
@@ -68,26 +68,27 @@ fn is_of_publication(notice: &Notice) -> bool {
     notice.routine.as_ref().is_some_and(|name| name.to_ascii_lowercase().contains("publication"))
 }
 
-/// In another language it is tried again, and set-up finds it in the catalogue.
+/// Matches only the English message. In other languages the stream is retried, and set-up finds the
+/// lost slot in the catalog.
 fn is_lost(said: &str) -> bool {
     ["reserved size", "invalidated", "can no longer"].iter().any(|words| said.contains(words))
 }
 
-/// Notices an error that comes again at the same place: a row the server cannot send.
+/// Detects an error that recurs at the same LSN, which indicates a row that the server cannot send.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Poison {
     last: Option<(String, Lsn)>,
     times: u32,
 }
 
-/// That often in a row, and the stream stops.
+/// The consecutive failures after which the capture stops.
 pub const POISON_TIMES: u32 = 5;
 
 impl Poison {
-    /// The stream ended with `error` and nothing behind `at` had been received.
+    /// Records that the stream ended with `error`, with nothing received after `at`.
     pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<Finding> {
         self.count(error.code.clone(), at);
-        // Errors of connection and resources pass by themselves, and so does recovery.
+        // Connection, resource and recovery errors are transient.
         let class = error.code.get(..2).unwrap_or_default();
         let passes = matches!(class, "57" | "08" | "53" | "55") || is_in_recovery(error);
         if self.times < POISON_TIMES || passes {
@@ -101,7 +102,7 @@ impl Poison {
         ))
     }
 
-    /// What came behind `at` cannot be read, as `error` says.
+    /// Records that the data after `at` failed to decode with `error`.
     pub fn unreadable(&mut self, error: &str, at: Lsn) -> Option<Finding> {
         self.count(error.to_owned(), at);
         (self.times >= POISON_TIMES).then(|| {

@@ -1,11 +1,11 @@
-//! How much log the slot keeps on the server, and how near it is to losing it.
+//! Monitors how much WAL the slot retains, and how close it is to being invalidated.
 
 use super::facts::records;
 use super::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 
-/// What the server says about the slot's log.
+/// The slot's WAL retention, as the server reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     /// End of the server's log.
@@ -16,16 +16,16 @@ pub struct Watch {
     pub unconfirmed: u64,
     /// `reserved`, `extended`, `unreserved`, `lost`.
     pub wal_status: String,
-    /// Bytes until it may be lost; `None` without a limit.
+    /// The bytes of WAL that can be written before the slot may be lost; `None` without a limit.
     pub safe_wal_size: Option<i64>,
-    /// Why it is of no use.
+    /// Why the slot was invalidated.
     pub invalid: Option<String>,
-    /// The oldest open transaction of the server: log is kept from its begin on, confirmed or not.
+    /// The server's oldest open transaction. WAL is retained from its start, whatever is confirmed.
     pub oldest: Option<String>,
 }
 
 impl Watch {
-    /// From the answer; `None` if the slot is gone.
+    /// Parses the query result; `None` if the slot is gone.
     pub fn read(answer: &[Rows]) -> Result<Option<Watch>, Finding> {
         let Some(row) = records("the slot's log", answer).next() else { return Ok(None) };
         let wal_end: Lsn = row.parsed("wal_end")?;
@@ -41,7 +41,7 @@ impl Watch {
         }))
     }
 
-    /// What is alarming about it.
+    /// The finding, if the slot's state is alarming.
     pub fn finding(&self, slot: &str) -> Option<Finding> {
         let (level, code) = match (self.wal_status.as_str(), &self.invalid) {
             ("lost", _) | (_, Some(_)) => (Level::Refusal, "slot_lost"),

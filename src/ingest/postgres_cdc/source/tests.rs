@@ -1,5 +1,5 @@
-//! Captures on a shard between a database made of answers and a destination that is away: what
-//! was read waits, and every command of the shard is carried out at once.
+//! Tests captures on a shard, with a fake database and an unreachable destination. Rows that were
+//! read stay pending, and every command of the shard is performed at once.
 
 mod backlog;
 mod crowded;
@@ -67,16 +67,16 @@ struct World {
     events: Vec<Event>,
     /// What the stream of each capture brings, one chunk for each read.
     chunks: Vec<VecDeque<Bytes>>,
-    /// Reads that were granted and have nothing to bring yet.
+    /// The granted reads that have no data yet.
     granted: Vec<PgConnId>,
-    /// Questions that set streams going.
+    /// The commands that started streams.
     starts: Vec<String>,
     /// Logins that were asked for.
     logins: usize,
-    /// Questions about sub-transactions.
+    /// The number of queries about sub-transactions.
     questions: usize,
     notes: Vec<String>,
-    /// Those that are no warning.
+    /// The log lines below warning level.
     plain_notes: Vec<String>,
     answers: Vec<Answer>,
     /// Large slots that were asked for and given back.
@@ -170,7 +170,7 @@ impl World {
         self.answers.pop()
     }
 
-    /// Turns until the shard has nothing more to do now.
+    /// Steps the shard until it has no more work.
     fn run(&mut self) {
         for _ in 0..10_000 {
             let now = Now { mono: self.now, wall: UnixMicros(self.now.0 * 1_000) };
@@ -191,7 +191,7 @@ impl World {
         self.run();
     }
 
-    /// Brings chunks to reads that wait for them.
+    /// Delivers chunks to the pending reads.
     fn feed(&mut self) {
         for conn in std::mem::take(&mut self.granted) {
             match self.chunks[conn.0 as usize / 2].pop_front() {
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// These messages come in one read.
+    /// Delivers these messages in one read.
     fn bring(&mut self, id: u32, bodies: &[Vec<u8>]) {
         let mut chunk = Vec::new();
         for body in bodies {
@@ -214,7 +214,7 @@ impl World {
         self.run();
     }
 
-    /// The session that streams ends by itself.
+    /// Drops the replication session.
     fn lose(&mut self, id: u32) {
         let conn = PgConnId(id * 2 + 1);
         self.granted.retain(|granted| *granted != conn);
@@ -250,7 +250,7 @@ impl World {
             Command::Control(ToControl::LargeSlotReleased { feed }) => {
                 self.slots.push((feed, false));
             }
-            // The destination is away.
+            // The destination is unreachable.
             _ => {}
         }
     }
@@ -318,7 +318,7 @@ fn commit(final_lsn: u64, end: u64) -> Vec<u8> {
     wire::data(Lsn(final_lsn), &wire::commit(Lsn(final_lsn), Lsn(end), NOON))
 }
 
-/// A transaction of one row that ends 0x20 behind its commit record.
+/// A transaction of one row that ends 0x20 after its commit record.
 fn transaction(final_lsn: u64) -> Vec<Vec<u8>> {
     vec![begin(final_lsn), row(b"a"), commit(final_lsn, final_lsn + 0x20)]
 }
@@ -386,7 +386,7 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     );
     let saved = world.saved.as_ref().expect("a save");
     assert_eq!((saved.captures[0].end_lsn, saved.captures[0].unfinished), (0x4000, None));
-    // Counted in another way.
+    // The rows were counted under other settings.
     entry(&mut world, hash + 1);
     world.restart(0);
     assert_eq!(world.cdc(0).inner.slot.entry.unfinished, None);
@@ -400,7 +400,7 @@ fn a_refused_source_that_was_mended_runs_again_by_a_restart() {
     world.pass(60_000);
     assert!(world.capture(0).is_ended() && world.reason(0) == "slot_missing");
     let (starts, logins) = (world.starts.len(), world.logins);
-    // Still refused, then mended.
+    // The start is refused again, and succeeds after the fix.
     world.restart(0);
     assert!(world.capture(0).is_ended() && world.logins == logins + 2);
     world.db.slot = slot;
@@ -483,7 +483,7 @@ fn what_cannot_be_read_is_tried_ever_more_seldom_and_not_for_ever() {
 fn the_row_to_decide_about_is_named_and_none_that_an_outage_holds() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &transactions(&[0x3800]));
-    // The database is not silent for as long as the destination.
+    // The database keeps sending while the destination is silent.
     let mut at = world.now;
     let mut refuse = |world: &mut World| {
         let (outlet, mut rng) = (world.capture_mut().producer_mut(), fastrand::Rng::with_seed(1));

@@ -1,4 +1,4 @@
-//! Transactions into a file that is a vector, and back.
+//! Tests spilling transactions to an in-memory file and reading them back.
 
 use super::*;
 use proptest::prelude::*;
@@ -167,7 +167,7 @@ fn too_many_open_transactions_are_refused_with_a_way_out() {
 
 #[test]
 fn a_large_message_between_small_ones_comes_back_in_a_window_of_its_size() {
-    // Its length stands before, across and behind the end of a chunk.
+    // The length field lies before, across and after the end of a chunk.
     for before in [1, BODY - 8, BODY - 6, BODY - 4] {
         let large = (0..LARGE + 5 * BODY).map(|n| (n % 251) as u8).collect();
         let messages = [vec![1; before], large, vec![2; BODY], vec![3]];

@@ -1,4 +1,5 @@
-//! test_decoding: the lines of a transaction wait for the one that says where it was committed.
+//! Handles test_decoding lines. A transaction's lines are spooled until its COMMIT line gives the
+//! commit LSN.
 
 use super::{Filter, Inside, Item, Stream, StreamError, TxHead};
 use crate::ingest::postgres_cdc::test_decoding::commit_time;
@@ -15,7 +16,7 @@ impl Stream {
     ) -> Result<Item<'_, 'a>, StreamError> {
         let line = |error| StreamError::Line { start, error };
         match (self.inside, data.first()) {
-            // The lines of a table are read once, at the commit.
+            // Table lines are parsed only once, at the commit.
             (Inside::Lines { xid }, Some(b't')) => {
                 let append = self.spool.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
@@ -54,7 +55,7 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// A line that waited for its commit.
+    /// Handles a spooled line.
     pub(super) fn replayed_line(
         &mut self,
         range: std::ops::Range<usize>,

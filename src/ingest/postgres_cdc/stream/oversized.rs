@@ -1,5 +1,6 @@
-//! Changes that no message of Iggy holds. Only their head is read, which names table and
-//! operation: enough to count and filter them like any row, and to refuse those that are wanted.
+//! Changes that are too large for an Iggy message. Only their head is read, which names the table
+//! and operation. That is enough to count and filter them like any row, and to refuse captured
+//! ones.
 //!
 //! Before its commit a head waits in the spool, as `'!' size:4 head`.
 
@@ -10,7 +11,7 @@ use crate::config::Decoder;
 use crate::pg_wire::replication::{self, Replication};
 use crate::pg_wire::{Lsn, pgoutput, test_decoding};
 
-/// First byte of a head in the spool, and of nothing else that waits there.
+/// The first byte of a spooled head. No other spooled message starts with it.
 pub(super) const MARK: u8 = b'!';
 
 impl Stream {
@@ -35,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// A head that waited for its commit.
+    /// Handles a spooled head.
     pub(super) fn replayed_head<'a>(
         &mut self,
         range: Range<usize>,

@@ -1,4 +1,4 @@
-//! The stream against servers made by hand, and against random histories.
+//! Tests the stream with constructed messages and with random histories.
 
 mod history;
 mod lines;
@@ -33,7 +33,7 @@ fn stream() -> Stream {
     Stream::new(options(), Position::default())
 }
 
-/// An item that owns what it says.
+/// An owned copy of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Seen {
     Row { table: String, op: Op, new: Option<String>, old: Option<String>, at: (u64, u32, u64) },
@@ -75,8 +75,8 @@ impl Consumer {
         Consumer { stream, files: HashMap::new(), seen: Vec::new(), most_in_memory: 0 }
     }
 
-    /// Takes a message with all that comes of it; stops early after `most` items. Every second
-    /// new row goes the long way, which has to say the same.
+    /// Handles a message and all its items, stopping early after `most` items. Every second insert
+    /// takes the general path, which must give the same result.
     fn take(&mut self, body: &[u8], most: usize) -> Result<bool, StreamError> {
         if self.seen.len().is_multiple_of(2)
             && let Some(row) = self.stream.inserted(body)
@@ -107,7 +107,7 @@ impl Consumer {
     }
 }
 
-/// Performs spill operations, keeps the rest; gives the bytes that were asked for.
+/// Performs spill operations and records other items. Returns the bytes of a requested read.
 fn note(
     item: Item<'_, '_>,
     files: &mut HashMap<u32, Vec<u8>>,

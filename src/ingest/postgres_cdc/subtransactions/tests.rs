@@ -1,4 +1,4 @@
-//! Sets of ids, and the questions about them.
+//! Tests the id sets and their queries.
 
 use std::collections::BTreeSet;
 

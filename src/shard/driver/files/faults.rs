@@ -1,13 +1,13 @@
-//! Faults of the file layer, by rule, for tests of the real binary: off unless
+//! Fault injection in the file layer, for tests of the real binary. It is off unless
 //! `TIDEGATE_FAULT_FILES` is set (or a test builds them). Rules are separated by `;`:
 //! ```text
 //!   log=PATH                         one line per operation: file, step, result, tab-separated
 //!   STEP:ACTION[:CONDITION]...
 //!     STEP       open | write | sync | close | rename | sync_dir | unlink | any (of these)
 //!                mark_look | mark | mark_sync | mark_remove | mark_sync_dir   of a pause's marker
-//!     ACTION     eio | enospc | edquot | einval | erofs | eacces   not performed, reported so
+//!     ACTION     eio | enospc | edquot | einval | erofs | eacces   fails with this error
 //!                pause=MS              waits first; the log has a line `pause` before the wait
-//!                short=BYTES           a write takes at most so many
+//!                short=BYTES           a write takes at most BYTES
 //!     CONDITION  times=N, skip=N       only the first N matches; not the first N
 //!                while=PATH            only while that file exists
 //!                source=KEY            only this source's file
@@ -26,7 +26,7 @@ use crate::statefile::inspect::parse_file_name;
 pub const FAULTS_ENV: &str = "TIDEGATE_FAULT_FILES";
 
 const STEPS: [&str; 8] = ["open", "write", "sync", "close", "rename", "sync_dir", "unlink", "any"];
-/// Steps of a pause's marker; they can only fail.
+/// The steps of a pause marker. Only errors can be injected into them.
 const MARKER_STEPS: [&str; 5] = ["mark_look", "mark", "mark_sync", "mark_remove", "mark_sync_dir"];
 
 const ERRNOS: [(&str, i32); 6] = [
@@ -42,19 +42,19 @@ const ERRNOS: [(&str, i32); 6] = [
 #[derive(Clone, Debug, Default)]
 pub struct FileFaults(Option<Arc<Plan>>);
 
-/// A rule that is not understood.
+/// A fault rule that fails to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{FAULTS_ENV}: in rule {rule:?}, {part:?} is not {expected}")]
 pub struct FaultRuleError {
     /// The whole rule.
     pub rule: String,
-    /// The part at fault.
+    /// The invalid part.
     pub part: String,
-    /// What may stand there.
+    /// The expected syntax.
     pub expected: &'static str,
 }
 
-/// What becomes of one operation.
+/// The injected behaviour of one operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Verdict {
     Perform,
@@ -99,7 +99,7 @@ impl FileFaults {
         }
     }
 
-    /// Reads rules; the module's head has the grammar.
+    /// Parses rules in the grammar of the module header.
     pub fn parse(rules: &str) -> Result<FileFaults, FaultRuleError> {
         let (mut log, mut parsed) = (None, Vec::new());
         for rule in rules.split(';').map(str::trim).filter(|rule| !rule.is_empty()) {
@@ -111,12 +111,12 @@ impl FileFaults {
         Ok(FileFaults(Some(Arc::new(Plan { log, rules: Mutex::new(parsed) }))))
     }
 
-    /// True if any rule or log is set: the daemon says so when it starts.
+    /// Whether any rule or log is set. The daemon logs this when it starts.
     pub fn active(&self) -> bool {
         self.0.is_some()
     }
 
-    /// What to wait and what to do before `step` of the save of `file`.
+    /// The delay and the fault to apply before `step` of the save of `file`.
     pub(super) fn before(&self, step: &str, file: &Path) -> (Option<Duration>, Verdict) {
         let Some(plan) = &self.0 else { return (None, Verdict::Perform) };
         let (mut pause, mut verdict) = (None::<Duration>, Verdict::Perform);
@@ -136,7 +136,7 @@ impl FileFaults {
         (pause, verdict)
     }
 
-    /// The error that a step of a pause's marker ends with instead of being done.
+    /// The error to inject in place of a step of a pause marker.
     pub(crate) fn errno(&self, step: &str, marker: &Path) -> Option<i32> {
         match self.before(step, marker).1 {
             Verdict::Fail(errno) => Some(errno),

@@ -1,9 +1,9 @@
 //! The lock of a state directory: one daemon at a time.
 //!
-//! The kernel lets go of it with the last descriptor of the dead process, and descriptors used by
-//! io_uring outlive their process for some milliseconds. So a lock whose holder is gone, or is
-//! on its way, is waited for. One whose holder lives is reported after a moment: early in its end
-//! a killed process cannot be told from one that lives.
+//! The kernel releases the lock with the dead process's last descriptor, and descriptors used by
+//! io_uring outlive their process by some milliseconds. So the daemon waits for a lock whose holder
+//! is dead or exiting. It also waits briefly for a live holder, because a process that has just
+//! been killed still looks alive.
 
 use std::fs::{self, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -16,9 +16,9 @@ use crate::statefile::store::MODE;
 
 /// Locked by the daemon that owns the directory.
 const LOCK_FILE: &str = "lock";
-/// How long a lock without a living holder is waited for.
+/// How long to wait for a lock without a live holder.
 const WAIT: Duration = Duration::from_secs(2);
-/// How long a lock whose holder seems to live is waited for.
+/// How long to wait for a lock whose holder seems alive.
 const GRACE: Duration = Duration::from_millis(200);
 /// Time between two tries.
 const RETRY: Duration = Duration::from_millis(50);
@@ -27,16 +27,17 @@ const EXITING: u64 = 0x4;
 /// SIGKILL in the masks of `/proc/<pid>/status`.
 const KILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
-/// Held for as long as the daemon owns the directory; the kernel lets go of it with the process.
+/// The lock, held while the daemon owns the directory. The kernel releases it when the process
+/// exits.
 #[derive(Debug)]
 pub struct DirLock {
     _file: fs::File,
 }
 
-/// Why the directory is not ours.
+/// Why the directory could not be locked.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another daemon runs on it.
+    /// Another daemon holds the lock.
     #[error(
         "state_dir {dir} is in use by process {holder}: one daemon per state_dir; stop that one or \
          configure another directory"
@@ -44,10 +45,10 @@ pub enum LockError {
     Held {
         /// Directory.
         dir: String,
-        /// Process id as that daemon wrote it, `?` if it has not yet.
+        /// The process id in the lock file, or `?` if the holder has not written it yet.
         holder: String,
     },
-    /// It cannot be used at all.
+    /// The directory is unusable.
     #[error(
         "state_dir {dir} cannot be locked: {why}; expected an existing directory that this user \
          may write to"
@@ -55,7 +56,7 @@ pub enum LockError {
     Unusable {
         /// Directory.
         dir: String,
-        /// The kernel's words.
+        /// The operating system's error.
         why: String,
     },
 }
@@ -65,8 +66,8 @@ pub fn lock_path(dir: &Path) -> PathBuf {
     dir.join(LOCK_FILE)
 }
 
-/// Takes the directory for this process, or says who has it. Blocks, for the lock only as long as
-/// its holder may be ending, at most [`WAIT`].
+/// Locks the directory, or reports the holder. Blocks for at most [`WAIT`] while the holder may be
+/// exiting.
 pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
     let named = || dir.display().to_string();
     let unusable = |e: io::Error| LockError::Unusable { dir: named(), why: e.to_string() };
@@ -76,7 +77,7 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
         .create(true)
         .truncate(false)
         .mode(MODE)
-        // A link of that name would have us truncate a file elsewhere.
+        // Following a symlink would truncate a file elsewhere.
         .custom_flags(libc::O_NOFOLLOW)
         .open(lock_path(dir))
         .map_err(unusable)?;
@@ -88,7 +89,7 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
             Err(TryLockError::WouldBlock) => {}
         }
         let written = written_holder(&mut file);
-        // The kernel's answer counts: a process id in a file may have been given away again.
+        // Prefer the kernel's lock table, because the process id in the file may have been reused.
         let lives = match holder(dir) {
             Some(pid) => is_alive(pid),
             None => written.is_some_and(|pid| pid != std::process::id() && is_alive(pid)),
@@ -99,7 +100,7 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
         }
         thread::sleep(RETRY);
     }
-    // For the message above only: a full disk is no reason not to start.
+    // The process id only serves error messages, so a full disk must not prevent the start.
     let _ = file
         .set_len(0)
         .and_then(|()| file.rewind())
@@ -107,8 +108,8 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
     Ok(DirLock { _file: file })
 }
 
-/// The process that holds the directory, without taking the lock: a daemon that starts meanwhile
-/// must not find it taken. `None` too where the kernel does not tell.
+/// The process that holds the lock; `None` also if the kernel does not report it. The lock is not
+/// taken, because that could fail a daemon that starts meanwhile.
 pub fn holder(dir: &Path) -> Option<u32> {
     let lock = fs::metadata(lock_path(dir)).ok()?;
     let (major, minor) = (libc::major(lock.dev()), libc::minor(lock.dev()));
@@ -131,7 +132,7 @@ fn written_holder(file: &mut fs::File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// Whether a process is there and not about to end.
+/// Whether a process exists and is not exiting.
 fn is_alive(pid: u32) -> bool {
     let proc = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}"));
     let (Ok(stat), Ok(status)) = (proc("stat"), proc("status")) else { return false };
@@ -171,8 +172,8 @@ mod tests {
         assert!(matches!(error, LockError::Unusable { .. }), "{error}");
     }
 
-    /// A lock that a process took and left behind when it ended: this process still has the
-    /// descriptor, as the kernel has one after a kill.
+    /// Creates a lock whose holder has exited. This process keeps the descriptor open, as the
+    /// kernel does briefly after a kill.
     fn left_behind(dir: &Path) -> fs::File {
         let file = fs::File::create(lock_path(dir)).unwrap();
         let fd = file.as_raw_fd();

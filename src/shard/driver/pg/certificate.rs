@@ -153,7 +153,7 @@ mod tests {
             let mut garbled = der.clone();
             let at = seed.usize(..garbled.len());
             garbled[at] = seed.u8(..);
-            // Must not panic, whatever it finds.
+            // Garbled input must not cause a panic.
             let _ = (common_name_matches(&garbled, "db"), OldVersion::of_intermediate(&garbled));
         }
     }

@@ -1,12 +1,11 @@
-//! Bytes from the server, cut into messages, handed on without a copy.
+//! Splits the bytes from the server into messages, without copying or I/O.
 //!
-//! Pure. One growing buffer takes what arrives; a chunk is split off it and shares its memory.
-//! While the copy runs only a run of CopyData messages is a chunk; anything else is taken one by
-//! one. What is in front is always the start of a message, so a header is looked at once per
-//! arrival at most.
+//! Reads go into one growing buffer, and each chunk is split off it and shares its memory. During a
+//! copy, a chunk is a run of CopyData messages, and other messages are returned one by one. The
+//! buffer always starts at a message boundary, so a header is parsed at most once per read.
 //!
-//! The buffer has [`BUFFER`] bytes, more only for a single message that needs more, and goes back
-//! to that size behind it.
+//! The buffer has [`BUFFER`] bytes. It grows only for a single larger message, and shrinks again
+//! afterwards.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -17,38 +16,38 @@ use crate::pg_wire::{PgWireError, data_row};
 pub const BUFFER: usize = 256 * 1024;
 /// Less room than this is not worth a read.
 pub const LEAST_ROOM: usize = 64 * 1024;
-/// Room behind a large message for what its last read brings besides: to make that room later
-/// would copy all of it.
+/// Extra room after a large message for the following bytes in its last read. Growing the buffer
+/// later would copy the whole message.
 const SLACK: usize = BUFFER + LEAST_ROOM;
-/// Nothing but data is larger than this while a copy runs.
+/// The size limit of messages other than CopyData during a copy.
 const LARGEST_REMARK: u32 = 1 << 20;
-/// Bytes that are kept of a message that is passed over: enough for any schema and table name.
+/// The bytes kept of a skipped message, enough for any schema and table name.
 const HEAD: usize = 1024;
 /// CopyData.
 const DATA: u8 = b'd';
 
-/// What arrived and is not taken yet.
+/// The received bytes that are not consumed yet.
 #[derive(Default)]
 pub struct Intake {
     buffer: BytesMut,
-    /// Size of the memory behind the buffer, chunks that share it included.
+    /// The size of the buffer's allocation, including the chunks that share it.
     allocated: usize,
-    /// Bytes still to come of a message that is passed over.
+    /// The remaining bytes of a message that is being skipped.
     unwanted: usize,
 }
 
-/// What is in front.
+/// The content at the front of the buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Front {
     /// Whole CopyData messages, headers included.
     Chunk(Bytes),
     /// Another message: its tag and body.
     Message(u8, Bytes),
-    /// Not yet whole; bytes the message has in all, as far as known.
+    /// An incomplete message, with its total size as far as it is known.
     Cut(usize),
-    /// A message of this size, more than allowed; it stays in front.
+    /// A message of this size exceeds the limit. It is not consumed.
     TooLarge(u32),
-    /// Size and beginning of the body of a message that is passed over.
+    /// The size of a skipped message, and the start of its body.
     Skipped(u32, Bytes),
 }
 
@@ -116,7 +115,7 @@ impl Intake {
         Ok(Front::Chunk(self.buffer.split_to(end).freeze()))
     }
 
-    /// Passes the next message over: all but its beginning is dropped as it arrives.
+    /// Skips the next message. Only its start is kept, and the rest is dropped as it arrives.
     pub fn skip(&mut self) -> Result<Front, PgWireError> {
         let size = match self.size_at(0)? {
             Ok(size) => size,
@@ -130,7 +129,7 @@ impl Intake {
         Ok(Front::Skipped(narrow(size), head))
     }
 
-    /// The byte in front, zero if there is none, and whether more came with it. All of it goes.
+    /// Empties the buffer. Returns its first byte, or zero, and whether more bytes followed.
     pub fn take_first(&mut self) -> (u8, bool) {
         let first = self.buffer.first().copied().unwrap_or_default();
         let more = self.buffer.len() > 1;
@@ -138,7 +137,7 @@ impl Intake {
         (first, more)
     }
 
-    /// True when nothing waits here.
+    /// Whether the buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -183,7 +182,7 @@ impl Intake {
         self.unwanted -= here;
     }
 
-    /// Makes the buffer `capacity` bytes large, in the memory it has if no chunk shares it.
+    /// Resizes the buffer to `capacity`, reusing its memory if no chunk shares it.
     fn renew(&mut self, capacity: usize, must_shrink: bool) {
         let filled = self.buffer.len();
         if !must_shrink && self.buffer.try_reclaim(capacity - filled) {
@@ -195,7 +194,7 @@ impl Intake {
         self.allocated = capacity;
     }
 
-    /// Size of the message that begins at `at`, or how it is cut.
+    /// The size of the message at `at`, or a [`Front::Cut`] if it is incomplete.
     fn size_at(&self, at: usize) -> Result<Result<usize, Front>, PgWireError> {
         let header = self.buffer.get(at..).and_then(|rest| rest.first_chunk::<HEADER>());
         match header {

@@ -1,5 +1,5 @@
-//! Question and answer with a Postgres server, for the control thread and the command line: over
-//! the same connection as everything else, without a copy and without events.
+//! A request-response interface to Postgres for the control thread and the command line. It uses
+//! the same connection code as the shards, but exposes neither copies nor events.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::shard::driver::wake::with_alarm;
 use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
 
 const CONN: PgConnId = PgConnId(0);
-/// Remarks kept for [`PgLink::take_notices`].
+/// The most notices kept for [`PgLink::take_notices`].
 const MOST_NOTICES: usize = 64;
 
 /// A connection that is up.
@@ -28,10 +28,10 @@ pub struct PgLink {
     ended: Option<PgConnError>,
 }
 
-/// Why a question has no answer.
+/// Why a query has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PgLinkError {
-    /// The server refused the statement; the connection goes on.
+    /// The server refused the statement. The connection remains usable.
     #[error(transparent)]
     Server(#[from] ServerError),
     /// The connection is down.
@@ -70,7 +70,7 @@ impl PgLink {
         }
     }
 
-    /// Who is at the other end.
+    /// Information about the connected server.
     pub fn server(&self) -> &ServerInfo {
         &self.info
     }
@@ -89,7 +89,7 @@ impl PgLink {
             match self.events.next().await {
                 Event::Pg { event: PgEvent::Answer(answer), .. } => return Ok(answer?),
                 Event::Pg { event: PgEvent::CopyStarted, .. } => {
-                    // A copy has no answer, and nobody here would read it.
+                    // This interface cannot read a copy.
                     let why = "a copy was started by a question".to_owned();
                     self.close().await;
                     return Err(PgConnError::Protocol(why).into());
@@ -108,7 +108,7 @@ impl PgLink {
         }
     }
 
-    /// The same within `limit`.
+    /// Like `query`, with a timeout.
     pub async fn query_within(
         &mut self,
         sql: &str,
@@ -138,12 +138,12 @@ impl PgLink {
         }
     }
 
-    /// Remarks of the server since the last call.
+    /// Takes the notices received since the last call.
     pub fn take_notices(&mut self) -> Vec<Notice> {
         std::mem::take(&mut self.notices)
     }
 
-    /// Closes the connection and waits until it is.
+    /// Closes the connection and waits for its end.
     pub async fn close(&mut self) {
         if self.ended.is_some() {
             return;
@@ -159,7 +159,7 @@ impl PgLink {
 }
 
 impl Drop for PgLink {
-    /// The connection ends by itself, soon after.
+    /// Starts closing the connection, without waiting.
     fn drop(&mut self) {
         self.conn.close();
     }

@@ -1,12 +1,13 @@
-//! TLS to a Postgres server: what is trusted, and a session driven by hand.
+//! TLS for Postgres connections: certificate verification, and a session without I/O.
 //!
-//! Rules of libpq: a root certificate makes every mode that encrypts check the chain; `verify-ca`
-//! and `verify-full` need one, the host's own if none is given; only `verify-full` checks the
-//! name, against the alternative names or, where there are none, the common name. A certificate
-//! that is itself in the root file is trusted as it is, as a self-signed one usually is.
+//! The rules are libpq's. A root certificate makes every encrypting mode verify the chain.
+//! `verify-ca` and `verify-full` need one, and use the system's if none is given. Only
+//! `verify-full` checks the host name, against the alternative names or, without any, the common
+//! name. A certificate that is itself in the root file, as a self-signed one usually is, is trusted
+//! directly.
 //!
-//! The session moves bytes between buffers and never touches a socket: reads go into the
-//! connection's own buffer, and the server's certificate is at hand for channel binding.
+//! The session moves bytes between buffers and never touches a socket. So reads go into the
+//! connection's own buffer, and the server's certificate is available for channel binding.
 
 use std::fs;
 use std::io::{self, BufRead, Write};
@@ -33,7 +34,7 @@ use crate::shard::event::TlsFault;
 /// Registered name of the protocol.
 const ALPN: &[u8] = b"postgresql";
 
-/// Certificates of the host, read once per process.
+/// The system's root certificates, read once per process.
 static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = OnceLock::new();
 
 /// How much of the server's identity is checked.
@@ -41,36 +42,36 @@ static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = Once
 pub enum Check {
     /// Nothing: encryption only.
     Nothing,
-    /// Who signed it.
+    /// The certificate chain.
     Chain,
-    /// Who signed it, and whom it names.
+    /// The certificate chain and the host name.
     ChainAndName,
 }
 
-/// Whose signatures count.
+/// The trusted root certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Roots<'a> {
-    /// Those the host trusts.
+    /// The system's roots.
     Host,
-    /// Those in this file.
+    /// The roots in this file.
     File(&'a Path),
 }
 
-/// What a session is made from.
+/// The settings of a TLS session.
 pub struct TlsOptions<'a> {
     /// How much is checked.
     pub check: Check,
-    /// Against what.
+    /// The trusted roots.
     pub roots: Roots<'a>,
-    /// Our certificate and its key, where the server wants one.
+    /// The client certificate and its key, if the server requests one.
     pub client: Option<(&'a Path, &'a Path)>,
     /// Host name or address as configured.
     pub host: &'a str,
-    /// The first bytes are TLS, without a question before.
+    /// Start TLS directly, without an SSLRequest.
     pub direct: bool,
 }
 
-/// A failed session: of which kind, and in words.
+/// A TLS failure, with its kind and description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsError {
     /// Kind.
@@ -86,8 +87,9 @@ pub struct Session {
 }
 
 impl Session {
-    /// Reads the files and begins a handshake; nothing is sent before [`Session::take_output`].
-    /// The certificates in the file `further` count next to the host's, if it can be read.
+    /// Reads the certificate files and begins a handshake. Nothing is sent before
+    /// [`Session::take_output`]. If the file `further` is readable, its certificates are trusted in
+    /// addition to the system's.
     pub fn begin(wish: &TlsOptions<'_>, further: Option<&Path>) -> Result<Session, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(Verifier::new(wish, further, &provider)?);
@@ -118,7 +120,7 @@ impl Session {
             Err(_) if wish.check == Check::ChainAndName => {
                 return Err(setup(format!("{:?} cannot be the name of a host", wish.host)));
             }
-            // Not checked, and not fit to be told.
+            // The name is not verified and is not valid for SNI.
             Err(_) => {
                 config.enable_sni = false;
                 ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into())
@@ -130,7 +132,7 @@ impl Session {
         Ok(Session { tls, verifier })
     }
 
-    /// True until both sides agree.
+    /// True until the handshake is complete.
     pub fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
     }
@@ -140,8 +142,8 @@ impl Session {
         self.tls.alpn_protocol() == Some(ALPN)
     }
 
-    /// Decrypts what arrived behind what `intake` has, which awaits a message of `need` bytes.
-    /// False when the server has said that nothing follows.
+    /// Decrypts `arrived` and appends it to `intake`, which awaits a message of `need` bytes.
+    /// Returns false once the server has closed the session.
     pub fn receive(
         &mut self,
         mut arrived: &[u8],
@@ -150,7 +152,7 @@ impl Session {
     ) -> Result<bool, TlsError> {
         let mut ended = false;
         while !arrived.is_empty() && !ended {
-            // It reads from memory.
+            // This reads from memory.
             let taken = self.tls.read_tls(&mut arrived).map_err(|error| handshake(&error))?;
             let state = self.tls.process_new_packets().map_err(|error| explain(&error))?;
             ended = state.peer_has_closed() || taken == 0;
@@ -161,11 +163,11 @@ impl Session {
 
     /// Encrypts; the bytes are in [`Session::take_output`].
     pub fn send(&mut self, bytes: &[u8]) {
-        // Without a limit it takes everything.
+        // The writer has no buffer limit, so it accepts all bytes.
         let _ = self.tls.writer().write_all(bytes);
     }
 
-    /// Says that nothing follows.
+    /// Queues a close notification.
     pub fn send_close(&mut self) {
         self.tls.send_close_notify();
     }
@@ -177,12 +179,12 @@ impl Session {
 
     /// Appends what is to be written to the socket.
     pub fn take_output(&mut self, out: &mut Vec<u8>) {
-        // It writes into memory.
+        // This writes into memory.
         while self.tls.wants_write() && self.tls.write_tls(out).is_ok() {}
     }
 
-    /// What binds a login to this session; `None` where the certificate has no hash, or the
-    /// server did not prove that it is its own.
+    /// The channel binding data; `None` if the certificate has no hash algorithm, or the server did
+    /// not prove that it owns the certificate.
     pub fn server_end_point(&self) -> Option<Vec<u8>> {
         if self.verifier.unproven.load(Ordering::Relaxed) {
             return None;
@@ -214,11 +216,12 @@ impl Session {
 struct Verifier {
     check: Check,
     roots: RootCertStore,
-    /// The root file as it is: a certificate in it is trusted without a signature by another.
+    /// The certificates of the root file, which are trusted without a chain.
     pinned: Vec<CertificateDer<'static>>,
     host: String,
     provider: Arc<CryptoProvider>,
-    /// The certificate cannot be read far enough to check the server's signature with it.
+    /// Set if the certificate cannot be parsed far enough to verify the server's handshake
+    /// signature.
     unproven: AtomicBool,
 }
 
@@ -241,7 +244,7 @@ impl Verifier {
             }
             (_, Roots::File(path)) => pinned = certificates(path)?,
         }
-        // One that cannot sign others is still pinned.
+        // A certificate that is not a valid root is still pinned.
         roots.add_parsable_certificates(pinned.iter().cloned());
         Ok(Verifier {
             check: wish.check,
@@ -283,8 +286,8 @@ impl Verifier {
         }
     }
 
-    /// Where nothing is checked, a certificate of an old kind is no reason to refuse; it only
-    /// cannot bind the login.
+    /// Without verification, a certificate of an old version is accepted, but cannot be used for
+    /// channel binding.
     fn judge(
         &self,
         outcome: Result<HandshakeSignatureValid, Error>,

@@ -21,17 +21,16 @@ pub fn in_directory(directory: &Path, port: u16) -> Target {
     }
 }
 
-/// Round trips below this are those of one host or one rack.
+/// A round trip below this indicates the same host or rack.
 const NEAR: Duration = Duration::from_micros(500);
-/// Receive buffer of a stream from a near server, bytes; the kernel adds as much again for itself.
-/// It holds what the fastest server sends in a pause: no more than that arrives in it, so half as
-/// much bounds large rows to 60 MB/s.
+/// The receive buffer for a stream from a near server, in bytes; the kernel doubles it. It holds
+/// what the fastest server sends during one read pause. No more can arrive per pause, so half this
+/// size would limit large rows to 60 MB/s.
 const NEAR_BUFFER: usize = 128 * 1024;
 
-/// Bounds what the kernel holds for a stream that is read in pauses, if the server is near.
-/// A server sends a packet per row; where the window is full, its kernel packs the rows of many
-/// sends into one large packet, which costs both sides less. Far servers need the window that the
-/// kernel finds by itself.
+/// Limits the receive buffer of a stream that is read with pauses, if the server is near. A server
+/// sends one packet per row, but when the window is full its kernel merges many rows into one
+/// packet, which is cheaper for both sides. Distant servers need the kernel's automatic window.
 pub fn bound_window(fd: RawFd) -> io::Result<()> {
     if round_trip(fd)?.is_some_and(|time| time < NEAR) {
         // SAFETY: the caller owns the descriptor, which outlives the borrow.
@@ -41,7 +40,7 @@ pub fn bound_window(fd: RawFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The kernel's estimate of a TCP connection's round trip; `None` of another socket.
+/// The kernel's estimate of a TCP connection's round trip; `None` for other sockets.
 fn round_trip(fd: RawFd) -> io::Result<Option<Duration>> {
     // SAFETY: all-zero is a valid `tcp_info`, which consists of numbers.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };

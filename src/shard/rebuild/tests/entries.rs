@@ -1,4 +1,4 @@
-//! The entries that follow from a search, or from the word of the operator.
+//! Tests the entries that result from a search or from the operator's offset.
 
 use super::*;
 use crate::batch::{DeltaPiece, Gap, Repeat, TopicName};
@@ -130,7 +130,7 @@ fn accepted_at(saved: &FeedState, end: u64, position: u64) -> Accepted {
 
 #[test]
 fn a_distance_that_became_smaller_is_a_hole_and_a_shorter_destination_is_none() {
-    // Saved is that upstream 200 goes to 300.
+    // The saved delta maps upstream offset 200 to 300.
     let saved = saved(200);
     assert_eq!(missing(&identity(), Some(&saved), 290, 200), Some(10), "ten are not there");
     assert_eq!(missing(&identity(), Some(&saved), 290, 190), None, "a lost tail alone");

@@ -1,4 +1,4 @@
-//! What is to be said of columns: those that changes may lack, and those that the plan names.
+//! Findings about columns: those that changes may lack, and those that the plan names.
 
 use super::super::SetupOptions;
 use super::super::facts::{ColumnFact, Published, Server};
@@ -10,7 +10,7 @@ use crate::config::{Decoder, Operations};
 /// Tables that get a finding of their own for one routing column.
 const MAX_TABLES_ADVISED: usize = 10;
 
-/// Columns that behave in a way one should know of.
+/// Reports columns whose values may be missing from changes.
 pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     let Identities { columns, options, .. } = catalog;
     let list = |wanted: &dyn Fn(&&ColumnFact) -> bool| -> Vec<String> {
@@ -60,7 +60,8 @@ pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     findings
 }
 
-/// Tables whose first change will stop the capture. No refusal: the log may hold rows that had it.
+/// Reports tables without the payload column, whose first change will stop the capture. This is not
+/// a refusal, because the WAL may hold rows from when the column existed.
 pub fn payload(columns: &[ColumnFact], options: &SetupOptions) -> Option<Finding> {
     let name = options.payload_column.as_ref()?;
     let tables = columns.chunk_by(|one, other| one.table == other.table);
@@ -82,8 +83,8 @@ fn without_payload(column: &str, place: &str) -> Finding {
     )
 }
 
-/// What row filters and column lists keep from coming. Somebody wrote them, so they are only told,
-/// unless the plan needs a column that is left out.
+/// Reports the data that row filters and column lists exclude. They are deliberate, so this is
+/// informational unless the plan needs an excluded column.
 pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding> {
     let (mut findings, mut narrowings) = (Vec::new(), Vec::new());
     for Published { table, filter, unlisted, .. } in published {
@@ -120,8 +121,8 @@ pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding>
     findings
 }
 
-/// Columns that rows are routed by: whether any table has them, and whether a DELETE does, which
-/// carries no more than the replica identity.
+/// Checks that the routing columns exist in some table, and in the replica identity, which is all
+/// that a DELETE carries.
 pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
     let Identities { columns, options, .. } = catalog;
     let mut findings = Vec::new();

@@ -1,4 +1,4 @@
-//! What keeps a capture from starting, and what it says.
+//! Tests the conditions that prevent a start, and their messages.
 
 use super::*;
 
@@ -57,7 +57,7 @@ fn postgres_19_decodes_with_wal_level_replica_on_a_primary() {
     }
 }
 
-/// It may be promoted while it is watched, and what it lacks may come with its primary's log.
+/// A standby may be promoted, and its primary's WAL may supply anything that it lacks.
 #[test]
 fn nothing_that_a_standby_says_is_final() {
     type Change = fn(Fake) -> Fake;
@@ -150,7 +150,7 @@ fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
         let step = fake.run(options());
         assert_eq!(matches!(step, Step::Ready(_)), identity != "n", "{identity}");
     }
-    // Somebody else published it: it is said, and the rest runs.
+    // The operator published the table, so it is only reported and the capture starts.
     let done = ready(Fake::set_up().with_table("has_key", "f").run(saved("0/4000")));
     assert_eq!((done.notes[0].code, done.notes[0].level), ("replica_identity", Level::Warning));
 }
@@ -219,7 +219,7 @@ fn errors_of_the_server_are_told_apart() {
     assert_eq!((finding.code, finding.level), ("standby", Level::Wait));
 }
 
-/// Strings of the shipped sources that stand where a code stands.
+/// The finding codes that appear in the shipped source files.
 fn codes() -> Vec<&'static str> {
     let sources = [
         include_str!("../judge.rs"),

@@ -1,4 +1,4 @@
-//! Slots that are in use, or are not made at once.
+//! Tests slots that are in use or slow to create.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn an_active_slot_is_waited_for_and_then_named_with_its_reader() {
     assert_eq!(level, Level::Info, "the daemon itself may be running");
 }
 
-/// A machine that waits for its slot.
+/// A set-up that is waiting for its slot.
 fn creating(looks: u32) -> Setup {
     let mut setup = Setup::new(SetupOptions { create_looks: looks, ..options() });
     let mut fake = Fake::healthy();

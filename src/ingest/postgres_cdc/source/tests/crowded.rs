@@ -3,7 +3,7 @@
 use super::*;
 
 const OTHER: FeedId = FeedId(1);
-/// The session that streams for it.
+/// The second capture's replication session.
 const STREAM: PgConnId = PgConnId(3);
 
 /// The second capture has met a row of 4 MiB, and asked for the slot.

@@ -1,4 +1,4 @@
-//! A change that stops the capture, behind rows that wait for a destination which is away.
+//! A change that stops the capture while earlier rows wait for an unreachable destination.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A log that is not the one that was read: another branch of it, or an older state.
+//! Tests a WAL that differs from the one that was read: another timeline, or an older state.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What an operator gives up, and no more than that.
+//! Tests that an abandon discards exactly the requested changes.
 
 use super::*;
 
@@ -6,8 +6,8 @@ fn line(at: u64, text: &str) -> Vec<u8> {
     wire::data(Lsn(at), text.as_bytes())
 }
 
-/// The same as [`transaction`], as test_decoding says it: one row after the other, and the end of
-/// the commit record alone.
+/// Like [`transaction`], in test_decoding's format, which reports only the end of the commit
+/// record.
 fn lines(xid: u32, end: u64, rows: usize) -> Vec<Vec<u8>> {
     let text = "table public.orders: INSERT: id[integer]:1 note[text]:'a'";
     let mut all = vec![line(0, &format!("BEGIN {xid}"))];
@@ -101,7 +101,7 @@ fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
     assert!(world.cdc(0).inner.progress.pending() > 0);
 }
 
-/// Has read the transaction at 0x4000, with a change that no message holds, and one behind it.
+/// A capture that has read the transaction at 0x4000, with an oversized change, and one after it.
 fn behind_a_change_too_large() -> World {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &[table(), begin(0x4000)]);

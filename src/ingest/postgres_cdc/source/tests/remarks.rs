@@ -1,4 +1,4 @@
-//! What a capture says in the log, and how often.
+//! Tests which lines a capture logs, and how often.
 
 use super::*;
 

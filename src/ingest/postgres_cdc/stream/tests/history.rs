@@ -55,8 +55,8 @@ fn any_history() -> impl Strategy<Value = Vec<Tx>> {
     prop::collection::vec(any_tx(), 1..9).prop_map(|mut history| {
         for (n, tx) in history.iter_mut().enumerate() {
             tx.xid = 1_000 + 10 * n as u32;
-            // The shape of a table changes in transactions that commit and are not undone in
-            // part: what an undone ALTER does to descriptions is the server's affair.
+            // Tables are altered only in transactions that commit without a partial rollback. The
+            // descriptions after a rolled-back ALTER are up to the server.
             let commits = tx.commits;
             tx.changes.retain(|c| c.what != What::Alter || commits && !undone(c.sub));
         }
@@ -72,8 +72,8 @@ fn end_lsn(n: usize) -> Lsn {
     Lsn(final_lsn(n).0 + 40)
 }
 
-/// A server with this history. It sends what it is asked for as a server would: descriptions
-/// before the first use on a connection, commits in order, at or behind the asked position.
+/// A model server with this history. Like Postgres, it sends a description before a table's first
+/// use on a connection, and sends commits in order, from the requested position on.
 struct Server<'h> {
     history: &'h [Tx],
     /// In pieces of that many changes; 0 for whole transactions.
@@ -121,7 +121,7 @@ impl Server<'_> {
         messages.push(wire::commit(final_lsn(n), end_lsn(n), NOON));
     }
 
-    /// Every transaction ends in its turn; those behind send a piece now and then before that.
+    /// Transactions end in order. Later ones occasionally send a block before their turn.
     fn pieces(&self, messages: &mut Vec<Vec<u8>>, from: Lsn) {
         let open = self.sent(from);
         let mut at = vec![0; open.len()];
@@ -259,8 +259,8 @@ proptest! {
         prop_assert!(consumer.most_in_memory <= memory);
     }
 
-    /// A consumer that ends anywhere and begins again at what it had saved by then, or at an
-    /// older place of the server's choice, sees every row, each saved one once, in order.
+    /// A consumer may stop anywhere and restart from its saved position, or from an earlier one
+    /// that the server chooses. It must see every row in order, and each saved row only once.
     #[test]
     fn every_row_comes_at_least_once_and_what_was_durable_exactly_once(
         history in any_history(),

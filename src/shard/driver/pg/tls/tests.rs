@@ -65,7 +65,7 @@ fn exchange(
         let mut rest = up.as_slice();
         while !rest.is_empty() {
             server.tls.read_tls(&mut rest).unwrap();
-            // The client's complaint arrives here; the client's own error is what counts.
+            // The client's alert arrives here. The test checks only the client's own error.
             let _ = server.tls.process_new_packets();
         }
         let mut down = Vec::new();
