@@ -36,12 +36,7 @@ impl Failure {
     /// the destination's fault.
     pub fn counts(&self) -> bool {
         match self {
-            Failure::Refused(code) => {
-                let error = ServerError { code: *code };
-                !(error.is_not_accepted()
-                    || error.is_unknown_outcome()
-                    || error.is_unauthenticated())
-            }
+            Failure::Refused(code) => !ServerError { code: *code }.is_passing(),
             Failure::TimedOut | Failure::Malformed(_) => true,
             Failure::Lost => sabotage::is(Sabotage::BreakerCountsDisconnects),
         }
@@ -51,7 +46,7 @@ impl Failure {
     pub fn again(&self) -> Again {
         match self {
             Failure::Lost => Again::Now,
-            Failure::Refused(code) if (ServerError { code: *code }).is_not_found() => Again::Looked,
+            Failure::Refused(code) if (ServerError { code: *code }).needs_lookup() => Again::Looked,
             _ if self.counts() => Again::Later,
             _ => Again::Soon,
         }
@@ -79,14 +74,15 @@ mod tests {
             assert!(failure.counts(), "{failure}");
             assert_eq!(failure.again(), Again::Later, "{failure}");
         }
-        for code in [57, 58, 40] {
+        assert_eq!(Failure::Refused(77_777).again(), Again::Later);
+        for code in [57, 58, 40, 88, 89, 90, 11001, 14001] {
             let failure = Failure::Refused(code);
             assert!(!failure.counts(), "{failure}");
             assert_eq!(failure.again(), Again::Soon, "{failure}");
         }
         assert!(!Failure::Lost.counts());
         assert_eq!(Failure::Lost.again(), Again::Now);
-        for code in [20, 1009, 2010, 3007] {
+        for code in [20, 87, 1009, 2010, 3007] {
             assert_eq!(Failure::Refused(code).again(), Again::Looked);
         }
     }

@@ -4,7 +4,7 @@
 //! ```text
 //! poll  header | consumer 01 01 04 id:4 | stream | topic | 01 partition:4
 //!              | strategy:1 value:8 | count:4 | auto_commit 00
-//! route header | the body of a poll, of which the server reads stream, topic and partition
+//! route header | the body of a poll, with auto_commit 01, which stores nothing here
 //! send  header | length:4 | stream | topic | partitioning | count:4 | batch header:256 ‖ frames
 //! names         02 length:1 utf-8          partitioning  01 00 or 02 04 partition:4
 //! ```
@@ -158,10 +158,10 @@ pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireErr
             (OP_CREATE_PARTITIONS, true, cold(&body))
         }
         Request::Poll { stream, topic, partition, from, count } => {
-            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, *from, *count)?)
+            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, *from, *count, false)?)
         }
         Request::Primary { stream, topic, partition } => {
-            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, PollFrom::Last, 1)?)
+            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
         }
         Request::Send { stream, topic, to, record } => {
             tail = Some(record.blob().clone());
@@ -233,6 +233,7 @@ fn poll(
     partition: u32,
     from: PollFrom,
     count: u32,
+    auto_commit: bool,
 ) -> Result<BytesMut, WireError> {
     let (kind, value) = match from {
         PollFrom::Offset(offset) => (1, offset),
@@ -249,7 +250,7 @@ fn poll(
     buf.put_u8(kind);
     buf.put_u64_le(value);
     buf.put_u32_le(count);
-    buf.put_u8(0);
+    buf.put_u8(auto_commit.into());
     Ok(buf)
 }
 

@@ -1,6 +1,10 @@
 //! Whose fault it was: the peer's bytes ([`WireError`]) or the peer's answer ([`ServerError`]).
 
+mod names;
+
 use std::fmt;
+
+use names::NAMES;
 
 /// Bytes that do not follow the protocol. The connection that carried them is beyond use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,43 +43,34 @@ impl ServerError {
     pub(crate) const UNAUTHORIZED: u32 = 41;
     pub(crate) const UNKNOWN_OUTCOME: u32 = 57;
     pub(crate) const NOT_ACCEPTED: u32 = 58;
+    /// The first message of a poll exceeds its `max_bytes`.
+    pub(crate) const OVER_BYTE_LIMIT: u32 = 80;
+    /// The server has forgotten the reply to this request number.
+    pub(crate) const TOO_OLD: u32 = 85;
+    /// The partition was created anew since it was looked up.
+    pub(crate) const OTHER_INCARNATION: u32 = 87;
+    /// The refusal is committed, so a retry needs a new request number.
+    pub(crate) const LIFECYCLE_BUSY: u32 = 88;
+    pub(crate) const NOT_PRIMARY: u32 = 89;
+    pub(crate) const TOO_MANY_POLLS: u32 = 90;
+    pub(crate) const SIZE_BELOW_SEGMENT: u32 = 1019;
+    /// A read got no answer inside the server. For a write the outcome is unknown.
+    pub(crate) const SHARD_SILENT: u32 = 11001;
+    pub(crate) const OTHER_SESSION: u32 = 14001;
 
     /// The code in words, for logs and status.
     pub fn name(self) -> &'static str {
-        match self.code {
-            3 => "invalid command",
-            4 => "invalid format",
-            5 => "feature unavailable",
-            20 => "resource not found",
-            30 => "stale client",
-            40 => "unauthenticated",
-            41 => "unauthorized",
-            42 => "invalid credentials",
-            53 => "invalid personal access token",
-            57 => "outcome unknown: not known to be committed",
-            58 => "not accepted now",
-            59 => "request already applied",
-            1009 => "stream not found",
-            1012 => "stream exists",
-            2010 => "topic not found",
-            2013 => "topic exists",
-            2015 => "invalid partition count",
-            3007 => "partition not found",
-            3021 => "consumer offset not found",
-            3024 => "too many consumer offsets",
-            4041 => "unknown option",
-            4042 => "invalid option value",
-            4100 => "invalid offset",
-            5004 => "consumer group exists",
-            5006 | 5009 => "consumer group member not found",
-            14003 => "incompatible protocol",
-            _ => "error unknown to this program",
-        }
+        NAMES
+            .binary_search_by_key(&self.code, |(code, _)| *code)
+            .map_or("error unknown to this program", |at| NAMES[at].1)
     }
 
     /// Asked again, the server may answer: it is not that it does not know the question.
     pub fn is_passing(self) -> bool {
-        self.is_not_accepted() || self.is_unknown_outcome() || self.is_unauthenticated()
+        self.is_not_accepted()
+            || self.is_unknown_outcome()
+            || self.is_unauthenticated()
+            || self.code == Self::SHARD_SILENT
     }
 
     /// Done or not, nobody can say (57): look before doing it again.
@@ -83,14 +78,17 @@ impl ServerError {
         self.code == Self::UNKNOWN_OUTCOME
     }
 
-    /// Certainly not done, and worth trying again soon, here or at another node (58).
+    /// Certainly not done, and worth trying again soon, here or at another node (58, 88, 89, 90).
     pub fn is_not_accepted(self) -> bool {
-        self.code == Self::NOT_ACCEPTED
+        matches!(
+            self.code,
+            Self::NOT_ACCEPTED | Self::LIFECYCLE_BUSY | Self::NOT_PRIMARY | Self::TOO_MANY_POLLS
+        )
     }
 
-    /// Done earlier, its reply is gone (59): read the state.
+    /// Done earlier (59) or perhaps done (85), and the reply is gone: read the state.
     pub fn is_already_applied(self) -> bool {
-        self.code == 59
+        matches!(self.code, 59 | Self::TOO_OLD)
     }
 
     /// What was to be created is there (1012 stream, 2013 topic, 5004 group).
@@ -98,14 +96,30 @@ impl ServerError {
         matches!(self.code, 1012 | 2013 | 5004)
     }
 
-    /// Stream, topic or partition is not there (20, 1009, 2010, 3007).
+    /// Stream, topic or partition is not there (20, 1009 to 1010, 2010 to 2011, 3007).
     pub fn is_not_found(self) -> bool {
-        matches!(self.code, 20 | 1009 | 2010 | 3007)
+        matches!(self.code, 20 | 1009 | 1010 | 2010 | 2011 | 3007)
     }
 
-    /// The session is gone (30, 40): log in again.
+    /// The topic must be looked up again: it is missing, or its partition is another one (87).
+    pub(crate) fn needs_lookup(self) -> bool {
+        self.is_not_found() || self.code == Self::OTHER_INCARNATION
+    }
+
+    /// The server objects to the content of a message. No other code, and so no unknown one, is a
+    /// reason to give a message up.
+    pub(crate) fn is_bad_record(self) -> bool {
+        matches!(self.code, 4017..=4019 | 4022 | 4024 | 4025 | 4027 | 4037..=4040 | 4101)
+    }
+
+    /// The request or its reply is too large, and a smaller one may pass (80, 4023, 4036).
+    pub(crate) fn is_too_large(self) -> bool {
+        matches!(self.code, Self::OVER_BYTE_LIMIT | 4023 | 4036)
+    }
+
+    /// The session is gone (30, 40, 14001): log in again.
     pub fn is_unauthenticated(self) -> bool {
-        matches!(self.code, 30 | Self::UNAUTHENTICATED)
+        matches!(self.code, 30 | Self::UNAUTHENTICATED | Self::OTHER_SESSION)
     }
 
     /// The user may not do this (41).
@@ -113,9 +127,9 @@ impl ServerError {
         self.code == Self::UNAUTHORIZED
     }
 
-    /// The server does not know or does not take this topic option (4041, 4042).
+    /// The server does not know or does not take this topic option (1019, 4041, 4042).
     pub fn is_bad_option(self) -> bool {
-        matches!(self.code, 4041 | 4042)
+        matches!(self.code, Self::SIZE_BELOW_SEGMENT | 4041 | 4042)
     }
 
     /// The server does not know this command (3, 5).
@@ -164,12 +178,14 @@ mod tests {
 
     #[test]
     fn each_code_has_one_classification() {
-        let classes: [fn(ServerError) -> bool; 9] = [
+        let classes: [fn(ServerError) -> bool; 11] = [
             ServerError::is_unknown_outcome,
             ServerError::is_not_accepted,
             ServerError::is_already_applied,
             ServerError::is_exists,
-            ServerError::is_not_found,
+            ServerError::needs_lookup,
+            ServerError::is_bad_record,
+            ServerError::is_too_large,
             ServerError::is_unauthenticated,
             ServerError::is_unauthorized,
             ServerError::is_bad_option,
@@ -179,9 +195,17 @@ mod tests {
         for code in 0..20_000 {
             let hits = classes.iter().filter(|class| class(ServerError { code })).count();
             assert!(hits <= 1, "code {code} is in {hits} classes");
+            assert!(hits == 0 || NAMES.iter().any(|(named, _)| *named == code), "{code}");
             classified += hits;
         }
-        assert_eq!(classified, 17);
+        assert_eq!(classified, 41);
+    }
+
+    #[test]
+    fn names_are_sorted_and_distinct() {
+        assert!(NAMES.is_sorted_by(|a, b| a.0 < b.0));
+        let names: std::collections::HashSet<_> = NAMES.iter().map(|(_, name)| name).collect();
+        assert_eq!(names.len(), NAMES.len());
     }
 
     #[test]

@@ -150,7 +150,11 @@ mod tests {
     }
 
     fn route(peer: &mut Peer, request: u64) -> Result<u16, u32> {
-        peer.write(Operation::NonReplicated, 103, request, &poll_body(0, 0, 1));
+        let mut body = poll_body(0, 0, 1);
+        peer.write(Operation::NonReplicated, 103, request, &body);
+        assert_ne!(peer.read().expect("a reply").status, 0, "routed without auto_commit");
+        *body.last_mut().expect("auto_commit") = 1;
+        peer.write(Operation::NonReplicated, 103, request, &body);
         let reply = peer.read().expect("a reply");
         if reply.status != 0 {
             return Err(reply.status);

@@ -72,7 +72,7 @@ impl Core {
             codes::SYNC_CONSUMER_GROUP_CODE => self.assignment(&decode(body)?, call),
             codes::ATTACH_CONSUMER_SESSION_CODE if release => None,
             codes::GET_POLL_ROUTING_CODE | codes::GET_CONSUMER_OFFSET_ROUTING_CODE if release => {
-                Some(self.routing(call)?.to_bytes())
+                Some(self.routing(call, body)?.to_bytes())
             }
             code => return Err(unknown_code(code, release)),
         };
@@ -198,7 +198,11 @@ impl Core {
         }
     }
 
-    fn routing(&self, call: &Call) -> Result<PollRoutingResponse, u32> {
+    fn routing(&self, call: &Call, body: &[u8]) -> Result<PollRoutingResponse, u32> {
+        // The server routes only polls that commit, and `auto_commit` ends their body.
+        if call.head.code == codes::GET_POLL_ROUTING_CODE && body.last() != Some(&1) {
+            return Err(INVALID_COMMAND);
+        }
         let bound = self.bound(call.connection);
         let consumer_session = AttachConsumerSessionRequest {
             client_id: bound.map_or(call.head.client, |bound| bound.client),

@@ -74,6 +74,14 @@ reasons! {
     STALLED = Degraded "stalled",
         "see the detail, the destination's load and the last error; if memory is waited for, see \
          which source holds it, or raise max_buffered_bytes";
+    /// The destination refuses a send with a code that does not blame a message.
+    SEND_REFUSED = Degraded "send_refused",
+        "see the error in the detail and the destination's log; nothing is skipped, and the send \
+         is retried by itself";
+    /// The same, and the code says that the batch is too large.
+    BATCH_REFUSED = Degraded "send_refused",
+        "lower `max_batch_bytes` in [sources.<source>] and restart the daemon with `tidegate run \
+         --config <config>`; nothing is skipped";
     /// An advertised address belongs to another cluster.
     FOREIGN_NODE = Running "foreign_node",
         "correct the address that the cluster's nodes advertise, or name every node in addresses; \

@@ -332,7 +332,9 @@ proptest! {
         };
         let poll = encode(&poll, envelope).unwrap();
         let route = encode(&Request::Primary { stream, topic, partition }, envelope).unwrap();
-        prop_assert_eq!(&route.head[HEADER_LEN..], &poll.head[HEADER_LEN..]);
+        let auto_commit = poll.head.len() - 1;
+        prop_assert_eq!(&route.head[HEADER_LEN..auto_commit], &poll.head[HEADER_LEN..auto_commit]);
+        prop_assert_eq!((&route.head[auto_commit..], poll.head[auto_commit]), (&[1][..], 0));
         let codes = [&poll, &route].map(|frame| frame.head[196..200].to_vec());
         prop_assert_eq!(codes, [100u32, 103].map(|code| code.to_le_bytes().to_vec()));
     }

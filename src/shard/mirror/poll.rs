@@ -375,7 +375,7 @@ impl Poller {
             parts.report(ctx, reason, format!("upstream refused with code {code}"));
             parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.history.is_verified = false;
-            if code == ServerError::UNAUTHENTICATED {
+            if (ServerError { code }).is_unauthenticated() {
                 ctx.conns.close(parts.up, ctx.out);
             }
         }

@@ -201,7 +201,7 @@ impl Resume {
                 Ok(())
             }
             Failure::Refused(ServerError::UNAUTHORIZED) => hold(reason::UNAUTHORIZED, detail),
-            Failure::Refused(ServerError::UNAUTHENTICATED) => {
+            &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
                 Err(Transition::Relogin(conn, waiting, detail))
             }
             Failure::Refused(_) => hold(waiting, detail),

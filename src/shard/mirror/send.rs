@@ -164,21 +164,26 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let (first, next, _) = parts.writer.outstanding().unwrap_or_default();
     parts.writer.put_back();
     match code {
-        ServerError::UNAUTHENTICATED => {
-            parts.ledger.error("the session is gone (40)");
+        _ if error.is_unauthenticated() => {
+            parts.ledger.error(format!("the session is gone ({code})"));
             ctx.conns.close(parts.down(), ctx.out);
             Ok(())
         }
         ServerError::UNAUTHORIZED => {
             hold(reason::UNAUTHORIZED, "the destination refused: code 41".into())
         }
-        _ if error.is_not_found() => {
+        _ if error.needs_lookup() => {
             hold(reason::WAITING_DESTINATION, format!("the destination is not there (code {code})"))
         }
         _ => {
             let last = next.saturating_sub(1);
-            let what = format!("upstream offsets {first} to {last} with code {code}");
-            fail(reason::BAD_RECORD, format!("the destination refused {what}"))
+            let what = format!("upstream offsets {first} to {last} with {error}");
+            let detail = format!("the destination refused {what}");
+            match error.is_bad_record() {
+                true => fail(reason::BAD_RECORD, detail),
+                false if error.is_too_large() => hold(reason::BATCH_REFUSED, detail),
+                false => hold(reason::SEND_REFUSED, detail),
+            }
         }
     }
 }

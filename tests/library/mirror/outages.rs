@@ -45,6 +45,32 @@ fn a_pause_that_ends_before_the_answer_leaves_nothing_out() {
 }
 
 #[test]
+fn only_a_refusal_that_blames_a_message_stops_a_partition() {
+    for (code, reason) in [
+        (77_777, "send_refused"),
+        (3, "send_refused"),
+        (3009, "send_refused"),
+        (4036, "send_refused"),
+        (87, "waiting_destination"),
+        (89, "not_accepted"),
+        (4022, "bad_record"),
+    ] {
+        let mut w = world(1);
+        let refusal = Fault::Reject { code, applied: false };
+        w.down.core.faults().set(refusal, Scope::sends(), Times::UntilCleared);
+        w.write(true, 0, 0, 10);
+        w.start(1);
+        w.until(reason, |w| w.feed(0).condition.reason == reason);
+        if reason != "bad_record" {
+            w.run(5 * SECOND);
+            w.down.core.faults().clear();
+            w.until("copied", |w| copied(w, 0, 10));
+            w.assert_equal(1);
+        }
+    }
+}
+
+#[test]
 fn a_message_the_destination_swallows_is_found_by_halving() {
     let mut w = world(1);
     w.write(true, 0, 0, 10);
