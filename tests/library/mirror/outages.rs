@@ -63,7 +63,7 @@ fn only_a_refusal_that_blames_a_message_stops_a_partition() {
         w.until(reason, |w| w.feed(0).condition.reason == reason);
         if reason != "bad_record" {
             w.run(5 * SECOND);
-            w.down.core.faults().clear();
+            w.down.core.faults().clear_all();
             w.until("copied", |w| copied(w, 0, 10));
             w.assert_equal(1);
         }
