@@ -11,7 +11,7 @@ fn main() {
     divan::main();
 }
 
-/// Marked by every partition, started, finished.
+/// One save: every partition marks the lane, and the save starts and finishes.
 #[divan::bench(args = [1, 64, 1_024])]
 fn save(bencher: Bencher<'_, '_>, feeds: u32) {
     let mut lane = Lane::new(Duration::ZERO, 0);

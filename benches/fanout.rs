@@ -1,4 +1,4 @@
-//! The writer of one destination partition: in the queue, out, acked.
+//! The writer of one destination partition: queue, send and ack.
 
 mod samples;
 

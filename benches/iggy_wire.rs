@@ -1,4 +1,4 @@
-//! What is done for every record: checking a reply, taking it apart, merging, framing a send.
+//! The work per record: validating a reply, splitting it, merging records, and framing a send.
 
 mod samples;
 
@@ -35,7 +35,7 @@ fn check_framing(bencher: Bencher<'_, '_>, shape: Shape) {
     check(bencher, shape, Verify::FramingOnly);
 }
 
-/// Everything of a reply as batches to send, small records merged.
+/// Turns a whole reply into batches to send, merging small records.
 #[divan::bench(args = SHAPES)]
 fn take_batches(bencher: Bencher<'_, '_>, shape: Shape) {
     let bytes = shape.bytes();

@@ -1,4 +1,4 @@
-//! What a reader makes of a poll's reply.
+//! The reader's handling of a poll reply.
 
 mod samples;
 
@@ -13,7 +13,7 @@ fn main() {
     divan::main();
 }
 
-/// Ask, reply, records.
+/// One poll, from the request to its records.
 #[divan::bench(args = SHAPES)]
 fn reply(bencher: Bencher<'_, '_>, shape: Shape) {
     let bytes = shape.bytes();

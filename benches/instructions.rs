@@ -1,7 +1,7 @@
-//! Work of a fixed size for `valgrind --tool=callgrind`, one kind at a time: its instructions are
-//! the same on a busy machine. `scripts/instructions` runs it and compares.
+//! Fixed-size workloads for `valgrind --tool=callgrind`, run one at a time. Instruction counts do
+//! not depend on the machine's load. `scripts/instructions` runs them and compares the counts.
 //!
-//! Only what happens inside a function whose name begins with `measured` is counted.
+//! Only code inside a function whose name begins with `measured` is counted.
 
 mod capture;
 mod samples;
@@ -45,7 +45,7 @@ fn main() {
     }
 }
 
-/// Replies on their way to frames that can be sent.
+/// Turns replies into frames that can be sent.
 fn relay(shape: Shape, verify: Verify) {
     let bytes = shape.bytes();
     for _ in 0..TIMES {
@@ -80,7 +80,7 @@ fn measured_relay(reader: &mut Reader, reply: Polled) -> u64 {
     next
 }
 
-/// Positions of 64 partitions on their way to the bytes of a file.
+/// Encodes the positions of 64 partitions as a state file.
 fn commit() {
     let mut lane = Lane::new(Duration::ZERO, 0);
     let mut rng = fastrand::Rng::with_seed(1);

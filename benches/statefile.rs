@@ -1,4 +1,4 @@
-//! A state file's bytes, there and back.
+//! Encoding and decoding of a state file.
 
 mod samples;
 

@@ -14,7 +14,7 @@ pub const SHAPES: [Shape; 3] = [
     Shape { size: 100, record: 1, records: 2_000 },
 ];
 
-/// Of one reply.
+/// The shape of one reply.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub size: usize,
@@ -56,7 +56,7 @@ pub fn polled(bytes: &[u8], shape: Shape) -> Polled {
     Polled { partition: 0, current_offset: shape.messages() - 1, count, records }
 }
 
-/// What a shard saves of a source with so many partitions.
+/// The state of a source with `feeds` partitions.
 pub fn state(feeds: u32) -> SourceState {
     let feed = |partition: u32| {
         let topic = || TopicName::new("orders", "events");

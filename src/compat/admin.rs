@@ -14,7 +14,7 @@ use crate::config::{CapturePlan, MirrorPlan};
 use crate::shard::snapshot::{CaptureSnapshot, Condition, ShardSnapshot};
 use crate::time::Now;
 
-/// What does not change while the daemon runs.
+/// Facts that are constant while the daemon runs.
 #[derive(Clone, Debug)]
 pub struct DaemonInfo {
     /// Version of this program.
@@ -36,15 +36,15 @@ impl DaemonInfo {
     }
 }
 
-/// What the plan says of a source. Clusters are named by key, a database by role, host and name:
-/// passwords stay out of every report.
+/// A source as the plan describes it. Clusters are named by key, and a database by role, host and
+/// name, so that no report contains a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceInfo {
     /// Key in `[sources.<key>]`.
     pub key: SourceKey,
-    /// What reads it.
+    /// The kind of source.
     pub kind: SourceKind,
-    /// Key of the upstream cluster; of a capture, the server and database.
+    /// The key of the upstream cluster; for a capture, the server and database.
     pub from: Arc<str>,
     /// Destination cluster.
     pub to: Arc<str>,
@@ -62,7 +62,7 @@ pub enum SourceKind {
 }
 
 impl SourceKind {
-    /// The word of the configuration.
+    /// The name in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             SourceKind::Iggy => "iggy",
@@ -83,7 +83,7 @@ impl From<&CapturePlan> for SourceInfo {
     }
 }
 
-/// Everything a request may read, at one moment.
+/// A consistent view of all data that a request may read.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The daemon.
@@ -107,7 +107,7 @@ pub struct SourceView {
     pub findings: Vec<SourceFinding>,
     /// Feeds by topic and partition.
     pub feeds: Vec<FeedView>,
-    /// Its capture, once that reported; mirrors have none.
+    /// The source's capture, once it has reported. Mirrors have none.
     pub capture: Option<CaptureView>,
     /// Counters that never fall while the process lives.
     pub totals: Totals,
@@ -116,14 +116,14 @@ pub struct SourceView {
 }
 
 impl SourceView {
-    /// Its counters are known. Before that a mirror would seem to begin at zero, and then to jump
-    /// by all that it ever copied.
+    /// Whether the counters are known. Before that, a mirror would appear to start at zero and then
+    /// jump to its lifetime total.
     pub fn has_reported(&self) -> bool {
         !self.feeds.is_empty() || self.totals != Totals::default()
     }
 
-    /// Messages that upstream has and the copy has not, over all feeds that know; `None` if none
-    /// does.
+    /// The upstream messages not yet copied, summed over the feeds that know their lag; `None` if
+    /// none does.
     pub fn lag_messages(&self) -> Option<u64> {
         self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add)
     }
@@ -132,13 +132,13 @@ impl SourceView {
 /// A capture with what was derived from its snapshots.
 #[derive(Clone, Debug)]
 pub struct CaptureView {
-    /// Where it runs.
+    /// The shard that runs the capture.
     pub shard: u16,
     /// Its latest snapshot, with counters that never fall while the process lives.
     pub snapshot: CaptureSnapshot,
-    /// Over the last ten seconds.
+    /// Rates over the last ten seconds.
     pub rates: Rates,
-    /// Since when the oldest position that waits has been the oldest, as far as was seen.
+    /// When the oldest pending position was first seen as the oldest.
     pub waiting_since: Option<Now>,
 }
 
@@ -176,7 +176,7 @@ pub fn readiness(view: &View, now: Now) -> Readiness {
     report::readiness(&view.into(), now)
 }
 
-/// Whether every shard's loop turns.
+/// Reports whether every shard's loop advances.
 pub fn liveness(view: &View, now: Now) -> Liveness {
     report::liveness(&view.into(), now)
 }

@@ -20,20 +20,20 @@ pub fn findings(plan: &Plan, files: &[FoundFile], running: bool) -> Vec<Finding>
     check_online::check(&plan.into(), &files.to_vec().into(), running)
 }
 
-/// What the routing tests of the configuration find.
+/// Runs the configuration's routing tests.
 pub fn test_findings(plan: &Plan) -> Vec<Finding> {
     route::check_assertions(&plan.into())
 }
 
 impl NullSink {
-    /// `None` without the argument, an error where it must not be used.
+    /// Returns `None` without the argument, and an error if the plan does not allow it.
     pub fn admit(args: &NullSinkArgs, plan: &Plan) -> Result<Option<NullSink>, String> {
         NullSink::for_config(args, &plan.into())
     }
 }
 
 impl Announcer {
-    /// Logs what differs from the last call.
+    /// Logs the changes since the last call.
     pub fn announce(&mut self, snapshots: &[ShardSnapshot], findings: &[SourceFinding]) {
         self.log_changes(&snapshots.iter().cloned().map(Into::into).collect::<Vec<_>>(), findings);
     }

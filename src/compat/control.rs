@@ -20,34 +20,34 @@ use crate::statefile::inspect::FoundFile;
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::time::UnixMicros;
 
-/// Gets the latest snapshot of every shard that reported, and all findings that stand: twice a
-/// second, and soon after a condition changed.
+/// Receives the latest snapshot of every shard that has reported, and all current findings. It is
+/// called twice a second, and soon after a condition changes.
 pub type Publish = Box<dyn FnMut(Vec<ShardSnapshot>, Vec<SourceFinding>)>;
 
-/// What a run needs besides the plan.
+/// The inputs of a run besides the plan.
 pub struct RunOptions {
     /// One CPU per shard, see [`plan_shards`].
     pub cpus: Vec<u16>,
-    /// Makes the shards' runtimes.
+    /// Builds the shards' runtimes.
     pub runtimes: Runtimes,
     /// Injected file errors, none in production.
     pub faults: FileFaults,
     /// Any of these asks for an orderly stop.
     pub stop: Vec<StopWaker>,
-    /// Where status goes.
+    /// Receives the status.
     pub publish: Publish,
     /// Admin commands, and the socket that signals them.
     pub orders: Option<(Inbox<AdminRequest>, UnixStream)>,
-    /// Captures go on behind changes that are gone, and record that.
+    /// Captures continue after changes that are lost, and record the gap.
     pub accept_gap: bool,
-    /// Takes the place of every cluster; for benchmarks of captures.
+    /// An in-process broker that replaces every cluster, for benchmarks of captures.
     pub inside: Option<MakeBroker>,
 }
 
 /// How a run ended.
 #[derive(Debug)]
 pub struct RunOutcome {
-    /// In which way.
+    /// The reason for the end.
     pub ended: Ended,
     /// Every feed as it was last seen.
     pub feeds: Vec<FeedSnapshot>,
@@ -58,18 +58,18 @@ pub struct RunOutcome {
 /// How a source starts.
 #[derive(Debug, PartialEq)]
 pub enum SourceStart {
-    /// With what is known of it, possibly nothing.
+    /// The source starts with its saved state, which may be empty.
     Ready(SavedSource),
-    /// Not at all: a file cannot be read and policy says to stop.
+    /// The source does not start: a file is unreadable and the policy is to fail.
     Broken(String),
 }
 
 /// How a capture starts.
 #[derive(Debug, PartialEq)]
 pub enum CaptureStart {
-    /// With what is known of it, possibly nothing.
+    /// The capture starts with its saved state, which may be empty.
     Ready(Box<SavedCapture>),
-    /// Not at all: a file cannot be read and policy says to stop.
+    /// The capture does not start: a file is unreadable and the policy is to fail.
     Broken(String),
 }
 

@@ -23,7 +23,7 @@ pub enum ToShard {
 pub enum FromShard {
     /// From the pipeline.
     Control(ToControl),
-    /// What the shard looks like now; dropped when the queue is full.
+    /// The shard's current state; dropped when the queue is full.
     Snapshot(Box<ShardSnapshot>),
     /// The thread ended; with a message if it failed.
     Ended(Result<(), String>),

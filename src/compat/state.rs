@@ -9,8 +9,8 @@ use crate::statefile::format::{Fault, FormatError, LATEST, VERSION, decode_up_to
 use crate::statefile::inspect::{FoundFile, StateError};
 use crate::statefile::{SourceState, StateFiles};
 
-/// The state in `bytes`. `file` names the file in errors; when its last part is a state file's
-/// name, source and shard must be those of the name.
+/// Decodes a state file. `file` names the file in errors. If its last component is a state file
+/// name, the source and shard must match that name.
 pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
     decode_up_to(VERSION, bytes, file).map(|read| read.state)
 }

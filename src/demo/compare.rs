@@ -11,7 +11,7 @@ use std::fmt;
 
 use twox_hash::XxHash3_128;
 
-/// One message of a log, by offset and by everything that has to arrive unchanged.
+/// One message of a log: its offset, and a hash of all fields that must arrive unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// Absolute offset.
@@ -33,7 +33,7 @@ pub struct Report {
     pub reordered: u64,
     /// Downstream only: altered on the way, or written by somebody else.
     pub foreign: u64,
-    /// Places where the distance between the offsets of both sides changes.
+    /// The places where the offset delta between both sides changes.
     pub steps: u64,
     /// Where the logs first differ, in words.
     pub first_difference: Option<String>,
@@ -60,7 +60,7 @@ impl Seen {
 }
 
 impl Report {
-    /// Every message once, in order, nothing else, at a constant distance.
+    /// Whether every message arrived once and in order, with no others and a constant offset delta.
     pub fn is_exact(&self) -> bool {
         [self.lost, self.duplicates, self.reordered, self.foreign, self.steps] == [0; 5]
     }

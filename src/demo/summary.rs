@@ -15,7 +15,7 @@ pub struct Summary {
     pub bytes: u64,
     /// Times the mirror was killed.
     pub kills: u64,
-    /// Those at which the destination had sends it had not answered.
+    /// The kills at which the destination had unanswered sends.
     pub kills_with_unacked_sends: u64,
     /// From the first start of the mirror until the destination held everything.
     pub elapsed: Duration,
@@ -33,7 +33,7 @@ impl Summary {
     /// distance as a reordering.
     pub fn json(&self) -> Value {
         let Report { messages, lost, duplicates, reordered, foreign, steps, .. } = self.report;
-        // After a loss or a repetition the distance changes by itself.
+        // A loss or a duplicate already changes the delta, so it is not counted twice.
         let steps = if lost + duplicates + foreign == 0 { steps } else { 0 };
         json!({
             "messages": messages,

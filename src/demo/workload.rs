@@ -12,7 +12,7 @@ use crate::loopback::Message;
 
 const SMALLEST: usize = 16;
 const LARGEST: usize = 64 << 10;
-/// One message in so many is of the largest size.
+/// One in this many messages has the largest size.
 const LARGEST_EVERY: u64 = 20_000;
 const POOL: usize = 1 << 20;
 

@@ -10,19 +10,19 @@ pub const LONGEST_NAME: usize = 255;
 /// Why a message is not sent to its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The table of destinations is full.
+    /// The destination table is full.
     Cap,
-    /// The denylist names it.
+    /// The denylist matches the destination.
     Denylist,
-    /// The allowlist does not name it.
+    /// The allowlist does not match the destination.
     Unknown,
-    /// Iggy has no such name.
+    /// The name is not valid in Iggy.
     InvalidName,
     /// The destination keeps failing.
     CircuitOpen,
     /// The topic has no such partition.
     PartitionIdOutOfRange,
-    /// The message fits no frame.
+    /// The message exceeds the frame limit.
     TooLarge,
 }
 
@@ -51,20 +51,20 @@ impl Reason {
         }
     }
 
-    /// Its place in [`Reason::ALL`].
+    /// The index in [`Reason::ALL`].
     pub fn index(self) -> usize {
         self as usize
     }
 }
 
-/// What becomes of a message that is not sent.
+/// The handling of a message that is not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disposition {
     /// The message is held, and no later message of its destination overtakes it.
     Keep,
-    /// It is counted and forgotten.
+    /// The message is counted and discarded.
     Drop,
-    /// It goes to the dead-letter topic.
+    /// The message goes to the dead-letter topic.
     DeadLetter,
 }
 
@@ -80,7 +80,7 @@ pub fn disposition(plan: &AdmissionPlan, reason: Reason) -> Disposition {
     }
 }
 
-/// A destination as names that Iggy takes, or why it is not admitted.
+/// Returns the destination's validated names, or the reason why it is not admitted.
 pub fn judge<'n>(
     plan: &AdmissionPlan,
     stream: &'n [u8],
@@ -98,7 +98,7 @@ pub fn judge<'n>(
     })
 }
 
-/// A name that Iggy takes: text of 1 to 255 bytes, not blank, without control characters.
+/// Validates an Iggy name: text of 1 to 255 bytes, not blank, without control characters.
 pub fn name(bytes: &[u8]) -> Option<&str> {
     if bytes.is_empty() || bytes.len() > LONGEST_NAME {
         return None;

@@ -5,7 +5,7 @@
 use crate::config::BreakerPlan;
 use crate::time::Millis;
 
-/// The breaker.
+/// The circuit breaker of one destination.
 #[derive(Clone, Debug)]
 pub struct Breaker {
     plan: BreakerPlan,
@@ -27,18 +27,18 @@ enum State {
 /// Whether a request may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permit {
-    /// Yes.
+    /// A request may be sent now.
     Yes,
     /// Yes, as the only probe.
     Probe,
-    /// Not before this.
+    /// Not before this time.
     At(Millis),
     /// Not before the probe is answered.
     Wait,
 }
 
 impl Breaker {
-    /// Closed.
+    /// Creates a closed breaker.
     pub fn new(plan: BreakerPlan) -> Breaker {
         Breaker { plan, failures: 0, state: State::Closed, trips: 0 }
     }
@@ -74,7 +74,7 @@ impl Breaker {
         let opens = match self.state {
             State::Closed => self.failures >= self.plan.failure_threshold,
             State::Probing => true,
-            // An answer to what went out before it opened.
+            // This is the reply to a request that was sent before the breaker opened.
             State::Open { .. } => return false,
         };
         if opens {
@@ -118,7 +118,7 @@ impl Breaker {
         self.failures
     }
 
-    /// Times it opened.
+    /// How often the breaker has opened.
     pub fn trips(&self) -> u64 {
         self.trips
     }

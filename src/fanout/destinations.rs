@@ -1,11 +1,11 @@
-//! The table of destinations: every stream and topic that a message was meant for, found by the
-//! bytes of its names without copying them, with what is known of it.
+//! The destination table: the state of every stream and topic that a message was routed to. Lookups
+//! use the bytes of the names without copying them.
 //!
-//! At most `max_destinations` records are live and none is ever taken back, so a record's number is
-//! good for as long as the table. The default destination counts from its first message, and has a
-//! record even if the others have reached the limit by then. Destinations that are refused but
-//! whose messages are kept have records of their own kind: as many again, then one for all the
-//! others, so that their number is bounded whatever the rows say and each still keeps its order.
+//! At most `max_destinations` records are live, and none is ever removed, so a record's id stays
+//! valid for the life of the table. The default destination counts from its first message, and gets
+//! a record even if the limit is reached by then. Refused destinations whose messages are held have
+//! separate records: up to the same number, then one shared record for the rest. So their number is
+//! bounded for any input, and each destination keeps its order.
 
 mod recent;
 
@@ -25,67 +25,68 @@ use crate::iggy_wire::SendTo;
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
 
-/// Names a record of the table.
+/// The id of a record in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DestId(pub u32);
 
 impl DestId {
-    /// Its place in the table.
+    /// The index in the table.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// Why a record is there.
+/// The admission status of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// Admitted.
     Live,
-    /// Refused; its messages are kept.
+    /// Refused, with its messages held.
     Refused(Reason),
     /// The messages without a destination.
     Nowhere,
 }
 
-/// What was done for a destination.
+/// The counters of a destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DestinationCounters {
     /// Messages acked.
     pub messages: u64,
-    /// Bytes of them, as records.
+    /// The bytes of those messages, as records.
     pub bytes: u64,
     /// Sends acked.
     pub sends: u64,
     /// Sends and creations that failed.
     pub errors: u64,
-    /// Times it gave out an offset that it had given out before.
+    /// How often the destination assigned an offset for a second time.
     pub lost_tails: u64,
 }
 
 /// One record.
 #[derive(Debug)]
 pub struct Destination {
-    /// Its name, or what can be shown of it.
+    /// The name, or a printable form of an invalid one.
     pub topic: TopicName,
-    /// Why it is here.
+    /// The admission status.
     pub standing: Standing,
-    /// What the server says of the topic, once it was seen.
+    /// The topic's metadata, once it was looked up.
     pub facts: Option<TopicFacts>,
-    /// Looking it up and making it.
+    /// The state of the topic's lookup and creation.
     pub ensure: Ensure,
-    /// Whether it is left alone.
+    /// The circuit breaker.
     pub breaker: Breaker,
-    /// What was done.
+    /// The counters.
     pub counters: DestinationCounters,
     /// Latest error in words.
     pub last_error: Option<Arc<str>>,
-    /// Rows that somebody has to decide about: the first of each batch, after the batch's number.
+    /// Held rows that need an operator's decision: the first of each batch, with the batch's
+    /// number.
     pub kept: VecDeque<(u64, Arc<str>)>,
-    /// When the topic that was seen last was created; another time is another topic.
+    /// The creation time of the topic that was seen last. A different time means a recreated topic.
     pub created_at: Option<u64>,
-    /// Its acks are no promise, and the plan wants one.
+    /// Whether the plan requires durable acks and this topic does not give them.
     pub is_volatile: bool,
-    /// Whose turn it is among its partitions.
+    /// The round-robin position among the partitions.
     pub turn: u32,
     /// Largest record that fits a frame with these names.
     pub most_record: usize,
@@ -109,7 +110,7 @@ impl Destination {
         self.standing == Standing::Live
     }
 
-    /// It failed lately: what goes to it should not share a connection with others.
+    /// Whether the destination failed recently, so that its requests should not share a connection.
     pub fn is_suspect(&self) -> bool {
         self.breaker.failures() > 0
     }
@@ -126,7 +127,7 @@ pub struct Destinations {
     most: u32,
     live: u32,
     refused: u32,
-    /// The record of refused destinations that have none of their own.
+    /// The shared record of refused destinations that have no record of their own.
     others: Option<DestId>,
     nowhere: Option<DestId>,
     /// The default destination, until it gets a message.
@@ -190,7 +191,7 @@ impl Destinations {
         self.unused.take_if(|unused| *unused == id);
     }
 
-    /// A record for messages that are kept although their destination is refused.
+    /// A record for messages that are held because their destination is refused.
     pub fn refuse(&mut self, stream: &[u8], topic: &[u8], reason: Reason) -> DestId {
         if let Some(id) = self.find(stream, topic) {
             return id;

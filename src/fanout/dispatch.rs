@@ -25,7 +25,7 @@ pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
 /// The limits of one send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendLimits {
-    /// Bytes of a batch beside the names of its destination.
+    /// The size limit of a batch, including the names of its destination.
     pub bytes: usize,
     /// Bytes of several records merged into one batch.
     pub merged: usize,
@@ -42,7 +42,7 @@ pub struct InFlight {
     pub expected: u64,
 }
 
-/// What an answer means for the feed.
+/// The meaning of a send's reply for the feed.
 #[derive(Debug)]
 pub enum Ack {
     /// Acked at the expected offset; the batch is done.
@@ -88,27 +88,27 @@ struct Unknowns {
 /// The verdict on a batch whose sends stay unanswered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// Nothing yet.
+    /// No conclusion yet.
     None,
     /// Send at most this many messages at once from now on.
     Halved(u32),
-    /// The one message at this upstream offset is never taken.
+    /// The destination never accepts the message at this upstream offset.
     Message(u64),
     /// The message at this upstream offset is not accepted, but neither was any other meanwhile.
     Outage(u64),
 }
 
-/// When an outcome became unknown, and what the destination had done before.
+/// The time at which an outcome became unknown, and the destination's last ack before that.
 #[derive(Clone, Copy, Debug)]
 pub struct Lookup {
     /// Now.
     pub now: Millis,
-    /// The newest ack of any send to this destination when the one that was lost went out.
+    /// The time of the newest ack from this destination when the lost send was issued.
     pub behind: Option<Millis>,
 }
 
 impl Writer {
-    /// Forgets everything held and goes on at this destination offset.
+    /// Drops all queued data and continues at this destination offset.
     pub fn restart(&mut self, next_offset: u64) {
         self.clear_queue();
         self.in_flight = None;
@@ -173,8 +173,8 @@ impl Writer {
         (self.in_flight.is_none() && self.has_queued()).then_some(self.not_before)
     }
 
-    /// The next batch to send: what waits, as far as `most` allows. `Err` names the upstream
-    /// offset of a message that fits no frame.
+    /// The next batch to send, filled from the queue within `most`. `Err` holds the upstream offset
+    /// of a message that exceeds the frame limit.
     pub fn next(&mut self, now: Millis, most: SendLimits) -> Result<Option<Relay>, u64> {
         let is_busy = self.in_flight.is_some() && !sabotage::is(Sabotage::WindowOfTwo);
         if is_busy || now < self.not_before {
@@ -234,7 +234,7 @@ impl Writer {
         self.in_flight.take().map(|done| done.batch)
     }
 
-    /// The server did not accept it (58): it goes again after a pause.
+    /// The server did not accept the send (58). It is retried after a pause.
     pub fn not_accepted(&mut self, now: Millis) {
         self.put_back();
         let pause = NOT_ACCEPTED_PAUSE * (1 << self.refusals.min(5));
@@ -395,7 +395,7 @@ mod tests {
         let mut writer = Writer::default();
         let (lost, at) = ((0, 24, 24), Lookup { now: NOW, behind: None });
         assert_eq!(writer.looked(0, lost, at), Suspicion::None);
-        // More came to wait meanwhile.
+        // More records were queued meanwhile.
         writer.push(run(0, 10, 8, 100));
         assert_eq!(writer.next(NOW, NEAR).unwrap().unwrap().count(), 24);
         assert_eq!(writer.outstanding(), Some(lost));
@@ -426,7 +426,7 @@ mod tests {
         assert_eq!(writer.next(NOW, NEAR).unwrap().unwrap().count(), 1);
     }
 
-    /// What three unanswered sends of `messages` messages from offset `first` on lead to.
+    /// The result of three unanswered sends of `messages` messages from offset `first` on.
     fn lose(writer: &mut Writer, first: u64, messages: u32, now: u64, ack: u64) -> Suspicion {
         let lost = (first, first + u64::from(messages), messages);
         let at = |now| Lookup { now: Millis(now), behind: (ack > 0).then_some(Millis(ack)) };
@@ -440,17 +440,17 @@ mod tests {
     #[test]
     fn only_sends_behind_an_ack_since_the_first_sign_of_trouble_count_against_a_message() {
         let mut writer = Writer::default();
-        // Nothing is taken; an ack from before says nothing.
+        // No send is accepted, and an earlier ack is no evidence.
         assert_eq!(lose(&mut writer, 100, 4, 1000, 900), Suspicion::Halved(2));
         assert_eq!(lose(&mut writer, 100, 2, 2000, 900), Suspicion::Halved(1));
         assert_eq!(lose(&mut writer, 100, 1, 3000, 900), Suspicion::Outage(100));
-        // Another send was taken: three more behind it.
+        // Another send was accepted. Three more failures after it identify the message.
         let lost = (100, 101, 1);
         let at = Lookup { now: Millis(4000), behind: Some(Millis(3500)) };
         assert_eq!(writer.looked(100, lost, at), Suspicion::Outage(100));
         assert_eq!(writer.looked(100, lost, at), Suspicion::Outage(100));
         assert_eq!(writer.looked(100, lost, at), Suspicion::Message(100));
-        // The first half of a record was taken: its second one is proven at once.
+        // The first half of a record was accepted, so its second half is identified at once.
         let mut writer = Writer::default();
         assert_eq!(lose(&mut writer, 200, 4, 5000, 0), Suspicion::Halved(2));
         assert_eq!(lose(&mut writer, 202, 2, 6000, 5500), Suspicion::Halved(1));

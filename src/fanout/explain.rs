@@ -21,24 +21,24 @@ use crate::config::{
     RoutingPlan, RowFormat, Sample, TableName,
 };
 
-/// What becomes of a row, and why.
+/// The routing decision for a row, with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// Where it is meant to go; `None`: nothing says.
+    /// The routed destination; `None` if the row has none.
     pub destination: Option<TopicName>,
     /// Which partition of `partitions`; `None`: any.
     pub partition: Option<u32>,
-    /// Partitions assumed: those a topic is created with.
+    /// The assumed partition count, which is that of a newly created topic.
     pub partitions: u32,
     /// `send`, `hold`, `drop` or `dead_letter`.
     pub verdict: &'static str,
     /// Why it is not sent to its destination.
     pub reason: Option<&'static str>,
-    /// Where it goes instead.
+    /// The dead-letter topic, if the row goes there.
     pub dead_letter: Option<TopicName>,
     /// Columns that stay out of the payload.
     pub stripped: Vec<String>,
-    /// How it came to that, step by step.
+    /// The steps of the decision.
     pub why: Vec<String>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn explain_sample(
     let (routing, key) = (&plan.routing, &sample.key);
     let row = sample.row.as_deref().unwrap_or("{}");
     let members = parse_row(row, key)?;
-    // The order of the key's columns counts, and a JSON object has none.
+    // The order of key columns matters, and a JSON object has no order.
     let names: Vec<&String> =
         key.iter().chain(members.keys().filter(|name| !key.contains(name))).collect();
     let columns: Vec<_> = names.iter().map(|name| (name.as_str(), key.contains(name))).collect();
@@ -173,7 +173,7 @@ fn payload_of(
 }
 
 impl Explanation {
-    /// What of an expectation is not met.
+    /// Describes how the result differs from the expectation, if it does.
     pub fn differs(&self, expected: &Expectation) -> Option<String> {
         let stream = self.destination.as_ref().map(|to| &*to.stream);
         let topic = self.destination.as_ref().map(|to| &*to.topic);

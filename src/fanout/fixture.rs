@@ -16,7 +16,7 @@ impl Secrets for NoSecrets {
     }
 }
 
-/// The plan of a capture with these lines in its table and behind it.
+/// The plan of a capture with these lines in its table and after it.
 pub(super) fn plan(lines: &str) -> Arc<CapturePlan> {
     let text = format!(
         "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\

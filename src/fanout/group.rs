@@ -1,10 +1,10 @@
 //! The batch under construction: rows are written straight into the records that will be sent,
 //! one per destination and partition. Pure; one instance per feed.
 //!
-//! A record is closed early and followed by another where it would pass a frame or span more than
-//! 71 minutes of origin time; the order within one destination partition stays that of the rows.
-//! So it does where the partitions of a topic become known, or are not known any more, under an
-//! open batch: what is open for it is closed first ([`Groups::split`]).
+//! A record is closed early, and a new one started, if it would exceed a frame or span more than 71
+//! minutes of origin time. The order within a destination partition remains that of the rows. If a
+//! topic's partitions become known or unknown while a batch is open, its open records are closed
+//! first ([`Groups::split`]), which also keeps the order.
 
 use hashbrown::HashMap;
 
@@ -16,8 +16,8 @@ use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 
 /// The maximum number of spare buffers.
 const MOST_SPARE: usize = 32;
-/// First room of a record: some rows. No power of two, or the records of hundreds of destinations
-/// would begin in the same few sets of the CPU's caches and push each other out.
+/// The initial capacity of a record, enough for a few rows. It is not a power of two, or the
+/// records of hundreds of destinations would map to the same CPU cache sets and evict each other.
 const FIRST_ROOM: usize = 3 << 10;
 /// A record in a buffer of this many times its size is copied out of it.
 const LOOSE: usize = 4;
@@ -25,7 +25,7 @@ const LOOSE: usize = 4;
 /// The messages of one batch for one destination, in order.
 #[derive(Debug)]
 pub struct Group {
-    /// Where to.
+    /// The destination.
     pub dest: DestId,
     /// Which partition.
     pub target: Target,
@@ -36,9 +36,9 @@ pub struct Group {
 /// Which partition a group is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// This one.
+    /// A known partition.
     Partition(u32),
-    /// One for each message, worked out when the topic's partitions are known.
+    /// A request for each message, resolved once the topic's partitions are known.
     Later(Vec<PartitionRequest>),
 }
 
@@ -51,10 +51,10 @@ pub enum Content {
     Stone(Reason),
 }
 
-/// Where a message goes, and what its frame says of it.
+/// A message's destination and header fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Label {
-    /// Where to.
+    /// The destination.
     pub dest: DestId,
     /// Which partition.
     pub choice: KeyChoice,
@@ -78,13 +78,13 @@ struct Open {
     requests: Vec<PartitionRequest>,
 }
 
-/// What the last record of a destination says about its next one.
+/// Hints from a destination's last record for its next one.
 #[derive(Clone, Copy, Debug, Default)]
 struct Hint {
-    /// Where it was among the open ones. Looked at before the index, and checked there: rows of a
-    /// few destinations take turns.
+    /// The record's index among the open ones. It is tried, and verified, before the index map,
+    /// because rows usually alternate among a few destinations.
     at: usize,
-    /// Bytes that it had.
+    /// The record's size.
     bytes: usize,
 }
 
@@ -95,9 +95,9 @@ pub struct Groups {
     index: HashMap<(DestId, Slot), usize>,
     /// By destination.
     hints: Vec<Hint>,
-    /// Room that was given to records of this batch because the last ones needed it.
+    /// The capacity preallocated for this batch's records, based on their hints.
     foreseen: usize,
-    /// Where the last message went.
+    /// The index of the record that took the last message.
     current: usize,
     /// Closed early, in order.
     closed: Vec<Group>,
@@ -106,7 +106,7 @@ pub struct Groups {
     most_bytes: usize,
     /// Rows of different destinations keep their order (`max_concurrent_destinations = 1`).
     ordered: bool,
-    /// By size.
+    /// Spare buffers, sorted by size.
     spare: Vec<Vec<u8>>,
     spare_bytes: usize,
 }
@@ -130,7 +130,7 @@ impl Groups {
         }
     }
 
-    /// Adds a message. `most_record`: what fits a frame of its destination.
+    /// Adds a message. `most_record` is the largest record that fits a frame of its destination.
     #[inline(always)] // where the row goes is not packed, moved and taken apart again
     pub fn add<E>(
         &mut self,
@@ -162,7 +162,7 @@ impl Groups {
         Ok(())
     }
 
-    /// The last message makes its record too long: it begins the next one.
+    /// Moves the last message into a new record, because it made the current one too long.
     #[cold]
     fn overflow(&mut self) -> &mut Open {
         let last = self.open[self.current].batch.take_last();
@@ -185,8 +185,8 @@ impl Groups {
         self.messages += 1;
     }
 
-    /// Closes every record of this destination: what comes is placed by other facts, and stands
-    /// behind them.
+    /// Closes every record of this destination. Later rows are partitioned by new metadata and must
+    /// follow these records.
     pub fn split(&mut self, dest: DestId) {
         let current = self.current;
         for at in 0..self.open.len() {
@@ -198,17 +198,17 @@ impl Groups {
         self.current = current;
     }
 
-    /// Messages in it.
+    /// The number of messages in the batch.
     pub fn messages(&self) -> u64 {
         self.messages
     }
 
-    /// Nothing in it.
+    /// Whether the batch is empty.
     pub fn is_empty(&self) -> bool {
         self.messages == 0
     }
 
-    /// Bytes in it.
+    /// The size of the batch.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -219,7 +219,7 @@ impl Groups {
         open + self.spare_bytes
     }
 
-    /// Time to close it.
+    /// Whether the batch is full.
     pub fn is_full(&self) -> bool {
         self.bytes >= self.most_bytes
     }
@@ -237,8 +237,8 @@ impl Groups {
         groups
     }
 
-    /// Takes a buffer that is not needed any more. All of them together are as large as a batch,
-    /// grown by doubling, can be; the smallest give way.
+    /// Keeps a buffer for reuse. The spare buffers total at most the capacity that a batch can
+    /// reach by doubling, and the smallest are evicted.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
         let most = 2 * self.most_bytes.max(FIRST_ROOM);
         let bytes = buffer.capacity();
@@ -304,8 +304,8 @@ impl Groups {
         &mut self.hints[dest.index()]
     }
 
-    /// With room for as much as the destination got last, for a batch's worth of them: a record
-    /// that grows is copied again and again, and leaves memory of many sizes behind.
+    /// An empty record with the capacity of the destination's last one, up to a batch's worth in
+    /// total. A growing record would be copied repeatedly and would fragment memory.
     fn empty(&mut self, dest: DestId) -> BatchBuilder {
         let mut bytes = self.hint(dest).bytes;
         if self.foreseen + bytes > 2 * self.most_bytes {
@@ -521,7 +521,7 @@ mod tests {
         drop(groups.close());
         write(&mut groups, A, P0, 2, b"x");
         assert!((700_000..900_000).contains(&groups.room()), "{}", groups.room());
-        // Records of many partitions have no more of it together than two batches.
+        // The records of many partitions together preallocate at most two batches.
         for partition in 1..100 {
             write(&mut groups, A, KeyChoice::Partition(partition), 3, b"x");
         }

@@ -1,41 +1,41 @@
 //! When to close the batch under construction (I2).
 //!
-//! A row that finds everything acked goes out at once. While sends are out, and while rows come in
-//! such numbers that a batch of every millisecond would be large, they gather for a few
-//! milliseconds: what would wait in a queue anyway waits in the batch, and one request carries
-//! hundreds of rows instead of a dozen.
+//! A row is sent at once if everything before it is acked. While sends are outstanding, or while
+//! the row rate is high, rows linger for a few milliseconds. They would wait in a queue anyway, and
+//! one request then carries hundreds of rows instead of a dozen.
 
 use std::time::Duration;
 
 use crate::time::Millis;
 
-/// Longest time that a batch stays open for more rows while sends are out,
+/// The longest linger while sends are outstanding.
 pub const LINGER: Duration = Duration::from_millis(4);
-/// and while rows come thick: each batch costs a send per destination and a save,
+/// The longest linger at a high row rate, because each batch costs a send per destination and a
+/// save.
 pub const LINGER_THICK: Duration = Duration::from_millis(10);
-/// and while it is the last one that may be open: what is closed then ends reading, so that on a
-/// long way to the destination a few rows would take the place of a full batch.
+/// The longest linger of the last batch that may be in flight. Closing it stops reading, so with a
+/// long round trip a few rows would take the place of a full batch.
 pub const LINGER_LAST: Duration = Duration::from_secs(1);
-/// Rows come thick at so many bytes of records a millisecond,
+/// The bytes of records per millisecond that count as a high rate.
 pub const THICK: usize = 8 * 1024;
-/// until none came for so long.
+/// The high rate ends after this long without rows.
 pub const FOLLOWS: Duration = Duration::from_millis(4);
 
-/// What is known of the batch under construction.
+/// The state of the batch under construction.
 #[derive(Clone, Copy, Debug)]
 pub struct Open {
-    /// Rows for some destination are in it; without, it only moves the position.
+    /// Whether the batch has rows. Without any, it only moves the position.
     pub has_messages: bool,
     /// Sends of earlier batches are out.
     pub is_busy: bool,
-    /// Once it is closed and sent as well, as many batches are out as may be.
+    /// Whether sending this batch reaches the limit of batches in flight.
     pub is_last: bool,
     /// Extra linger time for a source that is lagging, to wait for further reads.
     pub patience: Duration,
 }
 
 impl Open {
-    /// What is known where `in_flight` of `most` batches are out.
+    /// The state while `in_flight` of at most `most` batches are outstanding.
     pub fn new(has_messages: bool, in_flight: usize, most: usize) -> Open {
         let is_busy = in_flight > 0;
         let is_last = has_messages && is_busy && in_flight + 1 >= most;
@@ -46,16 +46,15 @@ impl Open {
 /// Watches the batches of one feed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linger {
-    /// Since when there has been something to close.
+    /// Since when the batch has been open.
     opened_at: Option<Millis>,
     closed_at: Millis,
-    /// The last batch was filled at that rate.
+    /// Whether the last batch was filled at the high rate.
     thick: bool,
 }
 
 impl Linger {
-    /// When to close what is there: `None` now, else not before this time unless sooner something
-    /// is acked or the batch is full.
+    /// When to close the batch; `None` means now. An ack or a full batch may close it sooner.
     pub fn until(&mut self, now: Millis, open: Open) -> Option<Millis> {
         let opened_at = *self.opened_at.get_or_insert(now);
         let follows = self.thick && opened_at.since(self.closed_at) <= FOLLOWS;
@@ -69,7 +68,7 @@ impl Linger {
         Some(opened_at + linger).filter(|until| now < *until)
     }
 
-    /// It was closed with so many bytes.
+    /// Records that the batch was closed with `bytes`.
     pub fn closed(&mut self, now: Millis, bytes: usize) {
         let millis = now.since(self.closed_at).as_millis().max(1);
         let rate = u128::try_from(bytes).unwrap_or(u128::MAX) / millis;

@@ -1,6 +1,6 @@
-//! From a row's key to a partition, as the server would choose it: XXH32 with seed 0 of the key's
-//! bytes, modulo the topic's number of partitions. Choosing here lets rows of different keys
-//! share a request and keeps the order of a partition in our hands.
+//! Maps a row's key to a partition as the server would: XXH32 with seed 0 of the key's bytes,
+//! modulo the topic's number of partitions. Partitioning in the client lets rows with different
+//! keys share a request, and lets it control the order within a partition.
 //!
 //! ```text
 //! bytes         the text of the value
@@ -16,19 +16,19 @@ use twox_hash::XxHash32;
 pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 
-/// More than any topic has: a queue that nothing is sent from.
+/// A partition number that no topic has. Its queue is never sent.
 pub const NOWHERE: u32 = u32::MAX;
 /// Most partitions a topic can have.
 pub const MOST_PARTITIONS: u32 = 1000;
 
-/// Which partition a message should go to, as far as its row says.
+/// The partition that a row requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionRequest {
-    /// Any.
+    /// Any partition.
     Balanced,
-    /// The one that this hash falls on.
+    /// The partition that this hash maps to.
     Hash(u32),
-    /// This one; [`NOWHERE`] where the value is no number of a partition.
+    /// The partition with this number; [`NOWHERE`] if the value is not a partition number.
     Id(u32),
 }
 

@@ -1,9 +1,9 @@
-//! From a row to its destination. What depends on the table alone is worked out
-//! once per relation version ([`Router::bind`]); a row then costs two column reads and one look
-//! at the table of destinations. A known destination's verdict is cached in its record.
+//! Routes a row to its destination. The part that depends only on the table is computed once per
+//! relation version ([`Router::bind`]). A row then costs two column reads and one lookup in the
+//! destination table, whose record caches the admission verdict.
 //!
-//! by_table wins over the columns. NULL or a missing column means the default of that part.
-//! Where nothing says anything, `on_missing_destination` decides.
+//! `by_table` takes precedence over the columns. A NULL or missing column selects the default
+//! stream or topic. If no rule applies, `on_missing_destination` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,17 +23,17 @@ pub trait Columns {
     /// The text of a column; `None` for NULL and for a value the row does not carry.
     fn text(&self, index: usize) -> Option<&[u8]>;
 
-    /// The texts of two of them.
+    /// The texts of two columns.
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
         indexes.map(|index| index.and_then(|index| self.text(index)))
     }
 }
 
-/// What a relation version makes of the routing.
+/// The routing, resolved for one relation version.
 #[derive(Clone, Debug)]
 pub struct BoundRoute {
     place: Place,
-    /// What every row of it is meant for, unless its columns say that.
+    /// The destination of every row, unless it comes from the row's columns.
     meant: Option<TopicName>,
     key: Key,
     stripped: Vec<usize>,
@@ -117,10 +117,10 @@ enum Place {
     Transformed(Box<BoundRoute>, Arc<Transforms>),
 }
 
-/// What admission says of a destination.
+/// The admission verdict for a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// There is a record; its standing says the rest.
+    /// The destination has a record, which holds its admission status.
     Record(DestId),
     /// Refused without a record: its messages are dropped or become dead target.
     Refused(Reason, Disposition),
@@ -141,26 +141,26 @@ enum Key {
 pub enum KeyChoice {
     /// This partition.
     Partition(u32),
-    /// One that is worked out when the topic's partitions are known.
+    /// A partition that is resolved once the topic's partitions are known.
     Later(PartitionRequest),
 }
 
 /// Where a row goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routed {
-    /// There.
+    /// To this destination.
     Destination(DestId, KeyChoice),
-    /// It is written for this destination like any other, and waits there.
+    /// The row is written for this destination like any other, and is held there.
     Held(DestId, KeyChoice, Reason),
-    /// It has no destination and waits.
+    /// The row has no destination and is held.
     Unmatched(DestId),
     /// To the dead-letter topic, with the headers of [`super::admission::dead_letter_headers`].
     DeadLetter(DestId, Reason),
-    /// Counted and forgotten; `None`: it had no destination.
+    /// The row is counted and discarded. `None` means that it had no destination.
     Dropped(Option<Reason>),
 }
 
-/// A column that routing needs was there and is not any more.
+/// A routing column has disappeared from a table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "table {table} has no column {column:?} any more, which {key} of the source names; put it \
@@ -171,11 +171,11 @@ pub struct RouteError {
     pub table: String,
     /// The column.
     pub column: String,
-    /// Which key names it.
+    /// The configuration key that names the column.
     pub key: &'static str,
 }
 
-/// Messages by what became of them, for metrics.
+/// Messages by routing outcome, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouteCounters {
     /// Not sent to their destination, by [`Reason::index`].
@@ -184,7 +184,7 @@ pub struct RouteCounters {
     pub unmatched_default: u64,
     /// Without a destination, dropped.
     pub unmatched_drop: u64,
-    /// Without a destination, kept.
+    /// Without a destination, held.
     pub unmatched_error: u64,
 }
 
@@ -195,15 +195,16 @@ pub struct Router {
     /// Routing columns that a table had, by schema and name.
     seen: BTreeMap<(String, String), BTreeSet<String>>,
     dead_letter: Option<DestId>,
-    /// The same where the lists do not admit it: it has a record, and no row may name it.
+    /// The dead-letter record, if the lists do not admit that topic. No row may be routed to it
+    /// directly.
     reserved: Option<(DestId, Reason)>,
     counters: RouteCounters,
     transforms: Option<Arc<Transforms>>,
 }
 
 impl Router {
-    /// Reserves the places of the destinations that the plan names, so that rows cannot take
-    /// them: the default must be there when it is needed.
+    /// Reserves records for the destinations that the plan names, so that rows cannot use up the
+    /// limit and leave the default without one.
     pub(crate) fn with_plan(plan: Arc<DeliveryPlan>, table: &mut Destinations) -> Router {
         for name in plan.literals() {
             let dest = table.admit(&name.stream, &name.topic);
@@ -249,7 +250,7 @@ impl Router {
         self.seen.iter().filter_map(move |(table, columns)| of_plan(table, columns))
     }
 
-    /// What became of the messages so far.
+    /// The routing outcomes so far.
     pub fn counters(&self) -> &RouteCounters {
         &self.counters
     }
@@ -294,8 +295,8 @@ impl Router {
         ];
         let key_column = find("partition_key_column", &routing.partition_key_column);
         let [topic, stream] = stripped;
-        // A table with a destination of its own ignores them, and with one in by_table may lose
-        // the key.
+        // A table with a fixed destination ignores the topic and stream columns. One in by_table
+        // may also lose its key column.
         let (topic, stream) = match fixed {
             Some(_) => (None, None),
             None => (topic?, stream?),
@@ -345,8 +346,7 @@ impl Router {
         Some(default.unwrap_or_else(|| table.nowhere()))
     }
 
-    /// Stream and topic that a row is meant for, whether they are names or not: for the headers
-    /// of a dead letter.
+    /// The stream and topic that a row requests, valid or not, for the headers of a dead letter.
     pub fn meant<'r>(
         &'r self,
         bound: &'r BoundRoute,
@@ -361,8 +361,8 @@ impl Router {
         (own(stream).unwrap_or(usual.0), own(topic).unwrap_or(usual.1))
     }
 
-    /// Destination and partition of a row about which there is nothing to decide or to count, as
-    /// of nearly all: what [`Router::route`] would say. `None`: that has to be asked.
+    /// The fast path of [`Router::route`], for the common row that needs no decision and no
+    /// counter. With `None`, the caller must use `route`.
     #[inline(always)]
     pub fn settled(
         &self,
@@ -396,7 +396,7 @@ impl Router {
         }
     }
 
-    /// Where a row goes, counted.
+    /// Routes a row and counts the outcome.
     pub fn route(
         &mut self,
         table: &mut Destinations,
@@ -447,7 +447,7 @@ impl Router {
             || judge(&self.plan.routing.admission, stream, topic).is_err()
     }
 
-    /// Why a row may not go to this record by its own choice.
+    /// Why a row may not select this record directly.
     #[inline(always)]
     fn reserved_for(&self, dest: DestId) -> Option<Reason> {
         self.reserved.filter(|(target, _)| *target == dest).map(|(_, reason)| reason)

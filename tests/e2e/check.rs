@@ -1,5 +1,5 @@
-//! `tidegate check` against clusters: every finding names what it is about, what was seen, what
-//! would be right and what to do, and the exit code says whose affair it is.
+//! `tidegate check` against clusters: every finding has a subject, the seen and expected state, and
+//! advice, and the exit code gives its category.
 
 use std::time::Duration;
 

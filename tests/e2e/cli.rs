@@ -1,5 +1,5 @@
-//! The program as a script meets it: exit codes, what goes to which output, and the state
-//! commands on real files.
+//! The command line as a script uses it: exit codes, output streams, and the state commands on real
+//! files.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The test harness itself: a harness that sees too little proves nothing.
+//! Tests that the test harness itself detects faults.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! `tidegate route explain` and the routing tests of `tidegate check`, as a script meets them.
+//! `tidegate route explain` and the routing tests of `tidegate check`, as a script uses them.
 
 use std::process::Command;
 

@@ -1,5 +1,5 @@
-//! What only the allocator knows: which buffers are still in memory (a second owner that only
-//! watches would change what the pipeline may do with them), and what freed ones leave behind.
+//! Observes the allocator: which buffers are still allocated, and what freed ones contain. Holding
+//! a second reference instead would change how the pipeline may reuse a buffer.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, RefCell};

@@ -1,5 +1,5 @@
-//! The stream and the envelope of a Postgres capture against what real servers emit
-//! (`tests/golden/postgres/`, made by `scripts/record-postgres`).
+//! The stream and the envelope of a Postgres capture against recordings of real servers
+//! (`tests/golden/postgres/`, written by `scripts/record-postgres`).
 
 use std::collections::HashMap;
 use std::fs;

@@ -1,5 +1,5 @@
-//! The wire codecs on generated input: nothing panics, and whatever is cut out of a record is
-//! what an independent decoder reads from its relay.
+//! The wire codecs on generated input: nothing panics, and an independent decoder reads every
+//! relayed slice of a record correctly.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Values against a running server: random ones of each type, whose text and binary form must
-//! come out as the same JSON, and arrays against what the server's own `to_json` makes of them.
+//! Values against a running server: random ones of each type must give the same JSON from text and
+//! binary form, and arrays must match the server's `to_json`.
 
 use crate::support::Postgres;
 use serde_json::Value;

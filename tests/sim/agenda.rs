@@ -1,4 +1,4 @@
-//! Virtual time, and everything that is due in it, in one order.
+//! Virtual time and its ordered queue of events.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;

@@ -1,5 +1,5 @@
-//! Who failed by itself: a breaker may open for what a destination did, never for what befell the
-//! way to it.
+//! Attributes failures: a breaker may open for a destination's own errors, never for those of the
+//! connection to it.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,5 +1,5 @@
-//! Captures: what the application does to its database, what an operator does about captures, and
-//! what must come of it.
+//! Captures in the simulator: the application's writes, the operator's actions, and the expected
+//! results.
 
 mod operator;
 mod oracle;

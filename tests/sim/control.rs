@@ -1,5 +1,5 @@
-//! What the control thread does for the shards: reads the state files, has topics found and made,
-//! places feeds, lends the large slot. The decisions are the product's own; this is their wiring.
+//! The simulated control thread: it reads the state files, provisions topics, places feeds and
+//! lends the large slot. The decisions are the product's own code, and this file connects them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Which fault met a feed in which state, counted over all seeds: what CI never tries is not
-//! proven by it.
+//! Counts which fault hit a feed in which state, over all seeds, to show the combinations that CI
+//! does not cover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! The state directory: real saves, one operation at a time, on a disk that keeps no more than a
-//! real one promises.
+//! The state directory: real saves, one operation at a time, on a disk that persists only what a
+//! real one guarantees.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! What goes wrong: by name, so that it can be counted against what the feeds were doing.
+//! The simulator's faults. Each has a name, so that coverage can be counted by feed state.
 //!
-//! Faults of single requests are armed here and act when such a request comes by; the others
-//! happen at once, and some last until they are mended.
+//! A fault of a single request is armed here and fires when such a request arrives. Other faults
+//! take effect at once, and some last until they are repaired.
 
 use std::mem::replace;
 use std::time::Duration;

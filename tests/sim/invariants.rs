@@ -1,5 +1,5 @@
-//! What must hold after every step (I1 to I5); ARCHITECTURE.md says it in words. I6 is about
-//! threads, of which there are none here: `tests/tidy` and `clippy.toml` keep it.
+//! The invariants that must hold after every step (I1 to I5 in ARCHITECTURE.md). I6 concerns
+//! threads, which the simulator lacks; `tests/tidy` and `clippy.toml` enforce it.
 
 use crate::batch::{OffsetMap, SourceKey, TopicName};
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};

@@ -1,4 +1,4 @@
-//! What the mirror of a shard has in memory as the outside sees it, to hold its accounts against.
+//! An independent count of the memory that a shard's mirror holds, to check its accounting.
 
 use crate::batch::FeedId;
 use crate::iggy_wire::Request;

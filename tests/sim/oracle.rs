@@ -1,5 +1,5 @@
-//! What must be so when everything works again and nothing moves: nothing lost, order kept, nothing
-//! twice without an excuse, gaps and counters true.
+//! The final checks, once all faults have cleared and the system is idle: nothing is lost, order is
+//! kept, every duplicate has a valid cause, and gap records and counters are correct.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! A database server as captures meet it: sessions, slots, publications, walsenders, and what
-//! befalls them. What set-up asks is answered by the same database of answers as in its own tests.
+//! A model database server: sessions, slots, publications, walsenders and their faults. Set-up
+//! queries are answered by the same fake database as in the unit tests.
 
 mod log;
 mod sender;

@@ -1,4 +1,4 @@
-//! One seed: writers and faults for a while, then everything works again and is judged at rest.
+//! Runs one seed: writers and faults for a while, then recovery and the final checks.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Is the simulator any good? Fifteen deliberately broken programs must each be caught.
+//! Tests the simulator itself: it must catch each planted bug.
 
 use crate::sabotage::{Sabotage, choose};
 

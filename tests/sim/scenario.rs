@@ -1,4 +1,5 @@
-//! What a seed begins with: clusters, topics, and the configuration as an operator would write it.
+//! The initial state of a seed: clusters, topics, and the configuration as an operator would write
+//! it.
 
 use std::fmt::Write;
 use std::sync::Arc;

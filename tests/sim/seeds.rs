@@ -1,4 +1,4 @@
-//! Runs seeds on all cores and says what they were worth.
+//! Runs seeds on all cores and reports their coverage.
 
 use std::any::Any;
 use std::cell::Cell;

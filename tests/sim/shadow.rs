@@ -1,5 +1,5 @@
-//! What must come of every mirrored partition, as far as the world decides it: what was written,
-//! and which of the things that befell it excuse a stop, a repeat or a gap.
+//! The expected state of every mirrored partition: the messages written, and the faults that
+//! justify a stop, a repeat or a gap.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What happened, for whoever replays a seed.
+//! The event log that is printed when a seed is replayed.
 
 use std::collections::BTreeMap;
 

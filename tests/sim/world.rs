@@ -1,4 +1,4 @@
-//! All that the daemon has around it, and what befalls it.
+//! The daemon's simulated environment and its faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 

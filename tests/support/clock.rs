@@ -1,4 +1,4 @@
-//! A wall clock that one process alone sees, to be set at will.
+//! A settable wall clock for a single process.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! Ports that stay free for whom they are meant.
+//! Reserves TCP ports so that other tests cannot take them.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Libraries to put before the C library of one process.
+//! Builds libraries to preload into one process.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,6 +1,6 @@
-//! Rules of the source tree that no compiler checks: who imports whom, sizes, purity, and that
-//! the documents name what the code has. The import table is read from `ARCHITECTURE.md`, so the
-//! document cannot drift from the tree.
+//! Rules of the source tree that no compiler checks: who imports whom, sizes, purity, and that the
+//! documents match the code. The import table is read from `ARCHITECTURE.md`, so the document
+//! cannot drift from the tree.
 
 // Reading the tree is this test's job.
 #![allow(clippy::disallowed_methods)]

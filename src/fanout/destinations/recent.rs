@@ -1,26 +1,26 @@
-//! A cache in front of the table of destinations, for names of the usual lengths: they are kept as
-//! a few words, so that finding one follows no pointer and makes no call.
+//! A cache in front of the destination table, for names of typical length. Names are stored inline
+//! as a few words, so a lookup follows no pointer and makes no call.
 //!
-//! A record is never taken back, so nothing in here goes stale. Names that share a seat push each
-//! other out; whoever chooses them so gains no more than a look at the table for each row.
+//! Records are never removed, so no entry goes stale. Names that hash to the same entry evict each
+//! other, which at worst costs one table lookup per row.
 
 use std::cell::Cell;
 
 use super::DestId;
 
-/// Four times the usual `max_destinations`, so that few of them share one.
+/// Four times the default `max_destinations`, so that collisions are rare.
 const SEATS: usize = 1024;
 /// 2^64 over the golden ratio: the multiplier of Fibonacci hashing.
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// What was found last for each seat.
+/// The last result for each cache entry.
 #[derive(Debug)]
 pub(super) struct Recent(Box<[Cell<Seat>; SEATS]>);
 
 /// Stream, topic and their record.
 type Seat = (Name, Name, DestId);
 
-/// A name of 1 to 16 bytes by its two ends, which may overlap. The default is none.
+/// A name of 1 to 16 bytes, stored as its two ends, which may overlap. The default is no name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Name {
     first: u64,
@@ -36,7 +36,7 @@ impl Default for Recent {
 }
 
 impl Recent {
-    /// What `look_up` gives for these names, or gave before.
+    /// The cached result of `look_up` for these names.
     #[inline(always)]
     pub fn find(
         &self,
@@ -71,7 +71,8 @@ impl Name {
         Some(Name { first, last, length: name.len() })
     }
 
-    /// Its high bits are the good ones. Numbered names differ at their end, which is moved low.
+    /// The high bits of the result are the well-mixed ones. Numbered names differ at their end, so
+    /// the end is moved to the low bits of the input.
     #[inline(always)]
     fn hash(self, seed: u64) -> u64 {
         (seed ^ self.first).wrapping_add(self.last.rotate_left(24)).wrapping_mul(GOLDEN)

@@ -131,7 +131,7 @@ pub(super) fn dead_letter(
         if let Some(row) = described.iter().find(|row| row.id == message.id()) {
             row.description.write_headers(&mut headers);
         }
-        // A message that was in a batch is short enough.
+        // A message that fitted a batch before is small enough.
         let _ = copy.add(
             message.id(),
             message.origin_timestamp(),

@@ -1,4 +1,4 @@
-//! Lanes one by one, and all together under random answers.
+//! Tests the partition queues individually, and together under random replies.
 
 mod random;
 
@@ -26,7 +26,7 @@ fn settings() -> QueueOptions {
     }
 }
 
-/// Lanes towards destinations A, B and C, of 4 partitions each unless said otherwise.
+/// Queues for destinations A, B and C, with 4 partitions each by default.
 struct World {
     table: Destinations,
     queues: PartitionQueues,
@@ -511,8 +511,8 @@ fn run_out(world: &mut World) -> BTreeMap<u32, Vec<u128>> {
     logs
 }
 
-/// Its keys were hashed among 4 partitions and are hashed among others now: one key's rows were in
-/// queue 3 and come in queue 1 (among 2) or 0 (among 3) from then on.
+/// Keys were hashed among 4 partitions, and the count has changed. One key's rows were in queue 3,
+/// and now go to queue 1 (of 2) or queue 0 (of 3).
 #[test]
 fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
     for (count, gone_to, now_to) in [(2, 1, 1), (3, 0, 0), (6, 3, 5)] {
@@ -524,7 +524,7 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
         for (queue, _) in sends {
             world.fail(queue, Failure::Refused(2010));
         }
-        // Written before that was known, and while nothing was.
+        // These rows were written before the new count was known, and while no count was known.
         world.submit(&[(A, 3, &[6])]);
         let later =
             batch_group(A, Target::Later(vec![PartitionRequest::Hash(count * 4 + now_to)]), &[7]);
@@ -552,7 +552,7 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
     }
 }
 
-/// A batch was open across the change: what it has for a partition that is gone stands first.
+/// A batch was open across the change. Its group for a removed partition is sent first.
 #[test]
 fn a_group_for_a_partition_that_is_gone_is_waited_for() {
     let mut world = World::new(settings());
@@ -565,7 +565,7 @@ fn a_group_for_a_partition_that_is_gone_is_waited_for() {
     assert_eq!((world.sent().1, world.sent().1), (vec![2], vec![3]));
 }
 
-/// A value that is no number has no partition, and holds up no other.
+/// A value that is not a number has no partition, and blocks no other row.
 #[test]
 fn what_goes_nowhere_keeps_nothing_waiting() {
     let mut world = World::new(settings());

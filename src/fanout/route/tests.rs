@@ -388,7 +388,7 @@ fn what_a_table_was_routed_by_is_known_across_starts() {
     assert_eq!((&*error.column, error.key), ("user", "partition_key_column"));
     router.bind(&mut table, "public", "other", &without).unwrap();
 
-    // Another setting is not bound by what an earlier one read.
+    // A new configuration is not bound by the columns that an earlier one used.
     let plan = routed("");
     let mut router = Router::new(plan.clone(), &mut table);
     router.remember(known.clone());

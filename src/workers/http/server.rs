@@ -112,7 +112,7 @@ impl Server {
                     }
                 }
             }
-            // The new connection is read before the next one may take its place.
+            // Let the new connection be read before the next one can evict it.
             yield_now().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Memory and descriptors of a process over time, and whether they are flat.
+//! Checks that a process's memory and descriptors do not grow over time.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Faults to set before a daemon starts, chosen at random.
+//! Random faults that are set up before a daemon starts.
 
 use std::fmt;
 use std::time::Duration;

@@ -2,7 +2,8 @@
 //! that restart: nothing is lost or reordered, a mirror duplicates nothing, and what cannot be
 //! prevented is reported.
 //!
-//! `TIDEGATE_SEED=N` repeats a run's choices, `TIDEGATE_SOAK=1` runs with the product's own waits.
+//! `TIDEGATE_SEED=N` repeats a run's choices, and `TIDEGATE_SOAK=1` uses the product's default
+//! timeouts.
 
 mod capture;
 mod flat;

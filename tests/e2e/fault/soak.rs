@@ -1,9 +1,9 @@
-//! Two daemons, each with a mirror and a capture, under a steady load and faults without end: for
-//! moments among the other tests, for an hour by `scripts/soak`.
+//! Two daemons, each with a mirror and a capture, under a steady load and continuous faults. The
+//! run is brief in the normal test suite, and takes an hour under `scripts/soak`.
 //!
-//! One of them is killed again and again. The other one lives through everything else, and its
-//! memory and descriptors have to stay what they were. At the end both copies are compared with
-//! what was written, message by message.
+//! One daemon is killed repeatedly. The other survives all other faults, and its memory and
+//! descriptors must not grow. At the end both copies are compared with the input, message by
+//! message.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

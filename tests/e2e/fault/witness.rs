@@ -1,5 +1,5 @@
-//! What was committed, in the order of the commits, as a second slot of the same server tells it;
-//! and what a capture made of it.
+//! Reads the committed rows in commit order from a second slot of the same server, and compares
+//! them with a capture's output.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! What a person or a monitor sees while a daemon runs.
+//! The status and metrics of a running daemon.
 
 use std::time::Duration;
 

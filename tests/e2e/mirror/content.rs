@@ -1,4 +1,5 @@
-//! What arrives: every kind of message unchanged, in bounded memory, and what cannot be copied.
+//! Message content: every kind arrives unchanged and in bounded memory, and messages that cannot be
+//! copied are reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Destinations that hold something else, are gone, replaced, or not there yet.
+//! Destinations that hold foreign messages, or are deleted, replaced or not created yet.
 
 use std::time::Duration;
 

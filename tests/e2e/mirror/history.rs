@@ -1,4 +1,4 @@
-//! What becomes of a copy when the upstream log is another one, or has lost its beginning.
+//! A mirror whose upstream log was replaced or truncated by retention.
 
 use std::time::Duration;
 

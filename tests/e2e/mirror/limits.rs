@@ -1,4 +1,4 @@
-//! What the machine may withhold: io_uring, locked memory, descriptors, memory, a steady clock.
+//! A daemon that lacks io_uring, locked memory, descriptors, memory or a steady clock.
 
 use std::io::{self, Write};
 use std::net::TcpStream;

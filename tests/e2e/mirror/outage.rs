@@ -1,4 +1,4 @@
-//! Clusters that are away, half-open, restarted, or come back with less than they had.
+//! Clusters that are unreachable, half-open or restarted, or that return with lost data.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

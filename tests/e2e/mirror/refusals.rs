@@ -1,5 +1,5 @@
-//! What the binary refuses at start, with which words and exit codes. The finer points of the
-//! file are tested where it is read.
+//! The conditions that the binary refuses at the start, with their messages and exit codes. The
+//! details of the configuration file are tested with its parser.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What the daemon leaves behind where others could look: files, and its memory when it dies.
+//! Checks that no secret leaks into the daemon's files, or from its memory when it dies.
 
 use std::fs;
 use std::io;

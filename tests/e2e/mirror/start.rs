@@ -1,4 +1,4 @@
-//! Where a copy begins, and that a restart goes on there.
+//! The start offset of a copy, and that a restart resumes correctly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! State files that are not what a daemon wrote, and the operator's ways out.
+//! Damaged and foreign state files, and how an operator recovers from them.
 
 use std::fs;
 use std::path::{Path, PathBuf};

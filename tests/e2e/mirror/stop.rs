@@ -1,4 +1,4 @@
-//! Orderly and disorderly ends.
+//! Orderly stops and kills.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Places that the operator names, where none follows from what both sides show.
+//! Positions that the operator gives when none can be derived from the two logs.
 
 use super::*;
 

@@ -1,5 +1,5 @@
 //! `tidegate state rebuild` with the real binary: a copy whose position was lost, or whose sides
-//! contradict each other, goes on exactly once behind it.
+//! diverged, continues exactly once afterwards.
 
 mod accept;
 

@@ -1,4 +1,4 @@
-//! Values that are well written and cannot work.
+//! Values that are well-formed but out of range.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! The configuration of a Postgres capture as an operator meets it: the documented block loads,
-//! and every mistake is answered with file, line, key and what to do.
+//! The configuration of a Postgres capture: the documented block loads, and every mistake is
+//! reported with file, line, key and advice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

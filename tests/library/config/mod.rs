@@ -1,5 +1,5 @@
-//! The configuration as an operator meets it: the documented example loads, and every mistake is
-//! answered with file, line, key and what to do.
+//! The configuration file: the documented example loads, and every mistake is reported with file,
+//! line, key and advice.
 
 mod bounds;
 mod capture;

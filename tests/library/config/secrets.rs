@@ -1,4 +1,4 @@
-//! Passwords and tokens reach the plan, and are shown to nobody.
+//! Passwords and tokens reach the plan and are never displayed.
 
 use super::*;
 

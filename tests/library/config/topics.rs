@@ -1,4 +1,4 @@
-//! What is copied where: loops, collisions and names are refused.
+//! The topics of mirrors: cycles, collisions and invalid names are refused.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The way to a connection: addresses, names, logins, versions, and how long each may take.
+//! Establishing a connection: addresses, names, logins, versions, and their timeouts.
 
 use super::*;
 

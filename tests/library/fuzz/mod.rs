@@ -1,9 +1,9 @@
-//! Every fuzz target as a test: each input that ever broke a promise, every recording, and then
-//! damaged recordings for a bounded time. The programs in `fuzz/` call the same functions.
+//! Runs every fuzz target as a test: each input that ever caused a failure, every recording, and
+//! then mutated recordings for a bounded time. The programs in `fuzz/` call the same functions.
 //!
-//! `TIDEGATE_SEED=N` repeats a run, `TIDEGATE_FUZZ_SECONDS=N` makes it longer and
-//! `TIDEGATE_FUZZ_TARGET` keeps it to one target. What breaks is written to `target/fuzz/`; put it
-//! into `tests/library/fuzz/crashes/<target>/` once it is mended.
+//! `TIDEGATE_SEED=N` repeats a run, `TIDEGATE_FUZZ_SECONDS=N` sets its duration, and
+//! `TIDEGATE_FUZZ_TARGET` selects one target. A failing input is written to `target/fuzz/`; move it
+//! to `tests/library/fuzz/crashes/<target>/` once the bug is fixed.
 
 mod corpus;
 mod mutate;

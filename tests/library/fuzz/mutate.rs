@@ -1,4 +1,4 @@
-//! Damage, as links, disks and liars do it.
+//! Mutations that model damage by networks, disks and hostile peers.
 
 use fastrand::Rng;
 

@@ -1,4 +1,4 @@
-//! Recorded requests of other clients that Tidegate makes with other bytes, or never.
+//! Recorded requests of other clients that Tidegate encodes differently or never sends.
 
 const IDS: &str = "numeric ids, Tidegate addresses by name";
 pub const STAMP: &str = "no request checksum, Tidegate stamps metadata operations";

@@ -1,4 +1,4 @@
-//! Many partitions that are behind at once. [`World`] audits the books at every turn.
+//! Many partitions that lag at once. [`World`] audits the memory accounting at every turn.
 
 use tidegate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use tidegate::loopback::{Fault, Scope, Times};

@@ -1,4 +1,4 @@
-//! Destinations that are gone or replaced, lost something, or hold what nobody copied.
+//! Destinations that are deleted or replaced, lost messages, or hold foreign ones.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What retention took before it was copied: a gap, recorded once.
+//! Messages that retention removed before they were copied become one gap record.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! An upstream log that is not the one that was copied, or does not look like it.
+//! An upstream log that was replaced, or only appears to be.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Records that wait go out together: on a short way and on a long one, and whatever happens
-//! to a batch that was made of several.
+//! Queued records are merged into one send, on short and long round trips, and under every fault of
+//! a merged batch.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The mirror's decisions on virtual time, against two broker cores that misbehave by name.
+//! The mirror's decisions on virtual time, against two broker cores with named faults.
 //!
 //! Every test ends in the same oracle: both sides hold the same messages in the same order, or
 //! the feed stopped with the reason that the documents promise.

@@ -1,4 +1,4 @@
-//! What passes by itself: pauses, outages, servers that start. None of it is a verdict.
+//! Transient conditions: pauses, outages and starting servers. None of them stops a feed.
 
 use std::time::Duration;
 

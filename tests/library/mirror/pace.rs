@@ -1,4 +1,4 @@
-//! How soon a message is found whose partition is not always busy, and what looking for it costs.
+//! The latency and the polling cost for partitions that are only sometimes busy.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Random histories: writers, faults by name, cuts, kills and lost tails in any order; at the
-//! end everything heals and the oracle asks for equal logs. The books of the buffers are audited
-//! at every turn. `TIDEGATE_SEED=n` replays one.
+//! Random histories: writers, named faults, cut connections, kills and lost tails in any order. At
+//! the end all faults clear, and the oracle requires equal logs. The memory accounting is audited
+//! at every turn. `TIDEGATE_SEED=n` replays one history.
 
 use std::time::Duration;
 

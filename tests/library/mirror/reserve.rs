@@ -1,5 +1,5 @@
-//! The fixed reserve of a shard under pressure. [`World`] audits the books at every turn: nothing
-//! above its bound, and never less than what is in memory.
+//! The fixed reserve of a shard under pressure. [`World`] audits the accounting at every turn: it
+//! never exceeds its bound, and never counts less than is in memory.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What retention took, on either side, says nothing against the copy.
+//! Retention on either side is not mistaken for a divergence.
 
 use tidegate::config::{InitialOffset, MirrorPlan, OnOffsetExpired, Partitions};
 use tidegate::loopback::{Fault, Scope, Times};

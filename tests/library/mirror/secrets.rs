@@ -1,4 +1,4 @@
-//! No memory is given back with a password in it, on the way from a file to the wire.
+//! No freed memory contains a password, from the configuration file to the socket.
 
 use std::fs::OpenOptions;
 use std::io::Write;

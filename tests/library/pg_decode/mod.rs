@@ -1,5 +1,5 @@
-//! The decoders of a Postgres source against what real servers emit
-//! (`tests/golden/postgres/`, made by `scripts/record-postgres`) and against what none would.
+//! The decoders of a Postgres source against recordings of real servers (`tests/golden/postgres/`,
+//! written by `scripts/record-postgres`) and against malformed input.
 
 mod forms;
 

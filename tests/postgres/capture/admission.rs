@@ -1,4 +1,4 @@
-//! Which destinations are admitted, and what becomes of rows that are not.
+//! The admission of destinations, and the handling of refused rows.
 
 use std::time::Duration;
 

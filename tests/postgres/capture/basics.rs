@@ -1,4 +1,4 @@
-//! Rows arrive where they belong, as what they are.
+//! Rows arrive at the right destination with the right content.
 
 use crate::support::stage::Stage;
 

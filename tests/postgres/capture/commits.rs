@@ -1,4 +1,5 @@
-//! From the ack to the slot: what is saved first, what a crash repeats, what counts as failing.
+//! From the ack to the slot: the order of save and confirmation, repeats after a crash, and failure
+//! handling.
 
 use std::fs;
 use std::time::Duration;

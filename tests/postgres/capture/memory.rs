@@ -1,5 +1,5 @@
-//! Transactions of any size in bounded memory: whole, in pieces before their commit, many at once,
-//! and those that never were.
+//! Transactions of any size in bounded memory: whole, streamed before their commit, concurrent, and
+//! rolled back.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! A destination of several nodes: whoever takes no sends is left for the one that does.
+//! A destination of several nodes: the capture leaves a node that refuses sends for the leader.
 
 use std::time::Duration;
 

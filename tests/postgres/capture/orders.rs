@@ -1,4 +1,4 @@
-//! What an operator does: stops, pauses, restarts, gives up what is stuck, resets positions.
+//! Operator actions: stop, pause, restart, abandon a stuck batch, and reset positions.
 
 use std::fs;
 use std::time::{Duration, Instant};

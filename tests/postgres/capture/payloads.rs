@@ -1,4 +1,4 @@
-//! What the keys that shape a payload make of the same changes.
+//! The effect of the payload settings on the same changes.
 
 use crate::support::stage::{Stage, limit};
 use crate::support::{eventually, when};

@@ -1,4 +1,4 @@
-//! What the server is told, and that it can always stop.
+//! The LSNs that are confirmed to the server, and that the server can always shut down.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Tables under other names than the configured ones: no row is missed in silence.
+//! Renamed tables: no row is lost without a report.
 
 use super::servers::{BOUND, ORDERS, SLOT, ends_with, gap, insert};
 use super::switches::row_ids;

@@ -1,4 +1,4 @@
-//! Every change comes out as what it was: images, keys, identities, schema changes.
+//! Every change is delivered faithfully: row images, keys, replica identities and schema changes.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The same on Postgres 18: a smoke set, with every change in pieces before its commit.
+//! A smoke test of captures on Postgres 18, with every change streamed before its commit.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Servers, slots and publications that are not what they were, or not what they should be: told
-//! apart, named, never passed over in silence.
+//! Servers, slots and publications that were replaced or are misconfigured are detected and
+//! reported by name.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! How a capture is let in, and what its sessions are like: roles, encodings, TLS, passwords.
+//! The logins and sessions of a capture: roles, encodings, TLS and passwords.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

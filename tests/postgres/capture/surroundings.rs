@@ -1,5 +1,5 @@
-//! What stands around a database: a standby that takes over, a pooler in front, a disk that turns
-//! read-only under the daemon, and rows that no server can send.
+//! The database's environment: a promoted standby, a connection pooler, a disk that turns read-only
+//! under the daemon, and rows that no server can send.
 
 use std::fs;
 use std::time::Duration;

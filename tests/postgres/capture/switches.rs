@@ -1,4 +1,4 @@
-//! More of a stage: what a test can do to its destination, further sources, waits by source.
+//! Extensions of a test stage: destination faults, further sources, and waits per source.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

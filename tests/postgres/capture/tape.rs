@@ -1,4 +1,4 @@
-//! A stage and what came out of it, read on and on.
+//! A test stage with an incremental reader of its output.
 
 use serde_json::Value;
 

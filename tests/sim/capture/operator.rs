@@ -1,5 +1,4 @@
-//! What a person does about captures: begins them again, accepts what is gone, gives up what is
-//! stuck.
+//! The simulated operator of captures, who restarts them, accepts gaps and abandons stuck batches.
 
 use crate::pg_wire::Lsn;
 use crate::shard::admin_command::Abandon;

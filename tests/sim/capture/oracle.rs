@@ -1,5 +1,5 @@
-//! Every row that the database committed, and what became of it: where it arrived, how often, in
-//! which order; and that nothing was promised to the database before (I1).
+//! Tracks every committed row: where it arrived, how often and in which order, and that it was not
+//! confirmed to the database before that (I1).
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,4 @@
-//! Where the rows of a capture belong, as its configuration says it.
+//! The expected destination of a capture's rows, according to its configuration.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! A database's log: what its transactions did, in the order in which decoding reads it.
+//! A database's WAL: the changes of its transactions, in decoding order.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a walsender makes of the log for one slot: messages of pgoutput, in bytes.
+//! A model walsender, which encodes the WAL for one slot as pgoutput messages.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Slots and publications, and the questions about them.
+//! Slots and publications, and the queries about them.
 
 use crate::ingest::postgres_cdc::setup::fixture::{
     Fake, Record, column_of, error, publication_record, published, rows, set, table_record,

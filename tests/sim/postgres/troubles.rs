@@ -1,4 +1,4 @@
-//! What befalls a database server and the ways to it. Each says whether it did anything, or to
+//! Faults of a database server and its connections. Each returns whether it had an effect, or on
 //! which slot.
 
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;

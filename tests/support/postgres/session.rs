@@ -1,4 +1,4 @@
-//! One `psql` for several questions.
+//! One `psql` session for several queries.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout};

@@ -26,7 +26,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A destination cluster that remembers everything, and what was promised so far.
+/// A destination cluster that stores everything, and the guarantees given so far.
 #[derive(Default)]
 struct Model {
     logs: BTreeMap<(DestId, u32), Vec<u128>>,
@@ -154,7 +154,7 @@ proptest! {
             model.check(&world.queues, settings);
             model.check_order();
         }
-        // The cluster gets well: everything arrives, and nothing is left.
+        // The cluster recovers: all messages arrive, and none stays queued.
         for dest in [A, B, C] {
             resolve(&mut world, dest);
         }

@@ -1,7 +1,7 @@
-//! A capture, likewise. `stream`: any run of replication messages, with connections that are lost
-//! between them. `events`: the decisions of a shard between a database made of answers and a
-//! destination, under whatever both may do; the database keeps its word about transactions, so
-//! what is told to it must be the end of one.
+//! Fuzz targets for a capture. `stream` feeds any sequence of replication messages, with lost
+//! connections in between. `events` runs a shard's decisions between a fake database and a
+//! destination, with any behaviour of both. The database's transactions are consistent, so every
+//! confirmed LSN must be the end of one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

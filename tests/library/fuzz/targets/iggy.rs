@@ -1,4 +1,4 @@
-//! The Iggy wire: frames and their bodies, batch records, and what becomes of a record on its way.
+//! The Iggy protocol: frames and their bodies, batch records, and the relaying of records.
 
 use bytes::Bytes;
 use iggy_binary_protocol::batch::decode_batch_slice;

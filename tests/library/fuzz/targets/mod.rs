@@ -1,5 +1,5 @@
-//! What must hold whatever the bytes: one function per target, which panics if it does not. The
-//! tests call them with damaged recordings for some seconds, the programs in `fuzz/` without end.
+//! The fuzz targets: one function each, which panics if an invariant fails for its input. The tests
+//! call them with mutated recordings for a few seconds, and the programs in `fuzz/` indefinitely.
 
 pub mod admin;
 pub mod capture;

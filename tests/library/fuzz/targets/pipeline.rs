@@ -1,6 +1,6 @@
-//! The decisions of a mirror under any sequence of events that a driver may report: replies that
-//! are true, late, damaged or lies, connections that come and go, saves that fail, orders, time.
-//! Nothing panics, and what the pipeline asks for keeps the rules of its side.
+//! The decisions of a mirror under any sequence of driver events: correct, late, damaged and false
+//! replies, lost connections, failed saves, admin commands and timers. Nothing may panic, and the
+//! pipeline's commands must obey the driver's contract.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

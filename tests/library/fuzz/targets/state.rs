@@ -1,4 +1,4 @@
-//! State files: any bytes are refused, or are the file of a state that is written and read again.
+//! State files: any bytes are either refused, or decode to a state that survives a round trip.
 
 use tidegate::shard::driver::files::read_all;
 use tidegate::statefile::SourceState;

@@ -1,4 +1,4 @@
-//! Nodes that lag, or show a topic that is no more, say nothing about the copy.
+//! Nodes that lag or still show a deleted topic must not affect the copy.
 
 use tidegate::loopback::catalog::Topic;
 

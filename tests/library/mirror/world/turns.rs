@@ -1,4 +1,5 @@
-//! Turn by turn: what the shard asks for is done, comes back as events, and is audited.
+//! The turns of the test world: it performs the shard's commands, returns their events, and audits
+//! the result.
 
 use super::*;
 
