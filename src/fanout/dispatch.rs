@@ -25,7 +25,7 @@ pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
 /// The limits of one send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendLimits {
-    /// The size limit of a batch, including the names of its destination.
+    /// The most bytes of a batch that fit a request beside the destination's names.
     pub bytes: usize,
     /// Bytes of several records merged into one batch.
     pub merged: usize,

@@ -1,13 +1,13 @@
-//! A batch built message by message in its final place: payload and user headers are written by
-//! the caller straight behind the frame header, nothing is copied when the batch is sealed.
+//! Builds a batch in place, message by message. The caller writes the payload and user headers
+//! directly after the frame header, and nothing is copied when the batch is sealed.
 //!
 //! ```text
 //! frame while unsealed: | 0 | id:16 | 0:8 | headers length:4 | payload length:4 | origin:8 | …
 //! ```
 //!
-//! Until it is sealed a frame keeps its absolute origin timestamp where a finished frame has its
-//! reserved zeros, since the batch's own, the oldest, is not known before. One pass at the end
-//! numbers the frames, patches the distances, and computes every checksum once.
+//! The batch's origin timestamp is that of its oldest message, which is unknown until the batch is
+//! sealed. So an unsealed frame keeps its absolute origin timestamp in its reserved bytes. One
+//! final pass numbers the frames, writes the timestamp deltas, and computes every checksum once.
 
 use std::convert::Infallible;
 
@@ -64,16 +64,16 @@ impl<'a> UnsealedMessage<'a> {
     }
 }
 
-/// Why a message is not in the batch.
+/// Why a message was not added to the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut<E> {
-    /// As a record of its own it has so many bytes or more, which is more than may be.
+    /// As a record of its own, the message has at least this many bytes, which exceeds the limit.
     TooLarge(usize),
-    /// Its writer says why.
+    /// The message's writer returned this error.
     Declined(E),
 }
 
-/// Writes a message: appends payload, then user headers, and gives the length of those.
+/// Writes a message: appends the payload, then the user headers, and returns the headers' length.
 pub trait Body<E>: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>> {}
 
 impl<E, F: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>>> Body<E> for F {}
@@ -86,7 +86,7 @@ struct Span {
 }
 
 impl Default for Span {
-    /// Of no message: the first one sets both ends.
+    /// An empty span. The first message sets both ends.
     fn default() -> Span {
         Span { oldest: u64::MAX, newest: 0 }
     }
@@ -103,38 +103,39 @@ impl Span {
 }
 
 impl BatchBuilder {
-    /// An empty batch in this buffer, whose content is forgotten and whose room is used.
+    /// An empty batch that reuses this buffer's capacity.
     pub fn in_buffer(mut buffer: Vec<u8>) -> BatchBuilder {
         buffer.clear();
         BatchBuilder { blob: buffer, ..BatchBuilder::default() }
     }
 
-    /// Messages.
+    /// The number of messages.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// Nothing in it.
+    /// Whether the batch is empty.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes of the record it would be: batch header and frames.
+    /// The size of the sealed record: batch header and frames.
     pub fn record_len(&self) -> usize {
         BATCH_HEADER_LEN.saturating_add(self.blob.len())
     }
 
-    /// Bytes of its last message alone, as a record.
+    /// The size of a record that would hold only the last message.
     pub fn last_len(&self) -> usize {
         BATCH_HEADER_LEN.saturating_add(self.blob.len().saturating_sub(self.last))
     }
 
-    /// Bytes by which its last message made the record longer; the first brings the batch header.
+    /// The bytes that the last message added to the record. For the first, this includes the batch
+    /// header.
     pub fn last_added(&self) -> usize {
         if self.count == 1 { self.last_len() } else { self.blob.len().saturating_sub(self.last) }
     }
 
-    /// Bytes its buffer takes.
+    /// The capacity of the buffer.
     pub fn capacity(&self) -> usize {
         self.blob.capacity()
     }
@@ -145,8 +146,8 @@ impl BatchBuilder {
         self.count < u32::MAX && self.span.with(origin_timestamp).fits()
     }
 
-    /// Adds a message that as a record of its own has at most `most` bytes; whether it can join was
-    /// asked with [`BatchBuilder::takes`]. One that is left out leaves no trace.
+    /// Adds a message if it has at most `most` bytes as a record of its own. The caller must check
+    /// [`BatchBuilder::takes`] first. A refused message leaves the batch unchanged.
     #[inline(always)]
     pub fn add<E>(
         &mut self,
@@ -195,14 +196,14 @@ impl BatchBuilder {
         })
     }
 
-    /// Copies a message of another batch behind what is here.
+    /// Appends a copy of a message from another batch.
     pub fn push(&mut self, message: UnsealedMessage<'_>) {
         self.count_in(self.blob.len(), message.origin);
         self.blob.extend_from_slice(message.frame);
     }
 
-    /// Copies a whole batch behind what is here, unless the two cannot be one or would pass
-    /// `most` bytes of record.
+    /// Appends a copy of a whole batch, unless the two cannot be merged or the record would exceed
+    /// `most` bytes.
     pub fn append(&mut self, other: &BatchBuilder, most: usize) -> bool {
         if other.is_empty() {
             return true;
@@ -228,12 +229,12 @@ impl BatchBuilder {
         (self, old)
     }
 
-    /// Its buffer alone.
+    /// Returns the buffer for reuse.
     pub fn into_buffer(self) -> Vec<u8> {
         self.blob
     }
 
-    /// Numbers, distances and checksums; `None` if it is empty.
+    /// Writes the offset deltas, timestamp deltas and checksums; `None` if the batch is empty.
     pub fn seal(mut self) -> Option<Relay> {
         if self.is_empty() {
             return None;
@@ -249,8 +250,8 @@ impl BatchBuilder {
         let (mut sum, mut delta) = (BatchChecksum::new(&header), 0u32);
         let mut next = number(&mut self.blob, delta, oldest);
         while let Some((frame, rest)) = next {
-            // One frame ahead: the CPU waits for bytes that were just written in smaller parts
-            // than the hash reads.
+            // Number one frame ahead of the hash, because the CPU stalls when it reads bytes that
+            // were just written in smaller pieces.
             delta = delta.saturating_add(1);
             next = number(rest, delta, oldest);
             let (place, hashed) = frame.split_first_chunk_mut()?;
@@ -298,7 +299,7 @@ pub fn copy_of(payload: &[u8], user_headers: &[u8]) -> impl Body<Infallible> {
     }
 }
 
-/// Finishes the first frame but for its checksum; gives it and what follows.
+/// Completes the first frame except for its checksum, and returns it with the rest of the blob.
 #[inline(always)]
 fn number(blob: &mut [u8], offset_delta: u32, oldest: u64) -> Option<(&mut [u8], &mut [u8])> {
     let (frame, rest) = blob.split_at_mut_checked(Frame::at(blob, 0)?.end)?;

@@ -1,4 +1,4 @@
-//! Makes batches of messages that were not polled: for writers, the demo and tests.
+//! Builds batches from messages that were not polled, for writers, the demo and tests.
 
 use bytes::{BufMut, BytesMut};
 
@@ -74,7 +74,7 @@ pub fn encode_header(headers: &mut Vec<u8>, key: &str, value: &str) -> bool {
     encode_typed(headers, key, KIND_STRING, value.as_bytes())
 }
 
-/// The same with a value of another kind.
+/// Like [`encode_header`], with a value of another kind.
 pub fn encode_typed(headers: &mut Vec<u8>, key: &str, kind: u8, value: &[u8]) -> bool {
     let fits = |part: &[u8]| u8::try_from(part.len()).ok().filter(|n| *n > 0).map(u32::from);
     let (Some(key_length), Some(value_length)) = (fits(key.as_bytes()), fits(value)) else {

@@ -10,8 +10,8 @@
 //! evict 13   128 client:16 | 144 newest protocol:4 | 148 oldest protocol:4 | 255 reason:1
 //! ```
 //!
-//! `size` counts header and body. Fields not named here are zero from us and ignored from
-//! servers. Fewer than 256 bytes are `Ok(None)`; nothing here allocates or panics.
+//! `size` counts header and body. Fields not named here are sent as zero and ignored when received.
+//! Fewer than 256 bytes are `Ok(None)`; nothing here allocates or panics.
 
 use super::error::WireError;
 use super::layout::{get, put};
@@ -61,11 +61,11 @@ pub struct RequestHeader {
     pub request_checksum: u128,
     /// Request number; 0 only for a login.
     pub request: u64,
-    /// What is asked.
+    /// The operation byte.
     pub operation: u8,
     /// From the login reply; 0 in a login.
     pub session: u64,
-    /// What is asked when `operation` is [`OP_NON_REPLICATED`], else 0.
+    /// The command code if `operation` is [`OP_NON_REPLICATED`], else 0.
     pub code: u32,
 }
 

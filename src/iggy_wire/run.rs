@@ -1,15 +1,15 @@
-//! Records on their way out, in the buffers they came in.
+//! Unsent records, held in the buffers of their poll replies.
 //!
 //! ```text
 //! a poll reply      header frames | header frames | header frames …
-//! one goes alone           frames                                     as it lies, by reference
-//! several go           frames frames frames                           moved together, renumbered
+//! one record               frames                                     in place, by reference
+//! merged records       frames frames frames                           moved together, renumbered
 //! ```
 //!
-//! A [`Run`] owns the buffer of its reply and gives away disjoint parts of it, so what is sent is
-//! never written to again, and what is rewritten was never sent: merging takes no memory. What a
-//! merged batch takes from several replies stays in as many parts. A record that lost its first
-//! messages is renumbered on the way out, alone or not, or the destination would lose messages.
+//! A [`Run`] owns the buffer of its reply and hands out disjoint parts of it. So sent bytes are
+//! never written again, only unsent bytes are rewritten, and merging needs no extra memory. A batch
+//! merged from several replies has one part per reply. A record without its first messages is
+//! always renumbered before it is sent, or the destination would lose messages.
 
 mod found;
 
@@ -26,9 +26,10 @@ use crate::sabotage::{self, Sabotage};
 
 /// Most parts of one merged batch: bounds the list of a vectored write.
 pub const PARTS_MOST: usize = 16;
-/// Records up to this length are always worth merging: to rewrite one costs less than to send it.
+/// Records up to this length are always merged, because rewriting one costs less than a separate
+/// send.
 pub const SMALL_RECORD: usize = 64 * 1024;
-/// Most messages of a merged batch; servers were seen to take as many in one.
+/// The most messages in a merged batch. Servers were observed to accept this many.
 pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 
 /// The records of one poll reply that are not sent yet: checked, and without holes.
@@ -51,27 +52,27 @@ struct Front {
     origin_timestamp: u64,
     /// Bytes of its frames.
     len: usize,
-    /// As long as nothing of it is cut off.
+    /// Present while the record is complete.
     seal: Option<Seal>,
 }
 
-/// How a record ends.
+/// The sizes at the end of a record.
 #[derive(Clone, Copy, Debug)]
 struct Tail {
     first_offset: u64,
     origin_timestamp: u64,
-    /// Its header and frames.
+    /// The length of its header and frames.
     len: usize,
-    /// Its last frame.
+    /// The length of its last frame.
     frame: usize,
 }
 
-/// How much may go out at once.
+/// The limits of one send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Header and frames of a batch, bytes: what a request holds.
+    /// The most bytes of a batch's header and frames that fit a request.
     pub bytes: usize,
-    /// The same of several records together.
+    /// The most bytes of a batch that merges several records.
     pub merged: usize,
     /// Messages of a batch, at least 1.
     pub messages: u32,
@@ -79,7 +80,7 @@ pub struct Limits {
     pub large: usize,
 }
 
-/// What goes out with one send: one record, a part of one, or several together. Cheap to clone.
+/// The content of one send: one record, a part of one, or several merged. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Batch {
     relay: Relay,
@@ -97,11 +98,11 @@ pub struct Runs {
 }
 
 impl Polled {
-    /// Checks the records and takes them, up to the first hole; what the reply said stays. `None`:
-    /// there are none.
+    /// Validates and takes the records up to the first hole, leaving the reply's other fields.
+    /// Returns `None` if there are no records.
     pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
         let records = std::mem::take(&mut self.records);
-        // The driver hands its buffer over; where somebody else reads it too, it is copied.
+        // The driver hands over its buffer. It is copied only if it is still shared.
         let mut bytes =
             records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
         let found = Found::scan(&mut bytes, verify)?;
@@ -153,7 +154,7 @@ impl Run {
         self.front.first_offset
     }
 
-    /// Offset behind the last message.
+    /// The offset after the last message.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
@@ -229,7 +230,7 @@ impl Run {
         Some((last, end))
     }
 
-    /// The first `count` messages of the record in front, `len` bytes, are no longer part of it.
+    /// Removes the first `count` messages, of `len` bytes, from the front record.
     fn drop_front(&mut self, count: u32, len: usize) {
         let front = &mut self.front;
         front.first_offset = front.first_offset.saturating_add(u64::from(count));
@@ -238,7 +239,7 @@ impl Run {
         front.seal = None;
     }
 
-    /// What lay in front is gone from the buffer; false if nothing follows.
+    /// Advances to the next record after the front one was removed. Returns false if there is none.
     fn open_next(&mut self) -> bool {
         let Some(front) = Front::read(&self.bytes, 0) else { return false };
         self.front = front;
@@ -274,7 +275,7 @@ impl Batch {
         self.relay.first_offset()
     }
 
-    /// Upstream offset behind the last message.
+    /// The upstream offset after the last message.
     pub fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.count()))
     }
@@ -297,7 +298,7 @@ fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageVie
     }
 }
 
-/// What can go out together, counted from the front.
+/// The records at the front of the queue that fit one send.
 #[derive(Debug, Default)]
 struct Plan {
     records: u32,
@@ -309,7 +310,7 @@ struct Plan {
     next_offset: u64,
     /// Runs that go out as a whole.
     runs: usize,
-    /// Bytes of the run behind them that go out too.
+    /// The bytes of the following run that are also sent.
     rest: usize,
 }
 
@@ -334,7 +335,7 @@ impl Plan {
             }
             let spans = self.span.zip(span_of(record, frames));
             let span = spans.map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
-            // A frame says in 32 bits how much younger it is than the batch.
+            // A frame's timestamp is a 32-bit delta from the batch's.
             let Some(span) = span.filter(|(old, new)| new.abs_diff(*old) <= u64::from(u32::MAX))
             else {
                 return false;
@@ -348,8 +349,7 @@ impl Plan {
     }
 }
 
-/// Origin timestamp of a record and that of its newest message; `None` if that one passes the end
-/// of time.
+/// The origin timestamps of a record and of its newest message; `None` if the latter overflows.
 fn span_of(record: &Front, frames: &[u8]) -> Option<(u64, u64)> {
     let (mut longest, mut at) = (0, 0);
     while let Some(frame) = Frame::at(frames, at) {
@@ -361,23 +361,23 @@ fn span_of(record: &Front, frames: &[u8]) -> Option<(u64, u64)> {
 }
 
 impl Runs {
-    /// Behind what waits.
+    /// Appends a run.
     pub fn push(&mut self, run: Run) {
         self.bytes = self.bytes.saturating_add(run.bytes.len());
         self.runs.push_back(run);
     }
 
-    /// Nothing waits any more.
+    /// Drops all runs.
     pub fn clear(&mut self) {
         *self = Runs::default();
     }
 
-    /// Nothing waits.
+    /// Whether no run is queued.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Bytes that wait.
+    /// The queued bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -387,8 +387,8 @@ impl Runs {
         self.runs.front().map(Run::first_offset)
     }
 
-    /// What goes out next, as much as `limits` allow: several records, one, or the first messages
-    /// of one. `Err` names the offset of a message that is too large by itself.
+    /// Takes the next batch within `limits`: several records, one, or the first messages of one.
+    /// `Err` holds the offset of a message that is too large by itself.
     pub fn take(&mut self, limits: &Limits) -> Result<Option<Batch>, u64> {
         let plan = self.plan(limits);
         let Some(run) = self.runs.front_mut() else { return Ok(None) };
@@ -450,7 +450,7 @@ impl Runs {
     }
 }
 
-/// The record in front as a whole, which then is gone from the run.
+/// Removes the front record from the run, as a batch of its own.
 fn alone(run: &mut Run) -> Option<Batch> {
     let frames = run.bytes.split_to(run.front.len.min(run.bytes.len()));
     let front = run.front;
@@ -475,7 +475,7 @@ fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
     }
 }
 
-/// One record as a batch: the frames as they lie, unless the first ones were cut off.
+/// One record as a batch. Its frames are unchanged unless its first messages were removed.
 fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
     let length = BATCH_HEADER_LEN.saturating_add(frames.len());
     let header = BatchHeader {
@@ -499,7 +499,7 @@ fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
     Some(merge.batch(blob, Vec::new(), header, record.first_offset))
 }
 
-/// A batch in the making.
+/// A merged batch under construction.
 struct Merge {
     /// Origin timestamp of the batch; no record of it has an older one.
     oldest: u64,
@@ -530,8 +530,8 @@ impl Merge {
         frames.freeze()
     }
 
-    /// The frames of `record`, which begin the buffer, and of the records behind them: moved
-    /// together and numbered on, where they lie.
+    /// Moves together and renumbers, in place, the frames of `record`, which start the buffer, and
+    /// of the records after it.
     fn settle(&mut self, mut record: Front, mut bytes: BytesMut) -> Bytes {
         let (mut from, mut to) = (0, 0);
         loop {

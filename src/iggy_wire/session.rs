@@ -2,10 +2,10 @@
 //! driver writes what [`Session::request`] returns, reads 256 bytes, asks
 //! [`Session::on_header`] how many more follow, and hands them to [`Session::on_reply`].
 //!
-//! Numbers: reads have the top bit set, replicated operations do not; both count up by one from
-//! a random start, so that a reply meant for another connection is recognised as unknown. A
-//! server that remembers the last 128 ids of a client and partition never meets one of ours out
-//! of order: sends of a connection share one counter.
+//! Numbers: reads have the top bit set, replicated operations do not; both count up by one from a
+//! random start, so that a reply meant for another connection is recognised as unknown. All sends
+//! of a connection share one counter, so a server that remembers the last 128 ids of a client and
+//! partition never sees them out of order.
 //!
 //! A reply belongs to a request when its number *and* its kind of operation fit; anything else
 //! is [`Delivery::Stray`] and answers nothing. An eviction ends the session.
@@ -87,7 +87,7 @@ pub enum Delivery {
     },
 }
 
-/// A reply to a known request that does not decode. The connection is beyond use.
+/// A reply to a known request that does not decode. The connection is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("reply to {what} (request {number}) is malformed: {error}")]
 pub struct MalformedReply {
@@ -137,7 +137,7 @@ impl Session {
     }
 
     /// Numbers `request` and encodes it. Only a ping may go out before the login is answered:
-    /// servers meet anything else with silence.
+    /// servers ignore any other request.
     pub fn request(&mut self, request: &Request) -> Result<(u64, Outgoing), WireError> {
         let expect = Expect::of(request);
         if !self.is_logged_in() && expect != Expect::Ping {

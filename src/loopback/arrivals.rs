@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use super::frame::Acks;
 use super::outbox::lock;
 
-/// Messages remembered one by one; later ones are only counted.
+/// The most messages recorded individually. Later ones are only counted.
 const MOST: usize = 1 << 20;
 
 /// One acked message. Both times are microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// When it came into being, as its sender says.
+    /// The message's origin timestamp.
     pub origin: u64,
     /// When its ack had been written.
     pub acked: u64,
@@ -22,9 +22,9 @@ pub struct Arrival {
 /// Messages acked so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Acked {
-    /// How many.
+    /// The number of messages.
     pub messages: u64,
-    /// In how many sends.
+    /// The number of sends.
     pub sends: u64,
     /// When the last ack had been written, microseconds since the Unix epoch; 0 for never.
     pub last: u64,

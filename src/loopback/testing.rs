@@ -225,7 +225,7 @@ pub(super) fn ids(control: &Control) -> Vec<u128> {
     stored.iter().map(|message| message.id).collect()
 }
 
-/// Asks until the answer is yes.
+/// Polls until the condition holds.
 #[allow(clippy::disallowed_methods)] // a test waits
 pub(super) fn eventually(what: &str, holds: impl Fn() -> bool) {
     for _ in 0..2000 {

@@ -1,4 +1,4 @@
-//! The pass over a poll reply that makes a run of it.
+//! The validation pass that turns a poll reply into a run.
 
 use super::{Front, Tail};
 use crate::iggy_wire::record::{Checked, RecordError, Verify, check};
@@ -12,12 +12,12 @@ pub(super) struct Found {
     pub(super) next_offset: u64,
     /// Where the last record before a hole ends.
     pub(super) end: usize,
-    /// Of all records.
+    /// The messages in all records.
     pub(super) messages: u64,
 }
 
 impl Found {
-    /// Checks every record; what one needs to be sent as it lies is left in its header.
+    /// Validates every record, and stores in its header the values needed to send it in place.
     pub(super) fn scan(records: &mut [u8], verify: Verify) -> Result<Found, RecordError> {
         let mut found = Found::default();
         let (mut at, mut expected, mut is_whole) = (0, 0, true);

@@ -547,8 +547,8 @@ fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, Str
     pgoutput::decode(data, is_streamed).map_err(|error| StreamError::Decode { start, error })
 }
 
-/// The facts that apply to this decoder's relations. Without descriptions from the server, relation
-/// numbers are synthetic.
+/// The facts whose OIDs match the stream's relations. With test_decoding there are none, because
+/// its relation numbers are synthetic.
 fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
     if decoder == Decoder::PgOutput { facts } else { &[] }
 }
