@@ -1,5 +1,5 @@
-//! The peer `sdk` of `tidegate bench relay`: what a user of the official SDK would write to copy a
-//! topic, as well as it can be written with it.
+//! The peer `sdk` of `tidegate bench relay`: a topic copier that uses the official SDK as
+//! efficiently as the SDK allows.
 //!
 //! * 10,000 messages a poll, and while one batch is sent and its offset saved, the next is polled
 //! * a task and a pair of connections for each partition: a client of the SDK has one socket
@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::Parser;
 use iggy::prelude::*;
 
-/// The daemon's allocator, as anybody may choose it.
+/// The same allocator as the daemon's, for a fair comparison.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -25,7 +25,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const BATCH: u32 = 10_000;
 /// Bytes of one poll: a request holds 64 MiB.
 const BATCH_BYTES: u32 = 48 << 20;
-/// Between polls of a partition that is copied to its end.
+/// The pause between polls of a partition that is caught up.
 const IDLE: Duration = Duration::from_millis(1);
 /// The upstream topic.
 const FROM: &str = "messages";
@@ -36,7 +36,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 struct Arguments {
     #[arg(long)]
     stream: String,
-    /// At the destination.
+    /// The topic at the destination.
     #[arg(long)]
     topic: String,
     #[arg(long)]
@@ -54,7 +54,7 @@ struct Arguments {
 
 fn main() -> Result<(), Failure> {
     let arguments = Arguments::parse();
-    // One thread needs no other to steal from it.
+    // A single thread needs no work stealing.
     let mut builder = match arguments.shards {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),

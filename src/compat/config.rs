@@ -10,7 +10,7 @@ use crate::config::{
     DeliveryPlan, Document, MirrorPlan, RoutedPlan, Secrets, SourcePlan, read, read_file,
 };
 
-/// Everything one daemon does.
+/// The complete configuration of a daemon.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// `[daemon]`.
@@ -23,7 +23,7 @@ pub struct Plan {
     pub sources: Vec<Arc<MirrorPlan>>,
     /// `[sources.<key>]` of `kind = "postgres_cdc"`, in key order. No key is in both.
     pub captures: Vec<Arc<CapturePlan>>,
-    /// What is not wrong but cannot be meant, with place and advice.
+    /// Settings that are valid but probably unintended, with their location and advice.
     pub warnings: Vec<ConfigError>,
 }
 

@@ -134,7 +134,7 @@ fn check_budget(root: &reader::Section<'_>, daemon: &DaemonPlan) {
     }
 }
 
-/// Shown where a table that must exist does not.
+/// The finding for a required table that is missing.
 fn absent(what: &str, example: &str) -> Words {
     words(format!("{what} is missing"), format!("a table such as {example}"), "add the table")
 }

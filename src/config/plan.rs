@@ -1,5 +1,5 @@
-//! The validated plan: plain values with every default filled in. What is here needs no further
-//! check; reading and validation are in the neighbouring files.
+//! The validated plan: plain values with every default filled in. Parsing and validation are in the
+//! neighbouring files, so users of the plan need no further checks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::batch::{SourceKey, TopicName};
 pub use crate::compat::paths::config_plan::*;
 use crate::secret::Secret;
 
-/// Everything one daemon does.
+/// The complete configuration of a daemon.
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
     /// The absolute path of the file, if the configuration was read from one.
@@ -54,12 +54,12 @@ pub struct DaemonPlan {
     pub state_dir: PathBuf,
     /// How many shards.
     pub shards: Shards,
-    /// Bound on buffered upstream data of the whole daemon, bytes. Default 128 MiB.
+    /// The limit on buffered upstream data in the whole daemon, in bytes. Default 128 MiB.
     pub max_buffered_bytes: u64,
     /// Bound on an orderly stop. Default 30 s.
     pub drain_timeout: Duration,
-    /// The kernel may write this process's memory to a core dump, and its user may trace it.
-    /// Default no: it holds passwords and rows.
+    /// Allow core dumps, and tracing by the same user. Default false, because the process holds
+    /// passwords and rows.
     pub core_dumps: bool,
     /// Text or JSON logs; `None` decides by terminal.
     pub log_format: Option<LogFormat>,
@@ -79,7 +79,7 @@ pub enum Shards {
 /// Log line format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
@@ -88,22 +88,22 @@ pub enum LogFormat {
 /// `[admin]`.
 #[derive(Clone, Debug)]
 pub struct AdminPlan {
-    /// Where it listens; other than loopback only with a token.
+    /// The listening address. An address other than loopback requires a token.
     pub listen: Listen,
-    /// What a caller must show to change anything, and off loopback to see anything.
+    /// The token that commands require. Off loopback, reads require it too.
     pub token: Option<AdminToken>,
 }
 
 /// `[clusters.<key>]`.
 #[derive(Clone, Debug)]
 pub struct ClusterPlan {
-    /// Its key.
+    /// The cluster key.
     pub key: Arc<str>,
     /// `host:port`, tried in order.
     pub addresses: Vec<String>,
     /// How to log in.
     pub credentials: Credentials,
-    /// Bound on dial and login. Default 5 s.
+    /// The timeout for connecting and logging in. Default 5 s.
     pub connect_timeout: Duration,
     /// Bound on one request. Default 10 s.
     pub request_timeout: Duration,
@@ -141,7 +141,7 @@ impl fmt::Debug for Credentials {
 /// `[sources.<key>]` of `kind = "iggy"`.
 #[derive(Clone, Debug)]
 pub struct MirrorPlan {
-    /// Its key: `[a-z0-9_-]`, part of a file name.
+    /// The source key: `[a-z0-9_-]`, because it is part of a file name.
     pub key: SourceKey,
     /// Upstream cluster.
     pub from: Arc<ClusterPlan>,
@@ -153,13 +153,13 @@ pub struct MirrorPlan {
     pub initial_offset: InitialOffset,
     /// Partition mapping.
     pub partitions: Partitions,
-    /// Create what is missing downstream.
+    /// Create missing destination streams, topics and partitions.
     pub auto_create: bool,
-    /// First wait after a failure, doubled up to `max_retry_interval`. Default 1 s.
+    /// The first delay after a failure, doubled up to `max_retry_interval`. Default 1 s.
     pub retry_interval: Duration,
     /// Longest wait. Default 60 s.
     pub max_retry_interval: Duration,
-    /// How long an empty or shorter log may be a passing state. Default 60 s.
+    /// How long an empty or shortened log is treated as transient. Default 60 s.
     pub reset_grace: Duration,
     /// Least time between two saves. Default 1 s.
     pub state_interval: Duration,
@@ -167,39 +167,39 @@ pub struct MirrorPlan {
     pub discovery_interval: Duration,
     /// Pending work that has not moved for this long is `Degraded`. Default 60 s.
     pub degraded_after: Duration,
-    /// Failures in a row until `Degraded`. Default 16.
+    /// Consecutive failures before the status is `Degraded`. Default 16.
     pub commit_failure_threshold: u32,
     /// Check every message's checksum on the way. Default true.
     pub verify_checksums: bool,
-    /// Bound on one poll reply asked for, bytes. Default 8 MiB, at most 60 MiB.
+    /// The size limit of a poll reply, in bytes. Default 8 MiB, at most 60 MiB.
     pub max_batch_bytes: u32,
-    /// Retention removed our offset.
+    /// The policy when retention has removed the next offset.
     pub on_offset_expired: OnOffsetExpired,
-    /// The upstream log is another one.
+    /// The policy when the upstream log was replaced.
     pub on_history_changed: OnHistoryChanged,
-    /// The destination was wiped or replaced.
+    /// The policy when the destination was wiped or replaced.
     pub on_destination_lost: OnDestinationLost,
-    /// The destination has messages and we have no state.
+    /// The policy when the destination has messages and no state is saved.
     pub on_nonempty_destination: OnNonemptyDestination,
-    /// The upstream topic does not exist.
+    /// The policy when the upstream topic does not exist.
     pub on_missing_upstream: OnMissingUpstream,
-    /// The destination never takes a record.
+    /// The policy when the destination never accepts a record.
     pub on_bad_record: OnBadRecord,
-    /// The state file cannot be read.
+    /// The policy for an unreadable state file.
     pub on_corrupt_state: OnCorruptState,
 }
 
 /// One topic of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicPlan {
-    /// Read from.
+    /// The topic to read from.
     pub upstream: TopicName,
-    /// Written to.
+    /// The topic to write to.
     pub downstream: TopicName,
 }
 
 impl TopicPlan {
-    /// Both have one name, which means one topic if both clusters are one.
+    /// Whether both sides have the same name, and so are one topic if both clusters are the same.
     pub fn is_one(&self) -> bool {
         self.upstream == self.downstream
     }
@@ -228,9 +228,9 @@ pub enum Partitions {
 /// `on_offset_expired`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnOffsetExpired {
-    /// Go on at the earliest message, with a gap record.
+    /// Continue at the earliest message, and record a gap.
     EarliestAvailable,
-    /// Go on where a first start would, with a gap record.
+    /// Continue at `initial_offset`, and record a gap.
     InitialOffset,
     /// Stop the feed.
     Fail,
@@ -259,14 +259,14 @@ pub enum OnDestinationLost {
 pub enum OnNonemptyDestination {
     /// Stop the feed.
     Fail,
-    /// Append behind what is there.
+    /// Append after the existing messages.
     Append,
 }
 
 /// `on_missing_upstream`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnMissingUpstream {
-    /// Look again until it is there.
+    /// Repeat the lookup until the topic exists.
     Wait,
     /// Create it with one partition.
     Create,
@@ -286,6 +286,6 @@ pub enum OnBadRecord {
 pub enum OnCorruptState {
     /// Source in `Error`, file untouched.
     Fail,
-    /// Set the file aside and start as if new.
+    /// Rename the file and start without a position.
     Reset,
 }

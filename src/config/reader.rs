@@ -1,9 +1,9 @@
-//! Typed reads from a TOML table that know where each value stands and collect findings.
+//! Typed reads from a TOML table, which track each value's position and collect findings.
 //!
-//! A read returns `None` for an absent *or* an invalid value; the second leaves a finding, and a
-//! document with findings yields no plan. So callers fill in defaults without asking which.
-//! Strings that came out of a reference are never quoted in a finding, and neither are strings
-//! of a wrong type: one of them may be a connection string with its password.
+//! A read returns `None` for an absent *or* an invalid value. An invalid value also records a
+//! finding, and a document with findings yields no plan, so callers can apply defaults in both
+//! cases. Findings never quote an expanded reference or a string of the wrong type, because either
+//! may be a connection string with a password.
 
 use std::cell::RefCell;
 use std::ops::{Range, RangeInclusive};
@@ -18,7 +18,7 @@ use super::secret::{self, Secrets};
 use super::value;
 use crate::secret::Secret;
 
-/// The file being read, and what is wrong with it so far.
+/// The file being read, and its findings so far.
 pub(crate) struct Document<'d> {
     text: &'d str,
     file: &'d str,
@@ -28,17 +28,17 @@ pub(crate) struct Document<'d> {
     warnings: RefCell<Vec<ConfigError>>,
 }
 
-/// The table that an absent one is read as.
+/// The empty table that replaces an absent one.
 static NOTHING: LazyLock<DeTable<'static>> = LazyLock::new(DeTable::new);
 
-/// The three things a finding says.
+/// The text of a finding: seen, expected and advice.
 pub(super) struct Words {
     pub seen: String,
     pub expected: String,
     pub advice: String,
 }
 
-/// The three things a finding says, from whatever is at hand.
+/// Builds the text of a finding.
 pub(super) fn words(
     seen: impl Into<String>,
     expected: impl Into<String>,
@@ -49,9 +49,9 @@ pub(super) fn words(
 
 /// A string value with its references replaced.
 pub(super) struct Text {
-    /// What the plan gets.
+    /// The expanded value.
     pub value: String,
-    /// What a finding may show: the text as written.
+    /// The text as written, which a finding may show.
     pub shown: String,
 }
 
@@ -92,7 +92,7 @@ impl<'d> Document<'d> {
         Section { doc: self, table, path: String::new(), at: 0 }
     }
 
-    /// A syntax error. Of the source only a duplicated key is quoted.
+    /// Records a syntax error. The only source text that it quotes is a duplicate key.
     pub fn syntax(&self, message: &str, span: Option<Range<usize>>) {
         let span = span.unwrap_or(self.text.len()..self.text.len());
         let at = span.start;
@@ -114,7 +114,7 @@ impl<'d> Document<'d> {
         self.findings.borrow_mut().push(self.finding(at, key, said));
     }
 
-    /// Not wrong, but hardly meant: the plan is made all the same.
+    /// Records a warning, which does not prevent the plan.
     pub(super) fn warn(&self, at: usize, key: String, said: Words) {
         self.warnings.borrow_mut().push(self.finding(at, key, said));
     }
@@ -170,13 +170,13 @@ impl<'t> Section<'t> {
         if self.path.is_empty() { key } else { format!("{}.{key}", self.path) }
     }
 
-    /// Finding at a key's value, or at the table when the key is absent.
+    /// Records a finding at a key's value, or at the table if the key is absent.
     pub fn fail(&self, key: &str, said: Words) {
         let at = self.table.get(key).map_or(self.at, |value| value.span().start);
         self.doc.fail(at, self.path_of(key), said);
     }
 
-    /// Finding at a place within a key's value.
+    /// Records a finding at an offset within a key's value.
     pub fn fail_at(&self, at: usize, key: &str, said: Words) {
         self.doc.fail(at, self.path_of(key), said);
     }
@@ -192,7 +192,7 @@ impl<'t> Section<'t> {
         self.doc.warn(self.at, self.path.clone(), said);
     }
 
-    /// Finding at the table itself.
+    /// Records a finding at the table itself.
     pub fn fail_here(&self, said: Words) {
         self.doc.fail(self.at, self.path.clone(), said);
     }
@@ -236,7 +236,7 @@ impl<'t> Section<'t> {
         }
     }
 
-    /// Its tables by key, in key order; anything else is a finding.
+    /// The subtables in key order. Any other value is a finding.
     pub fn tables(&self) -> Vec<(&'t str, Section<'t>)> {
         self.names().filter_map(|key| Some((key, self.table(key)?))).collect()
     }
@@ -266,18 +266,18 @@ impl<'t> Section<'t> {
         self.table.get(key)
     }
 
-    /// How many keys it has.
+    /// The number of keys.
     pub fn keys(&self) -> usize {
         self.table.len()
     }
 
-    /// A table of this one, without a finding if the key holds something else.
+    /// The subtable under `key`. Records no finding if the value is not a table.
     pub fn peek_table(&self, key: &str) -> Option<Section<'t>> {
         self.table.get(key).filter(|value| value.get_ref().is_table())?;
         self.table(key)
     }
 
-    /// What a table of this one would be if it were there with nothing in it.
+    /// An empty subtable under `key`.
     pub fn empty_table(&self, key: &str) -> Section<'t> {
         Section { doc: self.doc, table: &NOTHING, path: self.path_of(key), at: self.at }
     }
@@ -311,7 +311,7 @@ impl<'t> Section<'t> {
         self.text_of(key, value)
     }
 
-    /// The strings of an array, each with its place.
+    /// The strings of an array, each with its byte offset.
     pub fn texts(&self, key: &str, example: &str) -> Option<Vec<(usize, Text)>> {
         let value = self.table.get(key)?;
         let DeValue::Array(items) = value.get_ref() else {
@@ -323,12 +323,12 @@ impl<'t> Section<'t> {
         Some(items.iter().filter_map(read).collect())
     }
 
-    /// Where passwords are kept, unless the document was opened without credentials.
+    /// The source of secrets; `None` if the document was opened without credentials.
     pub fn credentials(&self) -> Option<&'t dyn Secrets> {
         self.doc.credentials.then_some(self.doc.secrets)
     }
 
-    /// A password or token: its text is never shown, and not read at all where the document was
+    /// Reads a password or token. Its text is never shown, and is not read if the document was
     /// opened without credentials.
     pub fn credential(&self, key: &str) -> Option<Secret> {
         let value = self.table.get(key)?;
@@ -340,7 +340,7 @@ impl<'t> Section<'t> {
         if !self.doc.credentials {
             return Some("not read".into());
         }
-        // As written, it may be the value itself: both are wiped on every way out.
+        // The text as written may be the secret itself, so both strings are wiped on every path.
         let Text { value: text, shown } = self.text_of(key, value)?;
         let (text, _shown) = (Secret::from(text), Secret::from(shown));
         let problem = if text.expose().is_empty() {
@@ -475,7 +475,7 @@ impl<'t> Section<'t> {
         found.map(|(_, value)| *value)
     }
 
-    /// Finding: `text` is none of the `allowed` words.
+    /// Records that `text` is none of the `allowed` words.
     pub fn refuse_word(&self, key: &str, text: &Text, allowed: &[&str], later: &[&str]) {
         let expected = format!("one of {}", list(allowed));
         let said = if later.iter().any(|word| text.is(word)) {
@@ -552,7 +552,7 @@ pub(super) fn list(names: &[&str]) -> String {
     quoted.join(", ")
 }
 
-/// The candidate a typing error most likely meant.
+/// The candidate of which `word` is most likely a misspelling.
 pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
     let plain = |text: &str| text.to_lowercase().replace(['-', ' '], "_");
     let word = plain(word);
@@ -564,7 +564,7 @@ pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str>
         .map(|(_, candidate)| candidate)
 }
 
-/// Text for a finding, cut where it is too long to help.
+/// Truncates text for a finding.
 pub(super) fn short(text: &str) -> String {
     const LONGEST: usize = 64;
     if text.chars().count() <= LONGEST {

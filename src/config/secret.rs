@@ -1,17 +1,18 @@
 //! References in string values: `${env:NAME}`, `${file:/path}`, and `$${` for a literal `${`.
 //!
-//! What a reference expands to is returned and nowhere shown: errors carry the name of the
-//! variable or file. An expanded value is not expanded again.
+//! An expanded value is never shown: errors carry only the name of the variable or file. Expansion
+//! is not recursive.
 
 use crate::secret::Secret;
 
-/// Where references lead. The driver side reads the process's environment and files.
+/// Resolves references. The real implementation reads the process's environment and files.
 pub trait Secrets {
     /// Value of an environment variable.
     fn env(&self, name: &str) -> Result<String, SecretError>;
     /// Content of a file, as it is.
     fn file(&self, path: &str) -> Result<String, SecretError>;
-    /// Content of a file that only its owner may read; where rights are not known, of any file.
+    /// The content of a file that only its owner may read. An implementation without permissions
+    /// accepts any file.
     fn private_file(&self, path: &str) -> Result<String, SecretError> {
         self.file(path)
     }
@@ -38,7 +39,7 @@ pub enum SecretError {
     /// There is no such file.
     #[error("does not exist")]
     Absent,
-    /// The file is no secret: its group or the world may read it.
+    /// The file is readable by its group or by everyone.
     #[error("may be read by others (mode {mode:04o}, expected 0600)")]
     Exposed {
         /// Its permissions.
@@ -104,7 +105,7 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReferenc
     Err(malformed("a reference that is neither ${env:NAME} nor ${file:/path}"))
 }
 
-// The text of a malformed reference may be a password that happens to contain "${": not shown.
+// A malformed reference may be a password that contains "${", so its text is not shown.
 fn malformed(seen: &str) -> BadReference {
     BadReference {
         seen: seen.to_owned(),

@@ -72,10 +72,10 @@ const FROM_SHARDS: usize = 8192;
 const TICK: Duration = Duration::from_millis(250);
 /// The sleep while a shard's mailbox is full.
 const RETRY_SEND: Duration = Duration::from_millis(10);
-/// How long shards have to end after they drained.
+/// How long the shard threads have to exit after the drain.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a run needs besides the configuration.
+/// The inputs of a run besides the configuration.
 pub(crate) struct ControlOptions {
     /// One CPU per shard; see [`plan_shards`].
     pub cpus: Vec<u16>,
@@ -100,14 +100,14 @@ pub(crate) struct ControlOptions {
 pub enum Ended {
     /// Everything that was read is acked and saved, or was dropped by policy.
     Drained,
-    /// `drain_timeout` passed; what was in flight is copied again after the next start.
+    /// `drain_timeout` expired. In-flight data is copied again after the next start.
     TimedOut {
         /// Shards that had not drained.
         shards: Vec<u16>,
     },
     /// A shard ended by itself; the daemon drained the others.
     ShardFailed {
-        /// Its number.
+        /// The shard's number.
         shard: u16,
         /// Its error.
         why: String,
@@ -464,7 +464,7 @@ impl Control {
         self.send(shard, FromControl::AddFeed(Box::new(spec)));
     }
 
-    /// Answers a feed that asked for its destination.
+    /// Answers a feed's request for its destination.
     fn destination_ready(&self, feed: FeedId, result: Result<u64, String>) {
         if let Some(FeedHome { shard, .. }) = self.home(feed) {
             self.send(shard, FromControl::DestinationReady { feed, result });
@@ -481,7 +481,7 @@ impl Control {
         self.to_feeds(source, topic, |feed| FromControl::LookAgain { feed, created_at });
     }
 
-    /// Index of the topic and partition of the feeds of a source that have copied something.
+    /// The topic index and partition of each feed of a source that has copied a message.
     fn copied(&self, source: &provisioning::Source) -> Vec<(usize, u32)> {
         let copied = |feed: &FeedSnapshot| {
             let home = self.home(feed.id)?.mirror.filter(|home| home.source == source.index)?;

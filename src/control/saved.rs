@@ -25,7 +25,7 @@ pub struct SavedSource {
     pub feeds: Vec<FeedState>,
     /// Highest generation of its files, those to be written included (I4).
     pub generation: u64,
-    /// What each shard carries until the feeds run, by number: its file must keep these entries.
+    /// The entries that each shard's file must keep until their feeds run, by shard number.
     pub carried: Vec<(u16, Vec<FeedState>)>,
     /// Files to write before the feeds start.
     pub moved: Vec<SourceState>,

@@ -18,8 +18,8 @@ use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
-/// A connection slot of one shard. The pipeline numbers them; a slot is dialled again after it
-/// went down, and never has two sockets at once.
+/// A connection slot of one shard, numbered by the pipeline. A slot is dialled again after it goes
+/// down, and never has two sockets at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u32);
 
@@ -198,7 +198,7 @@ pub enum ConnError {
         /// The operating system's error text.
         why: String,
     },
-    /// Wrong password, unknown token, inactive user: trying again will not help.
+    /// A wrong password, unknown token or inactive user. A retry will not help.
     #[error("{address} refused the login: {why}")]
     Login {
         /// `host:port` as configured.
@@ -284,7 +284,7 @@ pub enum FromControl {
     AddCapture(Box<CaptureSpec>),
     /// Abandon the batches that a capture cannot deliver, and reply [`ToControl::Abandoned`].
     Abandon {
-        /// Which capture.
+        /// The capture.
         feed: FeedId,
         /// Returned with the reply.
         order: u64,
@@ -293,7 +293,7 @@ pub enum FromControl {
     },
     /// The reply to [`ToControl::EnsureDestination`].
     DestinationReady {
-        /// Which feed asked.
+        /// The feed that made the request.
         feed: FeedId,
         /// Creation time of the destination topic, or why there is none.
         result: Result<u64, String>,
@@ -313,7 +313,7 @@ pub enum FromControl {
     },
     /// The feed may use the daemon-wide slot for one oversized message.
     LargeSlotGranted {
-        /// Which feed asked.
+        /// The feed that made the request.
         feed: FeedId,
     },
     /// An operator paused or resumed a source. At the start, a pause precedes the source's feeds.
@@ -382,7 +382,7 @@ pub enum ToControl {
 pub struct FeedSpec {
     /// Unique in this process.
     pub id: FeedId,
-    /// Its source.
+    /// The feed's source.
     pub plan: Arc<MirrorPlan>,
     /// Index into `plan.topics`.
     pub topic: usize,
@@ -406,11 +406,11 @@ pub struct FeedSpec {
 pub struct CaptureSpec {
     /// Unique in this process, among feeds too.
     pub id: FeedId,
-    /// Its source.
+    /// The capture's source.
     pub plan: Arc<CapturePlan>,
     /// Newest saved entry of its slot, or `None` at its first start.
     pub saved: Option<CaptureState>,
-    /// Entries of slots that the source used before: every save carries them.
+    /// The entries of slots that the source used before. Every save includes them.
     pub carried: Vec<CaptureState>,
     /// The highest generation in the source's files. Saves continue above it (I4).
     pub generation: u64,

@@ -17,7 +17,7 @@ macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $status:ident $code:literal, $advice:literal;)*) => {
         $($(#[$doc])* pub const $name: Reason =
             Reason { code: $code, status: Status::$status, advice: $advice };)*
-        /// Every code there is.
+        /// All reason codes.
         pub const ALL: &[Reason] = &[$($name),*];
     };
 }

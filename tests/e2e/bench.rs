@@ -1,5 +1,5 @@
-//! `tidegate bench`: small runs of the real thing. What the figures are is nobody's
-//! business here, only that they are there, whole, and leave nothing behind.
+//! Small real runs of `tidegate bench`. The tests check that all figures are present and that no
+//! files are left, not the figures' values.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `tidegate demo` as its users meet it.
+//! `tidegate demo`, run as a user would.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! A capture that is killed, and cut off from either side, at moments nobody chose, while rows
-//! are committed and rolled back: what was committed arrives, in order, under ids that stay.
+//! A capture is killed and disconnected from either side at random moments, while rows are
+//! committed and rolled back. Every committed row must arrive, in order and with a stable id.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

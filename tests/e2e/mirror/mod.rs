@@ -1,9 +1,9 @@
 //! Mirrors end to end: the real binary between two clusters, one file per theme.
 //!
-//! Every test judges by what both clusters hold and by what a person or a script would see:
-//! status, log lines, exit codes. Tests that need no fault switch also run between two real
-//! servers, named by `TIDEGATE_TEST_IGGY_UP` and `TIDEGATE_TEST_IGGY_DOWN`. Waits of minutes are
-//! scaled down unless `TIDEGATE_SOAK=1`.
+//! Every test checks the content of both clusters and the daemon's visible behaviour: status, log
+//! lines, exit codes. Tests that need no fault switch also run between two real servers, named by
+//! `TIDEGATE_TEST_IGGY_UP` and `TIDEGATE_TEST_IGGY_DOWN`. Waits of minutes are scaled down unless
+//! `TIDEGATE_SOAK=1`.
 
 mod admin;
 mod advice;

@@ -1,5 +1,5 @@
-//! Configurations: any text is refused with its place and what to do, or becomes a plan; what a
-//! reference leads to is shown by neither.
+//! Configurations: any text is either refused with a location and advice, or becomes a plan.
+//! Neither shows the value of a reference.
 
 use tidegate::config::{PostgresPlan, SecretError, Secrets, parse, parse_without_credentials};
 
