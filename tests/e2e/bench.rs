@@ -105,7 +105,7 @@ const CAPTURE: &str = "[sources.rows]\nkind = \"postgres_cdc\"\nto = \"sink\"\n\
 const MIRROR: &str = "[sources.copy]\nkind = \"iggy\"\nfrom = \"up\"\nto = \"sink\"\n\
     include = [{ stream = \"m\", topic = \"t\" }]\n";
 
-/// What the daemon says with the hidden argument: exit code and all its words.
+/// Runs the daemon with the hidden argument, and returns its exit code and output.
 fn null_sink(dir: &Path, sources: &str) -> (i32, String) {
     let state = dir.join("state");
     let cluster = |key: &str, port: u16| {
@@ -268,7 +268,7 @@ const RELAY_SIDE: [&str; 9] = [
     "spread",
 ];
 
-/// Figures of one side that say the same thing in several ways do so.
+/// Checks that the redundant figures of one side agree.
 fn check_relay_side(side: &Value, size: f64) {
     assert_eq!(keys(side), RELAY_SIDE);
     let of = |name: &str| number(&side[name]);
@@ -377,7 +377,7 @@ fn the_official_client_is_a_peer_where_its_program_is() {
     let report = report(&dir, small);
     check_relay_side(&report["peer"], 100.0);
     assert!(number(&report["peer"]["p50_us"]) > 0.0, "{report:#}");
-    // Elsewhere the program is missing, and how to build it is said.
+    // In another directory the program is missing, and the error explains how to build it.
     let alone = dir.path().join("tidegate");
     // A file that a fork of this process has open for writing could not be run.
     assert!(Command::new("cp").arg(own).arg(&alone).status().expect("cp").success());
@@ -434,7 +434,7 @@ fn what_a_mirror_adds_to_the_way_of_a_message_is_the_difference_of_both_ways() {
         let added = number(&report["mirrored"][name]) - number(&report["direct"][name]);
         assert!((number(&report["added"][name]) - added).abs() < 0.01, "{report:#}");
     }
-    // The ways are timed one after the other, and other tests may slow either.
+    // The two paths are timed one after the other, and other tests may slow either.
     let again = std::iter::repeat_with(|| self::report(&scratch(), LINE)).take(4);
     let is_longer = |report: Value| number(&report["added"]["p50_us"]) > 0.0;
     assert!([report].into_iter().chain(again).any(is_longer), "two hops are longer than one");

@@ -12,7 +12,7 @@ use tidegate::loopback::{Flavour, Server, ServerOptions};
 
 const SECONDS: Duration = Duration::from_secs(20);
 
-/// What a check said.
+/// The output of a check.
 struct Checked {
     code: i32,
     report: Value,
@@ -35,7 +35,7 @@ impl Checked {
         self.report[list].as_array().expect("a list")
     }
 
-    /// The only thing that is wrong; what it is about, was seen, is expected and to be done.
+    /// The only problem found: its subject, seen, expected and advice.
     #[track_caller]
     fn only(&self, code: i32) -> [String; 4] {
         let list = self.list("findings");
@@ -55,7 +55,7 @@ impl Checked {
         assert!(notes.any(|seen| seen.contains(words)), "{words:?}: {:#}", self.report);
     }
 
-    /// Nothing to say at all.
+    /// Asserts that there are no findings.
     #[track_caller]
     fn silent(&self) {
         let all = self.list("findings").len() + self.list("notes").len();

@@ -19,7 +19,7 @@ fn demo(directory: &Path, arguments: &[&str], environment: &[(&str, &str)]) -> P
     Process::spawn(command).expect("the binary")
 }
 
-/// Waits for its end; what it printed comes along.
+/// Waits for the process to end, and returns its status and output.
 fn end(mut process: Process) -> (Ended, String) {
     let ended = process.wait(LIMIT).expect("an end within two minutes");
     // Ended already: this only waits for the rest of its output.

@@ -13,7 +13,7 @@ thread_local! {
     static SOUGHT: Cell<Option<(&'static str, usize)>> = const { Cell::new(None) };
 }
 
-/// The system's allocator, with an eye on some buffers of this thread.
+/// The system allocator, which also tracks some buffers of this thread.
 pub struct Heap;
 
 /// Watches a buffer that was just made, until it is freed.
@@ -66,19 +66,19 @@ fn freed(at: *mut u8, length: usize) {
 // SAFETY: everything is handed on to the system's allocator as it came.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as asked.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         freed(at, layout.size());
-        // SAFETY: as asked.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         freed(at, layout.size());
-        // SAFETY: as asked.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.realloc(at, layout, size) }
     }
 }

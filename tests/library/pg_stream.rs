@@ -52,7 +52,7 @@ struct Message {
     xid: u32,
     ordinal: u64,
     op: Op,
-    /// A value went out as the server's text, for want of a form of its type.
+    /// Whether a value was sent as the server's text because it does not match its type's format.
     odd: bool,
     payload: String,
 }

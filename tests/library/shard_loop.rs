@@ -101,7 +101,7 @@ impl Rig {
         Rig { post, letters, bell, thread, snapshots: Vec::new(), _dir: temp, dir }
     }
 
-    /// The next letter that is not a snapshot.
+    /// The next message that is not a snapshot.
     fn letter(&mut self) -> FromShard {
         self.bell.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket");
         loop {

@@ -19,7 +19,7 @@ struct Place {
     source: String,
 }
 
-/// What a check said.
+/// The output of a check.
 struct Checked {
     code: i32,
     report: Value,
@@ -86,7 +86,7 @@ impl Checked {
         list.iter().map(|entry| keys.map(|key| text(entry, key))).collect()
     }
 
-    /// The only thing that is wrong: what was seen, and what is to be done.
+    /// The only problem found: its seen and advice texts.
     #[track_caller]
     fn only(&self, code: i32, about: &str) -> (String, String) {
         let wrong = self.all("findings");

@@ -1,6 +1,5 @@
 //! Detects two configured clusters that are one server under different names or addresses. The
 //! configuration alone cannot show this, and a cycle of mirrors would copy messages for ever.
-//!.
 //!
 //! Servers with default settings all report the same node names, and a restored backup keeps its
 //! creation times. So both the nodes and the creation times must match, and the clusters must share

@@ -50,7 +50,7 @@ pub fn rows(count: u64) -> String {
     )
 }
 
-/// New rows that never were.
+/// New rows that are rolled back.
 pub fn undone(count: u64) -> String {
     format!(
         "insert into events select nextval('events_id_seq'), 1, 0, '{UNDONE}' \
@@ -58,8 +58,8 @@ pub fn undone(count: u64) -> String {
     )
 }
 
-/// Commits and rolls back whatever comes, until it is told to end; also a large transaction, which
-/// is tried again if a restart of the server ends it.
+/// Commits and rolls back random transactions until it is stopped. One large transaction is retried
+/// if a server restart aborts it.
 fn insert(pg: &Postgres, large: u64, rng: &mut Rng, done: &AtomicBool) {
     let (mut turn, mut is_there) = (0, false);
     while !done.load(Ordering::Relaxed) {
@@ -86,14 +86,14 @@ fn insert(pg: &Postgres, large: u64, rng: &mut Rng, done: &AtomicBool) {
     }
 }
 
-/// Counts rows up until it is told to end.
+/// Increments rows until it is stopped.
 fn update(pg: &Postgres, rng: &mut Rng, done: &AtomicBool) {
     while !done.load(Ordering::Relaxed) {
         commit(pg, &updates(rng));
     }
 }
 
-/// Counts rows up, one or several in a transaction, sometimes in vain.
+/// Increments one or several rows in a transaction, which is sometimes rolled back.
 pub fn updates(rng: &mut Rng) -> String {
     let one = |rng: &mut Rng, filler: &str| {
         let id = rng.u64(1..=HOT);
@@ -114,7 +114,7 @@ pub fn updates(rng: &mut Rng) -> String {
     sql
 }
 
-/// False where a server that restarts lost the transaction, or only the word that it is committed.
+/// Returns false if a server restart lost the transaction or its commit response.
 pub fn commit(pg: &Postgres, sql: &str) -> bool {
     let committed = pg.try_sql_in("postgres", sql).is_ok();
     if !committed {
@@ -142,7 +142,7 @@ enum Blow {
     Broker,
     /// The walsenders are ended.
     Terminate,
-    /// The daemon stands still for a while.
+    /// The daemon is suspended for a while.
     Freeze,
     /// The database restarts.
     Restart(Stop),
@@ -163,8 +163,8 @@ fn blows(kills: usize, rng: &mut Rng) -> Vec<Blow> {
     blows
 }
 
-/// Saves that take their time now and then, so that a kill meets what is acked and not on disk: a
-/// position that was told too early is then refused by the next start.
+/// Rules that occasionally delay a save, so that a kill finds acked data that is not on disk. The
+/// next start then refuses a position that was confirmed too early.
 fn slow_saves(rng: &mut Rng) -> String {
     let step = ["open", "write", "sync", "close", "rename", "sync_dir"][rng.usize(..6)];
     let (pause, skip) = (rng.u64(300..1_200), rng.u64(2..10));

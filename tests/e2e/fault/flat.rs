@@ -10,19 +10,19 @@ use crate::support::eventually;
 
 /// Descriptors may differ by this many between two moments of rest.
 const DESCRIPTORS: usize = 5;
-/// Memory may grow by this much from the second quarter to the last one, by their medians. What
-/// is lost for every message, or at every fault, would add up to more within an hour.
+/// The most that median memory may grow from the second quarter to the last. A leak per message or
+/// per fault would exceed it within an hour.
 const GROWTH_KIB: u64 = 4 << 10;
 /// Shorter runs end while the allocator still warms up: there the ceiling alone counts.
 const SHORTEST_TREND: Duration = Duration::from_secs(600);
 /// `max_buffered_bytes` and half as much for everything else.
 const CEILING_KIB: u64 = 96 << 10;
 
-/// What a process held at one moment.
+/// The resource usage of a process at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     second: u64,
-    /// Resident and its own: without files it maps.
+    /// Resident anonymous memory, without mapped files.
     memory_kib: u64,
     descriptors: usize,
 }
@@ -69,7 +69,7 @@ pub fn samples(pid: u32, span: Duration, stop: &AtomicBool) -> Vec<Sample> {
     samples
 }
 
-/// What it holds once that no longer changes.
+/// The resource usage once it has stabilized.
 pub fn settled(pid: u32) -> Sample {
     let mut before = Sample::take(pid, 0);
     eventually(Duration::from_secs(60), "descriptors to stay as they are", || {
@@ -131,7 +131,7 @@ impl Verdict {
     }
 }
 
-/// What it ran on.
+/// A description of the machine.
 pub fn machine() -> Value {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));

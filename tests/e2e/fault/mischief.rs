@@ -93,7 +93,7 @@ fn late_append(rng: &mut Rng) -> Fault {
     Fault::LateAppend { after: Duration::from_millis(rng.u64(1..LATE_AT_MOST_MS)) }
 }
 
-/// What any request may meet.
+/// A random fault that applies to any request.
 pub fn any_fault(rng: &mut Rng) -> Fault {
     match rng.u8(..9) {
         0 => Fault::DropRequest,

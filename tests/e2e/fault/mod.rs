@@ -42,11 +42,12 @@ enum Moment {
     UnackedSend,
     /// Right before a step of a save of positions.
     SaveStep(&'static str),
-    /// Whenever.
+    /// At any time.
     Any,
 }
 
-/// So many kills in random order, two in five on an unacked send and one at a step of a save.
+/// `kills` moments in random order: two in five at an unacked send, and one in five at a step of a
+/// save.
 fn moments(kills: usize, rng: &mut Rng) -> Vec<Moment> {
     let (unacked, steps) = (kills * 2 / 5, kills / 5);
     let mut moments = vec![Moment::UnackedSend; unacked];
@@ -64,7 +65,7 @@ struct Arena {
     config: Config,
     rng: Rng,
     kills_with_unacked_sends: usize,
-    /// Times that a daemon at work was made to stand still.
+    /// How often a running daemon was suspended.
     freezes: usize,
     broker_restarts: usize,
 }
@@ -86,7 +87,7 @@ fn kills_at_any_moment_lose_duplicate_and_reorder_nothing() {
     for (nth, moment) in moments.iter().enumerate() {
         arena.kill_at(nth, *moment);
     }
-    // A send may end between the look and the kill: a few that missed are made up for.
+    // A send may end between the check and the kill, so a few extra kills replace the misses.
     let (unacked, mut kills) = (moments.len() * 2 / 5, moments.len());
     while arena.kills_with_unacked_sends < unacked && kills < moments.len() * 11 / 10 {
         arena.kill_at(kills, Moment::UnackedSend);
@@ -126,7 +127,7 @@ impl Arena {
         }
     }
 
-    /// Starts a daemon, lets brokers misbehave, kills it at that moment, looks at the copy.
+    /// Starts a daemon, injects broker faults, kills the daemon at `moment`, and checks the copy.
     fn kill_at(&mut self, nth: usize, moment: Moment) {
         let mischief = Mischief::choose(&mut self.rng, &self.topic, PARTITIONS);
         mischief.set(&self.brokers);
@@ -180,7 +181,7 @@ impl Arena {
         self.look_at_the_copy(nth);
     }
 
-    /// The daemon stands still in the middle of its work, and takes it up again.
+    /// Suspends the daemon while it is working, then resumes it.
     fn freeze(&mut self, daemon: &mut Daemon) {
         let down = &self.brokers.down;
         eventually(patience(), "late appends", || when(down.pending_late_appends() == 0));
@@ -216,8 +217,9 @@ impl Arena {
         });
     }
 
-    /// The upstream broker keeps its log, the destination may lose what it has acked; but not
-    /// while a send is late: a batch behind a hole is damage that only can be reported.
+    /// Restarts a broker. Upstream keeps its log. The destination may lose acked messages, but not
+    /// while a late append is pending, because a batch after a hole can only be reported, not
+    /// repaired.
     fn restart_a_broker(&mut self, may_lose: bool) {
         let mut millis = |limit| Duration::from_millis(self.rng.u64(..limit));
         let mut restart =

@@ -42,7 +42,7 @@ fn span() -> Duration {
     Duration::from_secs(given.map_or(15, |text| text.parse().expect("a number of seconds")))
 }
 
-/// A daemon, and what it lives on.
+/// A daemon and its files.
 struct Resident {
     name: &'static str,
     home: Home,
@@ -50,7 +50,7 @@ struct Resident {
     daemon: Daemon,
 }
 
-/// Clusters, a database, the ways there, and who uses them.
+/// The clusters, the database, the proxies to them, and the daemons.
 struct World {
     brokers: Loopbacks,
     pg: Arc<Postgres>,
@@ -69,7 +69,7 @@ fn an_endless_run_of_faults_loses_nothing_and_leaves_memory_and_descriptors_flat
     let Some(brokers) = Loopbacks::start(test) else { return };
     let (seed, span) = (seed(test), span());
     let mut world = World::new(brokers, Rng::with_seed(seed));
-    // What was committed before there was a slot is nobody's.
+    // Rows committed before the slot existed are not captured.
     world.at_rest();
     world.pg.sql(&rows(HOT));
     let before = world.at_rest();
@@ -77,7 +77,7 @@ fn an_endless_run_of_faults_loses_nothing_and_leaves_memory_and_descriptors_flat
     let writer = Writer::start(up, &world.topic, PARTITIONS, MESSAGES, seed);
     let samples = world.endure(span);
     writer.stop();
-    // A fault that no daemon has met would be met by whoever compares.
+    // Clear unused faults, which would otherwise hit the comparison.
     for broker in [&world.brokers.up, &world.brokers.down] {
         broker.clear_all();
     }
@@ -170,7 +170,8 @@ impl World {
         World { brokers, pg, ways, topic, rng, mortal, lasting, faults: BTreeMap::new() }
     }
 
-    /// Faults, one after the other, while changes are committed; what the lasting daemon took.
+    /// Injects faults one after the other while changes are committed, and returns the samples of
+    /// the long-lived daemon.
     fn endure(&mut self, span: Duration) -> Vec<Sample> {
         let stop = AtomicBool::new(false);
         let (pid, mut rng, pg) = (self.lasting.daemon.id(), self.rng.fork(), Arc::clone(&self.pg));
@@ -260,7 +261,8 @@ impl World {
             }
         };
         std::thread::sleep(time);
-        // What stood in the way is lost with it, as on a network; it must not arrive late.
+        // Drop the buffered bytes with the connection, as a network would. They must not arrive
+        // late.
         way.cut();
         way.resume();
         kind
@@ -317,7 +319,8 @@ impl World {
         "disk full"
     }
 
-    /// Waits until both daemons have delivered everything and run; what the lasting one then holds.
+    /// Waits until both daemons have delivered everything and are running, and samples the
+    /// long-lived one.
     fn at_rest(&mut self) -> Sample {
         let end = self.pg.value("select pg_current_wal_insert_lsn()");
         self.pg.sql("select pg_switch_wal()");
@@ -338,7 +341,7 @@ impl World {
         flat::settled(self.lasting.daemon.id())
     }
 
-    /// Panics unless everything that was written is where it belongs; how much that was.
+    /// Panics unless every written message is at its destination. Returns the counts.
     fn compare(&mut self) -> Value {
         let truth = Truth::of(&self.pg);
         let mut found = serde_json::Map::new();
@@ -377,7 +380,7 @@ impl World {
     }
 }
 
-/// Rows that come, change, and never were.
+/// Random inserts, updates and rollbacks.
 fn changes(rng: &mut Rng) -> String {
     let count = rng.u64(1..60);
     let lost = format!("begin;\n{}rollback;\n", undone(count));

@@ -9,7 +9,7 @@ use crate::support::stage::Got;
 /// Read by nobody but the test.
 const SLOT: &str = "witness";
 
-/// What rows of transactions that are rolled back say of themselves.
+/// The marker in rows of transactions that are rolled back.
 pub const UNDONE: &str = "undone";
 
 /// One committed change of the table `events`: no two are equal, since an update counts `v` up.
@@ -22,7 +22,7 @@ pub struct Change {
     pub filler: String,
 }
 
-/// What a row of the log is kept together by.
+/// Extracts a change's partition key.
 pub type Key = fn(&Change) -> u64;
 
 /// All of a test's changes in the order of their commits.
@@ -36,7 +36,7 @@ pub struct Truth {
 pub struct Report {
     pub changes: usize,
     pub repeats: usize,
-    /// Times that the log of a partition goes on at an earlier change, the worst partition's.
+    /// How often a partition's log restarts at an earlier change, for the worst partition.
     pub most_steps_back: usize,
 }
 

@@ -193,7 +193,7 @@ fn a_message_the_destination_never_takes_stops_its_partition_alone() {
     let test = "a_message_the_destination_never_takes_stops_its_partition_alone";
     let Some(brokers) = loopbacks(test) else { return };
     let rig = Rig::new(&brokers.pair, 2).with(|config| {
-        // One shard: what others get says whether the destination takes anything at all.
+        // With one shard, the other partitions show whether the destination accepts any send.
         let config = config.daemon("shards", 1);
         config.down("request_timeout", "250ms").down("settle", "50ms")
     });

@@ -102,7 +102,7 @@ fn without_locked_memory_a_full_copy_runs() {
     for kib in [0, 64] {
         let rig = rig(&pair, 4);
         rig.write_all(0..1_000);
-        // Who is root may lock what he likes, unless he gives that up.
+        // Root can lock unlimited memory unless it drops that capability.
         let give_up = "test $(id -u) != 0 || set -- setpriv --bounding-set=-ipc_lock \"$@\"";
         let script = format!("{{ {give_up}; }} && ulimit -l {kib}");
         let mut daemon = Daemon::start_after(&script, &rig.home, &rig.config);
@@ -157,7 +157,7 @@ fn restrict(daemon: &Daemon, limit: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Descriptors at rest: all connections stand and two looks agree.
+/// The descriptor count once all connections are up and two samples agree.
 fn at_rest(daemon: &mut Daemon) -> usize {
     ready(daemon);
     let mut before = daemon.descriptors();
@@ -187,7 +187,7 @@ fn callers_that_hang_up_and_restarts_leave_no_descriptor() {
     for caller in 0..callers {
         let mut socket = TcpStream::connect(rig.home.admin()).expect("a connection");
         let request = b"GET /status HTTP/1.1\r\nHost: here\r\n\r\n";
-        // Some hang up in the middle of the question, some before the answer.
+        // Some clients close during the request, and some before the response.
         socket.write_all(&request[..request.len().min(1 + caller % 60)]).expect("a socket");
     }
     for round in 0..restarts {
@@ -205,7 +205,7 @@ fn callers_that_hang_up_and_restarts_leave_no_descriptor() {
     rig.assert_exact();
 }
 
-/// An address of this machine that takes no call and refuses none.
+/// A local address that neither accepts nor refuses connections.
 fn silent_address() -> io::Result<(Vec<Socket>, std::net::SocketAddr)> {
     let socket = || Socket::new(Domain::IPV4, Type::STREAM, None);
     let listener = socket()?;

@@ -40,7 +40,7 @@ fn limit() -> Duration {
     Duration::from_secs(if soak() { 300 } else { 60 })
 }
 
-/// One topic that a daemon mirrors to its namesake, and where the daemon lives.
+/// One topic that a daemon mirrors under the same name, and the daemon's directory.
 struct Rig {
     pair: Pair,
     home: Home,
@@ -166,7 +166,8 @@ impl Rig {
 }
 
 impl Drop for Rig {
-    /// Servers that outlive the test get rid of its topics; a failed test keeps its evidence.
+    /// Deletes the test's topics from servers that outlive it. A failed test keeps them as
+    /// evidence.
     fn drop(&mut self) {
         let is_lasting = self.pair.up.control().is_none();
         if is_lasting && !std::thread::panicking() {
@@ -221,7 +222,7 @@ fn each<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
     });
 }
 
-/// Two brokers and what they are for; `None`, said in the output, between real servers.
+/// The two built-in brokers. On real servers it prints a skip message and returns `None`.
 fn loopbacks(test: &str) -> Option<Arc<crate::support::Loopbacks>> {
     crate::support::Loopbacks::start(test).map(Arc::new)
 }

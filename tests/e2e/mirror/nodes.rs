@@ -7,10 +7,10 @@ use crate::support::{Loopbacks, Port, eventually, when};
 
 const NODES: usize = 3;
 
-/// What the daemon has to go by.
+/// The information about the cluster that the daemon has.
 #[derive(Clone, Copy, Debug)]
 struct Known {
-    /// Servers say who leads a partition.
+    /// Whether servers report the leader of a partition.
     routes: bool,
     /// How many of the nodes are configured.
     configured: usize,
@@ -79,7 +79,7 @@ fn one_node_that_calls_itself_by_a_wrong_address_is_used_where_it_answers() {
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     ready(&mut daemon);
-    // A server that restarts knows no session: whoever sends has to log in again by himself.
+    // A restarted server has no sessions, so the sender has to log in again.
     for (round, side) in (1..).zip([&brokers.down, &brokers.up, &brokers.down]) {
         side.restart(Restart::default()).expect("the broker's port");
         rig.write_all(round * 100..round * 100 + 100);

@@ -85,7 +85,8 @@ fn half_open_connections_are_noticed_and_replaced() {
         eventually(limit(), "messages", || when(down.total(&rig.topic, 2) > before + 50));
         way.pause();
         rig.source_reason(&mut daemon, reason);
-        // What stood in the way is lost with it, as on a network; it must not arrive late.
+        // Drop the buffered bytes with the connection, as a network would. They must not arrive
+        // late.
         way.cut();
         way.resume();
         let stood_at = down.total(&rig.topic, 2);
@@ -122,7 +123,8 @@ fn connections_that_carry_one_direction_alone_are_replaced() {
         rig.write_all(100..200);
         let reason = if *upstream { "upstream_unreachable" } else { "destination_unreachable" };
         rig.source_reason(&mut daemon, reason);
-        // What stood in the way is lost with it, as on a network; it must not arrive late.
+        // Drop the buffered bytes with the connection, as a network would. They must not arrive
+        // late.
         way.cut();
         way.resume();
         rig.copied(&mut daemon);
@@ -148,7 +150,7 @@ fn an_idle_half_open_destination_is_noticed_too() {
     rig.copied(&mut daemon);
     ready(&mut daemon);
     way.pause();
-    // Nothing is being sent: only a sign of life can tell.
+    // No send is outstanding, so only a ping can detect the outage.
     rig.source_reason(&mut daemon, "destination_unreachable");
     way.cut();
     way.resume();

@@ -34,7 +34,7 @@ fn what_the_daemon_writes_is_its_users_alone() {
     daemon.stop();
 }
 
-/// How often these bytes stand in what a process may write to.
+/// How often these bytes occur in the process's writable memory.
 fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     const PIECE: u64 = 1 << 20;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
@@ -45,7 +45,7 @@ fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
         let (from, to) = range.split_once('-').expect("two addresses");
         let [from, to] = [from, to].map(|it| u64::from_str_radix(it, 16).expect("an address"));
         for at in (from..to).step_by(PIECE as usize).filter(|_| rest.starts_with("rw")) {
-            // One that begins in a piece may end behind it. What has no pages holds nothing.
+            // A match may span two pieces. Regions without pages hold nothing.
             let most = piece.len().min((to - at) as usize);
             let length = memory.read_at(&mut piece[..most], at).unwrap_or(0);
             if piece[..length] != zeros[..length] {

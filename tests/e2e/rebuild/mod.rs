@@ -20,7 +20,7 @@ use crate::support::{
 const THEN: u64 = 1_700_000_000_000_000;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// One topic, its mirror, and where the daemon lives.
+/// One topic, its mirror, and the daemon's directory.
 struct Rig {
     pair: Pair,
     home: Home,
@@ -30,7 +30,7 @@ struct Rig {
     workload: Workload,
 }
 
-/// What a command left behind.
+/// The result of a command.
 struct Ran {
     code: i32,
     out: String,

@@ -212,7 +212,7 @@ fn a_node_of_an_untested_version_does_not_hide_the_others() {
                     client.down().await;
                     second.join().expect("served");
                 } else {
-                    // What stays is reported, not what may pass.
+                    // The permanent error is reported, not the transient one.
                     let cause = client.down().await;
                     assert!(matches!(cause, ConnError::UntestedServer { .. }), "{cause:?}");
                 }

@@ -107,7 +107,8 @@ fn a_large_reply_that_stops_coming_ends_the_connection_as_silent() {
         client.poll(2, 2 << 20, SHORT);
         assert_eq!(client.replied(2).await.expect_err("stopped"), Failure::TimedOut);
         assert!(asked.elapsed() > 3 * SHORT, "bytes came until then");
-        // Not before its buffer is gone: with its end goes back what it reserved.
+        // The request ends only once its buffer is released, because its end returns the
+        // reservation.
         assert_eq!(client.replied(1).await.expect_err("stopped"), Failure::Lost);
         assert_eq!(client.down().await, ConnError::Silent(SHORT));
         server.join().expect("reset");

@@ -24,7 +24,7 @@ fn files(folder: &Path) -> Vec<(String, Vec<u8>)> {
     paths.iter().map(read).collect()
 }
 
-/// Inputs that once broke a promise.
+/// Inputs that once caused a failure.
 pub fn crashes(target: &str) -> Vec<(String, Vec<u8>)> {
     files(&tests().join("library/fuzz/crashes").join(target))
 }
@@ -142,7 +142,7 @@ fn streams() -> Vec<Vec<u8>> {
     streams
 }
 
-/// Numbers nobody chose, of several lengths.
+/// Random bytes of several lengths.
 fn choices() -> Vec<Vec<u8>> {
     let mut rng = fastrand::Rng::with_seed(11);
     let run = |length: usize| (0..length).map(|_| rng.u8(..)).collect();

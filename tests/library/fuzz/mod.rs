@@ -16,7 +16,7 @@ use std::{env, fs};
 
 use targets::{TARGETS, Target};
 
-/// Of each target, where nobody says otherwise.
+/// The default duration per target.
 const TIME: Duration = Duration::from_millis(1_500);
 /// The largest input that is made.
 const LARGEST: usize = 1 << 16;

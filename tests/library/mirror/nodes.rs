@@ -213,8 +213,8 @@ fn a_refused_send_is_not_repeated_to_a_node_that_knows_more_by_then() {
         w.down.core.faults().set(Fault::DropReply, sends, Times::Next(1));
         w.write(true, 0, 100, 12);
         w.run(SECOND);
-        // The primary dies with an ack on its lips; the others do not show what it committed, and
-        // elect nobody for longer than `settle`.
+        // The primary dies just before it acks. The other nodes do not show its commit, and elect
+        // no primary for longer than `settle`.
         w.reach_node(0, false);
         w.down.core.nodes().set_primary(None);
         w.until("refused", |w| w.feed(0).condition.reason == "not_accepted");
@@ -247,7 +247,7 @@ fn nodes_that_point_at_each_other_end_after_three_hops_with_both_named() {
 #[test]
 fn an_advertised_address_that_leads_nowhere_leaves_the_configured_ones() {
     for routes in [true, false] {
-        // Behind a translated network: what the nodes call themselves means nothing here.
+        // Behind NAT, the advertised addresses are unreachable.
         let mut w = cluster_world(plan_to(&[0, 1, 2]), NODES);
         let nodes = w.down.core.nodes();
         (0..NODES).for_each(|node| nodes.advertise(node, &format!("172.17.0.{}", node + 2), 8090));
@@ -350,7 +350,7 @@ fn two_nodes_that_share_an_address_have_one_vote() {
     }
 }
 
-/// A world behind a translated network, whose primary cannot be reached; the others lag.
+/// A world behind NAT, whose primary is unreachable and whose other nodes lag.
 fn behind_translation(configured: &[usize], routes: bool) -> World {
     let mut w = after_a_copy(configured, 100, true);
     let nodes = w.down.core.nodes();

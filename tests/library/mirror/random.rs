@@ -14,12 +14,12 @@ use super::nodes::{NODES, plan_to};
 use super::world::World;
 use super::{plan, world_with};
 
-/// Few partitions, or in every so many histories more than the reserve compares at once.
+/// The usual partition count. Some histories have more than the reserve can compare at once.
 const FEW: u32 = 3;
 const MANY: u32 = 20;
 const MANY_EVERY: u64 = 20;
 
-/// What happens beside what always may.
+/// Additional kinds of events in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Beside {
     Nothing,
@@ -65,7 +65,7 @@ fn scope(rng: &mut fastrand::Rng, op: Op, partitions: u32) -> Scope {
     if rng.bool() { any.partition(rng.u32(0..partitions)) } else { any }
 }
 
-/// Whatever failed: this is what led to it.
+/// Prints the events that led to a failure.
 impl Drop for Story {
     fn drop(&mut self) {
         if std::thread::panicking() {

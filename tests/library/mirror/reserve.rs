@@ -18,7 +18,7 @@ const FEEDS: u32 = 200;
 /// Messages that every partition holds before the resume.
 const BEFORE: u64 = 20;
 const MIB: u64 = 1 << 20;
-/// What a look at a topic borrows.
+/// The bytes that a topic lookup borrows.
 const LOOK: u64 = MIB / 4;
 
 /// Hundreds of partitions, copied once and killed: every one has to compare when it starts again.
@@ -188,7 +188,7 @@ fn a_holder_that_is_never_answered_does_not_stop_the_line() {
     finishes(&mut w);
 }
 
-/// A feed that gives up while a reply is on its way must not let that reply be a surprise.
+/// A reply that arrives after its feed has abandoned the request must still be accounted for.
 #[test]
 fn a_reply_that_outlives_its_round_stays_in_the_books() {
     let mut w = killed();

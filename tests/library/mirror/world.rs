@@ -62,7 +62,7 @@ struct Asked {
     sends: Option<Vec<Bytes>>,
 }
 
-/// Bytes in memory, as the outside sees them.
+/// The bytes in memory, counted independently of the pipeline.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Memory {
     /// What the outstanding reads may still bring.
@@ -88,12 +88,12 @@ enum Due {
     Event(Event),
 }
 
-/// Questions about nodes that the pipeline has asked.
+/// Counts of the pipeline's queries about nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Questions {
     pub rosters: u64,
     pub primaries: u64,
-    /// What one topic is like; lists are not counted.
+    /// Lookups of single topics. Lists are not counted.
     pub topics: u64,
 }
 
@@ -112,7 +112,7 @@ pub struct World {
     pub poison: Option<&'static [u8]>,
     /// A request above this size ends its connection to the destination.
     pub frame_limit: usize,
-    /// Somebody else writes to the destination: its end says nothing about ours.
+    /// Another producer writes to the destination, so its end offset does not reflect the copy.
     pub foreign: bool,
     /// Upstream answers every poll without a message, whatever it has.
     pub withholds: bool,
@@ -120,10 +120,10 @@ pub struct World {
     pub lists_fail: Option<Failure>,
     pub plan: Arc<MirrorPlan>,
     pub to_control: Vec<ToControl>,
-    /// Answers a wish for the large slot at once, as long as nobody holds it.
+    /// Grants a request for the large slot at once if the slot is free.
     pub grant_large_slot: bool,
     pub large_wanted: Vec<FeedId>,
-    /// Wishes for the large slot so far.
+    /// The requests for the large slot so far.
     pub wishes: u64,
     /// Addresses that the destination's nodes may advertise and that lead to the upstream broker.
     pub strange: Vec<Arc<str>>,
@@ -351,7 +351,7 @@ impl World {
         records.iter().flat_map(|r| r.messages().map(text).collect::<Vec<_>>()).collect()
     }
 
-    /// One request of a bystander, answered at once.
+    /// Sends one request from a separate client, and returns its reply.
     pub fn ask(&mut self, upstream: bool, request: Request) -> Result<Reply, u32> {
         let now = self.wall();
         let core = if upstream { &mut self.up.core } else { &mut self.down.core };

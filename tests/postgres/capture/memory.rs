@@ -95,7 +95,7 @@ fn a_transaction_larger_than_memory_passes_in_order() {
     let mut daemon = stage.streaming();
     stage.pg.sql(&insert("big", 1, rows()));
     arrived(&stage, &mut daemon, rows());
-    // One that never was, and one on a table that nobody captures.
+    // One transaction that is rolled back, and one on a table that is not captured.
     stage.pg.sql(&format!("begin; {} rollback", insert("big", 10 * rows(), rows())));
     stage.pg.sql(&insert("busy", 1, rows() / 2));
     stage.pg.sql("update busy set id = -id; truncate busy");
@@ -171,7 +171,7 @@ fn many_open_transactions_share_the_memory() {
     let (open, each) = (24, rows() / 100);
     let mut sessions: Vec<_> = (0..open).map(|_| stage.pg.session("postgres")).collect();
     for (nth, session) in (0_u64..).zip(&mut sessions) {
-        // Every third one never was.
+        // Every third transaction is rolled back.
         let first = if nth % 3 == 2 { 100 * rows() } else { 1 } + nth * each;
         let half = insert("big", first, each / 2);
         session.sql(&format!("begin; {half}"));

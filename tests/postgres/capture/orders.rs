@@ -106,7 +106,7 @@ fn a_stop_interrupts_the_pause_between_two_tries() {
     daemon.stop();
 }
 
-/// An order that must be carried out.
+/// Sends an admin command that must succeed.
 #[track_caller]
 fn order(daemon: &Daemon, action: &str) {
     let (code, body) = daemon.order(&format!("/sources/shop/{action}")).expect("an answer");
@@ -131,7 +131,7 @@ fn a_pause_survives_a_crash_and_a_resume_goes_on_where_it_stood() {
     let mut daemon = stage.start();
     stage.shows(&mut daemon, "shop", "paused", paused);
     insert(&stage, 3);
-    // A restart of a source that rests is no reason to go on.
+    // Restarting a paused source does not resume it.
     order(&daemon, "restart");
     throughout(Duration::from_millis(700), "it still rests", || rests(&stage));
     stage.shows(&mut daemon, "shop", "paused", paused);

@@ -272,7 +272,7 @@ fn keys_truncates_savepoints_and_upserts_come_as_they_happened() {
     second.sort_unstable();
     assert_eq!(second, ["public.a", "public.by_index"]);
     assert!(got.iter().all(|got| *data(got) == Value::Null));
-    // What is rolled back never was, and leaves no hole.
+    // A rollback delivers nothing and leaves no hole.
     let got = tape.play(
         "begin; insert into b values (1); savepoint s; insert into b values (2); \
          savepoint t; insert into b values (3); rollback to s; insert into b values (4); commit;\

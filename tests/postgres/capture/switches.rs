@@ -143,14 +143,14 @@ impl Stage {
         let end = self.insert_lsn();
         eventually(limit(), &format!("the confirmation of {key}"), || {
             daemon.assert_running();
-            // The server speaks of log that nobody captures only when there is more of it.
+            // The server reports progress through uncaptured WAL only when more is written.
             self.pg.sql("select pg_logical_emit_message(false, 'filler', '')");
             when(self.confirmed_of(key) >= end)
         });
     }
 }
 
-/// Sends an order with a JSON body: status code and body.
+/// Sends an admin command with a JSON body, and returns the status code and body.
 pub fn order_json(stage: &Stage, path: &str, body: &str) -> (u16, String) {
     let limit = Duration::from_secs(30);
     let mut socket = TcpStream::connect(stage.home.admin()).expect("the admin interface");

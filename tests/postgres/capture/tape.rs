@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::support::stage::{Got, Stage};
 use crate::support::{Daemon, Postgres};
 
-/// A stage whose rows all arrive in one partition, and how many were looked at.
+/// A stage whose rows all arrive in one partition, with the count of rows already read.
 pub struct Tape {
     pub stage: Stage,
     pub daemon: Daemon,

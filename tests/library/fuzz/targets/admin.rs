@@ -11,7 +11,7 @@ use tidegate::config::{Listen, SecretError, Secrets, parse};
 use tidegate::shard::mailbox::{Inbox, mailbox};
 use tidegate::shard::order::Ask;
 
-/// No corpus has it, so nobody shows it.
+/// No corpus contains this token, so no input can authenticate.
 const TOKEN: &str = "Zq7-hunter2-Zq7";
 
 struct Served {

@@ -134,7 +134,7 @@ pub fn events(data: &[u8]) {
     run(data);
 }
 
-/// Where the database's log ends, and what it was told may be forgotten.
+/// Returns the end of the database's WAL and the last confirmed LSN.
 pub fn run(data: &[u8]) -> (u64, u64) {
     let mut choices = Choices::new(data);
     let plan = plan(choices.byte());
@@ -219,8 +219,8 @@ impl Database {
         }
     }
 
-    /// Status updates: what is told to be flushed is the end of a transaction or an idle place
-    /// before one, and never goes back.
+    /// Checks status updates: a flushed LSN is the end of a transaction or an idle position before
+    /// one, and never moves back.
     fn hear(&mut self, mut bytes: &[u8]) {
         while let Some((b'd', rest)) = bytes.split_first() {
             let length = u32::from_be_bytes(rest[..4].try_into().expect("a length")) as usize;

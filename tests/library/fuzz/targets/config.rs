@@ -3,7 +3,7 @@
 
 use tidegate::config::{PostgresPlan, SecretError, Secrets, parse, parse_without_credentials};
 
-/// What every reference leads to. It has to be a word that no corpus has.
+/// The value of every reference. No corpus may contain it.
 const SECRET: &str = "Zq7-hunter2-Zq7";
 
 struct Everywhere;

@@ -102,7 +102,8 @@ pub fn relay(data: &[u8]) {
     sent_as_they_lie(data);
 }
 
-/// The same; says how many large records went out whole, under the checksum found at their check.
+/// Like `relay`, and returns how many large records were sent in place with their precomputed
+/// checksum.
 pub fn sent_as_they_lie(data: &[u8]) -> usize {
     let mut choices = Choices::new(data);
     let base = choices.number().min(u64::MAX / 2);
@@ -207,8 +208,8 @@ fn bytes_of(relay: &Relay) -> Vec<u8> {
     bytes
 }
 
-/// The same records with the checksums that their bytes should have. `docs` of the layout are in
-/// `src/iggy_wire/blob.rs`; this is written anew, so that a mistake there does not hide itself.
+/// The same records with correct checksums. `src/iggy_wire/blob.rs` documents the layout. This is
+/// an independent implementation, so that a mistake there is detected.
 fn seal(records: &[Record], data: &[u8]) -> Vec<u8> {
     let mut out = data.to_vec();
     let mut at = 0;

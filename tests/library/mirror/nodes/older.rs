@@ -4,7 +4,7 @@ use tidegate::loopback::catalog::Topic;
 
 use super::*;
 
-/// That upstream shows too little may be a lag; what outlasts the grace is told with advice.
+/// A short upstream log may be lag. If it outlasts the grace period, it is reported with advice.
 fn assert_is_told_in_time(w: &mut World) {
     w.run(50 * SECOND);
     assert_eq!(w.feed(0).condition.reason, "waiting_upstream", "{:?}", w.feed(0).condition);
@@ -84,8 +84,8 @@ fn an_upstream_node_that_lags_is_no_other_history() {
     }
 }
 
-/// Puts another content of the copied topic in the place of today's, which comes back; as a node
-/// shows it that has another view of the metadata. The feed connects anew.
+/// Replaces the copied topic's content and returns the current one, to model a node with another
+/// view of the metadata. The feed reconnects.
 fn swap_topic(w: &mut World, upstream: bool, content: Topic) -> Topic {
     let core = if upstream { &mut w.up.core } else { &mut w.down.core };
     let today = core.take_topic("orders", "events").expect("a topic");

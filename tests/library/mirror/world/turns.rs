@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// The accounts stay in their bounds, and never say less than what is in memory.
+    /// Checks that the accounting stays within its bounds and never counts less than is in memory.
     pub(super) fn audit(&mut self) {
         let (lent, waiting) = self.pipeline.reserve();
         assert!(lent <= SHARD_RESERVE, "{lent} bytes of the reserve are lent");
