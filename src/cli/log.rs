@@ -166,15 +166,20 @@ pub struct Repeats {
 /// Describes suppressed lines in their summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
+    /// The level of the lines.
     pub level: Level,
+    /// The `tracing` target of the lines.
     pub target: String,
+    /// The message of the lines.
     pub message: String,
 }
 
 /// The lines that were suppressed in a finished interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
+    /// The description of the lines.
     pub label: Label,
+    /// The number of suppressed lines.
     pub count: u64,
 }
 
