@@ -15,7 +15,7 @@ use crate::sim::{cluster, disk, postgres, wire};
 /// Wall time at virtual 0, µs.
 pub const EPOCH: u64 = 1_700_000_000_000_000;
 
-/// Part of the daemon that hears of things.
+/// The part of the daemon that receives an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     Shard(u16),
@@ -23,10 +23,10 @@ pub enum Owner {
     Control(usize),
 }
 
-/// What happens when its time has come.
+/// A scheduled event.
 #[derive(Debug)]
 pub enum Due {
-    /// News for the running daemon.
+    /// An event for the running daemon.
     News(Owner, Event),
     /// A routed source reaches this shard.
     AddRouted(u16, NewSource),
@@ -36,9 +36,9 @@ pub enum Due {
     Wire(wire::Due),
     /// The next operation of a save.
     Disk(disk::SaveId),
-    /// Inside a cluster, whoever runs.
+    /// An event inside a cluster, independent of the daemon.
     Cluster(cluster::Due),
-    /// Inside a database, whoever runs.
+    /// An event inside a database, independent of the daemon.
     Postgres(postgres::Due),
 }
 
@@ -56,7 +56,7 @@ impl std::fmt::Debug for NewSource {
 }
 
 impl Due {
-    /// It ends with the process.
+    /// Whether the event is dropped when the daemon dies.
     fn is_of_the_daemon(&self) -> bool {
         matches!(
             self,
@@ -90,7 +90,7 @@ impl Agenda {
         EPOCH + self.now * 1000
     }
 
-    /// Time as the daemon is told it.
+    /// The time as the daemon sees it.
     pub fn clock(&self) -> Now {
         Now { mono: Millis(self.now), wall: UnixMicros(self.wall()) }
     }
@@ -99,7 +99,7 @@ impl Agenda {
         self.entries.len()
     }
 
-    /// What is put down later for the same time happens later.
+    /// Schedules an event. Events for the same time happen in the order of scheduling.
     pub fn later(&mut self, millis: u64, due: Due) {
         self.order += 1;
         let at = self.now.saturating_add(millis);
@@ -114,13 +114,13 @@ impl Agenda {
         self.now = self.now.max(at);
     }
 
-    /// The next thing, if its time has come.
+    /// The next event, if it is due.
     pub fn take(&mut self) -> Option<Due> {
         let is_due = self.next_at().is_some_and(|at| at <= self.now);
         is_due.then(|| self.entries.pop().expect("one was seen").0.due)
     }
 
-    /// The process is gone, and with it whatever would have reached it.
+    /// Drops the events for a daemon that has died.
     pub fn forget_the_daemon(&mut self) {
         self.entries.retain(|Reverse(entry)| !entry.due.is_of_the_daemon());
     }

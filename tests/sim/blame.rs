@@ -12,12 +12,12 @@ pub struct Blame {
     /// The topic, unless it is about all of them; and whether it is a send.
     asked: HashMap<(u16, Ticket), (Option<TopicName>, bool)>,
     blamed: BTreeSet<TopicName>,
-    /// Something that every topic needs did not work.
+    /// Whether a request that all topics depend on has failed.
     is_general: bool,
 }
 
 impl Blame {
-    /// A shard asks something of a topic.
+    /// Records a shard's request about a topic.
     pub fn asked(&mut self, who: (u16, Ticket), request: &Request) {
         let about = match request {
             Request::Send { stream, topic, .. } => (Some(TopicName::new(stream, topic)), true),

@@ -41,7 +41,7 @@ impl Captures {
         (Captures { all, ..Captures::default() }, text)
     }
 
-    /// One thing that the application does.
+    /// Performs one action of the application.
     pub fn write(&mut self, world: &mut World) {
         if self.all.is_empty() {
             return;
@@ -64,7 +64,7 @@ impl Captures {
         postgres.wake(agenda);
     }
 
-    /// An open transaction has more to do, or ends.
+    /// Continues or ends an open transaction.
     fn go_on(&mut self, world: &mut World) {
         let at = world.rng.usize(0..self.open.len());
         let transaction = self.open[at];
@@ -77,7 +77,7 @@ impl Captures {
     }
 
     fn commit(&mut self, world: &mut World, transaction: usize) {
-        // The server may have started anew meanwhile.
+        // The server may have restarted meanwhile.
         if !world.postgres.log.is_open(transaction) {
             return;
         }
@@ -100,7 +100,7 @@ impl Captures {
         }
     }
 
-    /// Everything works again.
+    /// Clears all faults.
     pub fn heal(&mut self, world: &mut World) {
         for transaction in std::mem::take(&mut self.open) {
             self.commit(world, transaction);
@@ -110,7 +110,7 @@ impl Captures {
         postgres.wake(agenda);
     }
 
-    /// An operator looks at the captures, and does what is to be done.
+    /// Lets the operator inspect the captures and act on them.
     pub fn operate(&mut self, world: &mut World, daemon: &mut Daemon) {
         let shown = shown(world, daemon);
         shown.iter().for_each(|capture| breakers(world, capture));
@@ -122,9 +122,9 @@ impl Captures {
         std::mem::take(&mut self.operator.accepts_gap)
     }
 
-    /// Something befalls the database or the way to it; `None` if that changed nothing.
+    /// Applies a fault to the database or its connections; `None` if it had no effect.
     pub fn strike(&mut self, world: &mut World, fault: Fault) -> Option<Reach> {
-        // What is not saved anywhere cannot be missed.
+        // The loss of a slot is undetectable without a saved position.
         let is_known = |capture: &Capture| world.disk.capture(&capture.policy.slot).is_some();
         let is_known = self.all.iter().all(is_known);
         let World { postgres, agenda, .. } = world;
@@ -150,7 +150,7 @@ impl Captures {
         (acted && !self.all.is_empty()).then_some(Reach::Captures)
     }
 
-    /// All that was written is where it belongs, and nothing moves.
+    /// Whether every written row is at its destination and the system is idle.
     pub fn is_at_rest(&self, world: &World, daemon: &Daemon) -> bool {
         let shown = shown(world, daemon);
         let is_done = |Capture { policy, expected }: &Capture| {
@@ -164,7 +164,7 @@ impl Captures {
         self.all.iter().all(is_done)
     }
 
-    /// How they are, in a line each.
+    /// Describes each capture in one line.
     pub fn describe(&self, world: &World, daemon: &Daemon) -> String {
         let line = |shown: CaptureSnapshot| {
             let capture = self.all.iter().find(|capture| *capture.policy.slot == *shown.source);
@@ -181,7 +181,7 @@ impl Captures {
         shown(world, daemon).into_iter().map(line).collect()
     }
 
-    /// Judges what is there at rest.
+    /// Runs the final checks.
     pub fn judge(&mut self, world: &mut World, daemon: &Daemon) {
         let shown = shown(world, daemon);
         for Capture { policy, expected } in &mut self.all {
@@ -196,7 +196,7 @@ fn shown(world: &World, daemon: &Daemon) -> Vec<CaptureSnapshot> {
     daemon.shards.iter().flat_map(|shard| shard.pipeline.captures(clock)).collect()
 }
 
-/// A breaker opens for what its destination did.
+/// A breaker may open only for its own destination's failures.
 fn breakers(world: &World, shown: &CaptureSnapshot) {
     for destination in shown.destinations.iter().filter(|destination| destination.trips > 0) {
         let is_blamed = world.blame.is_blamed(&destination.topic);

@@ -34,11 +34,11 @@ pub struct Cluster {
     pub key: Arc<str>,
     pub core: Core,
     pub nodes: Vec<Node>,
-    /// Connections are taken and nothing is answered.
+    /// Whether the cluster accepts connections without answering.
     pub mute: bool,
     /// From a request to its reply, milliseconds.
     pub latency: u64,
-    /// Its nodes say who leads a partition.
+    /// Whether the nodes report the leader of a partition.
     pub routes: bool,
     /// A send of several messages in more bytes than this ends its connection.
     pub send_limit: usize,
@@ -79,7 +79,7 @@ impl Cluster {
         }
     }
 
-    /// Appends past the wire, as a writer of the application does.
+    /// Appends directly, as the application's producer would.
     pub fn append(
         &mut self,
         (stream, topic): (&str, &str),
@@ -97,7 +97,7 @@ impl Cluster {
         self.core.log(stream, topic, partition)
     }
 
-    /// Every message of a partition, past the wire.
+    /// Reads every message of a partition directly.
     pub fn read(&mut self, topic: (&str, &str), partition: u32) -> Vec<Found> {
         let Some(log) = self.log(topic, partition) else { return Vec::new() };
         let records = log.read(0, u32::MAX).pieces.concat().into();

@@ -21,7 +21,7 @@ use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
-/// Largest reply to a question of the control thread.
+/// The reply limit of the control thread's requests.
 const REPLY_LIMIT: u32 = 1 << 20;
 const REQUEST: Ticket = Ticket(0);
 
@@ -131,7 +131,7 @@ impl Control {
         }
     }
 
-    /// Writes what moved, then lets the feeds begin.
+    /// Writes the files of moved feeds, then starts the feeds.
     fn begin(&mut self, world: &mut World, index: usize) {
         let source = &mut self.sources[index];
         if self.broken.contains(&source.plan.key) {
@@ -164,7 +164,7 @@ impl Control {
         }
     }
 
-    /// An operator's order, remembered first.
+    /// Records an operator's pause or resume, then applies it.
     pub fn pause(&mut self, world: &mut World, source: &SourceKey, paused: bool) {
         match paused {
             true => drop(world.paused.insert(source.clone())),
@@ -196,7 +196,7 @@ impl Control {
         }
     }
 
-    /// When something is due by itself.
+    /// The time of the next timer.
     pub fn wake(&self) -> u64 {
         if self.is_draining {
             return u64::MAX;
@@ -219,7 +219,7 @@ impl Control {
         }
     }
 
-    /// A letter of a shard.
+    /// Handles a message from a shard.
     pub fn letter(&mut self, world: &mut World, shard: u16, letter: ToControl) {
         let now = world.agenda.clock();
         match letter {
@@ -260,7 +260,7 @@ impl Control {
         }
     }
 
-    /// News of the control thread's own connections and saves.
+    /// Handles an event of the control thread's own connections and saves.
     pub fn take(
         &mut self,
         world: &mut World,
@@ -401,7 +401,7 @@ impl Control {
         tell(world, shard, FromControl::AddFeed(Box::new(spec)));
     }
 
-    /// Sends the question that waits, over a new connection if there is none.
+    /// Sends the pending request, over a new connection if there is none.
     fn ask(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
         let source = &mut self.sources[index];
         let Some((side, request)) = &source.asked else { return };
@@ -426,7 +426,7 @@ impl Control {
     }
 }
 
-/// A letter to a shard.
+/// Sends a message to a shard.
 pub fn tell(world: &mut World, shard: u16, letter: FromControl) {
     world.agenda.later(0, Due::News(Owner::Shard(shard), Event::Control(letter)));
 }

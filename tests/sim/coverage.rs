@@ -12,13 +12,13 @@ use crate::sim::faults::Fault;
 /// Hits that a possible pair needs over the seeds of `scripts/soak coverage`.
 pub const LEAST: u64 = 20;
 
-/// How a feed is when something befalls it.
+/// The state of a feed when a fault hits it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     /// No daemon runs.
     Down,
     Connecting,
-    /// Lets lost requests pass.
+    /// Waiting for lost requests to settle.
     Settling,
     /// Reads both ends and compares.
     Resuming,
@@ -27,9 +27,9 @@ pub enum State {
     Copying,
     /// Cannot go on for now.
     Waiting,
-    /// By an operator's word.
+    /// Paused by an operator.
     Paused,
-    /// By an error.
+    /// Stopped by an error.
     Stopped,
 }
 
@@ -69,7 +69,7 @@ pub struct Met {
     pub state: State,
 }
 
-/// Whom a fault befell.
+/// The scope that a fault affected.
 pub enum Reach {
     All,
     Mirrors,
@@ -102,7 +102,8 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// One fault counts once for each state of those it befell. `feeds`: `None` without a daemon.
+    /// Counts a fault once for each state among the affected feeds. `feeds` is `None` without a
+    /// daemon.
     pub fn hit(&mut self, fault: Fault, reach: &Reach, feeds: Option<&[Met]>) {
         let states: BTreeSet<State> = match feeds {
             Some(feeds) => feeds.iter().filter(|it| reach.has(it)).map(|it| it.state).collect(),
@@ -151,7 +152,7 @@ impl fmt::Display for Coverage {
     }
 }
 
-/// Why a pair is not asked for.
+/// Why a pair of fault and state is not required.
 fn excuse(fault: Fault, state: State) -> Option<&'static str> {
     use State::*;
     let is_send = (Fault::SendDropped..=Fault::SendSlow).contains(&fault);

@@ -27,7 +27,7 @@ const MOST_COMMANDS: usize = 4096;
 
 pub struct Shard {
     pub pipeline: Pipeline,
-    /// In this step.
+    /// Whether the shard took a turn in this step.
     pub has_turned: bool,
     pub memory: Memory,
     events: Vec<Event>,
@@ -76,7 +76,7 @@ impl Daemon {
         Daemon { plan, shards: all, control, wires: Wires::default(), worker_requests: Vec::new() }
     }
 
-    /// The process dies at once; what it had sent is on its way.
+    /// Kills the process. Its sent requests are still in flight.
     pub fn die(mut self, world: &mut World) {
         self.wires.die(world);
         world.agenda.forget_the_daemon();
@@ -103,7 +103,7 @@ impl Daemon {
         true
     }
 
-    /// When something is due by itself.
+    /// The time of the next timer.
     pub fn wake(&self) -> u64 {
         let shards = self.shards.iter().map(|shard| match shard.events.is_empty() {
             true => shard.wake,
@@ -112,7 +112,7 @@ impl Daemon {
         shards.chain([self.control.wake()]).min().unwrap_or(u64::MAX)
     }
 
-    /// Something of the daemon's is due.
+    /// Handles a due event of the daemon.
     pub fn happen(&mut self, world: &mut World, due: Due) {
         match due {
             Due::News(Owner::Shard(shard), event) => {
@@ -144,7 +144,7 @@ impl Daemon {
         }
     }
 
-    /// Lets everybody act who has a reason to; how many shards did.
+    /// Steps every part that has work, and returns the number of shards that ran.
     pub fn turn(&mut self, world: &mut World) -> u64 {
         let clock = world.agenda.clock();
         self.control.turn(world, &mut self.wires);

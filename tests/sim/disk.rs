@@ -31,7 +31,7 @@ struct Saving {
     generation: u64,
 }
 
-/// What goes wrong with the next operation of this name.
+/// A fault for the next operation of this name.
 #[derive(Clone, Copy, Debug)]
 pub struct Trouble {
     pub step: &'static str,
@@ -47,11 +47,12 @@ pub struct Disk {
     pub pace: u64,
     /// Every save fails with this while it lasts.
     pub full: bool,
-    /// What was said to be durable, by file.
+    /// The states that were reported as durable, by file.
     promised: BTreeMap<(SourceKey, u16), SourceState>,
     /// The opaque entries of those files.
     checkpoints: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
-    /// What the daemon knows to be there: that, or what its start found.
+    /// The states that the daemon knows to be on disk: those reported as durable, or found at its
+    /// start.
     known: BTreeMap<(SourceKey, u16), SourceState>,
 }
 
@@ -87,7 +88,7 @@ impl Disk {
         agenda.later(0, Due::Disk(SaveId(self.last)));
     }
 
-    /// The next operation of a save; its name and its file if it met trouble.
+    /// Performs the next operation of a save. Returns its name and file if a fault hit it.
     pub fn happen(
         &mut self,
         agenda: &mut Agenda,
@@ -134,7 +135,7 @@ impl Disk {
         self.files.close_all();
     }
 
-    /// So does the machine: what was not synced survives as it pleases.
+    /// Simulates a power loss. Unsynced data survives at random.
     pub fn lose_power(&mut self, rng: &mut fastrand::Rng) {
         self.saving.clear();
         let names = rng.u64(..);
@@ -146,7 +147,7 @@ impl Disk {
         );
     }
 
-    /// Every state file, as a start finds them. What was promised must be among it (I4).
+    /// Every state file, as a start finds them. They must include every durable state (I4).
     pub fn read_all(&mut self) -> StateFiles {
         let mut found = StateFiles::default();
         for path in self.files.names() {
@@ -203,13 +204,13 @@ impl Disk {
         entries.max_by_key(|entry| (entry.delivery.epoch, entry.delivery.sequence))
     }
 
-    /// Nothing goes wrong any more.
+    /// Clears all faults.
     pub fn mend(&mut self) {
         self.trouble.clear();
         (self.full, self.pace) = (false, 1);
     }
 
-    /// I4: no reader finds less than what was said to be durable.
+    /// I4: no reader finds an older state than was reported as durable.
     pub fn assert_promises(&self) {
         for ((source, shard), promised) in &self.promised {
             let generation = &promised.generation;

@@ -25,13 +25,13 @@ use crate::sim::agenda::{Agenda, Due as Agendum, Owner};
 
 const VERSION: u32 = 150_018;
 const ADDRESS: &str = "db:5432";
-/// After so many milliseconds of silence a socket ends by itself.
+/// The milliseconds of silence after which a socket closes.
 const USER_TIMEOUT: u64 = 30_000;
 
-/// Inside a server, whoever runs.
+/// An event inside a server, independent of the daemon.
 #[derive(Debug)]
 pub enum Due {
-    /// Looks whether the client of a walsender still speaks.
+    /// Checks whether a walsender's client is still responding.
     Look(u64),
     /// The server notices that a client is gone.
     Gone(u64),
@@ -41,7 +41,7 @@ pub enum Due {
     Create(u64, String),
     /// Nobody else reads the slots any more.
     Free,
-    /// The server is there again.
+    /// The server is up again.
     Up,
 }
 
@@ -65,7 +65,7 @@ pub struct Postgres {
     last: u64,
     /// wal_sender_timeout, milliseconds; 0 for never.
     timeout: u64,
-    /// Codes of what a capture may stop for.
+    /// The reason codes for which a capture may stop.
     pub excuses: BTreeSet<&'static str>,
     /// Somebody was told something new.
     pub has_told: bool,
@@ -76,7 +76,7 @@ struct Session {
     /// `None`: gone, and the server does not know.
     client: Option<(u16, PgConnId)>,
     replication: bool,
-    /// Until when events are on their way: they arrive in order.
+    /// The time until which events are in flight. They arrive in order.
     busy_until: u64,
     /// No packet arrives any more, in either direction.
     cut: bool,
@@ -89,9 +89,9 @@ struct Session {
 struct Copying {
     slot: String,
     sender: Sender,
-    /// When the client said something last.
+    /// When the client last sent a message.
     heard: u64,
-    /// A question is unanswered.
+    /// Whether a reply request is unanswered.
     asked: bool,
     /// The client knows how far the log was read, or will learn it when something happens.
     told_end: bool,
@@ -120,8 +120,8 @@ impl Postgres {
         }
     }
 
-    /// What a shard asks of one of its connections. Answers go on the agenda, as news for the
-    /// shard.
+    /// Handles a shard's command for one of its connections. The results are scheduled as events
+    /// for the shard.
     pub fn command(&mut self, agenda: &mut Agenda, client: (u16, PgConnId), command: PgCommand) {
         if let PgCommand::Connect { replication, .. } = command {
             return self.connect(agenda, client, replication);
@@ -209,7 +209,7 @@ impl Postgres {
         self.end(agenda, self.last, refusal);
     }
 
-    /// An event for the client of a session, behind those that are on their way.
+    /// Schedules an event for a session's client, after those in flight.
     fn say(&mut self, agenda: &mut Agenda, number: u64, event: PgEvent) {
         let Some(session) = self.sessions.get_mut(&number) else { return };
         let Some((shard, conn)) = session.client else { return };
@@ -271,7 +271,7 @@ impl Postgres {
             return Err(error("42704", &text));
         };
         slot.enter(&name, number)?;
-        // What was confirmed is moved up to in silence.
+        // The server silently starts at the confirmed position if that is later.
         let start = at.max(slot.confirmed);
         let publication = self.publications.get(&name).copied().unwrap_or_default();
         let now = agenda.now();
@@ -321,7 +321,7 @@ impl Postgres {
                 break;
             }
             copy.sender.take(&mut chunk);
-            // There are servers that say here how far the log goes, not how far they have read.
+            // Some servers report the end of the WAL here, not how far they have read.
             if copy.sender.is_inside() && self.rng.u8(0..32) == 0 {
                 frame(&mut chunk, &wire::keepalive(Lsn(self.log.end()), false));
             }
@@ -364,7 +364,7 @@ impl Postgres {
         self.feed(agenda, number);
     }
 
-    /// A server asks at half of its patience, and cuts at the end of it.
+    /// A server requests a reply at half of its timeout, and disconnects at the full timeout.
     fn look(&mut self, agenda: &mut Agenda, number: u64) {
         let Some(session) = self.sessions.get_mut(&number) else { return };
         let Some(copy) = &mut session.copy else { return };
@@ -387,7 +387,8 @@ impl Postgres {
 }
 
 impl Copying {
-    /// At its end of the log a server says so, unless the client has heard of it.
+    /// At the end of the WAL a server sends a keepalive, unless the client already knows that
+    /// position.
     fn say_end(&mut self, chunk: &mut Vec<u8>) {
         let sent = self.sender.sent();
         let is_known = self.flushed >= sent || self.written >= sent;

@@ -22,18 +22,19 @@ use crate::sim::webhooks::Senders;
 use crate::sim::workload;
 use crate::sim::world::World;
 
-/// Turns of the daemon's shards before everything is mended.
+/// The turns of the daemon's shards before all faults are cleared.
 const TURNS: std::ops::Range<u64> = 1500..3000;
 /// Things that the world does in that time, at most.
 const MOST_ACTS: u32 = 400;
 /// Virtual time within which everything must come to rest, milliseconds.
 const PATIENCE: u64 = 600_000;
-/// Within this time more, what was still asked for has ended, milliseconds.
+/// The further time within which outstanding requests must end, in milliseconds.
 const LETTING_GO: u64 = 10_000;
 
 /// Steps without any time in between, at most (I5).
 const MOST_AT_ONCE: u32 = 5000;
-/// Two damaged replies within this time may be about one message, which then is at fault, ms.
+/// Two damaged replies within this many milliseconds may concern one message, which then counts as
+/// bad.
 const VERDICT: u64 = 30_000;
 
 /// What a seed did.
@@ -144,7 +145,7 @@ impl Sim {
         }
     }
 
-    /// Something befalls a daemon that has hardly begun, or hardly been paused.
+    /// Applies a fault just after the daemon has started or been paused.
     fn strike_early(&mut self) {
         let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
         if self.rng.u8(0..3) > 0 || fault.needs_a_daemon() {
@@ -184,7 +185,7 @@ impl Sim {
         workload::write(&mut self.world, &self.topics, line, (count, size), is_large);
     }
 
-    /// Everything that lasts is over.
+    /// Clears all lasting faults.
     fn mend(&mut self) {
         self.world.story.tell(|| "all is mended".into());
         faults::mend(&mut self.world);
@@ -223,7 +224,7 @@ impl Sim {
         Some(met)
     }
 
-    /// Counts a fault that did something against what those were doing that it befell.
+    /// Counts an effective fault against the states of the feeds that it affected.
     pub fn note(&mut self, fault: Fault, reach: &Reach, met: Option<Vec<Met>>) {
         self.figures.faults += 1;
         self.figures.coverage.hit(fault, reach, met.as_deref());
@@ -291,7 +292,8 @@ impl Sim {
         true
     }
 
-    /// Everything works again, and an operator reads what the feeds say: all must be copied.
+    /// Clears all faults and lets an operator follow the feeds' advice. Everything must then be
+    /// copied.
     fn rest(&mut self) {
         self.mend();
         if self.daemon.is_none() {
@@ -362,7 +364,7 @@ impl Sim {
         }
     }
 
-    /// Does what the advice of a stopped feed says: sets its policy to go on, and restarts.
+    /// Follows the advice of a stopped feed: sets its policy to continue, and restarts.
     fn obey(&mut self) {
         self.scenario.policy = Policy::GoOn;
         self.plan = self.scenario.plan(Policy::GoOn);

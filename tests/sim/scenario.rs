@@ -72,7 +72,7 @@ impl Scenario {
         let kind = rng.u8(0..100);
         match kind {
             0 => topics = vec![Topic { partitions: MOST_PARTITIONS, ..topic(0) }],
-            // More than are looked at one by one.
+            // More topics than are looked up individually.
             1..=2 => topics = (0..10).map(|n| Topic { partitions: 1, ..topic(n) }).collect(),
             // More than the reserve compares at once.
             3..=7 => topics[0].partitions = 16,

@@ -33,7 +33,7 @@ thread_local! {
     static IS_ATTEMPT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a seed without a word.
+/// Runs a seed without output.
 pub fn attempt(seed: u64) -> Outcome {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -91,7 +91,7 @@ pub fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> 
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Runs CI's seeds, or those that the environment names, and checks what they were worth.
+/// Runs CI's seeds, or those that the environment names, and checks their coverage.
 pub fn run_all() {
     let first = variable("FIRST_SEED").unwrap_or(0);
     let count = variable("SEEDS").unwrap_or(SEEDS);
@@ -133,7 +133,7 @@ pub fn run_all() {
     }
 }
 
-/// Past the harness, which keeps to itself what a test that passes prints.
+/// Prints past the test harness, which hides the output of passing tests.
 pub fn show(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }

@@ -10,7 +10,7 @@ use crate::sim::daemon::Daemon;
 pub struct Story {
     is_told: bool,
     now: u64,
-    /// What every feed and capture said last.
+    /// The last status of every feed and capture.
     shown: BTreeMap<String, String>,
 }
 
@@ -29,7 +29,7 @@ impl Story {
         }
     }
 
-    /// Tells whose status is another one now.
+    /// Logs the feeds and captures whose status has changed.
     pub fn look(&mut self, daemon: &Daemon, clock: crate::time::Now) {
         if !self.is_told {
             return;

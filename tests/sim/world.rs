@@ -25,7 +25,7 @@ pub struct World {
     /// The database of the polling source, if the seed has one.
     pub table: Option<Table>,
     pub disk: Disk,
-    /// Sources that rest by an operator's word.
+    /// The sources that an operator has paused.
     pub paused: BTreeSet<SourceKey>,
     /// The control file of each mirror.
     pub controls: BTreeMap<SourceKey, ControlState>,
@@ -34,15 +34,15 @@ pub struct World {
     pub story: Story,
     /// Lists of topics that shards asked for.
     pub lists: u64,
-    /// Wishes for the slot for large messages.
+    /// The requests for the large slot.
     pub slots: u64,
     /// Destination topics that somebody replaced, and when, µs.
     pub replaced: BTreeMap<TopicName, u64>,
     /// Destination partitions that somebody else wrote to.
     pub shared: BTreeSet<(TopicName, u32)>,
-    /// Topics that gave a reason to be left alone.
+    /// The topics whose failures justify an open breaker.
     pub blame: Blame,
-    /// What became of orders to captures, by number.
+    /// The results of admin commands to captures, by number.
     pub answers: Vec<(u64, Answer)>,
     /// Faults of single requests and saves that acted since the last step.
     pub struck: Vec<(Fault, Reach)>,
@@ -84,7 +84,7 @@ impl World {
         self.story.pass_to(self.agenda.now());
     }
 
-    /// Something that happens whether or not a daemon runs.
+    /// Handles an event that is independent of the daemon.
     pub fn happen(&mut self, due: Due) {
         match due {
             Due::Cluster(cluster::Due::Late { cluster, late }) => {

@@ -13,19 +13,19 @@ pub struct Authority {
 
 /// A certificate and its key.
 pub struct Leaf {
-    /// With what it may be presented.
+    /// The certificate, as PEM.
     pub certificate_pem: String,
     /// PKCS #8.
     pub key_pem: String,
 }
 
 impl Authority {
-    /// One whose signatures hash with SHA-256.
+    /// An authority whose signatures use SHA-256.
     pub fn new(name: &str) -> Authority {
         Authority::signing_with(name, &PKCS_ECDSA_P256_SHA256)
     }
 
-    /// One whose signatures hash with SHA-384.
+    /// An authority whose signatures use SHA-384.
     pub fn with_sha384(name: &str) -> Authority {
         Authority::signing_with(name, &PKCS_ECDSA_P384_SHA384)
     }

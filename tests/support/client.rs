@@ -37,7 +37,7 @@ impl Client {
         }
     }
 
-    /// `Err`: not now.
+    /// The inner `Err` is a refused login.
     fn log_in(address: &str) -> io::Result<Result<Client, Delivery>> {
         let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use super::preload;
 
-/// Lives in a file; who was started with its environment sees it.
+/// A clock offset in a file, seen by processes that are started with its environment.
 pub struct Clock {
     library: PathBuf,
     ahead: PathBuf,
 }
 
 impl Clock {
-    /// `None`, with the reason printed, where nothing can be put before the C library.
+    /// Returns `None`, with the reason printed, if no library can be preloaded.
     pub fn new(dir: &Path) -> Option<Clock> {
         let clock = Clock { library: preload(dir, "clock")?, ahead: dir.join("clock") };
         clock.step_to(0);

@@ -24,7 +24,7 @@ const PURGED: std::time::Duration = std::time::Duration::from_secs(2);
 /// Time in which a real server applies what it answered with 57, if it ever does.
 const SETTLE: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// What tests ask of a cluster, whoever plays it.
+/// The operations that tests need from a cluster, built-in or real.
 pub trait Cluster: Send + Sync {
     /// `host:port`.
     fn address(&self) -> String;
@@ -249,7 +249,7 @@ impl Cluster for Real {
         let before = count();
         let (stream, topic) = (topic.stream.clone(), topic.topic.clone());
         let request = Request::CreatePartitions { stream, topic, add };
-        // It adds: one whose outcome is unknown is looked for before it is repeated.
+        // The request is not idempotent, so an unknown outcome is checked before a retry.
         let grow = || match self.change(&request) {
             Err(error) if error.is_unknown_outcome() => {
                 std::thread::sleep(SETTLE);
@@ -379,7 +379,7 @@ fn describe(address: &str, topic: &TopicName) -> Option<TopicInfo> {
     }
 }
 
-/// The way to a real server, also for a broker of this process.
+/// Accesses a server over TCP only, as for a real one, even if it runs in this process.
 pub fn over_the_wire(address: &str) -> impl Cluster + use<> {
     Real(address.to_owned())
 }

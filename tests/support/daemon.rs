@@ -96,7 +96,7 @@ impl Home {
     }
 }
 
-/// What a test shows to change something.
+/// The admin token of test daemons.
 pub const ADMIN_TOKEN: &str = "open sesame";
 
 const DAEMON: usize = 0;
@@ -250,7 +250,7 @@ impl Daemon {
         Daemon::start_command(command, home, more)
     }
 
-    /// The same behind a shell that first does this to itself, like `ulimit -n 200`.
+    /// Like `start`, through a shell that first runs `script`, such as `ulimit -n 200`.
     pub fn start_after(script: &str, home: &Home, config: &Config) -> Daemon {
         std::fs::write(home.config_file(), config.text(home)).expect("a configuration file");
         let mut command = Command::new("sh");
@@ -271,7 +271,8 @@ impl Daemon {
         Daemon { process, admin: home.admin() }
     }
 
-    /// Waits until its log has these words, and gives all of it: lines come later than the status.
+    /// Waits until the log contains these words, and returns the whole log. Log lines lag the
+    /// status.
     #[track_caller]
     pub fn says(&self, words: &str) -> String {
         let log = || Some(self.lines().join("\n")).filter(|log| log.contains(words));
@@ -379,7 +380,7 @@ impl Daemon {
         self.ask_with(method, path, "", "")
     }
 
-    /// The same as somebody who may change things.
+    /// Like `ask`, with the admin token.
     pub fn order(&self, path: &str) -> io::Result<(u16, String)> {
         self.post(path, "")
     }

@@ -44,7 +44,7 @@ pub use preload::preload;
 pub use proxy::{Proxy, Toward};
 pub use writer::Writer;
 
-/// Pause between two looks.
+/// The pause between two checks.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// Waits until `look` finds something; panics naming what it waited for.
@@ -125,6 +125,6 @@ pub fn seed(test: &str) -> u64 {
 
 /// Says why a test, or a part of it, is not run here.
 pub fn skipped(what: &str, why: &str) {
-    // Past the harness, which keeps to itself what a test that passes prints.
+    // Print past the test harness, which hides the output of passing tests.
     let _ = std::io::stderr().write_all(format!("skipped: {what}: {why}\n").as_bytes());
 }

@@ -4,16 +4,17 @@ use std::net::SocketAddr;
 
 use socket2::{Domain, Socket, Type};
 
-/// A port of 127.0.0.1. While it is held nobody is given it by chance, callers are refused, and a
-/// server that is told its number may listen there, any number of times.
+/// A reserved port of 127.0.0.1. While it is held, the kernel assigns it to no other socket,
+/// connections are refused, and a server that is given its number may listen on it any number of
+/// times.
 pub struct Port {
-    // Bound and never listening, which keeps no listener away where both may reuse the address.
+    // Bound but not listening, which does not block a listener if both sockets reuse the address.
     _held: Socket,
     address: SocketAddr,
 }
 
 impl Port {
-    /// Any.
+    /// Reserves any free port.
     pub fn hold() -> Port {
         let held = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         held.set_reuse_address(true).expect("a socket option");

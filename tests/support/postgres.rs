@@ -55,7 +55,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("log_line_prefix", "%m [%p] %q%u@%d "),
 ];
 
-/// What no test puts into a value.
+/// A separator that no test puts into a value.
 const FIELD: &str = "\u{1f}";
 const NULL: &str = "\u{2}NULL\u{2}";
 
@@ -262,7 +262,7 @@ impl Postgres {
         self.launch();
     }
 
-    /// The power cord: SIGKILL. Its sessions end within moments.
+    /// Simulates a power cut with SIGKILL. The server's sessions end shortly afterwards.
     pub fn kill9(&self) {
         self.signal(libc::SIGKILL);
         self.wait_stopped();
@@ -348,7 +348,7 @@ impl Postgres {
         let mut psql = self.psql(database).stdin(Stdio::piped()).spawn().expect("psql runs");
         let mut stdin = psql.stdin.take().expect("piped");
         let text = text.to_owned();
-        // On a thread, so that a long answer cannot block a long question.
+        // Write on a thread, so that a long result cannot block a long query.
         let writer = std::thread::spawn(move || stdin.write_all(text.as_bytes()));
         let output = psql.wait_with_output().expect("psql ends");
         // psql ends early at an error, and the rest of the text finds no reader.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How long a pause and an accept wait before they look at the switches again.
+/// How long a pause or an accept waits before it checks the switches again.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// The same for a read: what comes ends it at once, so only the end of the proxy waits for this.
 const READ_AT_MOST: Duration = Duration::from_millis(200);
@@ -112,7 +112,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.switches.ending.store(true, Ordering::Relaxed);
         if let Some(acceptor) = self.acceptor.take() {
-            // A panic of that thread has been printed; there is nothing to add.
+            // A panic of that thread has already been printed.
             let _ = acceptor.join();
         }
         self.cut();

@@ -178,7 +178,7 @@ impl Stage {
         )
     }
 
-    /// Waits until the server has heard the last of a daemon that ended, and freed its slot.
+    /// Waits until the server has noticed that a daemon ended, and has released its slot.
     #[track_caller]
     pub fn released(&self) {
         eventually(limit(), "the walsender to end", || {

@@ -76,7 +76,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic of that thread has been printed; there is nothing to add.
+            // A panic of that thread has already been printed.
             let _ = thread.join();
         }
     }

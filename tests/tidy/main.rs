@@ -447,7 +447,7 @@ fn import_table() -> BTreeMap<String, Allowed> {
     table
 }
 
-/// What stands between backticks.
+/// The texts between backticks.
 fn ticked(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }

@@ -40,7 +40,7 @@ impl Source {
         is_part || self.path.ends_with("tests.rs") || self.path.ends_with("fixture.rs")
     }
 
-    /// Every path behind `crate::`, groups expanded, with its line.
+    /// Every path after `crate::`, with groups expanded, and its line.
     pub fn imports(&self) -> Vec<(usize, Vec<String>)> {
         let mut found = Vec::new();
         for (at, _) in self.shipped.match_indices("crate::") {
@@ -124,7 +124,7 @@ impl Source {
         codes
     }
 
-    /// Codes of what keeps a capture from starting, which become reasons of their own.
+    /// The codes of findings that prevent a capture's start, which become reason codes.
     pub fn refusal_codes(&self) -> Vec<String> {
         const OPENINGS: [&str; 5] =
             ["refusal(", "refuse(", "stop(", "Level::Refusal,", "Level::Wait,"];

@@ -12,7 +12,7 @@ use crate::sim::world::World;
 
 #[derive(Default)]
 pub struct Operator {
-    /// Numbers of orders, and whose they are.
+    /// The numbers of pending admin commands, with their sources.
     orders: Vec<(u64, String)>,
     last: u64,
     /// The daemon is to be started again with `--accept-gap`.
@@ -20,7 +20,7 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// Looks at what status shows, and does one thing about each capture that needs it.
+    /// Reads the status, and takes one action for each capture that needs it.
     pub fn act(&mut self, world: &mut World, daemon: &mut Daemon, shown: &[CaptureSnapshot]) {
         self.read_answers(world);
         for capture in shown {
@@ -32,7 +32,7 @@ impl Operator {
         }
     }
 
-    /// Does what the advice of a stopped capture says.
+    /// Follows the advice of a stopped capture.
     fn obey(&mut self, world: &mut World, daemon: &mut Daemon, capture: &CaptureSnapshot) {
         let reason = capture.condition.reason;
         let is_excused = world.postgres.excuses.contains(reason);
@@ -46,7 +46,7 @@ impl Operator {
         self.accepts_gap = true;
     }
 
-    /// Gives up what is stuck, up to the end that status shows or all of it.
+    /// Abandons the stuck batches, up to the end that the status shows or all of them.
     fn give_up(&mut self, world: &mut World, daemon: &Daemon, capture: &CaptureSnapshot) {
         let Some(oldest) = capture.oldest_pending else { return };
         if capture.condition.reason != "destination_refused" {
@@ -65,7 +65,7 @@ impl Operator {
         tell(world, shard, FromControl::Abandon { feed: capture.id, order: self.last, range });
     }
 
-    /// What was given up is on disk, with its gap, before that is said.
+    /// Checks that an abandon is on disk, with its gap, before it is confirmed.
     fn read_answers(&mut self, world: &mut World) {
         for (order, answer) in std::mem::take(&mut world.answers) {
             let order = self.orders.iter().find(|(number, _)| *number == order);

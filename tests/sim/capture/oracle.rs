@@ -24,7 +24,7 @@ struct Row {
     place: Place,
     is_ordered: bool,
     copies: u32,
-    /// It was given up, or is in no log any more.
+    /// Whether the row was abandoned or is no longer in any WAL.
     is_excused: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct Expected {
     /// Rows before that are all done.
     settled: usize,
     readings: BTreeMap<(&'static str, u32), Reading>,
-    /// Ranges that were given up, as saved.
+    /// The abandoned ranges, as saved.
     gaps: Vec<(u64, u64)>,
 }
 
@@ -88,13 +88,13 @@ impl Expected {
         self.rows.iter().rev().find(|row| !row.is_excused).map_or(0, |row| row.end_lsn)
     }
 
-    /// Transactions that ended behind `fork` are in no log any more.
+    /// Forgets the transactions that ended after `fork`, which are no longer in any WAL.
     pub fn forget_behind(&mut self, fork: u64) {
         let gone = self.rows.iter_mut().filter(|row| row.end_lsn > fork);
         gone.for_each(|row| row.is_excused = true);
     }
 
-    /// I1: what the database was told ≤ what is on disk ≤ what every destination has.
+    /// I1: confirmed to the database ≤ on disk ≤ acked by every destination.
     pub fn check(&mut self, policy: &Policy, world: &mut World, told: u64) {
         self.read(policy, world);
         let Some(entry) = world.disk.capture(&policy.slot) else {
@@ -152,7 +152,7 @@ impl Expected {
         }
     }
 
-    /// Takes in what arrived since the last look.
+    /// Reads the messages that arrived since the last call.
     fn read(&mut self, policy: &Policy, world: &mut World) {
         let cluster = &mut world.clusters[WEST];
         for topic in policy.topics() {
@@ -202,7 +202,7 @@ impl Expected {
 }
 
 impl Row {
-    /// It is where it belongs, and says what was written.
+    /// Asserts that the row is in the right topic and has the written content.
     fn assert_whole(&self, topic: &str, payload: &[u8]) {
         let belongs = match self.place {
             Place::Topic(own) => own == topic,

@@ -15,7 +15,7 @@ enum Route {
     ByColumn,
 }
 
-/// What becomes of a kind that is not admitted.
+/// The handling of a kind that is not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refused {
     Nothing,
@@ -53,12 +53,12 @@ pub struct Policy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     Topic(&'static str),
-    /// There, and it is not let in.
+    /// The row belongs in this topic, which is not admitted.
     Kept(&'static str),
     Dropped,
 }
 
-/// The topic for what says nothing.
+/// The default topic.
 const OTHER: &str = "other";
 const DEAD: &str = "dead";
 const KINDS: [&str; 4] = ["k0", "k1", "k2", "k3"];

@@ -57,14 +57,14 @@ pub struct Transaction {
     pub committed_at: i64,
 }
 
-/// What decoding meets.
+/// An entry of the WAL.
 #[derive(Clone, Copy, Debug)]
 pub enum Entry {
     /// Changes of an open transaction, up to this many in all.
     Changes(usize, usize),
     Commit(usize),
     Abort(usize),
-    /// Nothing that a slot is about.
+    /// WAL that concerns no slot.
     Noise,
 }
 
@@ -72,7 +72,7 @@ pub struct Log {
     pub timeline: u32,
     /// Where earlier timelines ended.
     pub forks: Vec<(u32, u64)>,
-    /// With the position behind each.
+    /// The entries, each with its end position.
     pub entries: Vec<(u64, Entry)>,
     pub transactions: Vec<Transaction>,
     /// Open ones by xid.
@@ -163,8 +163,8 @@ impl Log {
         }
     }
 
-    /// A standby that had heard of the log up to `fork` takes over. Gives the committed
-    /// transactions that are in no log any more.
+    /// Promotes a standby that had received the WAL up to `fork`. Returns the committed
+    /// transactions that are lost.
     pub fn promote(&mut self, fork: u64) -> Vec<usize> {
         let kept = self.entries.partition_point(|(end, _)| *end <= fork).max(1);
         let mut lost = Vec::new();

@@ -95,8 +95,8 @@ impl Sender {
         self.ends.front().map_or(0, |end| end - self.taken)
     }
 
-    /// Whether the next message is not the first of a transaction, nor the commit of one that was
-    /// sent in pieces: behind a piece, nobody can tell that its commit comes next.
+    /// Whether the next message is neither the first of a transaction nor the commit of a streamed
+    /// one. After a streamed block, a client cannot know that the commit comes next.
     pub fn is_inside(&self) -> bool {
         (1..self.stopped).contains(&self.taken) && !self.ends.is_empty()
     }
@@ -150,7 +150,7 @@ impl Sender {
         let from = self.pieces.get(&number).copied();
         self.pieces.insert(number, upto);
         self.put(Lsn(0), &wire::stream_start(xid, from.is_none()));
-        // Once in each piece is more than a server says, and allowed.
+        // Describing a table in every block is more than a server does, but is allowed.
         let mut described = [false; TABLES.len()];
         for change in &transaction.changes[from.unwrap_or(0)..upto] {
             let of = if change.undone { xid | UNDONE } else { xid };
@@ -229,7 +229,7 @@ impl Sender {
     }
 }
 
-/// Changes from which on a transaction is sent in pieces.
+/// The number of changes from which a transaction is streamed.
 const LARGE: usize = 24;
 /// In the id of a subtransaction that is rolled back.
 pub const UNDONE: u32 = 1 << 24;

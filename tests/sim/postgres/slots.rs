@@ -15,9 +15,9 @@ use crate::sim::agenda::{Agenda, Due as Agendum};
 #[derive(Clone, Debug, Default)]
 pub struct Slot {
     pub confirmed: u64,
-    /// What a crash leaves of that.
+    /// The confirmed position that survives a crash.
     pub saved: u64,
-    /// The furthest that anybody said.
+    /// The highest position that any client confirmed.
     pub told: u64,
     /// Session that reads it.
     reader: Option<u64>,
@@ -84,7 +84,7 @@ pub struct Start {
     pub streaming: bool,
 }
 
-/// What a question leads to.
+/// The result of a query.
 pub enum Asked {
     Answer(Result<Vec<Rows>, ServerError>),
     /// A slot of this name.
@@ -113,7 +113,7 @@ fn quoted(sql: &str, quote: char) -> String {
 }
 
 impl Postgres {
-    /// What becomes of a question.
+    /// Runs a query.
     pub(super) fn ask(&mut self, ask: &QueryRequest) -> Asked {
         let sql = &ask.sql;
         if sql.starts_with("START_REPLICATION") {

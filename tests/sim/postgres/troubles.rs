@@ -28,7 +28,7 @@ impl Postgres {
         true
     }
 
-    /// Packets of one connection vanish from now on, without a word to either side.
+    /// Silently drops all further packets of one connection.
     pub fn cut_one(&mut self, agenda: &mut Agenda) -> bool {
         let known = self.known();
         let Some(number) = self.rng.choice(known) else { return false };
@@ -141,7 +141,7 @@ impl Postgres {
         is_free
     }
 
-    /// A standby takes over, which had not heard of everything. Gives the end of what it had.
+    /// Promotes a lagging standby, and returns the end of its WAL.
     pub fn promote(&mut self, agenda: &mut Agenda) -> u64 {
         self.crash(agenda);
         let behind = self.rng.usize(0..12);
@@ -160,7 +160,7 @@ impl Postgres {
         fork
     }
 
-    /// A slot kept so much of the log that the server let go of it.
+    /// Invalidates a slot, as if it had retained too much WAL.
     pub fn lose_slot(&mut self, agenda: &mut Agenda) -> Option<String> {
         let (name, slot) = self.rng.choice(&mut self.slots)?;
         let lost = (!std::mem::replace(&mut slot.is_lost, true)).then(|| name.clone());
@@ -183,7 +183,7 @@ impl Postgres {
         Some(name)
     }
 
-    /// The name leads to another cluster, or back.
+    /// Points the host name at another cluster, or back.
     pub fn be_another(&mut self, agenda: &mut Agenda, is_other: bool) -> bool {
         let system_id = SYSTEM + u64::from(is_other);
         if std::mem::replace(&mut self.fake.system_id, system_id) == system_id {
