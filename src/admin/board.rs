@@ -57,7 +57,7 @@ impl Daemon {
 /// The `kind` of a mirror; every other kind is routed.
 pub(crate) const MIRROR: &str = "iggy";
 
-/// What the configuration says of a source. It holds no password.
+/// A source as the configuration describes it. It holds no password.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfiguredSource {
     pub key: SourceKey,

@@ -51,7 +51,7 @@ pub struct CaptureArgs {
     /// Kind of changes to write
     #[arg(long, value_enum, ignore_case = true, default_value_t = Workload::Bulk)]
     pub workload: Workload,
-    /// Rows to drain [default: depends on the workload]
+    /// Rows to drain; the default depends on the workload
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub rows: Option<u64>,
     /// Runs of each side

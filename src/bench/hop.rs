@@ -27,10 +27,10 @@ const PERCENTILES: [(&str, f64); 3] = [("p50_us", 50.0), ("p99_us", 99.0), ("p99
 /// Arguments of `tidegate bench latency`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A message's way begins when it is due at its producer, on time or not, and ends when the
-destination has acked it. Direct: one hop, from the producer to the destination. Mirrored: from the
-producer to an upstream broker, from there through tidegate. Added is the difference of the
-medians over the runs.")]
+Latency runs from the time a message is due at its producer, even if it is sent late, until the
+destination acks it. Direct: one hop, from the producer to the destination. Mirrored: from the
+producer to an upstream broker, and from there through tidegate. Added: the difference between
+their medians over the runs.")]
 pub struct LatencyArgs {
     /// Messages per second, over all partitions
     #[arg(long, value_name = "N", default_value_t = 10_000,

@@ -79,7 +79,7 @@ pub fn check(given: u64, shards: u16, feeds_per_shard: u32) -> Result<(), Budget
 }
 
 /// The shard count for `"auto"`: the most shards, up to `allowed`, whose pools each hold
-/// [`POOL_BATCHES`] batches of the largest size, and at least one. `feeds_per_shard` gives the
+/// `POOL_BATCHES` batches of the largest size, and at least one. `feeds_per_shard` gives the
 /// feeds on the fullest shard for a shard count.
 pub fn auto_shards(
     given: u64,

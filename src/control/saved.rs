@@ -187,7 +187,7 @@ impl SavedRouted {
     }
 
     /// Opens the source at its checkpoint. If the source refuses the checkpoint, that is the error,
-    /// unless `on_corrupt_state = "reset"`: then it starts anew, and the refusal is returned too.
+    /// unless `on_corrupt_state = "reset"`: then it starts as new, and the refusal is returned too.
     pub fn open(
         self,
         id: FeedId,

@@ -108,7 +108,7 @@ impl From<u32> for Form {
 }
 
 impl Form {
-    /// Whether values are written as a string of the server's text, for want of a codec.
+    /// Whether values are written as a string of the server's text, because no codec exists.
     pub(crate) fn is_opaque(self) -> bool {
         self.codec == Codec::Opaque
     }

@@ -60,7 +60,7 @@ fn lookup(text: &str, host: &PostgresHost, database: &str, user: &str) -> Option
     (!password.is_empty()).then(|| Secret::from(password))
 }
 
-/// What is behind the first field, if the field matches. As in libpq, a `:` that `wanted` has
+/// The rest of the line, if its first field matches. As in libpq, a `:` that `wanted` has
 /// matches without an escape too, so that `::1` can be written as it is.
 fn field<'l>(line: &'l str, wanted: &str) -> Option<&'l str> {
     if let Some(rest) = line.strip_prefix("*:") {

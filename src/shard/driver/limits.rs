@@ -45,7 +45,7 @@ pub fn refuse_core_dumps() -> io::Result<()> {
     }
 }
 
-/// Makes the allocator keep free memory for [`KEEP_FREE_MS`], so that later reads reuse it.
+/// Makes the allocator keep free memory for `KEEP_FREE_MS`, so that later reads reuse it.
 pub fn keep_free_memory() {
     // SAFETY: the option exists and the value fits it; no other thread runs yet, as is required.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREE_MS) };

@@ -26,7 +26,7 @@ const IDLE_POLL: Duration = Duration::from_secs(5);
 const LAG_LOOKUP: Duration = Duration::from_secs(1);
 /// A stream with more due topics than this is listed.
 const FEW_TOPICS: usize = 4;
-/// Each so many topics add [`IDLE_LOOKUP`] to the interval of listings, whose cost grows with them.
+/// The listing interval grows by [`IDLE_LOOKUP`] per this many topics, because the cost does too.
 const LISTED_AT_ONCE: u64 = 256;
 /// A topic that a listing shows as changed is looked up for this long, because a server's partition
 /// counts may lag its topic counts.
@@ -35,7 +35,7 @@ const CHANGED_FOR: Duration = Duration::from_millis(200);
 const LIST_REPLY: u64 = 1 << 20;
 /// The topics of a stream with a longer listing are looked up one by one.
 const LIST_MOST: u64 = 4 << 20;
-/// After so many consecutive failures, a listing is only tried every [`IDLE_POLL`].
+/// After this many consecutive failures, a listing is only tried every [`IDLE_POLL`].
 const LIST_TRIES: u32 = 2;
 
 type TopicKey = (SourceKey, TopicName);

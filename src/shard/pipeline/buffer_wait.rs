@@ -20,7 +20,7 @@ use crate::time::Millis;
 const WORTHWHILE: u64 = 4 << 20;
 /// A backlog up to this size is read sooner in a few small polls.
 const BURST: u64 = 4 * FEED_SHARE;
-/// The pool must have room for so many large replies.
+/// The pool must have room for this many large replies.
 const AT_ONCE: u64 = 8;
 /// After waiting this long, a feed polls with the room that it has, or asks for the large slot.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use crate::time::Millis;
 /// All waiting feeds retry this often, because freed memory may suit none of the first ones.
 const RETRY_ALL: Duration = Duration::from_millis(50);
 
-/// Freed memory is offered to the waiting feeds in order, until so many could not use it.
+/// Freed memory is offered to the waiting feeds in order, until this many could not use it.
 const REFUSALS: usize = 8;
 
 /// The bytes that a feed waits for, by where they come from.
