@@ -19,7 +19,7 @@ use super::arrivals::{Acked, Arrival};
 use super::catalog::{Counters, Partition, Slots, Stream, Topic};
 use super::core::{Core, Delivery};
 use super::faults::{AppliedFault, Fault, FaultId, Scope, Times};
-use super::log::VerifiedBatch;
+use super::log::{Crash, VerifiedBatch};
 use super::messages::SendBody;
 use super::nodes::Nodes;
 use super::options::{TEXT, TopicOptions};
@@ -237,6 +237,28 @@ impl Control {
         let starting = u64::try_from(restart.starting_for.as_micros()).unwrap_or(u64::MAX);
         self.core().starting_until = unix_micros().saturating_add(starting);
         self.start()
+    }
+
+    /// Stops and starts again as a single node does after an unclean stop: every partition skips
+    /// offsets. Between [`Control::stop`] and [`Control::start`], [`Control::crash_partition`] does
+    /// the same to chosen partitions.
+    pub fn crash(&self, crash: Crash) -> io::Result<()> {
+        self.stop();
+        for topic in self.core().topics_mut() {
+            topic.partitions.iter_mut().for_each(|partition| partition.log.crash(crash));
+        }
+        self.start()
+    }
+
+    /// What a crash does to one partition. Connections stay open.
+    pub fn crash_partition(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        crash: Crash,
+    ) -> Result<(), ControlError> {
+        self.with_partition(stream, topic, partition, |partition| partition.log.crash(crash))
     }
 
     /// Changes what the nodes of the cluster do; the first one's control is as good as any.

@@ -84,8 +84,30 @@ pub struct Found {
 pub struct Log {
     records: VecDeque<Record>,
     segments: VecDeque<Segment>,
+    /// The offset of the next append.
     next: u64,
+    /// The end that the server reports. It lies below `next` from a [`Crash`] to the next append.
+    end: u64,
+    messages: u64,
     bytes: u64,
+}
+
+/// An unclean stop of a single node of 0.9.0 or later. The node had reserved offsets ahead and
+/// continues above them, so the log gets a hole and no offset is given out twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Crash {
+    /// Messages each partition loses at its end.
+    pub lose_tail: u64,
+    /// Offsets that are skipped beyond those already given out.
+    pub skip: u64,
+    /// `current_offset` keeps naming the last message before the crash, even if that was lost.
+    pub keeps_current: bool,
+}
+
+impl Default for Crash {
+    fn default() -> Crash {
+        Crash { lose_tail: 0, skip: 65_536, keeps_current: false }
+    }
 }
 
 impl VerifiedBatch {
@@ -200,6 +222,7 @@ impl Log {
     pub fn skip(&mut self, count: u32) -> u64 {
         let base = self.next;
         self.next += u64::from(count);
+        self.end = self.next;
         base
     }
 
@@ -252,14 +275,24 @@ impl Log {
         self.next
     }
 
+    /// The end as the server reports it: [`Log::next`], unless a skip is pending.
+    pub fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// The offset after the last stored message; [`Log::end`] when there is none.
+    pub fn stored_end(&self) -> u64 {
+        self.records.back().map_or(self.end, Record::next)
+    }
+
     /// Offset of the last message as the server reports it: 0 when nothing was ever appended.
     pub fn current(&self) -> u64 {
-        self.next.saturating_sub(1)
+        self.end.saturating_sub(1)
     }
 
     /// Messages stored.
     pub fn messages(&self) -> u64 {
-        self.next - self.earliest()
+        self.messages
     }
 
     /// Bytes stored.
@@ -281,7 +314,8 @@ impl Log {
     pub fn drop_segments(&mut self, count: u32) -> u32 {
         let dropped = count.min(self.segments() - 1);
         for segment in self.segments.drain(..dropped as usize) {
-            self.records.drain(..segment.records);
+            let records = self.records.drain(..segment.records);
+            self.messages -= records.map(|record| u64::from(record.count)).sum::<u64>();
             self.bytes -= segment.bytes;
         }
         dropped
@@ -295,6 +329,7 @@ impl Log {
             segment.records -= 1;
             segment.bytes -= record.len();
             self.bytes -= record.len();
+            self.messages -= u64::from(record.count);
             if segment.records == 0 && self.segments.len() > 1 {
                 self.segments.pop_front();
             }
@@ -304,25 +339,43 @@ impl Log {
     /// Forgets the last `count` messages, as a crash before a flush does; their offsets are given
     /// out again.
     pub fn lose_tail(&mut self, count: u64) {
-        let end = self.next.saturating_sub(count);
-        while self.records.back().is_some_and(|record| record.next() > end) {
-            let record = self.records.pop_back().expect("the back was just seen");
+        let (mut left, mut end) = (count, self.end);
+        while let Some(record) = self.records.pop_back_if(|_| left > 0) {
             let segment = self.segments.back_mut().expect("a record lies in a segment");
             segment.records -= 1;
             segment.bytes -= record.len();
             self.bytes -= record.len();
+            self.messages -= u64::from(record.count);
             if segment.records == 0 {
                 self.segments.pop_back();
             }
-            let keep = u32::try_from(end.saturating_sub(record.base)).unwrap_or(u32::MAX);
+            let keep = record.count.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
+            (left, end) = (left - u64::from(record.count - keep), record.base);
             if let Some(cut) = record.cut(record.base, keep).filter(|_| keep > 0) {
                 let bytes = Bytes::from([cut.header, cut.blob].concat());
                 let header = BatchHeader::decode(&bytes).expect("a cut keeps the layout");
                 self.push(bytes, Bytes::new(), &header, u64::MAX);
             }
         }
-        let earliest = self.records.front().map_or(0, |record| record.base);
-        self.next = self.next.min(end.max(earliest));
+        if count > 0 {
+            self.end = self.records.back().map_or(end.saturating_sub(left), Record::next);
+            self.next = self.end;
+        }
+    }
+
+    /// Loses the tail, if any, and makes the next append skip offsets.
+    pub fn crash(&mut self, crash: Crash) {
+        let (next, end) = (self.next, self.end);
+        let lost = crash.lose_tail.min(self.messages);
+        self.lose_tail(lost);
+        if lost > 0 && self.messages == 0 {
+            self.end = 0;
+        }
+        // The first reservation of an unused partition begins at 1.
+        self.next = next.max(1) + crash.skip;
+        if crash.keeps_current {
+            self.end = end;
+        }
     }
 
     /// Back to empty: offsets start at 0.
@@ -339,6 +392,8 @@ impl Log {
         segment.bytes += header.batch_length;
         self.bytes += header.batch_length;
         self.next = header.base_offset + u64::from(header.message_count);
+        self.end = self.next;
+        self.messages += u64::from(header.message_count);
         self.records.push_back(Record {
             base: header.base_offset,
             count: header.message_count,
@@ -412,163 +467,4 @@ fn batch_checksum(header: &BatchHeader, checksums: &[u8]) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use iggy_binary_protocol::batch::decode_batch_slice;
-
-    use super::super::testing::batch;
-    use super::*;
-
-    /// Ids of a record's messages are their offsets plus 1, if nobody tampers with them.
-    fn log(counts: &[u32]) -> Log {
-        let mut log = Log::default();
-        for (index, &count) in counts.iter().enumerate() {
-            let batch = batch(log.next() + 1, count);
-            log.append(batch, 3, 1000 + index as u64, 500);
-        }
-        log
-    }
-
-    /// (base offset, offset, id) of every message, each record verified in full.
-    fn messages(found: &Found) -> Vec<(u64, u64, u128)> {
-        let bytes = found.pieces.concat();
-        let mut messages = Vec::new();
-        let mut at = 0;
-        while at < bytes.len() {
-            let batch = decode_batch_slice(&bytes[at..]).expect("a record that verifies");
-            assert_eq!(batch.header.partition_id, 3);
-            at += batch.header.total_size();
-            let base = batch.header.base_offset;
-            let first = messages.len();
-            messages.extend(
-                batch.iter().map(|m| (base, base + u64::from(m.header.offset_delta), m.header.id)),
-            );
-            assert_eq!(messages.len() - first, batch.header.message_count as usize);
-        }
-        messages
-    }
-
-    #[test]
-    fn every_slice_holds_exactly_the_messages_asked_for() {
-        let log = log(&[3, 1, 6, 2]);
-        let bases = [0, 0, 0, 3, 4, 4, 4, 4, 4, 4, 10, 10];
-        for from in 0..14 {
-            for count in 0..14 {
-                let found = log.read(from, count);
-                let end = (from + u64::from(count)).min(12).max(from);
-                let expected: Vec<_> = (from..end)
-                    .map(|offset| (bases[offset as usize], offset, u128::from(offset) + 1))
-                    .collect();
-                assert_eq!(messages(&found), expected, "from {from} count {count}");
-                assert_eq!(found.count as usize, expected.len());
-                assert_eq!(found.last, expected.last().map(|(_, offset, _)| *offset));
-            }
-        }
-    }
-
-    #[test]
-    fn whole_records_go_out_by_reference() {
-        let log = log(&[2, 2]);
-        let (one, two) = (log.read(0, 4), log.read(0, 4));
-        assert_eq!(one.pieces.len(), 2);
-        let same = one.pieces.iter().zip(&two.pieces).all(|(a, b)| a.as_ptr() == b.as_ptr());
-        assert!(same);
-    }
-
-    #[test]
-    fn copies_that_share_their_frames_are_records_like_others() {
-        let large = batch(1, 400);
-        let (mut shared, mut apart) = (Log::default(), Log::default());
-        shared.append_copies(&large, 3, 1_000, 1 << 20, 4);
-        (0..4).for_each(|_| {
-            apart.append(large.clone(), 3, 1_000, 1 << 20);
-        });
-        assert_eq!((shared.next(), shared.bytes()), (1_600, apart.bytes()));
-        for (from, count) in [(0, 1_600), (1, 400), (400, 400), (5, 900), (1_599, 1)] {
-            let seen = |log: &Log| log.read(from, count).pieces.concat();
-            assert_eq!(seen(&shared), seen(&apart), "from {from} count {count}");
-        }
-        let records = shared.read(0, 1_600).pieces;
-        assert_eq!(records[1].as_ptr(), records[7].as_ptr(), "kept once");
-        for log in [&mut shared, &mut apart] {
-            log.lose_tail(250);
-            log.retain_from(400);
-        }
-        assert_eq!(shared.bytes(), apart.bytes());
-        assert_eq!(messages(&shared.read(0, 9_999)), messages(&apart.read(0, 9_999)));
-    }
-
-    #[test]
-    fn a_head_cut_batch_sent_on_unchanged_damages_the_log_as_on_a_server() {
-        let source = log(&[6]);
-        let cut = source.read(2, 3).pieces.concat();
-        let mut target = log(&[18]);
-        let verified = VerifiedBatch::check(cut, 0).expect("cut records verify");
-        assert_eq!(target.append(verified, 3, 2000, u64::MAX), 18);
-        target.append(batch(100, 1), 3, 2001, u64::MAX);
-        let offsets: Vec<_> = messages(&target.read(18, 9)).iter().map(|m| m.1).collect();
-        assert_eq!(offsets, [20, 21, 22, 21]);
-        let reread: Vec<_> = messages(&target.read(21, 9)).iter().map(|m| m.1).collect();
-        assert_eq!(reread, [21]);
-    }
-
-    #[test]
-    fn timestamps_find_the_first_record_of_their_time() {
-        let log = log(&[3, 1, 6]);
-        let starts = [(0, 0), (1000, 0), (1001, 3), (1002, 4), (1003, 10)];
-        for (timestamp, offset) in starts {
-            assert_eq!(log.offset_at(timestamp), offset);
-        }
-    }
-
-    #[test]
-    fn retention_drops_sealed_segments_only() {
-        let mut log = log(&[3, 1, 6, 2]);
-        assert_eq!(log.segments(), 3);
-        assert_eq!(log.drop_segments(9), 2);
-        assert_eq!((log.earliest(), log.next()), (10, 12));
-        assert_eq!(messages(&log.read(0, 9)).len(), 2);
-        assert_eq!(log.bytes(), log.read(0, 9).pieces.concat().len() as u64);
-        assert_eq!(log.drop_segments(1), 0);
-    }
-
-    #[test]
-    fn retention_by_offset_keeps_the_record_it_lies_in() {
-        let mut log = log(&[3, 1, 6, 2]);
-        log.retain_from(5);
-        assert_eq!((log.earliest(), log.messages()), (4, 8));
-        log.retain_from(99);
-        assert_eq!((log.earliest(), log.next(), log.bytes()), (12, 12, 0));
-        assert_eq!(log.append(batch(13, 1), 3, 5000, 600), 12);
-    }
-
-    #[test]
-    fn a_lost_tail_is_given_out_again() {
-        for lost in 0..14 {
-            let mut log = log(&[3, 1, 6, 2]);
-            log.lose_tail(lost);
-            let left = 12u64.saturating_sub(lost);
-            assert_eq!(log.next(), left, "lost {lost}");
-            let kept = messages(&log.read(0, 99));
-            assert_eq!(kept.len() as u64, left);
-            assert_eq!(log.bytes(), log.read(0, 99).pieces.concat().len() as u64);
-            assert_eq!(log.append(batch(500, 2), 3, 9000, 600), left);
-            assert_eq!(messages(&log.read(left, 9)).iter().map(|m| m.2).next(), Some(500));
-        }
-    }
-
-    #[test]
-    fn every_flipped_byte_of_a_batch_is_refused() {
-        let VerifiedBatch { buffer, .. } = batch(1, 2);
-        for at in 0..buffer.len() {
-            let mut flipped = buffer.clone();
-            flipped[at] ^= 1;
-            assert!(VerifiedBatch::check(flipped, 0).is_err(), "byte {at}");
-        }
-        for end in 0..buffer.len() {
-            assert!(VerifiedBatch::check(buffer[..end].to_vec(), 0).is_err(), "cut at {end}");
-        }
-        let mut longer = buffer.clone();
-        longer.push(0);
-        assert_eq!(VerifiedBatch::check(longer, 0).err(), Some(BatchError::Layout));
-    }
-}
+mod tests;

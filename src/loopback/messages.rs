@@ -369,7 +369,7 @@ fn start(log: &Log, poll: &PollMessagesRequest, stored: Option<&u64>) -> u64 {
         OFFSET => poll.strategy.value,
         TIMESTAMP => log.offset_at(poll.strategy.value),
         FIRST => log.earliest(),
-        LAST => log.next().saturating_sub(u64::from(poll.count)),
+        LAST => log.end().saturating_sub(u64::from(poll.count)),
         _ => stored.map_or(0, |stored| stored + 1),
     }
 }

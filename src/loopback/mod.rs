@@ -41,6 +41,7 @@ pub use self::control::{Control, ControlError, Message, Restart, StoredMessage};
 pub use self::core::Flavour;
 pub use self::faults::{AppliedFault, Fault, FaultId, Op, Scope, Times};
 pub use self::in_process::InProcessBroker;
+pub use self::log::Crash;
 pub use self::messages::LateSend;
 pub use self::nodes::Nodes;
 pub use self::server::{Server, ServerOptions};
