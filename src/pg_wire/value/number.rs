@@ -7,7 +7,7 @@
 use super::{Malformed, json_string};
 use crate::pg_wire::reader::Reader;
 
-/// Groups that follow, power of 10000 of the first one, sign, digits after the point.
+/// The values of the sign field of a binary numeric.
 const POSITIVE: u16 = 0;
 const NEGATIVE: u16 = 0x4000;
 const NAN: u16 = 0xc000;
