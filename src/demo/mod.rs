@@ -33,7 +33,7 @@ use crate::cli::Exit;
 use crate::cli::report;
 use crate::loopback::{Control, Fault, Scope, Times};
 
-/// All waits together, for up to three million messages.
+/// The limit on all waits together, for up to three million messages.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The longest wait for an unacked send before a kill.
 const UNACKED_LIMIT: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ const KILL_AT: [u64; 2] = [20, 55];
 /// Arguments of `tidegate demo`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-How the figures are made:
+How the figures are measured:
   messages_per_second      messages over the time from the first start of the mirror until the
                            destination held all of them, both kills and restarts included
   megabytes_per_second     payload and user header bytes over the same time, in 10^6 bytes
@@ -60,14 +60,14 @@ pub struct DemoArgs {
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
-    /// Leave brokers and mirror running and show where to look
+    /// Leave the brokers and the mirror running, and print their addresses
     #[arg(long)]
     pub keep: bool,
     /// Messages to mirror
     #[arg(long, value_name = "N", default_value_t = 1_000_000,
           value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: u64,
-    /// Partitions to spread them over
+    /// Number of partitions
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub partitions: u32,
@@ -203,7 +203,7 @@ impl<'a> Scenario<'a> {
         Ok(())
     }
 
-    /// At the first kill every unacked send is in the log, at the second only those of even
+    /// At the first kill every unacked send is in the log, and at the second only those of even
     /// partitions. The mirror cannot know which, and has to read the destination's log.
     fn withhold_acks(&self, broker: &Control, nth: usize) {
         if nth > 1 {

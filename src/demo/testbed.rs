@@ -34,8 +34,8 @@ const LIVE_BATCH: u64 = 200;
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// The live writer's pace if the mirror makes no progress.
 const LIVE_TIME: Duration = Duration::from_secs(5);
-/// Parts of the live messages, in tenths, that may be written before the first kill, before the
-/// second, and after both: each kill finds messages to be sent.
+/// The tenths of the live messages that may be written before the first kill, before the second,
+/// and after both, so that each kill interrupts sends.
 const LIVE_CAP: [u64; 3] = [5, 9, 10];
 
 /// Brokers, files and messages.
@@ -182,8 +182,8 @@ impl Testbed {
     }
 }
 
-/// How many of `live` messages should be written by now: all when four fifths of everything are
-/// copied, or when the time is up, but kept back until the kills are done.
+/// How many of the `live` messages should be written by now. The target reaches all of them when
+/// four fifths of the total are copied or the time is up, but is capped until the kills are done.
 fn target(live: u64, copied: f64, elapsed: Duration, kills: usize) -> u64 {
     let by_copy = copied / 0.8;
     let by_time = elapsed.as_secs_f64() / LIVE_TIME.as_secs_f64();

@@ -1,4 +1,4 @@
-//! Whose fault it was: the peer's bytes ([`WireError`]) or the peer's answer ([`ServerError`]).
+//! Protocol errors ([`WireError`]) and the error codes that a server returns ([`ServerError`]).
 
 mod names;
 
@@ -6,10 +6,10 @@ use std::fmt;
 
 use names::NAMES;
 
-/// Bytes that do not follow the protocol. The connection that carried them is beyond use.
+/// Bytes that violate the protocol. The connection is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A length inside the frame points behind its end.
+    /// A length field points past the end of the frame.
     #[error("{what} is cut: need {need} bytes, have {have}")]
     Truncated {
         /// The field or structure.
@@ -19,7 +19,7 @@ pub enum WireError {
         /// Bytes there.
         have: usize,
     },
-    /// A value no server sends, or one of ours that no server takes.
+    /// An invalid value in a reply, or in a request that no server would accept.
     #[error("{what}: saw {seen}, expected {expected}")]
     Invalid {
         /// The field or structure.
@@ -65,7 +65,7 @@ impl ServerError {
             .map_or("error unknown to this program", |at| NAMES[at].1)
     }
 
-    /// Asked again, the server may answer: it is not that it does not know the question.
+    /// Whether a retry may succeed, as opposed to a request that the server does not support.
     pub fn is_passing(self) -> bool {
         self.is_not_accepted()
             || self.is_unknown_outcome()
@@ -73,7 +73,7 @@ impl ServerError {
             || self.code == Self::SHARD_SILENT
     }
 
-    /// Done or not, nobody can say (57): look before doing it again.
+    /// The outcome is unknown (57): query the state before a retry.
     pub fn is_unknown_outcome(self) -> bool {
         self.code == Self::UNKNOWN_OUTCOME
     }
@@ -91,7 +91,7 @@ impl ServerError {
         matches!(self.code, 59 | Self::TOO_OLD)
     }
 
-    /// What was to be created is there (1012 stream, 2013 topic, 5004 group).
+    /// The object to create already exists (1012 stream, 2013 topic, 5004 group).
     pub fn is_exists(self) -> bool {
         matches!(self.code, 1012 | 2013 | 5004)
     }

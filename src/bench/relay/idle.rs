@@ -23,9 +23,8 @@ const SETTLE: Duration = Duration::from_secs(3);
 /// Arguments of `tidegate bench idle`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Every partition gets one message first; when all have arrived the mirror rests for 3 s, and then
-its processor time is measured for --seconds, with nothing to copy. Memory is the largest of the
-process, the start included.")]
+Every partition first gets one message. Three seconds after all have been copied, the idle mirror's
+CPU time is measured for --seconds. Memory is the peak of the process, including its start.")]
 pub struct IdleArgs {
     /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 1,
