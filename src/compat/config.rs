@@ -1,5 +1,6 @@
 //! The released [`Plan`], which holds mirrors and Postgres captures only, and the functions that
-//! read it. They report a source of any other kind as not available.
+//! read it. They report a source of any other kind as not available, and so they do with `tls`
+//! and `connection_string`: a [`Plan`] cannot hold TLS settings, and would connect in plain text.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -65,7 +66,8 @@ impl From<&Plan> for Config {
     fn from(plan: &Plan) -> Config {
         let Plan { daemon, admin, clusters, sources, captures, warnings } = plan.clone();
         let routed = captures.into_iter().map(routed).collect();
-        Config { file: None, daemon, admin, clusters, mirrors: sources, routed, warnings }
+        let access = BTreeMap::new();
+        Config { file: None, daemon, admin, clusters, access, mirrors: sources, routed, warnings }
     }
 }
 

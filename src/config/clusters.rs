@@ -5,8 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::access::{self, AccessPlan, LoginPlan};
+use super::connection_string::{self, ConnectionString, TlsWishes};
 use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Section, short, words};
+use crate::secret::Secret;
 
 pub(super) const KEYS: &[&str] = &[
     "address",
@@ -20,12 +23,14 @@ pub(super) const KEYS: &[&str] = &[
     "allow_untested_server",
 ];
 
-const LATER: &[&str] = &["tls"];
+/// The keys that can ask for TLS. A reader that passes on only [`ClusterPlan`] must refuse them.
+pub(super) const TLS_CAPABLE: &[&str] = &["tls", "connection_string"];
 
 /// The clusters of a file: what was named, and what of it is usable.
 pub(super) struct Clusters {
     /// Keys as written; a cluster with findings has no plan but is not missing either.
     by_key: BTreeMap<Arc<str>, Option<Arc<ClusterPlan>>>,
+    pub access: BTreeMap<Arc<str>, AccessPlan>,
 }
 
 impl Clusters {
@@ -47,14 +52,18 @@ impl Clusters {
     }
 }
 
-pub(super) fn read(root: &Section<'_>) -> Clusters {
-    let mut by_key = BTreeMap::new();
+pub(super) fn read(root: &Section<'_>, has_tls: bool) -> Clusters {
+    let (mut by_key, mut access) = (BTreeMap::new(), BTreeMap::new());
     if let Some(section) = root.table("clusters") {
         for (key, cluster) in section.tables() {
-            by_key.insert(Arc::from(key), read_cluster(key, &cluster).map(Arc::new));
+            let known = if has_tls { &[KEYS, TLS_CAPABLE].concat() } else { KEYS };
+            cluster.refuse_unknown(known, TLS_CAPABLE);
+            let (plan, how) = read_cluster(key, &cluster, has_tls).unzip();
+            by_key.insert(Arc::from(key), plan.map(Arc::new));
+            access.extend(how.map(|how| (Arc::from(key), how)));
         }
     }
-    Clusters { by_key }
+    Clusters { by_key, access }
 }
 
 /// Whether two spellings name one address.
@@ -131,8 +140,11 @@ const ADDRESS_EXAMPLE: &str = "\"host:port\", such as \"10.0.0.1:8090\"";
 /// Bound on the addresses of one cluster.
 const MOST_ADDRESSES: usize = 64;
 
-fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
-    section.refuse_unknown(KEYS, LATER);
+fn read_cluster(
+    key: &str,
+    section: &Section<'_>,
+    has_tls: bool,
+) -> Option<(ClusterPlan, AccessPlan)> {
     let named = is_cluster_key(key);
     if !named {
         section.fail_here(words(
@@ -141,8 +153,15 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
             "rename the table and its use in from and to",
         ));
     }
-    let addresses = read_addresses(section);
-    let credentials = read_credentials(section);
+    let (addresses, credentials, wishes) = if section.has("connection_string") {
+        match read_connection_string(key, section) {
+            Some(it) => (Some(vec![it.address]), Some(it.credentials), it.tls),
+            None => Default::default(),
+        }
+    } else {
+        (read_addresses(section), read_credentials(section), TlsWishes::default())
+    };
+    let tls = has_tls.then(|| access::read_tls(section, wishes)).flatten();
     let connect_timeout = section.interval("connect_timeout");
     let request_timeout = section.interval("request_timeout");
     let settle = section.interval("settle");
@@ -152,7 +171,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
         configured: settle.unwrap_or(usual_settle(addresses.len())),
         several: settle.unwrap_or(SETTLE_SEVERAL),
     };
-    named.then_some(ClusterPlan {
+    let plan = ClusterPlan {
         key: key.into(),
         addresses,
         credentials: credentials?,
@@ -160,7 +179,30 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<ClusterPlan> {
         request_timeout: request_timeout.unwrap_or(Duration::from_secs(10)),
         settle,
         allow_untested_server: allow_untested_server.unwrap_or(false),
-    })
+    };
+    let login = LoginPlan::of(section, &plan.credentials);
+    named.then_some((plan, AccessPlan { tls, login }))
+}
+
+fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<ConnectionString> {
+    const KEY: &str = "connection_string";
+    let replaced = ["address", "addresses", "username", "password", "token"];
+    for key in replaced.into_iter().filter(|key| section.has(key)) {
+        let advice = format!("remove {key}, or write the cluster without {KEY}");
+        section.fail(key, words(format!("{key} next to {KEY}"), "one of them", advice));
+    }
+    let has_references = |text: &str| text.contains("${");
+    let written = section.value(KEY)?.get_ref().as_str();
+    if section.credentials().is_none() && written.is_some_and(has_references) {
+        // Whoever reads without credentials connects to nothing.
+        let (address, tls) = (format!("{cluster}.invalid:{DEFAULT_PORT}"), TlsWishes::default());
+        let credentials = Credentials::Token("not read".into());
+        return Some(ConnectionString { address, credentials, tls });
+    }
+    // Both forms are wiped on every way out.
+    let text = section.text(KEY)?;
+    let (value, _shown) = (Secret::from(text.value), Secret::from(text.shown));
+    connection_string::parse(value.expose()).map_err(|said| section.fail(KEY, said)).ok()
 }
 
 fn is_cluster_key(key: &str) -> bool {
@@ -206,7 +248,8 @@ fn read_addresses(section: &Section<'_>) -> Option<Vec<String>> {
 fn check_address(section: &Section<'_>, key: &str, address: &str, shown: &str) -> bool {
     // Everything with an '@' may carry a password and is not shown.
     let (seen, advice) = if address.contains('@') {
-        let advice = "leave out user and password here; they are keys of their own";
+        let advice = "leave out user and password here; they are keys of their own, or part of \
+                      connection_string";
         ("an address with '@' in it".to_owned(), advice)
     } else if address.contains("://") {
         (format!("{:?}", short(shown)), "leave out the scheme before the host")
@@ -219,7 +262,7 @@ fn check_address(section: &Section<'_>, key: &str, address: &str, shown: &str) -
     false
 }
 
-fn address_problem(address: &str) -> Option<&'static str> {
+pub(super) fn address_problem(address: &str) -> Option<&'static str> {
     let address = with_default_port(address);
     let Some((host, port)) = address.rsplit_once(':') else {
         return Some("has no host");

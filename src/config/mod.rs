@@ -7,14 +7,17 @@
 //!
 //! * `reader` typed reads from a table, `value` durations and sizes, `secret` references
 //! * `daemon`, `admin`, `clusters`, `sources`, `routing`, `transforms` one module per table
+//! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
 //! * `crossing` checks across sources (loops, two writers of one partition)
 //! * [`postgres`] connection strings and password files of Postgres
 //! * [`budget`] the arithmetic of `max_buffered_bytes`
 
+pub(crate) mod access;
 mod admin;
 pub mod budget;
 pub mod capture_plan;
 mod clusters;
+mod connection_string;
 mod crossing;
 mod daemon;
 mod error;
@@ -78,7 +81,7 @@ impl Config {
 }
 
 /// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
-/// have transforms if it is true for `"transforms"`.
+/// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`.
 pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
@@ -96,7 +99,7 @@ pub(crate) fn read(
     root.refuse_unknown(TABLES, &[]);
     let daemon = daemon::read_daemon(doc, &root);
     let admin = admin::read_admin(&root);
-    let clusters = clusters::read(&root);
+    let clusters = clusters::read(&root, is_available("tls"));
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
     let mut sources = sources::read(&root, &clusters, drain_timeout, is_available);
     crossing::check(doc, &clusters, &mut sources);
@@ -109,6 +112,7 @@ pub(crate) fn read(
             file: None,
             daemon,
             admin,
+            access: clusters.access.clone(),
             clusters: clusters.plans(),
             mirrors: sources.mirrors,
             routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
@@ -150,6 +154,8 @@ mod tests {
             .iter()
             .chain(admin::ADMIN_KEYS)
             .chain(clusters::KEYS)
+            .chain(clusters::TLS_CAPABLE)
+            .chain(access::TLS_KEYS)
             .chain(sources::iggy::KEYS)
             .chain(sources::iggy::INCLUDE_KEYS)
             .chain(sources::delivery::KEYS)

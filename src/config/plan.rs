@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::access::AccessPlan;
 use super::admin::{AdminToken, Listen};
 use super::capture_plan::CapturePlan;
 use super::clusters::Settle;
@@ -25,6 +26,8 @@ pub(crate) struct Config {
     /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
+    /// By the same keys. The driver gets it through `ResolverThread::for_clusters`.
+    pub access: BTreeMap<Arc<str>, AccessPlan>,
     /// The sources of `kind = "iggy"`, in key order.
     pub mirrors: Vec<Arc<MirrorPlan>>,
     /// The sources of every other kind, in key order.
@@ -125,6 +128,20 @@ pub enum Credentials {
     },
     /// Personal access token.
     Token(Secret),
+}
+
+impl Credentials {
+    /// Whether both are the same login.
+    pub(crate) fn is(&self, other: &Credentials) -> bool {
+        self.parts() == other.parts()
+    }
+
+    fn parts(&self) -> (Option<&str>, &Secret) {
+        match self {
+            Credentials::Password { username, password } => (Some(username), password),
+            Credentials::Token(token) => (None, token),
+        }
+    }
 }
 
 impl fmt::Debug for Credentials {

@@ -343,15 +343,7 @@ impl<'t> Section<'t> {
         // The text as written may be the secret itself, so both strings are wiped on every path.
         let Text { value: text, shown } = self.text_of(key, value)?;
         let (text, _shown) = (Secret::from(text), Secret::from(shown));
-        let problem = if text.expose().is_empty() {
-            "an empty value"
-        } else if text.expose().len() > CREDENTIAL_LIMIT {
-            "a value of more than 255 bytes"
-        } else if text.expose().contains(['\n', '\r', '\0']) {
-            "a value with a line break or NUL in it"
-        } else {
-            return Some(text);
-        };
+        let Some(problem) = secret::credential_problem(text.expose()) else { return Some(text) };
         self.fail(
             key,
             words(
@@ -543,9 +535,6 @@ impl<'t> Section<'t> {
     }
 }
 
-/// Longest user name, password or token, bytes.
-const CREDENTIAL_LIMIT: usize = 255;
-
 /// `"a", "b", "c"`.
 pub(super) fn list(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
@@ -564,11 +553,12 @@ pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str>
         .map(|(_, candidate)| candidate)
 }
 
-/// Truncates text for a finding.
+/// Text for a finding, without the credentials of a URL, and cut where it is too long to help.
 pub(super) fn short(text: &str) -> String {
     const LONGEST: usize = 64;
+    let text = secret::redacted(text);
     if text.chars().count() <= LONGEST {
-        return text.to_owned();
+        return text;
     }
     text.chars().take(LONGEST).chain("…".chars()).collect()
 }

@@ -105,6 +105,25 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReferenc
     Err(malformed("a reference that is neither ${env:NAME} nor ${file:/path}"))
 }
 
+/// Why a text cannot be a user name, password or token.
+pub(super) fn credential_problem(text: &str) -> Option<&'static str> {
+    if text.is_empty() {
+        Some("an empty value")
+    } else if text.len() > 255 {
+        Some("a value of more than 255 bytes")
+    } else {
+        text.contains(['\n', '\r', '\0']).then_some("a value with a line break or NUL in it")
+    }
+}
+
+/// The text without what stands between `://` and its last `@`: a connection string under a wrong
+/// key is still not shown.
+pub(super) fn redacted(text: &str) -> String {
+    let url = text.split_once("://");
+    let parts = url.and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1)));
+    parts.map_or_else(|| text.to_owned(), |(scheme, server)| format!("{scheme}://***@{server}"))
+}
+
 // A malformed reference may be a password that contains "${", so its text is not shown.
 fn malformed(seen: &str) -> BadReference {
     BadReference {

@@ -170,7 +170,7 @@ pub(crate) fn run(
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
-        let resolver = ResolverThread::start()?;
+        let resolver = ResolverThread::for_clusters(&config.access)?;
         let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::start();

@@ -320,6 +320,7 @@ mod tests {
             daemon,
             admin: None,
             clusters: Default::default(),
+            access: Default::default(),
             mirrors: sources,
             routed: Vec::new(),
             warnings: Vec::new(),

@@ -243,7 +243,20 @@ pub enum ConnError {
     Closed,
 }
 
+/// How the text of a [`ConnError::Dial`] begins where TLS is the cause.
+const TLS_FAULT: &str = "TLS: ";
+
 impl ConnError {
+    /// TLS failed in a way that the operator has to correct.
+    pub(crate) fn tls(address: &str, why: &str) -> ConnError {
+        ConnError::Dial { address: address.into(), why: format!("{TLS_FAULT}{why}") }
+    }
+
+    /// Whether it is a [`ConnError::tls`].
+    pub(crate) fn is_tls(&self) -> bool {
+        matches!(self, ConnError::Dial { why, .. } if why.starts_with(TLS_FAULT))
+    }
+
     /// Whether the connection ended without our closing it.
     pub(crate) fn is_fault(&self) -> bool {
         !matches!(self, ConnError::Closed | ConnError::TooLarge { .. })
@@ -259,6 +272,7 @@ impl ConnError {
         match self {
             ConnError::Login { .. } => reason::LOGIN_REFUSED,
             ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
+            _ if self.is_tls() => reason::CLUSTER_TLS_FAILED,
             _ => unreachable,
         }
     }

@@ -40,6 +40,10 @@ reasons! {
     /// The cluster refuses the login.
     LOGIN_REFUSED = Degraded "login_refused",
         "correct the user, password or token of the cluster; retried by itself";
+    /// TLS is on at one end only, or the certificate of a cluster's node is refused.
+    CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
+        "change what the detail names; a new certificate or CA file is retried by itself, and a \
+         changed configuration needs a restart of the daemon";
     /// The server's version is outside the tested range.
     UNTESTED_SERVER = Degraded "untested_server",
         "run a 0.9.x server or set allow_untested_server = true on the cluster";

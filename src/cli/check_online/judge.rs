@@ -58,6 +58,10 @@ fn unusable(subject: &str, error: &ConnError) -> Finding {
             "a name that this machine can resolve",
             "correct the address, or the machine's name service",
         ),
+        _ if error.is_tls() => (
+            "the same choice of TLS on both sides, and a certificate that is trusted",
+            "change what is named here, on the server or in the cluster's tls table",
+        ),
         ConnError::Login { .. } => (
             "a login that is accepted",
             "correct username and password, or token, or the user on the server",

@@ -87,7 +87,7 @@ struct Questions {
 impl Survey {
     /// Queries all clusters and databases concurrently. Must run inside a runtime.
     pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Survey> {
-        let resolver = Resolver::new(ResolverThread::start()?)?;
+        let resolver = Resolver::new(ResolverThread::for_clusters(&plan.access)?)?;
         let mut asked = Vec::new();
         for (key, questions) in questions(plan, &saved.mirrors) {
             let Some(cluster) = plan.clusters.get(&key) else { continue };

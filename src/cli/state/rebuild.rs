@@ -84,7 +84,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let selection = selection.map(|topic| Selection { topic, partition: args.partition });
     let saved = newest_feeds(files.usable());
     let wanted = Wanted { source, selection, accept, saved: &saved, quiet: args.json };
-    let looked = look::look(wanted).map_err(peer)?;
+    let looked = look::look(&plan, wanted).map_err(peer)?;
 
     let now = wall().0;
     let mut outcomes = Vec::new();
@@ -108,7 +108,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     };
     let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
     let states = rewrite(&source.key, &files, &saved, entries, home, now);
-    conclude(args, source, &dir, &files, &outcomes, &states)
+    conclude(args, &plan, source, &dir, &files, &outcomes, &states)
 }
 
 fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a MirrorPlan), Stop> {
@@ -212,6 +212,7 @@ fn rewrite(
 /// Prints the outcomes, asks for confirmation, checks the end offsets again and writes the files.
 fn conclude(
     args: &RebuildArgs,
+    plan: &Config,
     source: &MirrorPlan,
     dir: &StateDir,
     files: &StateFiles,
@@ -240,7 +241,7 @@ fn conclude(
         let question = format!("Save these positions of {count} partitions of {:?}?", args.source);
         confirm(&question, &lines, stdin.is_terminal(), &mut stdin.lock())?;
     }
-    check_ends(source, outcomes)?;
+    check_ends(plan, source, outcomes)?;
     let aside = set_aside(&broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         Stop::Other(Exit::State, message)
@@ -287,11 +288,11 @@ fn check_refused(
 }
 
 /// Checks that the destination has not been written to since the search.
-fn check_ends(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
+fn check_ends(plan: &Config, source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
     let written = outcomes.iter().filter(|outcome| outcome.entry.is_some());
     let (of, seen): (Vec<_>, Vec<_>) =
         written.filter_map(|o| Some(((o.downstream.clone(), o.partition?), o.end?))).unzip();
-    let ends = look::ends(source, &of).map_err(peer)?;
+    let ends = look::ends(plan, source, &of).map_err(peer)?;
     for (((topic, partition), seen), now) in of.iter().zip(seen).zip(ends) {
         if seen != now {
             let message = format!(

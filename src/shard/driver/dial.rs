@@ -115,6 +115,11 @@ impl<'a, E: Clone> Attempt<'a, E> {
         Ok(found)
     }
 
+    /// Has the files of a cluster read again, and waits for that within `limit`.
+    pub async fn read_again(&self, resolver: &Resolver, cluster: &str, limit: Duration) {
+        self.within(limit, resolver.read_again(cluster, || self.is_abandoned())).await;
+    }
+
     /// Connects; to be called inside [`Attempt::within`].
     pub async fn connect(&self, to: &Target, options: &SocketOptions) -> io::Result<TcpStream> {
         let stream = socket::start_connect(to, options)?;

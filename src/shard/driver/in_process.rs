@@ -98,7 +98,7 @@ impl InProcessConn {
 
     fn log_in(&self, cluster: &ClusterPlan, address: &str) -> Result<(Session, String), ConnError> {
         let refused = |why: String| ConnError::Login { address: address.to_owned(), why };
-        let mut session = login::session(cluster);
+        let mut session = login::session(&cluster.credentials);
         let login = session.login().map_err(|error| refused(error.to_string()))?;
         let delivery = self.exchange(&mut session, &login, u32::MAX)?;
         let outcome = login::outcome(delivery, cluster, address);

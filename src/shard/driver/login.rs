@@ -1,20 +1,15 @@
-//! Opens an Iggy session: resolves, connects, logs in and checks the server's version.
+//! Opens an Iggy session: connects ([`super::connect`]), logs in and checks the server's version.
 //!
 //! It tries one named node, or the configured addresses in order, each within `connect_timeout`.
-//! The socket addresses of one name share the remaining time equally, so that an address that drops
-//! packets does not hide the others. Every failure leads on to the next address. The reported error
-//! is the first permanent refusal (wrong password, untested version), or else the last error.
+//! Every failure leads on to the next address. The reported error is the first permanent refusal
+//! (wrong password, untested version), or else the last error.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
-
-use monoio::net::TcpStream;
 
 use super::conn::Shared;
-use super::dial::Attempt;
+use super::connect::{Connector, keep_error};
 use super::intake::Intake;
-use super::socket::{SocketOptions, Target};
+use super::stream::Stream;
 use super::traffic::write_frame;
 use crate::config::{self, ClusterPlan};
 use crate::iggy_wire::error::{eviction_is_final, eviction_words};
@@ -26,7 +21,7 @@ const LOGIN_LIMIT: usize = 64 * 1024;
 
 /// A connection that is logged in.
 pub struct Established {
-    pub stream: TcpStream,
+    pub stream: Stream,
     /// Bytes that arrived after the login reply.
     pub intake: Intake,
     pub session: Session,
@@ -51,77 +46,39 @@ pub(super) async fn establish(shared: &Shared) -> Result<Established, ConnError>
     Err(shared.task.cause().unwrap_or(last))
 }
 
-/// Keeps the more telling error: a permanent refusal, or else the newest.
-fn keep_error(kept: &mut ConnError, newest: ConnError) {
-    if !matches!(kept, ConnError::Login { .. } | ConnError::UntestedServer { .. }) {
-        *kept = newest;
-    }
-}
-
 async fn try_address(shared: &Shared, address: &str) -> Result<Established, ConnError> {
-    let (limit, started) = (shared.dial.cluster.connect_timeout, Instant::now());
-    let unreachable = |why: String| ConnError::Dial { address: address.into(), why };
-    let lookup = Attempt::new(&shared.task);
-    let found = lookup.resolve(&shared.dial.resolver, address, limit).await.map_err(|why| {
-        lookup.timeout().map_or(ConnError::Resolve { address: address.into(), why }, unreachable)
-    })?;
-    // With `SO_LINGER` 0 the kernel resets the connection when the process dies, and the server
-    // drops the requests it has not read yet. Keepalive stays off: pings detect a dead peer.
-    let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
-    let mut last = unreachable("the name has no address".into());
-    for (index, to) in found.iter().enumerate() {
-        let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
-        let attempt = Attempt::new(&shared.task);
-        let open = async {
-            let stream = attempt.connect(&Target::Tcp(*to), &options).await;
-            let stream = stream.map_err(|error| unreachable(error.to_string()))?;
-            log_in(shared, stream, address, *to).await
-        };
-        match attempt.within(limit.saturating_sub(started.elapsed()) / left, open).await {
-            Ok(established) => return Ok(established),
-            Err(error) => keep_error(&mut last, attempt.timeout().map_or(error, unreachable)),
-        }
-        if shared.task.is_ending() {
-            break;
-        }
-    }
-    Err(last)
+    let (cluster, resolver) = (&*shared.dial.cluster, &*shared.dial.resolver);
+    let connector = Connector { task: &shared.task, cluster, resolver };
+    let opened = connector.open(address, async |stream, credentials| {
+        log_in(stream, credentials, cluster, address).await
+    });
+    let (stream, place, (intake, session, server_version)) = opened.await?;
+    Ok(Established { stream, intake, session, server_version, place })
 }
 
+/// Returns what arrived after the reply, the session and the server's version.
 async fn log_in(
-    shared: &Shared,
-    mut stream: TcpStream,
+    stream: &mut Stream,
+    credentials: &config::Credentials,
+    cluster: &ClusterPlan,
     address: &str,
-    to: SocketAddr,
-) -> Result<Established, ConnError> {
-    let (mut intake, mut session) = (Intake::default(), session(&shared.dial.cluster));
+) -> Result<(Intake, Session, String), ConnError> {
+    let (mut intake, mut session) = (Intake::default(), session(credentials));
     let lost = |error: std::io::Error| ConnError::Lost(format!("{address}: {error}"));
     let protocol = |error: &dyn Display| ConnError::Protocol(format!("{address}: {error}"));
     let refused = |why: String| ConnError::Login { address: address.into(), why };
-    let exchange = async {
-        let bytes = session.login().map_err(|error| refused(error.to_string()))?;
-        write_frame(&mut stream, bytes).await.map_err(lost)?;
-        loop {
-            let header = intake.header(&mut stream).await.map_err(lost)?;
-            let incoming = session.on_header(&header).map_err(|e| protocol(&e))?;
-            if incoming.body_len > LOGIN_LIMIT {
-                return Err(protocol(&format!("login reply of {} bytes", incoming.frame_len())));
-            }
-            let body = intake.body(&mut stream, incoming.body_len, |_| ()).await.map_err(lost)?;
-            let delivery = session.on_reply(&incoming, body.into()).map_err(|e| protocol(&e))?;
-            if let Some(outcome) = outcome(delivery, &shared.dial.cluster, address) {
-                return outcome;
-            }
+    let bytes = session.login().map_err(|error| refused(error.to_string()))?;
+    write_frame(stream, bytes).await.map_err(lost)?;
+    loop {
+        let header = intake.header(stream).await.map_err(lost)?;
+        let incoming = session.on_header(&header).map_err(|e| protocol(&e))?;
+        if incoming.body_len > LOGIN_LIMIT {
+            return Err(protocol(&format!("login reply of {} bytes", incoming.frame_len())));
         }
-    };
-    match exchange.await {
-        Ok(server_version) => {
-            let place = Place { address: address.into(), peer: to.to_string().as_str().into() };
-            Ok(Established { stream, intake, session, server_version, place })
-        }
-        Err(error) => {
-            shared.task.close(stream);
-            Err(error)
+        let body = intake.body(stream, incoming.body_len, |_| ()).await.map_err(lost)?;
+        let delivery = session.on_reply(&incoming, body.into()).map_err(|e| protocol(&e))?;
+        if let Some(outcome) = outcome(delivery, cluster, address) {
+            return Ok((intake, session, outcome?));
         }
     }
 }
@@ -158,8 +115,8 @@ pub(super) fn outcome(
 }
 
 /// A session that has not logged in yet, with a random client id and first request number.
-pub(super) fn session(cluster: &ClusterPlan) -> Session {
-    let credentials = match &cluster.credentials {
+pub(super) fn session(credentials: &config::Credentials) -> Session {
+    let credentials = match credentials {
         config::Credentials::Password { username, password } => {
             Credentials::Password { username: username.clone(), password: password.clone() }
         }

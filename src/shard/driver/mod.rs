@@ -2,17 +2,20 @@
 //!
 //! It turns every command into I/O and the end of that I/O into exactly one event, and decides
 //! nothing. [`shard`] is the loop of one pinned thread. [`conn`] is a connection to Iggy and [`pg`]
-//! one to Postgres; both are built on [`dial`] and [`duplex`]. Threads share only mailboxes.
+//! one to Postgres; both are built on [`dial`], [`duplex`] and [`tls`].
+//! Threads share only mailboxes.
 //!
 //! A read or write in flight is never dropped: its connection is reset instead, and the operation
 //! ends by itself ([`socket`]).
 
 #![allow(clippy::disallowed_methods, reason = "clocks, sockets and threads live here")]
 
+pub(crate) mod access;
 mod alarm;
 pub mod child;
 pub mod clock;
 pub mod conn;
+mod connect;
 mod dial;
 mod duplex;
 pub mod files;
@@ -33,6 +36,8 @@ pub mod shard;
 pub mod signals;
 mod socket;
 pub(crate) mod spills;
+pub(crate) mod stream;
+mod tls;
 pub(crate) mod traffic;
 pub mod wake;
 

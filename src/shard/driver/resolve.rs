@@ -5,9 +5,11 @@
 //! A name is asked for once at a time, whoever wants it, and each on its own thread, so one
 //! cluster's dead name server delays no other cluster. Beyond [`THREADS`] names at a time the
 //! next ones wait; a name that nobody waits for any more is skipped.
+//!
+//! The same threads read the files of a cluster again ([`super::access`]), which can block too.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -16,7 +18,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Poll, Waker};
 use std::thread;
 
+use super::access::{Access, Accesses};
 use super::wake::listen;
+use crate::config::ClusterPlan;
+use crate::config::access::AccessPlan;
 use crate::shard::mailbox::{ChannelSender, mailbox};
 
 /// Names being looked up at a time; each has a thread for as long as it takes.
@@ -26,6 +31,15 @@ const QUEUE: usize = 256;
 
 /// What a look-up found, or why nothing.
 pub type Answer = Result<Vec<SocketAddr>, String>;
+
+/// What a thread is asked for.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Name {
+    /// The addresses of `host:port`.
+    Host(String),
+    /// The files of the cluster with this key. The answer is empty.
+    Files(String),
+}
 
 /// Somebody who waits for a name.
 struct Asker {
@@ -38,9 +52,9 @@ struct Asker {
 /// Who waits for which name.
 #[derive(Default)]
 struct Book {
-    askers: HashMap<String, Vec<Asker>>,
+    askers: HashMap<Name, Vec<Asker>>,
     /// Names that wait for a thread.
-    waiting: VecDeque<String>,
+    waiting: VecDeque<Name>,
     threads: usize,
 }
 
@@ -56,7 +70,7 @@ enum Asked {
 }
 
 impl Book {
-    fn ask(&mut self, name: &str, asker: Asker) -> Asked {
+    fn ask(&mut self, name: &Name, asker: Asker) -> Asked {
         if let Some(askers) = self.askers.get_mut(name) {
             askers.retain(|asker| asker.alive.strong_count() > 0);
             askers.push(asker);
@@ -65,8 +79,8 @@ impl Book {
         if self.waiting.len() >= QUEUE {
             return Asked::Full;
         }
-        self.askers.insert(name.into(), vec![asker]);
-        self.waiting.push_back(name.into());
+        self.askers.insert(name.clone(), vec![asker]);
+        self.waiting.push_back(name.clone());
         if self.threads >= THREADS {
             return Asked::Taken;
         }
@@ -75,7 +89,7 @@ impl Book {
     }
 
     /// The next name somebody still waits for; `None` ends the thread that asks.
-    fn next(&mut self) -> Option<String> {
+    fn next(&mut self) -> Option<Name> {
         while let Some(name) = self.waiting.pop_front() {
             let askers = self.askers.get(&name).map(Vec::as_slice).unwrap_or_default();
             if askers.iter().any(|asker| asker.alive.strong_count() > 0) {
@@ -87,7 +101,7 @@ impl Book {
         None
     }
 
-    fn answered(&mut self, name: &str) -> Vec<Asker> {
+    fn answered(&mut self, name: &Name) -> Vec<Asker> {
         self.askers.remove(name).unwrap_or_default()
     }
 }
@@ -100,10 +114,17 @@ type LookUp = dyn Fn(&str) -> Answer + Send + Sync;
 pub struct ResolverThread {
     book: Arc<Mutex<Book>>,
     look_up: Arc<LookUp>,
+    accesses: Arc<Accesses>,
 }
 
 impl ResolverThread {
-    /// Uses the system's resolver.
+    /// For the clusters of a configuration: uses the system's resolver, and reads their
+    /// authorities now.
+    pub(crate) fn for_clusters(plans: &BTreeMap<Arc<str>, AccessPlan>) -> io::Result<Self> {
+        Ok(ResolverThread { accesses: Arc::new(Accesses::read(plans)), ..Self::start()? })
+    }
+
+    /// Uses the system's resolver. Connections to Iggy that use it are plain.
     pub fn start() -> io::Result<ResolverThread> {
         let look_up = |name: &str| name.to_socket_addrs().map(Iterator::collect);
         Ok(ResolverThread::with(move |name| look_up(name).map_err(|error| error.to_string())))
@@ -111,17 +132,21 @@ impl ResolverThread {
 
     /// Names are looked up by `look_up`.
     pub fn with(look_up: impl Fn(&str) -> Answer + Send + Sync + 'static) -> ResolverThread {
-        ResolverThread { book: Arc::default(), look_up: Arc::new(look_up) }
+        ResolverThread {
+            book: Arc::default(),
+            look_up: Arc::new(look_up),
+            accesses: Arc::default(),
+        }
     }
 
-    fn ask(&self, name: &str, asker: Asker) -> Result<(), String> {
+    fn ask(&self, name: &Name, asker: Asker) -> Result<(), String> {
         match lock(&self.book).ask(name, asker) {
             Asked::Taken => return Ok(()),
             Asked::Full => return Err("too many names are being looked up".into()),
             Asked::ThreadWanted => {}
         }
-        let (book, look_up) = (self.book.clone(), self.look_up.clone());
-        let work = move || answer_all(&book, &*look_up);
+        let threads = self.clone();
+        let work = move || answer_all(&threads);
         let started = thread::Builder::new().name("resolver".into()).spawn(work);
         started.map(drop).map_err(|error| {
             let mut book = lock(&self.book);
@@ -138,12 +163,18 @@ fn lock(book: &Mutex<Book>) -> std::sync::MutexGuard<'_, Book> {
     book.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn answer_all(book: &Mutex<Book>, look_up: &LookUp) {
+fn answer_all(ResolverThread { book, look_up, accesses }: &ResolverThread) {
     loop {
         // A guard in the loop's condition would be held while the name is looked up.
         let next = lock(book).next();
         let Some(name) = next else { return };
-        let answer = look_up(&name);
+        let answer = match &name {
+            Name::Host(address) => look_up(address),
+            Name::Files(cluster) => {
+                accesses.read_again(cluster);
+                Ok(Vec::new())
+            }
+        };
         for Asker { id, reply, alive } in lock(book).answered(&name) {
             if alive.strong_count() > 0 {
                 // A full mailbox or a thread that ended: the asker times out by itself.
@@ -187,12 +218,29 @@ impl Resolver {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
+        self.ask(&Name::Host(address.to_owned()), given_up).await
+    }
+
+    /// The current credentials and TLS settings of a cluster.
+    pub(super) fn access(&self, cluster: &ClusterPlan) -> Access {
+        self.thread.accesses.of(cluster)
+    }
+
+    /// Has the files of a cluster read again, and waits as [`Resolver::look_up`] does.
+    pub(super) async fn read_again(&self, cluster: &str, given_up: impl Fn() -> bool) {
+        if self.thread.accesses.has_files(cluster) {
+            // Without an answer, what was read before stays in use.
+            let _ = self.ask(&Name::Files(cluster.to_owned()), given_up).await;
+        }
+    }
+
+    async fn ask(&self, name: &Name, given_up: impl Fn() -> bool) -> Answer {
         let id = self.last_id.get() + 1;
         self.last_id.set(id);
         self.slots.borrow_mut().insert(id, Slot::default());
         let alive = Arc::new(());
         let asker = Asker { id, reply: self.reply.clone(), alive: Arc::downgrade(&alive) };
-        let answer = match self.thread.ask(address, asker) {
+        let answer = match self.thread.ask(name, asker) {
             Ok(()) => poll_fn(|cx| self.poll(id, cx.waker(), &given_up)).await,
             Err(why) => Err(why),
         };

@@ -9,26 +9,26 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
-use monoio::net::TcpStream;
 
 use super::conn::Shared;
 use super::duplex;
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
+use super::stream::Stream;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::{Delivery, Incoming, Outgoing};
 use crate::shard::event::{ConnError, Failure};
 
 /// Runs the connection to its end and closes the socket.
-pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake) {
-    duplex::run(
-        &shared.task,
-        stream,
-        async |reading| read_all(shared, reading, intake).await,
-        async |writing| write_all(shared, writing).await,
-        duplex::watch(|| shared.watch_at(), |now| shared.handle_timeout(now)),
-    )
-    .await;
+pub(super) async fn run(shared: &Shared, stream: Stream, intake: Intake) {
+    stream
+        .run(
+            &shared.task,
+            async |reading| read_all(shared, reading, intake).await,
+            async |writing| write_all(shared, writing).await,
+            duplex::watch(|| shared.watch_at(), |now| shared.handle_timeout(now)),
+        )
+        .await;
 }
 
 async fn read_all(shared: &Shared, stream: &mut impl AsyncReadRent, mut intake: Intake) {
@@ -114,7 +114,10 @@ async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
 }
 
 /// Writes one whole frame.
-pub(crate) async fn write_frame(stream: &mut TcpStream, bytes: Outgoing) -> io::Result<()> {
+pub(crate) async fn write_frame(
+    stream: &mut impl AsyncWriteRent,
+    bytes: Outgoing,
+) -> io::Result<()> {
     let mut batch = WriteBatch::default();
     batch.fill_from(&mut [Frame { number: 0, bytes }].into());
     while !batch.is_empty() {

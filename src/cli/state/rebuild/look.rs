@@ -9,7 +9,7 @@ use super::authority::AuthoritySearch;
 use crate::batch::TopicName;
 use crate::cli::report;
 use crate::cli::state::forget::Selection;
-use crate::config::{MirrorPlan, TopicPlan};
+use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::history::end_of_empty_reply;
 use crate::shard::cluster::nodes::Nodes;
@@ -74,8 +74,8 @@ struct Links<'a> {
 }
 
 /// Examines the selected partitions one by one. Fails on a cluster error.
-pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
-    with_links(wanted.source, async |links| {
+pub(super) fn look(config: &Config, wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
+    with_links(config, wanted.source, async |links| {
         // A send of a daemon that has just died may still be appended.
         let several = links.nodes().await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
@@ -90,8 +90,12 @@ pub(super) fn look(wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
 }
 
 /// The current end offsets of these destination partitions.
-pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u64>, String> {
-    with_links(source, async |links| {
+pub(super) fn ends(
+    config: &Config,
+    source: &MirrorPlan,
+    of: &[(TopicName, u32)],
+) -> Result<Vec<u64>, String> {
+    with_links(config, source, async |links| {
         let mut ends = Vec::new();
         for (topic, partition) in of {
             if let Some(down) = links.describe(Side::Destination, topic).await? {
@@ -108,13 +112,15 @@ pub(super) fn ends(source: &MirrorPlan, of: &[(TopicName, u32)]) -> Result<Vec<u
 }
 
 fn with_links<T>(
+    config: &Config,
     source: &MirrorPlan,
     work: impl AsyncFnOnce(&mut Links<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
     let failed = |error: io::Error| format!("no way to the clusters: {error}");
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
     runtime.block_on(async {
-        let resolver = ResolverThread::start().and_then(Resolver::new).map_err(failed)?;
+        let resolver = ResolverThread::for_clusters(&config.access);
+        let resolver = resolver.and_then(Resolver::new).map_err(failed)?;
         let up = Link::new(source.from.clone(), resolver.clone());
         let down = Link::new(source.to.clone(), resolver.clone());
         let mut links = Links { source, up, down, authority: None, resolver };

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::intake::{Front, Intake};
-use super::tls::Session;
 use super::{login, traffic};
 use crate::config::PostgresPlan;
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
@@ -23,6 +22,7 @@ use crate::shard::driver::dial::ConnTask;
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::driver::socket;
+use crate::shard::driver::tls::Session;
 use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
 
 /// Bytes that may wait for a server that does not read.

@@ -13,7 +13,6 @@ use monoio::net::TcpStream;
 use super::conn::Shared;
 use super::intake::{Front, Intake};
 use super::settings;
-use super::tls::{self, TlsError};
 use super::traffic::{ReadError, Source};
 use super::transport;
 use crate::config::postgres::ChannelBinding;
@@ -21,6 +20,7 @@ use crate::config::{PostgresHost, SystemSecrets};
 use crate::pg_wire::startup::{ServerInfo, Startup, StartupError, Step};
 use crate::shard::driver::dial::Attempt;
 use crate::shard::driver::socket::{self, Target};
+use crate::shard::driver::tls::{TlsError, Trust};
 use crate::shard::event::{PgConnError, TlsFault};
 
 /// Largest message before the session is ready.
@@ -161,12 +161,17 @@ impl Login<'_> {
     }
 
     async fn handshake(&mut self) -> Result<Step, PgConnError> {
-        let options = settings::tls(&self.shared.dial.plan, self.host);
+        let options = settings::tls(&self.shared.dial.plan);
+        let host = match self.host {
+            PostgresHost::Tcp { host, .. } => host,
+            PostgresHost::Unix { .. } => "localhost",
+        };
         let further = self.shared.dial.plan.further_roots(&SystemSecrets);
-        let session = tls::Session::begin(&options, further.as_deref())
+        let session = Trust::new(&options, further.as_deref())
+            .and_then(|trust| trust.begin(host))
             .map_err(|error| self.tls_failed(error))?;
         self.shared.tls.replace(Some(session));
-        match self.shake_hands(options.direct).await {
+        match self.shake_hands(options.protocol.is_some()).await {
             Ok(binding) => Ok(self.startup.tls_ready(binding)),
             Err(ReadError::Lost(why)) => Err(self.lost(&why)),
             Err(ReadError::Tls(error)) => {

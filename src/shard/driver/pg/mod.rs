@@ -5,16 +5,14 @@
 //! is read only against grants, so a stalled destination makes the server wait and costs no memory.
 //! Status updates are sent regardless.
 //!
-//! * [`settings`], [`transport`], [`tls`] and [`certificate`]: socket and TLS setup as in libpq
+//! * [`settings`] and [`transport`]: socket and TLS setup as in libpq
 //! * [`intake`]: splits received bytes into messages without copying
 //! * [`link`]: a query interface for the control thread and the command line
 
-mod certificate;
 pub mod conn;
 mod intake;
 pub mod link;
 mod login;
 mod settings;
-mod tls;
 mod traffic;
 mod transport;

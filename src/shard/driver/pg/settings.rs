@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use socket2::TcpKeepalive;
 
-use super::tls::{Check, Roots, TlsOptions};
 use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::pg_wire::startup::{ChannelBinding, ServerInfo, SslWish, StartupConfig};
 use crate::secret::Secret;
 use crate::shard::driver::socket::SocketOptions;
+use crate::shard::driver::tls::{Check, Roots, TlsOptions};
 
 /// Without `keepalives_idle`: with the kernel's two hours a dead server would go unnoticed for as
 /// long.
@@ -48,7 +48,7 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupCo
 }
 
 /// TLS settings. A root certificate makes every mode check the chain.
-pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> TlsOptions<'a> {
+pub fn tls(plan: &PostgresPlan) -> TlsOptions<'_> {
     let check = match plan.ssl_mode {
         SslMode::VerifyFull => Check::ChainAndName,
         SslMode::VerifyCa => Check::Chain,
@@ -63,11 +63,7 @@ pub fn tls<'a>(plan: &'a PostgresPlan, host: &'a PostgresHost) -> TlsOptions<'a>
         check,
         roots,
         client: plan.client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())),
-        host: match host {
-            PostgresHost::Tcp { host, .. } => host,
-            PostgresHost::Unix { .. } => "localhost",
-        },
-        direct: plan.direct_tls,
+        protocol: plan.direct_tls.then_some(b"postgresql"),
     }
 }
 

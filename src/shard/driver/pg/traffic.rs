@@ -13,9 +13,9 @@ use monoio::net::TcpStream;
 
 use super::conn::{Shared, Wants};
 use super::intake::{BUFFER, Intake, LEAST_ROOM};
-use super::tls::{Session, TlsError};
 use crate::ingest::postgres_cdc::coalesce::{Coalescer, PAUSE};
 use crate::shard::driver::duplex;
+use crate::shard::driver::tls::{Session, TlsError};
 use crate::shard::event::PgConnError;
 
 /// Bytes of a query result after which reads pause. The last pause delays the next query, which
@@ -85,9 +85,9 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
             return Err(closed());
         }
         let goes_on = match &mut *tls.borrow_mut() {
-            Some(tls) => {
-                tls.receive(&self.sealed, &mut self.intake, need).map_err(ReadError::Tls)?
-            }
+            Some(tls) => tls
+                .receive(&self.sealed, |chunk| self.intake.append(chunk, need))
+                .map_err(ReadError::Tls)?,
             None => true,
         };
         // What came before the end is still to be looked at; then a read finds the end.

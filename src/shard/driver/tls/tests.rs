@@ -12,7 +12,6 @@ use x509_cert::der::asn1::BitStringRef;
 use x509_cert::der::{AnyRef, Decode, Encode, Tagged};
 
 use super::*;
-use crate::shard::driver::pg::intake::Front;
 
 struct Server {
     tls: ServerConnection,
@@ -47,15 +46,15 @@ fn session(server: &Server, check: Check) -> Session {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), &server.ca_pem).unwrap();
     let roots = Roots::File(file.path());
-    let wish = TlsOptions { check, roots, client: None, host: "db.test", direct: false };
-    Session::begin(&wish, None).unwrap()
+    let wish = TlsOptions { check, roots, client: None, protocol: None };
+    Trust::new(&wish, None).unwrap().begin("db.test").unwrap()
 }
 
 /// Moves bytes both ways, `step` at a time, until nothing moves.
 fn exchange(
     server: &mut Server,
     session: &mut Session,
-    intake: &mut Intake,
+    intake: &mut Vec<u8>,
     step: usize,
 ) -> Result<bool, TlsError> {
     let mut goes_on = true;
@@ -73,7 +72,7 @@ fn exchange(
             server.tls.write_tls(&mut down).unwrap();
         }
         for piece in down.chunks(step) {
-            goes_on &= session.receive(piece, intake, 0)?;
+            goes_on &= session.receive(piece, |chunk| intake.extend_from_slice(chunk))?;
         }
         if up.is_empty() && down.is_empty() {
             return Ok(goes_on);
@@ -86,18 +85,17 @@ fn records_may_arrive_in_any_pieces_and_the_end_is_told() {
     for step in [1, 5, 4096, 1 << 20] {
         let mut server = server(|_| ());
         let mut session = session(&server, Check::ChainAndName);
-        let mut intake = Intake::default();
+        let mut intake = Vec::new();
         exchange(&mut server, &mut session, &mut intake, step).unwrap();
         assert!(!session.is_handshaking() && session.server_end_point().is_some());
-        let mut message = b"d\0\x04\x93\xe4".to_vec();
-        message.resize(1 + 300_004, b'x');
+        let mut message = b"first".to_vec();
+        message.resize(300_000, b'x');
         server.tls.set_buffer_limit(None);
         server.tls.writer().write_all(&message).unwrap();
         server.tls.send_close_notify();
         let goes_on = exchange(&mut server, &mut session, &mut intake, step).unwrap();
         assert!(!goes_on, "pieces of {step}");
-        let Ok(Front::Chunk(chunk)) = intake.chunk(1 << 20, 1 << 20) else { panic!("cut") };
-        assert_eq!(chunk, message, "pieces of {step}");
+        assert_eq!(intake, message, "pieces of {step}");
     }
 }
 
@@ -106,7 +104,7 @@ fn what_is_wrong_with_a_certificate_has_a_name_only_where_it_is_checked() {
     let outcome = |check: Check, change: fn(&mut CertificateParams)| {
         let mut server = server(change);
         let mut session = session(&server, check);
-        let outcome = exchange(&mut server, &mut session, &mut Intake::default(), 4096);
+        let outcome = exchange(&mut server, &mut session, &mut Vec::new(), 4096);
         outcome.map(|_| ()).map_err(|error| error.fault)
     };
     let expired = |params: &mut CertificateParams| params.not_after = date_time_ymd(2001, 1, 1);
@@ -117,7 +115,7 @@ fn what_is_wrong_with_a_certificate_has_a_name_only_where_it_is_checked() {
     assert_eq!(outcome(Check::Chain, other_name), Ok(()));
     let mut stranger = server(|_| ());
     let mut session = session(&server(|_| ()), Check::Chain);
-    let error = exchange(&mut stranger, &mut session, &mut Intake::default(), 4096);
+    let error = exchange(&mut stranger, &mut session, &mut Vec::new(), 4096);
     assert_eq!(error.unwrap_err().fault, TlsFault::WrongAuthority);
 }
 
@@ -128,8 +126,8 @@ fn files_that_cannot_be_used_are_named() {
     for roots in [Roots::File(Path::new("/nonexistent/ca.crt")), Roots::File(file.path())] {
         let Roots::File(path) = roots else { unreachable!() };
         let check = Check::Chain;
-        let wish = TlsOptions { check, roots, client: None, host: "db", direct: false };
-        let Err(error) = Session::begin(&wish, None) else { panic!("it begins") };
+        let wish = TlsOptions { check, roots, client: None, protocol: None };
+        let Err(error) = Trust::new(&wish, None) else { panic!("it begins") };
         assert_eq!(error.fault, TlsFault::Setup);
         assert!(error.why.contains(path.to_str().unwrap()), "{}", error.why);
     }
@@ -181,7 +179,7 @@ fn version_1_is_named_where_it_is_refused_and_will_do_for_a_root() {
         let root = pem(&chain[2]);
         let mut server = serving(chain, &key, root);
         let mut session = session(&server, check);
-        let goes_on = exchange(&mut server, &mut session, &mut Intake::default(), 4096)?;
+        let goes_on = exchange(&mut server, &mut session, &mut Vec::new(), 4096)?;
         assert_eq!(session.require_version_3().is_err(), old == 0);
         Ok::<_, TlsError>(goes_on)
     };
@@ -203,7 +201,7 @@ fn a_client_certificate_of_version_1_is_named() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), pem(&chain[0]) + &key.serialize_pem()).unwrap();
     let (check, client) = (Check::Nothing, Some((file.path(), file.path())));
-    let wish = TlsOptions { check, roots: Roots::Host, client, host: "db", direct: false };
-    let Err(error) = Session::begin(&wish, None) else { panic!("it begins") };
+    let wish = TlsOptions { check, roots: Roots::Host, client, protocol: None };
+    let Err(error) = Trust::new(&wish, None) else { panic!("it begins") };
     assert!(error.why.contains("the client certificate is X.509 version 1"), "{}", error.why);
 }

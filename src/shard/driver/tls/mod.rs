@@ -1,16 +1,16 @@
-//! TLS for Postgres connections: certificate verification, and a session without I/O.
+//! TLS to a Postgres server or an Iggy node: what is trusted, and a session driven by hand.
 //!
-//! The rules are libpq's. A root certificate makes every encrypting mode verify the chain.
-//! `verify-ca` and `verify-full` need one, and use the system's if none is given. Only
-//! `verify-full` checks the host name, against the alternative names or, without any, the common
-//! name. A certificate that is itself in the root file, as a self-signed one usually is, is trusted
-//! directly.
+//! The rules are libpq's. The name is checked against the alternative names or, where there are
+//! none, the common name. A certificate that is itself in the root file is trusted as it is, as a
+//! self-signed one usually is.
 //!
 //! The session moves bytes between buffers and never touches a socket. So reads go into the
 //! connection's own buffer, and the server's certificate is available for channel binding.
 
+mod certificate;
+
 use std::fs;
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead, IoSlice, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,15 +26,11 @@ use rustls::{
     RootCertStore, SignatureScheme,
 };
 
-use super::certificate::{self, OldVersion};
-use super::intake::Intake;
+use self::certificate::OldVersion;
 use crate::pg_wire::end_point;
 use crate::shard::event::TlsFault;
 
-/// Registered name of the protocol.
-const ALPN: &[u8] = b"postgresql";
-
-/// The system's root certificates, read once per process.
+/// Certificates of the host, read once per process.
 static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = OnceLock::new();
 
 /// How much of the server's identity is checked.
@@ -55,9 +51,11 @@ pub enum Roots<'a> {
     Host,
     /// The roots in this file.
     File(&'a Path),
+    /// Those in this text.
+    Pem(&'a str),
 }
 
-/// The settings of a TLS session.
+/// What a [`Trust`] is made from.
 pub struct TlsOptions<'a> {
     /// How much is checked.
     pub check: Check,
@@ -65,10 +63,8 @@ pub struct TlsOptions<'a> {
     pub roots: Roots<'a>,
     /// The client certificate and its key, if the server requests one.
     pub client: Option<(&'a Path, &'a Path)>,
-    /// Host name or address as configured.
-    pub host: &'a str,
-    /// Start TLS directly, without an SSLRequest.
-    pub direct: bool,
+    /// The protocol to offer (ALPN).
+    pub protocol: Option<&'a [u8]>,
 }
 
 /// A TLS failure, with its kind and description.
@@ -80,17 +76,29 @@ pub struct TlsError {
     pub why: String,
 }
 
+/// What sessions are made from, with its files read. Two are equal if they trust the same file.
+#[derive(Clone)]
+pub struct Trust {
+    config: Arc<ClientConfig>,
+    verifier: Arc<Verifier>,
+}
+
 /// One TLS session.
 pub struct Session {
     tls: ClientConnection,
     verifier: Arc<Verifier>,
 }
 
-impl Session {
-    /// Reads the certificate files and begins a handshake. Nothing is sent before
-    /// [`Session::take_output`]. If the file `further` is readable, its certificates are trusted in
-    /// addition to the system's.
-    pub fn begin(wish: &TlsOptions<'_>, further: Option<&Path>) -> Result<Session, TlsError> {
+impl PartialEq for Trust {
+    fn eq(&self, other: &Trust) -> bool {
+        self.verifier.pinned == other.verifier.pinned
+    }
+}
+
+impl Trust {
+    /// Reads the files. The certificates in the file `further` count next to the host's, if it can
+    /// be read.
+    pub fn new(wish: &TlsOptions<'_>, further: Option<&Path>) -> Result<Trust, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(Verifier::new(wish, further, &provider)?);
         let builder = ClientConfig::builder_with_provider(provider)
@@ -112,59 +120,83 @@ impl Session {
             }
             None => builder.with_no_client_auth(),
         };
-        if wish.direct {
-            config.alpn_protocols = vec![ALPN.to_vec()];
-        }
-        let name = match ServerName::try_from(wish.host.to_owned()) {
-            Ok(name) => name,
-            Err(_) if wish.check == Check::ChainAndName => {
-                return Err(setup(format!("{:?} cannot be the name of a host", wish.host)));
-            }
-            // The name is not verified and is not valid for SNI.
-            Err(_) => {
-                config.enable_sni = false;
-                ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into())
-            }
-        };
-        let mut tls = ClientConnection::new(Arc::new(config), name)
-            .map_err(|error| setup(error.to_string()))?;
-        tls.set_buffer_limit(None);
-        Ok(Session { tls, verifier })
+        config.alpn_protocols.extend(wish.protocol.map(<[u8]>::to_vec));
+        Ok(Trust { config: Arc::new(config), verifier })
     }
 
-    /// True until the handshake is complete.
+    /// Begins a handshake with a host name or an IP address. Nothing is sent before
+    /// [`Session::take_output`].
+    pub fn begin(&self, host: &str) -> Result<Session, TlsError> {
+        let name = match ServerName::try_from(host.to_owned()) {
+            Ok(name) => name,
+            Err(_) if self.verifier.check == Check::ChainAndName => {
+                return Err(setup(format!("{host:?} cannot be the name of a host")));
+            }
+            // The name is not checked, and an address is not told to the server.
+            Err(_) => ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into()),
+        };
+        let mut tls = ClientConnection::new(self.config.clone(), name)
+            .map_err(|error| setup(error.to_string()))?;
+        tls.set_buffer_limit(None);
+        Ok(Session { tls, verifier: self.verifier.clone() })
+    }
+}
+
+impl Session {
+    /// True until both sides agree.
     pub fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
     }
 
-    /// True if the server chose the protocol that was offered to it with [`TlsOptions::direct`].
+    /// True if the server chose [`TlsOptions::protocol`].
     pub fn agreed_on_protocol(&self) -> bool {
-        self.tls.alpn_protocol() == Some(ALPN)
+        self.tls.alpn_protocol().is_some()
     }
 
-    /// Decrypts `arrived` and appends it to `intake`, which awaits a message of `need` bytes.
-    /// Returns false once the server has closed the session.
+    /// Decrypts all that arrived, and passes it to `put`. False when the server has said that
+    /// nothing follows.
     pub fn receive(
         &mut self,
         mut arrived: &[u8],
-        intake: &mut Intake,
-        need: usize,
+        mut put: impl FnMut(&[u8]),
     ) -> Result<bool, TlsError> {
-        let mut ended = false;
-        while !arrived.is_empty() && !ended {
-            // This reads from memory.
-            let taken = self.tls.read_tls(&mut arrived).map_err(|error| handshake(&error))?;
-            let state = self.tls.process_new_packets().map_err(|error| explain(&error))?;
-            ended = state.peer_has_closed() || taken == 0;
-            self.drain(intake, need);
+        let mut goes_on = true;
+        while !arrived.is_empty() && goes_on {
+            goes_on = self.feed(&mut arrived)?;
+            self.take_plain(usize::MAX, &mut put);
         }
-        Ok(!ended)
+        Ok(goes_on)
+    }
+
+    /// Takes bytes from the front of `arrived`, and decrypts the records that they complete. False
+    /// when the server has said that nothing follows. Call [`Session::take_plain`] in between.
+    pub fn feed(&mut self, arrived: &mut &[u8]) -> Result<bool, TlsError> {
+        // It reads from memory.
+        let taken = self.tls.read_tls(arrived).map_err(|error| handshake(&error))?;
+        let state = self.tls.process_new_packets().map_err(|error| explain(&error))?;
+        Ok(taken > 0 && !state.peer_has_closed())
+    }
+
+    /// Passes up to `room` of the decrypted bytes to `put`.
+    pub fn take_plain(&mut self, mut room: usize, mut put: impl FnMut(&[u8])) {
+        let mut reader = self.tls.reader();
+        while let (1.., Ok(chunk @ [_, ..])) = (room, reader.fill_buf()) {
+            let len = chunk.len().min(room);
+            put(&chunk[..len]);
+            reader.consume(len);
+            room -= len;
+        }
     }
 
     /// Encrypts; the bytes are in [`Session::take_output`].
     pub fn send(&mut self, bytes: &[u8]) {
-        // The writer has no buffer limit, so it accepts all bytes.
-        let _ = self.tls.writer().write_all(bytes);
+        self.send_parts(&[IoSlice::new(bytes)]);
+    }
+
+    /// Encrypts the parts as one run of records.
+    pub fn send_parts(&mut self, parts: &[IoSlice<'_>]) {
+        // Without a limit it takes everything.
+        let _ = self.tls.writer().write_vectored(parts);
     }
 
     /// Queues a close notification.
@@ -179,7 +211,7 @@ impl Session {
 
     /// Appends what is to be written to the socket.
     pub fn take_output(&mut self, out: &mut Vec<u8>) {
-        // This writes into memory.
+        // It writes into memory, all queued records at once.
         while self.tls.wants_write() && self.tls.write_tls(out).is_ok() {}
     }
 
@@ -200,15 +232,6 @@ impl Session {
             None => Ok(()),
         }
     }
-
-    fn drain(&mut self, intake: &mut Intake, need: usize) {
-        let mut reader = self.tls.reader();
-        while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
-            intake.append(chunk, need);
-            let taken = chunk.len();
-            reader.consume(taken);
-        }
-    }
 }
 
 /// Checks certificates as libpq does.
@@ -218,7 +241,6 @@ struct Verifier {
     roots: RootCertStore,
     /// The certificates of the root file, which are trusted without a chain.
     pinned: Vec<CertificateDer<'static>>,
-    host: String,
     provider: Arc<CryptoProvider>,
     /// Set if the certificate cannot be parsed far enough to verify the server's handshake
     /// signature.
@@ -243,6 +265,7 @@ impl Verifier {
                 roots.add_parsable_certificates(host.iter().cloned());
             }
             (_, Roots::File(path)) => pinned = certificates(path)?,
+            (_, Roots::Pem(text)) => pinned = certificates_in(text.as_bytes(), "the text")?,
         }
         // A certificate that is not a valid root is still pinned.
         roots.add_parsable_certificates(pinned.iter().cloned());
@@ -250,7 +273,6 @@ impl Verifier {
             check: wish.check,
             roots,
             pinned,
-            host: wish.host.to_owned(),
             provider: provider.clone(),
             unproven: AtomicBool::new(false),
         })
@@ -281,7 +303,7 @@ impl Verifier {
         match verify_server_name(&ParsedCertificate::try_from(leaf)?, name) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if certificate::common_name_matches(leaf, &self.host) => Ok(()),
+            )) if certificate::common_name_matches(leaf, &name.to_str()) => Ok(()),
             outcome => outcome,
         }
     }
@@ -352,7 +374,11 @@ fn host_roots() -> Result<&'static [CertificateDer<'static>], TlsError> {
         let found = rustls_native_certs::load_native_certs();
         match (found.certs.is_empty(), found.errors.first()) {
             (true, Some(error)) => Err(format!("the host's authorities cannot be read: {error}")),
-            (true, None) => Err("this host trusts no authority; set sslrootcert".to_owned()),
+            (true, None) => {
+                Err("this host trusts no authority; name one in sslrootcert (Postgres) \
+                                 or ca_file (Iggy)"
+                    .to_owned())
+            }
             (false, _) => Ok(found.certs),
         }
     });
@@ -360,11 +386,15 @@ fn host_roots() -> Result<&'static [CertificateDer<'static>], TlsError> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    certificates_in(&read(path)?, &path.display().to_string())
+}
+
+fn certificates_in(pem: &[u8], name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(setup(format!("{} holds no certificate in PEM form", path.display()))),
-        Err(error) => Err(setup(format!("{}: {error}", path.display()))),
+        Ok(_) => Err(setup(format!("{name} holds no certificate in PEM form"))),
+        Err(error) => Err(setup(format!("{name}: {error}"))),
     }
 }
 

@@ -1,0 +1,180 @@
+//! What a [`ClusterPlan`](super::ClusterPlan) does not say about reaching a cluster: TLS, and where
+//! the credentials come from. References are kept as written, so that the driver can read their
+//! files again.
+
+use std::path::PathBuf;
+
+use rustls::pki_types::ServerName;
+
+use super::connection_string::{self, TlsWishes};
+use super::plan::Credentials;
+use super::reader::{Section, short, words};
+use super::secret::{self, Secrets, credential_problem};
+use crate::secret::Secret;
+
+pub(super) const TLS_KEYS: &[&str] = &["ca_file", "domain", "insecure_skip_verify"];
+
+/// Of one cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AccessPlan {
+    /// `None` for plain TCP.
+    pub tls: Option<TlsPlan>,
+    /// `None` unless a part of the credentials is in a file.
+    pub login: Option<LoginPlan>,
+}
+
+/// `[clusters.<key>.tls]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TlsPlan {
+    /// As written; `None` for the system's authorities.
+    pub ca_file: Option<String>,
+    /// The name in the certificate; `None` for the host that is dialled.
+    pub domain: Option<String>,
+    pub insecure_skip_verify: bool,
+}
+
+/// Who may sign a server's certificate.
+pub(crate) enum Authorities {
+    System,
+    File(PathBuf),
+    /// A reference led to the certificates themselves.
+    Pem(String),
+}
+
+/// Credentials that can change while the daemon runs.
+#[derive(Clone, Debug)]
+pub(crate) struct LoginPlan {
+    /// As they were when the configuration was read.
+    pub first: Credentials,
+    written: Written,
+}
+
+/// The keys of the credentials, as written.
+#[derive(Clone, Debug)]
+enum Written {
+    Password { username: Secret, password: Secret },
+    Token(Secret),
+    ConnectionString(Secret),
+}
+
+impl AccessPlan {
+    /// Whether reading again could change anything.
+    pub fn has_files(&self) -> bool {
+        self.login.is_some() || self.tls.as_ref().is_some_and(|tls| tls.ca_file.is_some())
+    }
+}
+
+impl TlsPlan {
+    /// Follows the references in `ca_file`.
+    pub fn authorities(&self, secrets: &dyn Secrets) -> Result<Authorities, String> {
+        let Some(written) = &self.ca_file else { return Ok(Authorities::System) };
+        let value = expanded(written, secrets)?.expose().to_owned();
+        let is_pem = value.contains("-----BEGIN ");
+        Ok(if is_pem { Authorities::Pem(value) } else { Authorities::File(value.into()) })
+    }
+}
+
+impl LoginPlan {
+    /// `None` if no key of the cluster's credentials refers to a file.
+    pub(super) fn of(cluster: &Section<'_>, first: &Credentials) -> Option<LoginPlan> {
+        let written = |key| cluster.value(key)?.get_ref().as_str();
+        let keys = ["connection_string", "token", "username", "password"].map(written);
+        keys.iter().flatten().find(|text| text.contains("${file:"))?;
+        let written = match keys.map(|text| text.map(Secret::from)) {
+            [Some(string), ..] => Written::ConnectionString(string),
+            [_, Some(token), ..] => Written::Token(token),
+            [_, _, username, password] => {
+                Written::Password { username: username?, password: password? }
+            }
+        };
+        Some(LoginPlan { first: first.clone(), written })
+    }
+
+    /// The credentials as they are now. An error shows nothing of them.
+    pub fn read(&self, secrets: &dyn Secrets) -> Result<Credentials, String> {
+        let checked = |key: &str, written: &Secret| {
+            let value = expanded(written.expose(), secrets)?;
+            credential_problem(value.expose()).map_or(Ok(value), |it| Err(format!("{key}: {it}")))
+        };
+        Ok(match &self.written {
+            Written::Password { username, password } => Credentials::Password {
+                username: checked("username", username)?.expose().to_owned(),
+                password: checked("password", password)?,
+            },
+            Written::Token(token) => Credentials::Token(checked("token", token)?),
+            Written::ConnectionString(written) => {
+                let parsed =
+                    connection_string::parse(expanded(written.expose(), secrets)?.expose());
+                parsed.map_err(|said| format!("connection_string: {}", said.seen))?.credentials
+            }
+        })
+    }
+}
+
+fn expanded(written: &str, secrets: &dyn Secrets) -> Result<Secret, String> {
+    let value = secret::expand(written, secrets).map_err(|bad| bad.seen)?;
+    Ok(value.map_or_else(|| written.into(), Secret::from))
+}
+
+/// The TLS settings of a cluster: those of its table and of its connection string together.
+pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPlan> {
+    let conflict = |seen: String, advice: &str| {
+        cluster.fail("connection_string", words(seen, "one setting", advice));
+    };
+    // A path from a connection string has been expanded already.
+    let ca_file = string.ca_file.map(|path| path.replace("${", "$${"));
+    let Some(table) = cluster.table("tls") else {
+        let plan = TlsPlan { ca_file, domain: string.domain, insecure_skip_verify: false };
+        if string.enabled != Some(true) && plan != TlsPlan::default() {
+            conflict("tls_domain or tls_ca_file without tls=true".into(), "add tls=true");
+        }
+        return (string.enabled == Some(true)).then_some(plan);
+    };
+    table.refuse_unknown(TLS_KEYS, &[]);
+    if string.enabled == Some(false) {
+        conflict("tls=false next to a tls table".into(), "remove one of the two");
+    }
+    for (key, is_given) in [("ca_file", ca_file.is_some()), ("domain", string.domain.is_some())] {
+        if is_given && table.has(key) {
+            conflict(format!("tls_{key} next to {key} in the tls table"), "remove one of the two");
+        }
+    }
+    let plan = TlsPlan {
+        ca_file: read_ca_file(&table).or(ca_file),
+        domain: read_domain(&table).or(string.domain),
+        insecure_skip_verify: table.boolean("insecure_skip_verify").unwrap_or(false),
+    };
+    if plan.insecure_skip_verify {
+        let said = words(
+            "security: the server's certificate is not checked, so anyone on the path can read \
+             the credentials and the messages",
+            "a check that identifies the server",
+            "remove insecure_skip_verify, and set ca_file to the server's authority",
+        );
+        table.warn("insecure_skip_verify", said);
+    }
+    Some(plan)
+}
+
+fn read_ca_file(table: &Section<'_>) -> Option<String> {
+    let text = table.text("ca_file")?;
+    if text.value.is_empty() {
+        let advice = "name the file, or remove the key to trust the system's authorities";
+        table.fail("ca_file", words("an empty value", "the path of a PEM file", advice));
+    }
+    Some(text.shown)
+}
+
+fn read_domain(table: &Section<'_>) -> Option<String> {
+    let text = table.text("domain")?;
+    if !is_domain(&text.value) {
+        let (seen, advice) = (format!("{:?}", short(&text.shown)), "write it without a port");
+        table.fail("domain", words(seen, "a host name or IP address of the certificate", advice));
+    }
+    Some(text.value)
+}
+
+/// Whether a certificate can be for this name.
+pub(super) fn is_domain(name: &str) -> bool {
+    ServerName::try_from(name).is_ok()
+}

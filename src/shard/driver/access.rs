@@ -1,0 +1,122 @@
+//! The current credentials and TLS settings of each cluster, for all threads of a process.
+//!
+//! A connection gets them from its thread's [`super::resolve::Resolver`]. The files that they come
+//! from are read at the start, and again on a thread of the resolver after a refusal.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust};
+use crate::config::access::{AccessPlan, Authorities, TlsPlan};
+use crate::config::{ClusterPlan, Credentials, SystemSecrets};
+use crate::shard::event::TlsFault;
+
+/// What one attempt to connect uses.
+pub(super) struct Access {
+    pub credentials: Credentials,
+    pub tls: Option<Tls>,
+    /// Grows when a file has changed.
+    pub version: u64,
+}
+
+/// The TLS settings of a cluster, with its authorities read.
+#[derive(Clone)]
+pub(crate) struct Tls {
+    trust: Result<Trust, TlsError>,
+    domain: Option<String>,
+}
+
+/// The clusters by key. One that is absent is plain and keeps the credentials of its plan.
+#[derive(Default)]
+pub(super) struct Accesses(BTreeMap<Arc<str>, (AccessPlan, Mutex<Current>)>);
+
+#[derive(Clone, Default)]
+struct Current {
+    /// Present once they have been read again.
+    credentials: Option<Credentials>,
+    tls: Option<Tls>,
+    version: u64,
+}
+
+impl Accesses {
+    /// Reads the authorities; blocks.
+    pub fn read(plans: &BTreeMap<Arc<str>, AccessPlan>) -> Accesses {
+        let read = |(key, plan): (&Arc<str>, &AccessPlan)| {
+            let current = Current { tls: plan.tls.as_ref().map(Tls::read), ..Current::default() };
+            (key.clone(), (plan.clone(), Mutex::new(current)))
+        };
+        Accesses(plans.iter().map(read).collect())
+    }
+
+    pub fn of(&self, cluster: &ClusterPlan) -> Access {
+        let current = self.0.get(&cluster.key).map(|(_, current)| lock(current).clone());
+        let Current { credentials, tls, version } = current.unwrap_or_default();
+        let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
+        Access { credentials, tls, version }
+    }
+
+    /// Whether anything of the cluster comes from a file.
+    pub fn has_files(&self, key: &str) -> bool {
+        self.0.get(key).is_some_and(|(plan, _)| plan.has_files())
+    }
+
+    /// Reads the cluster's files; blocks. A file that has become unusable changes nothing.
+    pub fn read_again(&self, key: &str) {
+        let Some((plan, current)) = self.0.get(key) else { return };
+        let unusable = |why: &str| {
+            tracing::warn!(cluster = key, why, "a file is not usable; its earlier content is kept");
+        };
+        let mut next = lock(current).clone();
+        let mut changed = false;
+        match plan.login.as_ref().map(|login| (&login.first, login.read(&SystemSecrets))) {
+            Some((first, Ok(read))) => {
+                changed = !next.credentials.as_ref().unwrap_or(first).is(&read);
+                next.credentials = Some(read);
+            }
+            Some((_, Err(why))) => unusable(&why),
+            None => {}
+        }
+        if let (Some(known), Some(read)) = (&mut next.tls, plan.tls.as_ref().map(Tls::read)) {
+            match (&known.trust, &read.trust) {
+                (Ok(_), Err(error)) => unusable(&error.why),
+                (old, new) if old == new => {}
+                _ => (*known, changed) = (read, true),
+            }
+        }
+        if changed {
+            tracing::info!(cluster = key, "the credentials or authorities in files have changed");
+            next.version += 1;
+            *lock(current) = next;
+        }
+    }
+}
+
+fn lock(current: &Mutex<Current>) -> MutexGuard<'_, Current> {
+    // It is held for a clone or an assignment, and neither panics.
+    current.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Tls {
+    /// Reads the authorities; blocks. [`Tls::begin`] reports a failure.
+    pub fn read(plan: &TlsPlan) -> Tls {
+        let setup = |why| TlsError { fault: TlsFault::Setup, why };
+        let trust = plan.authorities(&SystemSecrets).map_err(setup).and_then(|authorities| {
+            let roots = match &authorities {
+                Authorities::System => Roots::Host,
+                Authorities::File(path) => Roots::File(path),
+                Authorities::Pem(text) => Roots::Pem(text),
+            };
+            let check =
+                if plan.insecure_skip_verify { Check::Nothing } else { Check::ChainAndName };
+            Trust::new(&TlsOptions { check, roots, client: None, protocol: None }, None)
+        });
+        Tls { trust, domain: plan.domain.clone() }
+    }
+
+    /// A session with the node at `host:port`.
+    pub fn begin(&self, address: &str) -> Result<Session, TlsError> {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let name = self.domain.as_deref().unwrap_or(host.trim_matches(['[', ']']));
+        self.trust.as_ref().map_err(TlsError::clone)?.begin(name)
+    }
+}

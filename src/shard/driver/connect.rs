@@ -1,0 +1,201 @@
+//! Opens a [`Stream`] to one address of an Iggy cluster: resolves, connects, shakes hands where
+//! the cluster has TLS, and runs the caller's login, all within `connect_timeout`.
+//!
+//! The socket addresses of one name share the remaining time equally, so that an address that drops
+//! packets does not hide the others. After a refused handshake or login the cluster's files are
+//! read again ([`super::access`]). If they have changed, the address gets a second try at once, so
+//! a rotation that is complete on both sides causes no error.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::access::Access;
+use super::dial::{Attempt, ConnTask};
+use super::resolve::Resolver;
+use super::socket::{SocketOptions, Target};
+use super::stream::{ExpectsTls, HandshakeError, Stream};
+use super::tls::TlsError;
+use crate::config::{ClusterPlan, Credentials};
+use crate::shard::event::{ConnError, Place, TlsFault};
+
+/// Opens streams to the nodes of one cluster.
+pub(super) struct Connector<'a> {
+    /// Of the task that runs the stream: one for each socket.
+    pub task: &'a ConnTask<ConnError>,
+    pub cluster: &'a ClusterPlan,
+    pub resolver: &'a Resolver,
+}
+
+/// A stream, where it leads, and what its login returned.
+pub(super) type Opened<T> = (Stream, Place, T);
+
+impl Connector<'_> {
+    /// `log_in` gets the current credentials, which replace those of the plan. It reports a refusal
+    /// as [`ConnError::Login`], and a failed read as [`ConnError::Lost`] with the error's text.
+    pub async fn open<T>(
+        &self,
+        address: &str,
+        log_in: impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+    ) -> Result<Opened<T>, ConnError> {
+        let mut access = self.resolver.access(self.cluster);
+        let mut is_first = true;
+        loop {
+            let outcome = self.try_name(address, &access, &log_in).await;
+            let is_refused = outcome.as_ref().is_err_and(is_refusal);
+            if !(is_refused && std::mem::take(&mut is_first)) {
+                return outcome;
+            }
+            let limit = self.cluster.connect_timeout;
+            Attempt::new(self.task).read_again(self.resolver, &self.cluster.key, limit).await;
+            let used = std::mem::replace(&mut access, self.resolver.access(self.cluster));
+            if used.version == access.version || self.task.is_ending() {
+                return outcome;
+            }
+        }
+    }
+
+    async fn try_name<T>(
+        &self,
+        address: &str,
+        access: &Access,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+    ) -> Result<Opened<T>, ConnError> {
+        let (limit, started) = (self.cluster.connect_timeout, Instant::now());
+        let lookup = Attempt::new(self.task);
+        let found = lookup.resolve(self.resolver, address, limit).await.map_err(|why| {
+            let unresolved = ConnError::Resolve { address: address.into(), why };
+            lookup.timeout().map_or(unresolved, |why| unreachable(address, why))
+        })?;
+        let mut last = unreachable(address, "the name has no address".into());
+        for (index, to) in found.iter().enumerate() {
+            let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
+            let attempt = Attempt::new(self.task);
+            let open = self.try_socket(&attempt, address, *to, access, log_in);
+            match attempt.within(limit.saturating_sub(started.elapsed()) / left, open).await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => keep_error(&mut last, error),
+            }
+            if self.task.is_ending() {
+                break;
+            }
+        }
+        Err(last)
+    }
+
+    async fn try_socket<T>(
+        &self,
+        attempt: &Attempt<'_, ConnError>,
+        address: &str,
+        to: SocketAddr,
+        access: &Access,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+    ) -> Result<Opened<T>, ConnError> {
+        let or_timeout = |error| attempt.timeout().map_or(error, |why| unreachable(address, why));
+        let session = access.tls.as_ref().map(|tls| tls.begin(address)).transpose();
+        let session = session.map_err(|error| self.refused(address, &error))?;
+        // With `SO_LINGER` 0 the kernel resets the connection when the process dies, and the server
+        // drops the requests it has not read yet. Keepalive stays off: pings detect a dead peer.
+        let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
+        let socket = attempt.connect(&Target::Tcp(to), &options).await;
+        let socket = socket.map_err(|error| or_timeout(unreachable(address, error.to_string())))?;
+        let mut stream = Stream::new(socket);
+        let exchange = async {
+            if let Some(session) = session {
+                let outcome = stream.shake_hands(session).await;
+                outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;
+            }
+            let outcome = log_in(&mut stream, &access.credentials).await;
+            outcome.map_err(|error| or_timeout(self.no_login(address, error)))
+        };
+        match exchange.await {
+            Ok(login) => {
+                let place = Place { address: address.into(), peer: to.to_string().as_str().into() };
+                Ok((stream, place, login))
+            }
+            Err(error) => {
+                stream.close(self.task);
+                Err(error)
+            }
+        }
+    }
+
+    fn no_handshake(
+        &self,
+        address: &str,
+        error: HandshakeError,
+        timeout: Option<String>,
+    ) -> ConnError {
+        let key = &self.cluster.key;
+        let advice = format!("enable TLS on the server, or turn it off in [clusters.{key}]");
+        match error {
+            HandshakeError::Refused(error) => self.refused(address, &error),
+            HandshakeError::NotTls => {
+                ConnError::tls(address, &format!("the port is plain, without TLS; {advice}"))
+            }
+            // A server that hangs, or a proxy without one, looks the same.
+            HandshakeError::Unanswered(error) => {
+                let seen = timeout.unwrap_or_else(|| error.to_string());
+                let why = format!(
+                    "no answer to the TLS handshake ({seen}), as from a plain port; if the port \
+                     is plain, {advice}"
+                );
+                unreachable(address, why)
+            }
+            HandshakeError::Lost(error) => {
+                unreachable(address, timeout.unwrap_or_else(|| format!("TLS handshake: {error}")))
+            }
+        }
+    }
+
+    fn no_login(&self, address: &str, error: ConnError) -> ConnError {
+        match error {
+            ConnError::Lost(why) if why.ends_with(&ExpectsTls.to_string()) => {
+                let key = &self.cluster.key;
+                let advice = format!("add [clusters.{key}.tls], or tls=true in connection_string");
+                ConnError::tls(address, &format!("{ExpectsTls}; {advice}"))
+            }
+            other => other,
+        }
+    }
+
+    /// Names the fault and the key that corrects it.
+    fn refused(&self, address: &str, TlsError { fault, why }: &TlsError) -> ConnError {
+        let table = format!("[clusters.{}.tls]", self.cluster.key);
+        let said = match fault {
+            TlsFault::WrongAuthority => format!(
+                "the server's certificate is not signed by a trusted authority ({why}); set \
+                 ca_file in {table} to the certificate of its authority"
+            ),
+            TlsFault::WrongName => format!(
+                "the server's certificate is for another name ({why}); set domain in {table} to a \
+                 name in the certificate, or issue a certificate that names every node"
+            ),
+            TlsFault::WrongTime => format!(
+                "the server's certificate is not valid now ({why}); renew it, or correct the \
+                 clock of this host"
+            ),
+            TlsFault::BadCertificate => {
+                format!("the server's certificate is not usable ({why}); issue a new one")
+            }
+            TlsFault::Setup => format!("{why}; correct ca_file or domain in {table}"),
+            _ => format!("the handshake failed ({why}); see the server's log"),
+        };
+        ConnError::tls(address, &said)
+    }
+}
+
+/// Keeps the more telling error: a permanent refusal, or else the newest.
+pub(super) fn keep_error(kept: &mut ConnError, newest: ConnError) {
+    if !is_refusal(kept) && !matches!(kept, ConnError::UntestedServer { .. }) {
+        *kept = newest;
+    }
+}
+
+/// Whether other credentials or authorities could cure the error.
+fn is_refusal(error: &ConnError) -> bool {
+    matches!(error, ConnError::Login { .. }) || error.is_tls()
+}
+
+fn unreachable(address: &str, why: String) -> ConnError {
+    ConnError::Dial { address: address.into(), why }
+}

@@ -1,0 +1,263 @@
+//! A connected byte stream to an Iggy node, plain or TLS.
+//!
+//! A plain stream hands each buffer to the socket as it is. A TLS stream decrypts one record at a
+//! time into the caller's buffer, and holds at most [`PIECE`] bytes of ciphertext each way.
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice};
+use std::rc::Rc;
+
+use monoio::BufResult;
+use monoio::buf::{IoBuf, IoBufMut, IoVecBuf, IoVecBufMut};
+use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
+use monoio::net::TcpStream;
+use monoio::net::tcp::{TcpOwnedReadHalf, TcpOwnedWriteHalf};
+
+use super::dial::ConnTask;
+use super::duplex;
+use super::tls::{Session, TlsError};
+
+/// Most bytes in one read or write of a TLS stream's socket.
+const PIECE: usize = 128 * 1024;
+/// The read buffer while little is expected: one record with its overhead.
+const RECORD: usize = 17 * 1024;
+
+/// The stream, or with another `S` one direction of it.
+pub(crate) struct Stream<S = TcpStream> {
+    socket: S,
+    tls: Option<Box<Encrypted>>,
+    /// Nothing has been read yet.
+    fresh: bool,
+}
+
+/// The reading direction of a [`Stream`].
+pub(super) type Reading<'a> = Stream<&'a mut TcpOwnedReadHalf>;
+/// The writing direction of a [`Stream`].
+pub(super) type Writing<'a> = Stream<&'a mut TcpOwnedWriteHalf>;
+
+/// Why a handshake did not succeed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    /// The server sent no byte.
+    #[error("{0}")]
+    Unanswered(io::Error),
+    /// The connection ended later.
+    #[error("{0}")]
+    Lost(io::Error),
+    /// What the server sent is not TLS.
+    #[error("the server's answer is not TLS")]
+    NotTls,
+    #[error("{}", .0.why)]
+    Refused(TlsError),
+}
+
+/// The error of the first read of a plain stream, where the server answers in TLS.
+#[derive(Debug, thiserror::Error)]
+#[error("the port expects TLS, and this connection is plain")]
+pub(super) struct ExpectsTls;
+
+/// The session, which both directions share, and the ciphertext of this value's direction.
+struct Encrypted {
+    session: Rc<RefCell<Session>>,
+    arrived: Vec<u8>,
+    /// How much of `arrived` the session has.
+    taken: usize,
+}
+
+impl Stream {
+    /// A stream that is plain until [`Stream::shake_hands`].
+    pub fn new(socket: TcpStream) -> Stream {
+        Stream { socket, tls: None, fresh: true }
+    }
+
+    /// Runs the handshake of `session`; from then on the stream is encrypted.
+    pub async fn shake_hands(&mut self, session: Session) -> Result<(), HandshakeError> {
+        let tls = self.tls.insert(Encrypted::new(Rc::new(RefCell::new(session))));
+        loop {
+            let lost = if self.fresh { HandshakeError::Unanswered } else { HandshakeError::Lost };
+            tls.flush(&mut self.socket).await.map_err(lost)?;
+            if !tls.session.borrow().is_handshaking() {
+                return Ok(());
+            }
+            if tls.is_used_up() && tls.fill(&mut self.socket, 0).await.map_err(lost)? == 0 {
+                return Err(lost(io::Error::other("the server closed the connection")));
+            }
+            if std::mem::take(&mut self.fresh) && !matches!(tls.arrived[0], ALERT | HANDSHAKE) {
+                return Err(HandshakeError::NotTls);
+            }
+            if let Err(error) = tls.feed() {
+                // The alert lets the server's log name the cause too.
+                let _ = tls.flush(&mut self.socket).await;
+                return Err(HandshakeError::Refused(error));
+            }
+        }
+    }
+
+    /// Runs `reader` and `writer` to their ends, then closes the socket ([`duplex::run`]).
+    pub(super) async fn run<E: Clone>(
+        self,
+        task: &ConnTask<E>,
+        reader: impl AsyncFnOnce(&mut Reading<'_>),
+        writer: impl AsyncFnOnce(&mut Writing<'_>),
+        watchdog: impl Future<Output = ()>,
+    ) {
+        let Stream { socket, tls, fresh } = self;
+        let writers = tls.as_ref().map(|tls| Encrypted::new(tls.session.clone()));
+        duplex::run(
+            task,
+            socket,
+            async |socket| reader(&mut Stream { socket, tls, fresh }).await,
+            async |socket| writer(&mut Stream { socket, tls: writers, fresh }).await,
+            watchdog,
+        )
+        .await;
+    }
+
+    /// Closes a stream that is not run.
+    pub(super) fn close<E: Clone>(self, task: &ConnTask<E>) {
+        task.close(self.socket);
+    }
+}
+
+/// The first byte of a TLS record of each kind that can answer a client.
+const ALERT: u8 = 21;
+const HANDSHAKE: u8 = 22;
+
+/// Explains a first read that shows, or may show, a TLS port.
+fn judge_first(read: io::Result<usize>, buffer: &mut impl IoBufMut) -> io::Result<usize> {
+    let why = match read {
+        Ok(0) => "the server closed the connection".to_owned(),
+        Err(error) => error.to_string(),
+        Ok(len) => {
+            // SAFETY: the read has just written `len` bytes there.
+            let bytes = unsafe { std::slice::from_raw_parts(buffer.write_ptr(), len) };
+            let is_alert = matches!(bytes, [ALERT, 3, _, 0, 2, _, _]);
+            return if is_alert { Err(io::Error::other(ExpectsTls)) } else { Ok(len) };
+        }
+    };
+    let hint = "if the port expects TLS, give the cluster a tls table";
+    Err(io::Error::other(format!("{why} before the first reply; {hint}")))
+}
+
+impl Encrypted {
+    fn new(session: Rc<RefCell<Session>>) -> Box<Encrypted> {
+        Box::new(Encrypted { session, arrived: Vec::new(), taken: 0 })
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.taken == self.arrived.len()
+    }
+
+    /// One read of ciphertext. A connection that waits for a header holds only a small buffer.
+    async fn fill(&mut self, socket: &mut impl AsyncReadRent, wanted: usize) -> io::Result<usize> {
+        let size = if wanted > RECORD { PIECE } else { RECORD };
+        let mut buffer = std::mem::take(&mut self.arrived);
+        if buffer.capacity() != size {
+            buffer = Vec::with_capacity(size);
+        }
+        buffer.clear();
+        self.taken = 0;
+        let (read, buffer) = socket.read(buffer).await;
+        self.arrived = buffer;
+        read
+    }
+
+    /// Gives the session some of the ciphertext; false when the server has ended the session.
+    fn feed(&mut self) -> Result<bool, TlsError> {
+        let mut rest = &self.arrived[self.taken..];
+        let goes_on = self.session.borrow_mut().feed(&mut rest);
+        self.taken = self.arrived.len() - rest.len();
+        goes_on
+    }
+
+    async fn read(
+        &mut self,
+        socket: &mut impl AsyncReadRent,
+        buffer: &mut impl IoBufMut,
+    ) -> io::Result<usize> {
+        let (room, mut len, mut goes_on) = (buffer.bytes_total(), 0, true);
+        loop {
+            self.session.borrow_mut().take_plain(room - len, |chunk| {
+                // SAFETY: `buffer` has `room` writable bytes, and the chunks add up to no more.
+                unsafe { buffer.write_ptr().add(len).copy_from(chunk.as_ptr(), chunk.len()) };
+                len += chunk.len();
+            });
+            if len == room || !goes_on || (len > 0 && self.is_used_up()) {
+                break;
+            }
+            if self.is_used_up() && self.fill(socket, room).await? == 0 {
+                break;
+            }
+            goes_on = self.feed().map_err(|error| io::Error::other(error.why))?;
+        }
+        // SAFETY: the first `len` bytes were written above.
+        unsafe { buffer.set_init(len) };
+        Ok(len)
+    }
+
+    /// Encrypts the first [`PIECE`] bytes of `parts`, and returns how many there were.
+    fn encrypt<'a>(&self, parts: impl Iterator<Item = &'a [u8]>) -> usize {
+        let mut room = PIECE;
+        let within = parts.map_while(|part| {
+            let len = (room > 0).then(|| part.len().min(room))?;
+            room -= len;
+            Some(IoSlice::new(&part[..len]))
+        });
+        self.session.borrow_mut().send_parts(&within.collect::<Vec<_>>());
+        PIECE - room
+    }
+
+    /// Writes everything that the session has to send.
+    async fn flush(&self, socket: &mut impl AsyncWriteRent) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        self.session.borrow_mut().take_output(&mut bytes);
+        socket.write_all(bytes).await.0.map(drop)
+    }
+}
+
+impl<S: AsyncReadRent> AsyncReadRent for Stream<S> {
+    async fn read<T: IoBufMut>(&mut self, mut buffer: T) -> BufResult<usize, T> {
+        if let Some(tls) = &mut self.tls {
+            return (tls.read(&mut self.socket, &mut buffer).await, buffer);
+        }
+        let (read, mut buffer) = self.socket.read(buffer).await;
+        if std::mem::take(&mut self.fresh) {
+            return (judge_first(read, &mut buffer), buffer);
+        }
+        (read, buffer)
+    }
+
+    async fn readv<T: IoVecBufMut>(&mut self, buffers: T) -> BufResult<usize, T> {
+        (Err(io::ErrorKind::Unsupported.into()), buffers)
+    }
+}
+
+impl<S: AsyncWriteRent> AsyncWriteRent for Stream<S> {
+    async fn write<T: IoBuf>(&mut self, buffer: T) -> BufResult<usize, T> {
+        let Some(tls) = &self.tls else { return self.socket.write(buffer).await };
+        // SAFETY: an `IoBuf` has that many initialized bytes there.
+        let bytes = unsafe { std::slice::from_raw_parts(buffer.read_ptr(), buffer.bytes_init()) };
+        let len = tls.encrypt([bytes].into_iter());
+        (tls.flush(&mut self.socket).await.map(|()| len), buffer)
+    }
+
+    async fn writev<T: IoVecBuf>(&mut self, buffers: T) -> BufResult<usize, T> {
+        let Some(tls) = &self.tls else { return self.socket.writev(buffers).await };
+        let (list, count) = (buffers.read_iovec_ptr(), buffers.read_iovec_len());
+        // SAFETY: an `IoVecBuf` lists `count` parts, which are initialized and live as long as it.
+        let parts = (0..count).map(|index| unsafe {
+            let part = *list.add(index);
+            std::slice::from_raw_parts(part.iov_base.cast::<u8>(), part.iov_len)
+        });
+        let len = tls.encrypt(parts);
+        (tls.flush(&mut self.socket).await.map(|()| len), buffers)
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush().await
+    }
+
+    async fn shutdown(&mut self) -> io::Result<()> {
+        self.socket.shutdown().await
+    }
+}
