@@ -198,6 +198,12 @@ impl Control {
         self.shared.frame_limit.store(bytes, Ordering::Relaxed);
     }
 
+    /// Serves TLS on every further connection, with this certificate chain and key as PEM.
+    pub fn serve_tls(&self, certificate: &str, key: &str) -> io::Result<()> {
+        *lock(&self.shared.tls) = Some(super::transport::tls_config(certificate, key)?);
+        Ok(())
+    }
+
     /// Closes every connection; the port stays open.
     pub fn disconnect_all(&self) {
         self.shared.disconnect_all();

@@ -32,6 +32,7 @@ mod session;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod transport;
 
 pub use iggy_binary_protocol::EvictionReason;
 

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use super::arrivals::Tally;
 use super::core::Delivery;
 use super::frame::Frame;
 use super::server::unix_micros;
+use super::transport::Transport;
 
 /// Frames that may wait on one connection.
 const WAITING_LIMIT: usize = 4096;
@@ -37,7 +38,7 @@ pub(super) struct Gate {
 /// One connection as the front sees it.
 #[derive(Debug)]
 pub(super) struct Link {
-    socket: TcpStream,
+    socket: Transport,
     outbox: Mutex<Outbox>,
     /// For the second thread: something waits, or the connection closed.
     work: Condvar,
@@ -92,7 +93,7 @@ impl Gate {
 }
 
 impl Link {
-    pub(super) fn new(socket: TcpStream, tally: Tally) -> Link {
+    pub(super) fn new(socket: Transport, tally: Tally) -> Link {
         Link {
             socket,
             outbox: Mutex::new(Outbox::default()),
@@ -104,7 +105,7 @@ impl Link {
         }
     }
 
-    pub(super) fn socket(&self) -> &TcpStream {
+    pub(super) fn socket(&self) -> &Transport {
         &self.socket
     }
 

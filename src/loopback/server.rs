@@ -14,6 +14,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use iggy_binary_protocol::HEADER_SIZE;
+use rustls::ServerConfig;
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::arrivals::Tally;
@@ -22,6 +23,7 @@ use super::core::{Core, Effect, Flavour, Inbound, Settings};
 use super::frame::{Framing, MAX_REQUEST_SIZE, RequestHead, framing};
 use super::messages::LateSend;
 use super::outbox::{Gate, Link, lock, wait};
+use super::transport::Transport;
 
 /// Bytes a connection reads ahead; larger bodies go straight into their own buffer.
 const READ_AHEAD: usize = 16 << 10;
@@ -69,6 +71,8 @@ pub(super) struct Shared {
     pub(super) tally: Tally,
     /// The largest request frame that does not close its connection.
     pub(super) frame_limit: AtomicUsize,
+    /// For the connections that are accepted from now on; `None` for plain TCP.
+    pub(super) tls: Mutex<Option<Arc<ServerConfig>>>,
     links: Mutex<HashMap<u64, Arc<Link>>>,
     links_changed: Condvar,
     listening: Mutex<Option<Listening>>,
@@ -158,6 +162,7 @@ impl Server {
             tally: Tally::default(),
             frame_limit: AtomicUsize::new(MAX_REQUEST_SIZE),
             gate: Gate::default(),
+            tls: Mutex::new(None),
             links: Mutex::new(HashMap::new()),
             links_changed: Condvar::new(),
             listening: Mutex::new(None),
@@ -284,6 +289,7 @@ impl Shared {
 
     fn adopt(self: &Arc<Shared>, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         socket.set_nodelay(true)?;
+        let socket = Transport::new(socket, lock(&self.tls).clone())?;
         let link = Arc::new(Link::new(socket, self.tally.clone()));
         let writer = std::thread::Builder::new().name("loopback-later".to_owned());
         let writer = writer.spawn({
@@ -311,7 +317,7 @@ impl Shared {
 
     /// Reads requests until the connection ends.
     fn serve(&self, id: u64, link: &Link) -> io::Result<()> {
-        let mut reader = BufReader::with_capacity(READ_AHEAD, link.socket());
+        let mut reader = BufReader::with_capacity(READ_AHEAD, link.socket().reader());
         loop {
             let mut header = [0; HEADER_SIZE];
             reader.read_exact(&mut header)?;

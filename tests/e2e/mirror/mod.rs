@@ -21,6 +21,7 @@ mod secrets;
 mod start;
 mod state;
 mod stop;
+mod tls;
 
 use std::ops::Range;
 use std::sync::Arc;

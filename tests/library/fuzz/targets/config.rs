@@ -46,6 +46,16 @@ pub fn text(data: &[u8]) {
         let shown = format!("{plan:?} {}", plan.redacted());
         assert!(!shown.contains(SECRET), "{shown}");
     }
+    iggy_connection_string(&text);
+}
+
+/// `text` as an Iggy connection string, in which `%` stands for a part of the password. The released
+/// `parse` refuses the key, but reports the mistakes in its value too.
+fn iggy_connection_string(text: &str) {
+    let value = toml::Value::from(text.replace('%', SECRET).replace("${", ""));
+    let file = format!("[clusters.c]\nconnection_string = {value}");
+    let errors = parse(&file, "x", &Everywhere).expect_err("the file has no source");
+    assert!(!format!("{errors} {errors:?}").contains(SECRET), "{errors}");
 }
 
 /// A reference may stand anywhere; in a host name it is no secret.
