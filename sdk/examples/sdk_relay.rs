@@ -104,13 +104,22 @@ async fn copy(arguments: Arguments, partition: u32) -> Result<(), Failure> {
     }
 }
 
-/// A logged-in client of the server that this variable names as `user:password@host:port`.
+/// A logged-in client of the server that this variable names as `user:password@host:port?options`.
 async fn client(variable: &str) -> Result<IggyClient, Failure> {
     let text = std::env::var(variable)?;
     let (who, address) = text.rsplit_once('@').ok_or("no @ in the server's name")?;
     let (username, password) = who.split_once(':').ok_or("no password in the server's name")?;
-    let client =
-        IggyClient::builder().with_tcp().with_server_address(address.to_owned()).build()?;
+    let (address, options) = address.split_once('?').unwrap_or((address, ""));
+    let mut builder = IggyClient::builder().with_tcp().with_server_address(address.to_owned());
+    for option in options.split('&') {
+        builder = match option.split_once('=') {
+            Some(("tls", value)) => builder.with_tls_enabled(value == "true"),
+            Some(("tls_domain", name)) => builder.with_tls_domain(name.to_owned()),
+            Some(("tls_ca_file", path)) => builder.with_tls_ca_file(path.to_owned()),
+            _ => builder,
+        };
+    }
+    let client = builder.build()?;
     client.connect().await?;
     client.login_user(username, password).await?;
     Ok(client)

@@ -12,10 +12,12 @@ use std::time::Duration;
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
 use iggy_binary_protocol::{WireEncode, WireIdentifier, WireName};
 
+use crate::config::access::TlsPlan;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, RequestHeader};
 use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
+use crate::shard::driver::{access::Tls, tls};
 
 /// A server that is silent for this long counts as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,32 +31,67 @@ pub struct Endpoint {
     pub address: String,
     pub username: String,
     pub password: String,
+    /// `None` for plain TCP.
+    pub(crate) tls: Option<TlsPlan>,
 }
 
 /// A logged-in connection.
 pub struct Client {
-    socket: TcpStream,
+    socket: Socket,
     session: Session,
     id: u128,
+}
+
+/// A blocking socket, plain or with a TLS session.
+pub struct Socket {
+    pub tcp: TcpStream,
+    pub tls: Option<tls::Session>,
+}
+
+impl Socket {
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match &mut self.tls {
+            Some(tls) => tls.over(&mut self.tcp).write_all(bytes),
+            None => self.tcp.write_all(bytes),
+        }
+    }
+
+    fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+        match &mut self.tls {
+            Some(tls) => tls.over(&mut self.tcp).read_exact(bytes),
+            None => self.tcp.read_exact(bytes),
+        }
+    }
 }
 
 impl Endpoint {
     /// A broker in this process.
     pub fn local(address: impl ToString) -> Endpoint {
         let iggy = || "iggy".to_owned();
-        Endpoint { address: address.to_string(), username: iggy(), password: iggy() }
+        Endpoint { address: address.to_string(), username: iggy(), password: iggy(), tls: None }
     }
 
     /// `user:password@host:port`, the form that [`FromStr`] parses.
     pub fn shown(&self) -> String {
-        format!("{}:{}@{}", self.username, self.password, self.address)
+        let options =
+            self.tls.as_ref().map(|tls| format!("?{}", tls.options())).unwrap_or_default();
+        format!("{}:{}@{}{options}", self.username, self.password, self.address)
     }
 
     /// The table `[clusters.<key>]` of a daemon's configuration.
     pub(crate) fn config_table(&self, key: &str) -> String {
         let [address, user, password] =
             [&self.address, &self.username, &self.password].map(|text| toml::Value::from(&**text));
-        format!("[clusters.{key}]\naddress = {address}\nusername = {user}\npassword = {password}\n")
+        let mut table = format!(
+            "[clusters.{key}]\naddress = {address}\nusername = {user}\npassword = {password}\n"
+        );
+        if let Some(TlsPlan { ca_file, domain, .. }) = &self.tls {
+            let keys = [("ca_file", ca_file), ("domain", domain)].into_iter();
+            let keys =
+                keys.filter_map(|(key, value)| Some((key.to_owned(), value.clone()?.into())));
+            table += &format!("tls = {}\n", toml::Value::Table(keys.collect()));
+        }
+        table
     }
 }
 
@@ -79,14 +116,16 @@ pub fn send_request(
 impl FromStr for Endpoint {
     type Err = String;
 
-    /// `[user:password@]host[:port]`.
+    /// `[user:password@]host[:port][?options]`, with the options of a connection string.
     fn from_str(text: &str) -> Result<Endpoint, String> {
         let (who, address) = text.rsplit_once('@').unwrap_or(("iggy:iggy", text));
         let (username, password) = who.split_once(':').ok_or("expected user:password@host:port")?;
+        let (address, options) = address.split_once('?').unwrap_or((address, ""));
+        let tls = TlsPlan::from_options(options)?;
         let address = crate::config::with_default_port(address);
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         port.ok_or("expected host:port, or user:password@host:port")?;
-        Ok(Endpoint { address, username: username.to_owned(), password: password.to_owned() })
+        Ok(Endpoint { address, username: username.to_owned(), password: password.to_owned(), tls })
     }
 }
 
@@ -99,9 +138,11 @@ impl fmt::Debug for Endpoint {
 impl Client {
     /// Connects and logs in.
     pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
-        let socket = TcpStream::connect(&endpoint.address)?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(READ_TIMEOUT))?;
+        let tls = endpoint.tls.as_ref().map(|plan| Tls::read(plan).begin(&endpoint.address));
+        let tls = tls.transpose().map_err(|error| io::Error::other(error.why))?;
+        let socket = Socket { tcp: TcpStream::connect(&endpoint.address)?, tls };
+        socket.tcp.set_nodelay(true)?;
+        socket.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
         let id = fastrand::u128(1 << 64..);
         let credentials = Credentials::Password {
             username: endpoint.username.clone(),
@@ -160,7 +201,7 @@ impl Client {
     }
 
     /// The socket and the session on it.
-    pub fn into_parts(self) -> (TcpStream, Session) {
+    pub fn into_parts(self) -> (Socket, Session) {
         (self.socket, self.session)
     }
 
@@ -191,7 +232,9 @@ mod tests {
         assert_eq!(named.shown().parse::<Endpoint>(), Ok(named.clone()));
         assert!(!format!("{named:?}").contains("a@b"));
         assert_eq!("host".parse(), Ok(plain));
-        for wrong in ["host:port", "me@host:1", ""] {
+        let secured = "a:b@host:1?tls=true&tls_domain=d&tls_ca_file=/ca";
+        assert_eq!(secured.parse::<Endpoint>().unwrap().shown(), secured);
+        for wrong in ["host:1?tls_domain=d", "host:port", "me@host:1", ""] {
             assert!(wrong.parse::<Endpoint>().is_err(), "{wrong}");
         }
     }

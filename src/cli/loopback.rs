@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{Exit, report};
+use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions};
 use crate::shard::driver::signals::stop_signals;
 
@@ -30,27 +31,51 @@ pub struct LoopbackArgs {
     pub port: u16,
 }
 
+// Further arguments of `tidegate loopback`, since the released `LoopbackArgs` cannot grow. A doc
+// comment here would replace the description of `loopback`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct MoreLoopbackArgs {
+    /// Serve TLS with the certificate chain in this PEM file
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<String>,
+    /// The PEM file with the certificate's private key
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<String>,
+}
+
 /// Serves until SIGTERM or SIGINT.
 pub fn run(args: &LoopbackArgs) -> Exit {
-    let address = format!("127.0.0.1:{}", args.port);
-    match serve(address.clone()) {
+    run_with(args, &MoreLoopbackArgs::default())
+}
+
+pub(crate) fn run_with(args: &LoopbackArgs, more: &MoreLoopbackArgs) -> Exit {
+    match serve(&format!("127.0.0.1:{}", args.port), more) {
         Ok(()) => Exit::Ok,
-        Err(error) => {
-            let why = format!("cannot serve {address}: {error}; name a free port with --port");
-            report::fail(false, Exit::Usage, &why)
-        }
+        Err(why) => report::fail(false, Exit::Usage, &why),
     }
 }
 
-fn serve(address: String) -> io::Result<()> {
-    let mut bell = stop_signals()?;
-    bell.set_read_timeout(Some(INTERVAL))?;
+fn serve_tls(control: &Control, cert: &str, key: &str) -> Result<(), String> {
+    let read = |path| SystemSecrets.file(path).map_err(|error| format!("{path:?} {error}"));
+    let served = control.serve_tls(&read(cert)?, &read(key)?);
+    served.map_err(|error| format!("--tls-cert {cert:?} and --tls-key {key:?}: {error}"))
+}
+
+fn serve(address: &str, more: &MoreLoopbackArgs) -> Result<(), String> {
+    let failed =
+        |error: io::Error| format!("cannot serve {address}: {error}; name a free port with --port");
+    let mut bell = stop_signals().map_err(failed)?;
+    bell.set_read_timeout(Some(INTERVAL)).map_err(failed)?;
     let server = Server::start(ServerOptions {
-        address,
+        address: address.to_owned(),
         max_topic_bytes: TOPIC_BYTES,
         segment_bytes: SEGMENT_BYTES,
         ..ServerOptions::default()
-    })?;
+    })
+    .map_err(failed)?;
+    if let (Some(cert), Some(key)) = (&more.tls_cert, &more.tls_key) {
+        serve_tls(&server.control(), cert, key)?;
+    }
     report::out(&format!(
         "listening on {} for user iggy, password iggy. For trying things out: what it acks is \
          gone when it ends",

@@ -23,11 +23,12 @@ pub mod statedir;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use exit::Exit;
 
 use crate::bench::SourceBench;
+use crate::bench::relay::{self, MoreRelayArgs, RelayArgs};
 pub use crate::compat::paths::cli::*;
 use crate::config::{self, Config, LogFormat};
 use crate::demo::{DemoCommand, routing};
@@ -85,7 +86,11 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn command_line() -> clap::Command {
     Arguments::command()
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
-        .mut_subcommand("bench", SourceBench::augment_subcommands)
+        .mut_subcommand("bench", |bench| {
+            SourceBench::augment_subcommands(bench)
+                .mut_subcommand("relay", MoreRelayArgs::augment_args)
+        })
+        .mut_subcommand("loopback", loopback::MoreLoopbackArgs::augment_args)
         .mut_subcommand("demo", |demo| {
             DemoCommand::augment_subcommands(demo).args_conflicts_with_subcommands(true)
         })
@@ -99,6 +104,17 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         {
             let command = SourceBench::from_arg_matches(bench)?;
             with_logs(level, command.json(), || command.run())
+        }
+        Some(("bench", bench)) if bench.subcommand_name() == Some("relay") => {
+            let matches = bench.subcommand_matches("relay").unwrap_or(bench);
+            let args = RelayArgs::from_arg_matches(matches)?;
+            let more = MoreRelayArgs::from_arg_matches(matches)?;
+            with_logs(level, args.json, || relay::run_with(&args, &more))
+        }
+        Some(("loopback", matches)) => {
+            let args = loopback::LoopbackArgs::from_arg_matches(matches)?;
+            let more = loopback::MoreLoopbackArgs::from_arg_matches(matches)?;
+            with_logs(level, false, || loopback::run_with(&args, &more))
         }
         Some(("run", matches)) => {
             let (args, accept_gap) = run::arguments(matches)?;
@@ -208,6 +224,8 @@ mod tests {
             "bench capture",
             "bench capture --workload toast --rows 1000 --runs 3 --sink null --latency 0 --json",
             "bench relay",
+            "bench relay --tls --up h:1?tls=true&tls_domain=d --down h:2",
+            "loopback --port 0 --tls-cert c --tls-key k",
             "bench relay --size 100 --record 1 --partitions 8 --shards 2 --duration 3 --verify off",
             "bench relay --messages 10 --peer sdk --runs 1 --latency 0 --json --round-trip 80",
             "bench relay --up a:b@h:1 --down h:2 --peer none",
@@ -247,6 +265,7 @@ mod tests {
             "bench capture --workload huge",
             "bench relay --messages 1 --duration 1",
             "bench relay --record 0",
+            "loopback --tls-cert c",
             "bench relay --up h:1",
             "bench relay --up h:1 --down h:port",
             "bench latency --seconds 100",

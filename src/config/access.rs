@@ -65,6 +65,20 @@ impl AccessPlan {
 }
 
 impl TlsPlan {
+    /// From the options of a connection string, the part after `?`. `None` without `tls=true`.
+    pub fn from_options(options: &str) -> Result<Option<TlsPlan>, String> {
+        let wishes = connection_string::parse_options(options);
+        let wishes = wishes.map_err(|said| format!("{}; {}", said.seen, said.advice))?;
+        wishes.plan().map_err(str::to_owned)
+    }
+
+    /// The inverse of [`TlsPlan::from_options`].
+    pub fn options(&self) -> String {
+        let given = [("tls_domain", &self.domain), ("tls_ca_file", &self.ca_file)].into_iter();
+        let given = given.filter_map(|(key, value)| Some(format!("&{key}={}", value.as_ref()?)));
+        given.fold("tls=true".to_owned(), |all, option| all + &option)
+    }
+
     /// Follows the references in `ca_file`.
     pub fn authorities(&self, secrets: &dyn Secrets) -> Result<Authorities, String> {
         let Some(written) = &self.ca_file else { return Ok(Authorities::System) };
@@ -121,26 +135,21 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
     let conflict = |seen: String, advice: &str| {
         cluster.fail("connection_string", words(seen, "one setting", advice));
     };
-    // A path from a connection string has been expanded already.
-    let ca_file = string.ca_file.map(|path| path.replace("${", "$${"));
     let Some(table) = cluster.table("tls") else {
-        let plan = TlsPlan { ca_file, domain: string.domain, insecure_skip_verify: false };
-        if string.enabled != Some(true) && plan != TlsPlan::default() {
-            conflict("tls_domain or tls_ca_file without tls=true".into(), "add tls=true");
-        }
-        return (string.enabled == Some(true)).then_some(plan);
+        return string.plan().map_err(|seen| conflict(seen.into(), "add tls=true")).ok()?;
     };
     table.refuse_unknown(TLS_KEYS, &[]);
     if string.enabled == Some(false) {
         conflict("tls=false next to a tls table".into(), "remove one of the two");
     }
-    for (key, is_given) in [("ca_file", ca_file.is_some()), ("domain", string.domain.is_some())] {
-        if is_given && table.has(key) {
+    let string = string.settings();
+    for (key, given) in [("ca_file", &string.ca_file), ("domain", &string.domain)] {
+        if given.is_some() && table.has(key) {
             conflict(format!("tls_{key} next to {key} in the tls table"), "remove one of the two");
         }
     }
     let plan = TlsPlan {
-        ca_file: read_ca_file(&table).or(ca_file),
+        ca_file: read_ca_file(&table).or(string.ca_file),
         domain: read_domain(&table).or(string.domain),
         insecure_skip_verify: table.boolean("insecure_skip_verify").unwrap_or(false),
     };

@@ -4,7 +4,7 @@
 //!
 //! A mistake can put any part of the password anywhere, so an error quotes nothing of the text.
 
-use super::access::is_domain;
+use super::access::{TlsPlan, is_domain};
 use super::clusters::address_problem;
 use super::plan::Credentials;
 use super::reader::{Words, list, words};
@@ -40,6 +40,24 @@ pub(super) struct TlsWishes {
     pub enabled: Option<bool>,
     pub domain: Option<String>,
     pub ca_file: Option<String>,
+}
+
+impl TlsWishes {
+    /// The settings of a cluster that has no `tls` table.
+    pub fn plan(self) -> Result<Option<TlsPlan>, &'static str> {
+        match (self.enabled, self.settings()) {
+            (Some(true), plan) => Ok(Some(plan)),
+            (_, plan) if plan == TlsPlan::default() => Ok(None),
+            _ => Err("tls_domain or tls_ca_file without tls=true"),
+        }
+    }
+
+    /// The settings if TLS is on.
+    pub fn settings(self) -> TlsPlan {
+        // The path has been expanded already.
+        let ca_file = self.ca_file.map(|path| path.replace("${", "$${"));
+        TlsPlan { ca_file, domain: self.domain, insecure_skip_verify: false }
+    }
 }
 
 pub(super) fn parse(text: &str) -> Result<ConnectionString, Words> {
@@ -79,7 +97,7 @@ pub(super) fn parse(text: &str) -> Result<ConnectionString, Words> {
     Ok(ConnectionString { address: address.to_owned(), credentials, tls: parse_options(options)? })
 }
 
-fn parse_options(options: &str) -> Result<TlsWishes, Words> {
+pub(super) fn parse_options(options: &str) -> Result<TlsWishes, Words> {
     let mut tls = TlsWishes::default();
     for (number, option) in (1..).zip(options.split('&')).filter(|_| !options.is_empty()) {
         let Some((key, value)) = option.split_once('=') else {

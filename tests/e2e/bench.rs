@@ -330,6 +330,16 @@ fn a_run_may_be_as_long_as_one_says_and_stand_alone() {
 }
 
 #[test]
+fn both_sides_and_the_producer_are_measured_over_tls() {
+    let dir = scratch();
+    let report = report(&dir, "relay --tls --record 200 --messages 4000 --runs 1 --latency 1");
+    assert_eq!(report["machine"]["tls"], true);
+    for side in ["ours", "peer"] {
+        check_relay_side(&report[side], 1000.0);
+    }
+}
+
+#[test]
 fn small_records_are_merged_on_the_way_by_both_sides() {
     let dir = scratch();
     let small = "relay --size 100 --record 1 --messages 30000 --runs 1 --latency 0";

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::certificate::Certificate;
 use crate::bench::client::{Client, Endpoint, send_request};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
+use crate::config::access::TlsPlan;
 use crate::iggy_wire::{Reply, Request};
 use crate::loopback::{
     Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, Times,
@@ -39,6 +41,8 @@ pub struct Upstream {
     end: End,
     /// Delay added to the replies of loopback brokers.
     round_trip: Duration,
+    /// Present if the loopback brokers serve TLS.
+    certificate: Option<Certificate>,
 }
 
 enum End {
@@ -50,6 +54,8 @@ enum End {
 pub struct Destination {
     topic: String,
     end: DestinationEnd,
+    /// How a client reaches a loopback broker.
+    tls: Option<TlsPlan>,
 }
 
 enum DestinationEnd {
@@ -87,7 +93,7 @@ impl Upstream {
             }
         };
         let records = vec![0; shape.partitions as usize];
-        Ok(Upstream { stream, shape, topics: 1, records, end, round_trip })
+        Ok(Upstream { stream, shape, topics: 1, records, end, round_trip, certificate: None })
     }
 
     /// A broker in this process with several topics.
@@ -102,6 +108,20 @@ impl Upstream {
             }
         }
         Ok(upstream)
+    }
+
+    /// Makes the loopback brokers of both ends serve TLS, if `is_wanted`.
+    pub(super) fn with_tls(mut self, is_wanted: bool) -> Result<Upstream, BenchError> {
+        if let (End::Loopback(broker), true) = (&self.end, is_wanted) {
+            let failed = BenchError::machine("a certificate");
+            let made = Certificate::generate().and_then(|it| it.install(broker).map(|()| it));
+            self.certificate = Some(made.map_err(failed)?);
+        }
+        Ok(self)
+    }
+
+    fn tls(&self) -> Option<TlsPlan> {
+        self.certificate.as_ref().map(|certificate| certificate.trusted.clone())
     }
 
     /// Each upstream topic with its destination topic.
@@ -158,7 +178,9 @@ impl Upstream {
     /// Address and credentials of the server.
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
-            End::Loopback(broker) => Endpoint::local(broker.address()),
+            End::Loopback(broker) => {
+                Endpoint { tls: self.tls(), ..Endpoint::local(broker.address()) }
+            }
             End::Real { up, .. } => up.clone(),
         }
     }
@@ -181,6 +203,8 @@ impl Upstream {
             }
             End::Loopback(_) => {
                 let broker = start(self.round_trip, true)?;
+                let installed = self.certificate.iter().try_for_each(|it| it.install(&broker));
+                installed.map_err(BenchError::machine("a certificate"))?;
                 for number in 0..self.topics {
                     let topic = numbered(&topic, number);
                     broker.control().create_topic(&self.stream, &topic, partitions);
@@ -188,7 +212,7 @@ impl Upstream {
                 DestinationEnd::Loopback(broker)
             }
         };
-        Ok(Destination { topic, end })
+        Ok(Destination { topic, end, tls: self.tls() })
     }
 
     fn append(
@@ -244,7 +268,9 @@ impl Destination {
     /// Address and credentials of the server.
     pub fn endpoint(&self) -> Endpoint {
         match &self.end {
-            DestinationEnd::Loopback(broker) => Endpoint::local(broker.address()),
+            DestinationEnd::Loopback(broker) => {
+                Endpoint { tls: self.tls.clone(), ..Endpoint::local(broker.address()) }
+            }
             DestinationEnd::Real { endpoint, .. } => endpoint.clone(),
         }
     }

@@ -21,7 +21,7 @@ use monoio::net::TcpStream;
 
 use super::Shape;
 use super::brokers::Upstream;
-use crate::bench::client::{Client, Endpoint, send_request};
+use crate::bench::client::{Client, Endpoint, Socket, send_request};
 use crate::bench::joined;
 use crate::cli::Exit;
 use crate::cli::report;
@@ -33,6 +33,7 @@ use crate::ingest::iggy::COUNT_MOST;
 use crate::shard::driver::intake::Intake;
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::runtime::Runtimes;
+use crate::shard::driver::stream::Stream;
 use crate::shard::driver::traffic::write_frame;
 use crate::shard::pin;
 use crate::shard::pipeline::conns::{DOWNSTREAM_CONNECTIONS, UPSTREAM_CONNECTIONS};
@@ -120,7 +121,7 @@ struct Feed {
 
 /// A logged-in connection and its next request number.
 struct Wire {
-    stream: TcpStream,
+    stream: Stream,
     intake: Intake,
     session: Session,
     number: u64,
@@ -174,10 +175,10 @@ fn start(
 
 impl Wire {
     fn open(endpoint: &Endpoint) -> io::Result<Wire> {
-        let (socket, session) = Client::connect(endpoint)?.into_parts();
+        let (Socket { tcp: socket, tls }, session) = Client::connect(endpoint)?.into_parts();
         socket.set_read_timeout(None)?;
         socket.set_nonblocking(monoio::utils::is_legacy())?;
-        let stream = TcpStream::from_std(socket)?;
+        let stream = Stream::resume(TcpStream::from_std(socket)?, tls);
         Ok(Wire { stream, intake: Intake::default(), session, number: 0 })
     }
 

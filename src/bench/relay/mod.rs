@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods)] // reads the clock
 
 mod brokers;
+mod certificate;
 mod copy;
 mod figures;
 pub mod idle;
@@ -115,6 +116,15 @@ pub struct RelayArgs {
     pub json: bool,
 }
 
+// Further arguments of `tidegate bench relay`, since the released `RelayArgs` cannot grow. A doc
+// comment here would replace the description of `relay`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct MoreRelayArgs {
+    /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
+    #[arg(long)]
+    tls: bool,
+}
+
 /// `--verify`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
@@ -176,11 +186,15 @@ impl Setting {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &RelayArgs) -> Exit {
-    finish(args.json, perform(args))
+    run_with(args, &MoreRelayArgs::default())
 }
 
-fn perform(args: &RelayArgs) -> Result<String, BenchError> {
-    let bench = Bench::prepare(args)?;
+pub(crate) fn run_with(args: &RelayArgs, more: &MoreRelayArgs) -> Exit {
+    finish(args.json, perform(args, more))
+}
+
+fn perform(args: &RelayArgs, more: &MoreRelayArgs) -> Result<String, BenchError> {
+    let bench = Bench::prepare(args, more)?;
     let machine = machine(args, &bench);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
     let mut sides: Vec<Who> = std::iter::once(Who::Ours).chain(bench.peer).collect();
@@ -214,13 +228,14 @@ struct Bench {
     peer: Option<Who>,
     real: Option<(Endpoint, Endpoint)>,
     round_trip: Duration,
+    tls: bool,
     messages: u64,
     duration: Option<Duration>,
     waiter: Waiter,
 }
 
 impl Bench {
-    fn prepare(args: &RelayArgs) -> Result<Bench, BenchError> {
+    fn prepare(args: &RelayArgs, more: &MoreRelayArgs) -> Result<Bench, BenchError> {
         let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
         let usual = (USUAL_BYTES / u64::from(args.size.max(1))).min(USUAL_MESSAGES);
         let messages = match args.duration {
@@ -228,6 +243,10 @@ impl Bench {
             None => args.messages.unwrap_or(usual),
         };
         let limit = Duration::from_secs(WAIT + messages / SLOWEST + args.duration.unwrap_or(0));
+        let real = |server: &Option<Endpoint>| {
+            let server = server.clone()?;
+            Some(Endpoint { tls: server.tls.or(more.tls.then(Default::default)), ..server })
+        };
         Ok(Bench {
             setting: Setting {
                 shape,
@@ -241,7 +260,8 @@ impl Bench {
                 Peer::Copy => Some(Who::Copy),
                 Peer::None => None,
             },
-            real: args.up.clone().zip(args.down.clone()),
+            real: real(&args.up).zip(real(&args.down)),
+            tls: more.tls,
             round_trip: Duration::from_millis(args.round_trip),
             messages,
             duration: args.duration.map(Duration::from_secs),
@@ -251,7 +271,8 @@ impl Bench {
 
     fn upstream(&self) -> Result<Upstream, BenchError> {
         let shape = self.setting.shape.clone();
-        let mut upstream = Upstream::open(shape, self.real.clone(), self.round_trip)?;
+        let mut upstream =
+            Upstream::open(shape, self.real.clone(), self.round_trip)?.with_tls(self.tls)?;
         upstream.fill(self.messages)?;
         Ok(upstream)
     }
@@ -306,7 +327,8 @@ impl Bench {
 
     /// Measures latency at a steady rate.
     fn latencies(&self, who: Who, seconds: u64) -> Result<pace::Latencies, BenchError> {
-        let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?;
+        let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?
+            .with_tls(self.tls)?;
         let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
         pace.through(who, &upstream, &self.setting, &self.waiter)
@@ -325,6 +347,7 @@ fn machine(args: &RelayArgs, bench: &Bench) -> Value {
         "max_batch_bytes": args.max_batch_bytes,
         "max_buffered_bytes": bench.setting.buffers(),
         "round_trip_ms": args.round_trip,
+        "tls": bench.tls || bench.real.iter().any(|(up, down)| up.tls.is_some() || down.tls.is_some()),
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
         "peer": bench.peer.map_or("none", Who::name),
         "latency_seconds": args.latency,

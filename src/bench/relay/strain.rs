@@ -130,6 +130,7 @@ fn turns(
 ) -> Result<Figures, BenchError> {
     let filled = |setting: Setting| {
         let bench = Bench {
+            tls: false,
             setting,
             peer: None,
             real: None,

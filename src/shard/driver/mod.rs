@@ -37,7 +37,7 @@ pub mod signals;
 mod socket;
 pub(crate) mod spills;
 pub(crate) mod stream;
-mod tls;
+pub(crate) mod tls;
 pub(crate) mod traffic;
 pub mod wake;
 

@@ -70,6 +70,12 @@ impl Stream {
         Stream { socket, tls: None, fresh: true }
     }
 
+    /// A stream that continues what was begun on `socket`, with this session or in plain.
+    pub fn resume(socket: TcpStream, session: Option<Session>) -> Stream {
+        let tls = session.map(|session| Encrypted::new(Rc::new(RefCell::new(session))));
+        Stream { socket, tls, fresh: false }
+    }
+
     /// Runs the handshake of `session`; from then on the stream is encrypted.
     pub async fn shake_hands(&mut self, session: Session) -> Result<(), HandshakeError> {
         let tls = self.tls.insert(Encrypted::new(Rc::new(RefCell::new(session))));

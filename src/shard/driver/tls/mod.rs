@@ -199,6 +199,14 @@ impl Session {
         let _ = self.tls.writer().write_vectored(parts);
     }
 
+    /// The session as a stream over a blocking socket, for tools; it shakes hands when first used.
+    pub fn over<'a, S: io::Read + Write>(
+        &'a mut self,
+        socket: &'a mut S,
+    ) -> rustls::Stream<'a, ClientConnection, S> {
+        rustls::Stream::new(&mut self.tls, socket)
+    }
+
     /// Queues a close notification.
     pub fn send_close(&mut self) {
         self.tls.send_close_notify();

@@ -1,0 +1,32 @@
+//! The self-signed certificate with which the loopback brokers of `bench relay --tls` serve.
+
+use std::io;
+
+use crate::bench::scratch::Scratch;
+use crate::config::access::TlsPlan;
+use crate::loopback::Server;
+
+/// A certificate for 127.0.0.1, whose file is removed on drop.
+pub(super) struct Certificate {
+    pem: String,
+    key: String,
+    /// The settings of a client that trusts it.
+    pub trusted: TlsPlan,
+    _dir: Scratch,
+}
+
+impl Certificate {
+    pub fn generate() -> io::Result<Certificate> {
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]);
+        let made = made.map_err(io::Error::other)?;
+        let (pem, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let dir = Scratch::create("bench-tls")?;
+        let ca_file = Some(dir.write_private("ca.pem", &pem)?.display().to_string());
+        Ok(Certificate { pem, key, trusted: TlsPlan { ca_file, ..TlsPlan::default() }, _dir: dir })
+    }
+
+    /// Makes the broker serve TLS.
+    pub fn install(&self, broker: &Server) -> io::Result<()> {
+        broker.control().serve_tls(&self.pem, &self.key)
+    }
+}
