@@ -10,7 +10,7 @@ use clap::Args;
 
 use super::{Exit, report};
 use crate::config::{Secrets, SystemSecrets};
-use crate::loopback::{Control, Server, ServerOptions};
+use crate::loopback::{Control, Server, ServerOptions, ServerVersion};
 use crate::shard::driver::signals::stop_signals;
 
 /// The interval between checks for new messages.
@@ -22,6 +22,8 @@ const SHOWN_BYTES: usize = 400;
 /// The default size limit of a topic, and the size of a segment (I5).
 const TOPIC_BYTES: u64 = 256 << 20;
 const SEGMENT_BYTES: u64 = 8 << 20;
+/// Partitions of a topic whose primaries are spread over the nodes; the first node leads the rest.
+const SPREAD_PARTITIONS: u32 = 1000;
 
 /// Arguments of `tidegate loopback`.
 #[derive(Debug, Args)]
@@ -35,6 +37,12 @@ pub struct LoopbackArgs {
 // comment here would replace the description of `loopback`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct MoreLoopbackArgs {
+    /// The Iggy release whose protocol is spoken
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
+    server_version: ServerVersion,
+    /// Start a cluster; all nodes but the first get free ports. On 0.10 they share the primaries
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
+    nodes: Option<u8>,
     /// Serve TLS with the certificate chain in this PEM file
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<String>,
@@ -66,22 +74,25 @@ fn serve(address: &str, more: &MoreLoopbackArgs) -> Result<(), String> {
         |error: io::Error| format!("cannot serve {address}: {error}; name a free port with --port");
     let mut bell = stop_signals().map_err(failed)?;
     bell.set_read_timeout(Some(INTERVAL)).map_err(failed)?;
-    let server = Server::start(ServerOptions {
+    let options = ServerOptions {
         address: address.to_owned(),
         max_topic_bytes: TOPIC_BYTES,
         segment_bytes: SEGMENT_BYTES,
         ..ServerOptions::default()
-    })
-    .map_err(failed)?;
+    };
+    let servers = Server::start_cluster(options, more.nodes.unwrap_or(1).into()).map_err(failed)?;
+    let control = servers[0].control();
+    control.set_server_version(more.server_version);
+    control.nodes(|nodes| nodes.spread_primaries(SPREAD_PARTITIONS));
     if let (Some(cert), Some(key)) = (&more.tls_cert, &more.tls_key) {
-        serve_tls(&server.control(), cert, key)?;
+        servers.iter().try_for_each(|server| serve_tls(&server.control(), cert, key))?;
     }
     report::out(&format!(
         "listening on {} for user iggy, password iggy. For trying things out: what it acks is \
          gone when it ends",
-        server.address()
+        control.address()
     ));
-    let (control, mut ends) = (server.control(), HashMap::new());
+    let mut ends = HashMap::new();
     loop {
         let is_over = bell.read(&mut [0]).is_ok();
         let before = std::mem::take(&mut ends);

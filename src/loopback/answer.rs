@@ -11,8 +11,10 @@ use iggy_binary_protocol::{
 };
 
 use super::core::{Core, NON_REPLICATED, REGISTER, SEND};
-use super::frame::{Frame, ReplyHead, RequestHead, eviction};
+use super::faults::{Op, Subject};
+use super::frame::{Frame, ReplyHead, RequestHead, eviction, eviction_with};
 use super::session::Bound;
+use super::v0_10::{Context, PROTOCOL};
 
 pub(super) const UNAUTHENTICATED: u32 = 40;
 pub(super) const INVALID_COMMAND: u32 = 3;
@@ -24,7 +26,27 @@ pub(super) const FEATURE_UNAVAILABLE: u32 = 5;
 pub(super) struct Call {
     pub connection: u64,
     pub head: RequestHead,
+    /// All zero on 0.9.
+    pub context: Context,
     pub now: u64,
+}
+
+impl Call {
+    /// The request as the faults see it.
+    pub(super) fn subject<'a>(
+        &self,
+        op: Op,
+        place: Option<&'a (String, String, u32)>,
+    ) -> Subject<'a> {
+        let place = place.map(|(stream, topic, id)| (stream.as_str(), topic.as_str(), *id));
+        Subject {
+            op,
+            place,
+            connection: self.connection,
+            request: self.head.request,
+            now: self.now,
+        }
+    }
 }
 
 /// A decided reply, before it has a header.
@@ -44,6 +66,11 @@ pub(super) enum Answer {
     Committed {
         operation: u8,
         body: Vec<Bytes>,
+    },
+    /// Not committed, with the error code in the result section.
+    Refused {
+        operation: u8,
+        code: u32,
     },
     /// Decided by a partition.
     Partition {
@@ -71,6 +98,11 @@ impl Core {
         };
         let cluster = self.settings.cluster;
         let transport = u128::from(call.connection);
+        let logged = ReplyHead { cluster, op: self.commit, timestamp: call.now, ..head };
+        let marks = self.speaks_0_10();
+        let frame = |head: ReplyHead, committed: bool, body| {
+            Some(head.frame_marked(marks && committed, call.context.incarnation, body))
+        };
         match answer {
             Answer::Silence => None,
             Answer::Again(frame) => Some(frame),
@@ -78,58 +110,67 @@ impl Core {
                 let login = call.head.operation == REGISTER;
                 let named = login || bound.is_some();
                 let client = if named { head.client } else { transport };
-                Some(eviction(cluster, client, reason))
+                Some(self.eviction(client, reason))
             }
             Answer::Local { status, body } => {
                 head.op = bound.map_or(0, |bound| bound.session);
                 head.status = status;
                 head.commit = if bound.is_some() { head.commit } else { 0 };
-                Some(head.frame(body))
+                frame(head, false, body)
             }
             Answer::Denied(status) => {
                 head.client = transport;
                 head.status = status;
                 head.commit = if bound.is_some() { head.commit } else { 0 };
-                Some(head.frame(Vec::new()))
+                frame(head, false, Vec::new())
             }
             Answer::Committed { operation, body } => {
-                head.cluster = cluster;
-                head.op = self.commit;
-                head.timestamp = call.now;
-                head.operation = operation;
-                Some(head.frame(body))
+                frame(ReplyHead { operation, ..logged }, true, body)
+            }
+            Answer::Refused { operation, code } => {
+                frame(ReplyHead { operation, ..logged }, false, vec![result(code)])
             }
             Answer::Partition { op, commit, status, body } => {
                 head.cluster = cluster;
-                head.client = transport;
+                head.client = if marks { call.head.client } else { transport };
                 (head.op, head.commit, head.status) = (op, commit, status);
                 head.timestamp = if status == 0 { call.now } else { 0 };
-                Some(head.frame(body))
+                frame(head, status == 0 && op != 0, body)
             }
             Answer::LoggedIn(bound) => {
                 (head.op, head.commit) = (bound.session, bound.session);
-                Some(head.frame(vec![self.login_body(bound)]))
+                frame(head, true, vec![with_result_section(&self.login_response(bound))])
             }
         }
     }
 
-    fn login_body(&self, bound: Bound) -> Bytes {
+    pub(super) fn eviction(&self, client: u128, reason: EvictionReason) -> Frame {
+        match self.speaks_0_10() {
+            true => eviction_with(PROTOCOL..=PROTOCOL, self.settings.cluster, client, reason),
+            false => eviction(self.settings.cluster, client, reason),
+        }
+    }
+
+    pub(super) fn login_response(&self, bound: Bound) -> LoginRegisterResponse {
         let version = WireName::new(self.settings.version.clone());
-        let response = LoginRegisterResponse {
+        LoginRegisterResponse {
             user_id: bound.user,
             session: bound.session,
-            server_protocol_version: IGGY_PROTOCOL_VERSION,
+            server_protocol_version: if self.speaks_0_10() {
+                PROTOCOL
+            } else {
+                IGGY_PROTOCOL_VERSION
+            },
             server_version: version.expect("the version string is 1 to 255 bytes"),
-        };
-        with_result_section(&response)
+        }
     }
 
     /// An error by the road the operation uses: the result section, or the status.
     pub(super) fn rejection(&self, operation: u8, code: u32) -> Answer {
         let framed = (Operation::METADATA_START..SEND).contains(&operation);
-        let transient = matches!(code, 57..=59);
+        let transient = matches!(code, 57..=59 | 85);
         if operation == REGISTER || (framed && transient) {
-            Answer::Committed { operation: reply_operation(operation), body: vec![result(code)] }
+            Answer::Refused { operation: reply_operation(operation), code }
         } else if operation == NON_REPLICATED {
             local_status(code)
         } else {

@@ -83,7 +83,7 @@ pub struct ConsumerKey {
 /// A consumer group.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
-    /// Transport ids in order of joining.
+    /// Transport ids, or session numbers on 0.10, in order of joining.
     pub members: Vec<u64>,
     /// Counts membership changes.
     pub generation: u64,
@@ -218,6 +218,13 @@ impl Topic {
         let fresh = || Partition { created_at, ..Partition::default() };
         self.partitions.extend((0..count).map(|_| fresh()));
         self.groups.values_mut().for_each(|group| group.generation += 1);
+    }
+
+    /// Gives new partitions their incarnation: the metadata revision that creates them.
+    pub(super) fn incarnate(&mut self, revision: u64) {
+        for partition in self.partitions.iter_mut().filter(|it| it.log.incarnation == 0) {
+            partition.log.incarnation = revision;
+        }
     }
 
     /// By id.

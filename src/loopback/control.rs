@@ -4,60 +4,32 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use iggy_binary_protocol::batch::{BatchIntegrity, decode_batch_slice_with};
-use iggy_binary_protocol::requests::messages::{RawMessage, SendMessagesEncoder};
-use iggy_binary_protocol::{
-    EvictionReason, WireIdentifier, WireName, WireOptions, WirePartitioning, encode_user_headers,
-};
+use bytes::BytesMut;
+use iggy_binary_protocol::{EvictionReason, WireName, WireOptions, encode_user_headers};
 
 use super::arrivals::{Acked, Arrival};
+use super::batches::{Message, StoredMessage, messages_of, verified};
 use super::catalog::{Counters, Partition, Slots, Stream, Topic};
-use super::core::{Core, Delivery};
+use super::core::Delivery;
 use super::faults::{AppliedFault, Fault, FaultId, Scope, Times};
+use super::hub::CoreGuard;
 use super::log::{Crash, VerifiedBatch};
-use super::messages::SendBody;
 use super::nodes::Nodes;
-use super::options::{TEXT, TopicOptions};
+use super::options::TEXT;
 use super::outbox::lock;
+use super::producer::Producer;
 use super::server::{Shared, unix_micros};
+use super::v0_10::Behaviour;
+use super::version::ServerVersion;
 
 /// Looks into a running broker and makes it misbehave. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
     pub(super) shared: Arc<Shared>,
-}
-
-/// A message to append past the wire.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
-    /// Id as stored.
-    pub id: u128,
-    /// Microseconds since the Unix epoch.
-    pub origin_timestamp: u64,
-    /// Payload.
-    pub payload: Bytes,
-    /// User headers as TLV bytes.
-    pub user_headers: Bytes,
-}
-
-/// A message in the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredMessage {
-    /// Absolute offset.
-    pub offset: u64,
-    /// Id as stored.
-    pub id: u128,
-    /// Microseconds since the Unix epoch.
-    pub origin_timestamp: u64,
-    /// Payload.
-    pub payload: Bytes,
-    /// User headers as TLV bytes.
-    pub user_headers: Bytes,
 }
 
 /// How a restart goes.
@@ -85,23 +57,6 @@ pub enum ControlError {
     Batch(String),
 }
 
-/// The messages as a batch that a server takes.
-fn verified(partition: u32, messages: &[Message]) -> Result<VerifiedBatch, ControlError> {
-    let raw = messages.iter().map(|message| RawMessage {
-        id: message.id,
-        origin_timestamp: message.origin_timestamp,
-        headers: (!message.user_headers.is_empty()).then_some(&message.user_headers[..]),
-        payload: &message.payload,
-    });
-    let raw: Vec<_> = raw.collect();
-    let (id, to) = (WireIdentifier::numeric(0), WirePartitioning::PartitionId(partition));
-    let mut body = BytesMut::new();
-    SendMessagesEncoder::encode(&mut body, &id, &id, &to, &raw)
-        .map_err(|error| ControlError::Batch(error.to_string()))?;
-    let batch = SendBody::decode(body.into(), VerifiedBatch::check).batch;
-    batch.map_err(|error| ControlError::Batch(error.to_string()))
-}
-
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Control").field("address", &self.shared.address).finish()
@@ -112,6 +67,52 @@ impl Control {
     /// Where the broker listens.
     pub fn address(&self) -> SocketAddr {
         self.shared.address
+    }
+
+    /// Speaks the protocol of this release from now on, on all nodes. Every session ends; the data
+    /// stays.
+    pub fn set_server_version(&self, version: ServerVersion) {
+        self.core().set_server_version(version);
+    }
+
+    /// The release whose protocol the broker speaks.
+    pub fn server_version(&self) -> ServerVersion {
+        self.core().server_version()
+    }
+
+    /// Changes the limits and switches of server 0.10, on all nodes.
+    pub fn behaviour<T>(&self, change: impl FnOnce(&mut Behaviour) -> T) -> T {
+        change(self.core().behaviour())
+    }
+
+    /// Sessions of the cluster that have not ended. On 0.10 they outlive their connections.
+    pub fn sessions(&self) -> usize {
+        self.core().open_sessions()
+    }
+
+    /// Ends every session of a 0.10 cluster as the end of its lease would; how many there were.
+    pub fn expire_sessions(&self) -> usize {
+        self.core().expire_sessions()
+    }
+
+    /// Requests with this command code that reached any node; see [`super::core::Core::requests`].
+    pub fn requests(&self, code: u32) -> u64 {
+        self.core().requests(code)
+    }
+
+    /// Reads of the cluster that wait for messages.
+    pub fn parked_reads(&self) -> usize {
+        self.core().parked_reads()
+    }
+
+    /// Sends that wait for [`Behaviour::hold_commits`] to end.
+    pub fn held_commits(&self) -> usize {
+        self.core().held_commits()
+    }
+
+    /// Appended batches whose offset deltas do not count from 0.
+    pub fn misnumbered_batches(&self) -> u64 {
+        self.core().misnumbered_batches()
     }
 
     /// Messages acked so far, by all connections.
@@ -291,22 +292,20 @@ impl Control {
         let stream = WireName::new(stream).map_err(refused)?;
         let topic = WireName::new(topic).map_err(refused)?;
         let mut core = self.core();
-        let mut chosen = TopicOptions::default();
-        chosen
-            .merge(&text_options(options), core.settings.flavour, core.settings.segment_bytes)
+        let chosen = core
+            .topic_options(&text_options(options))
             .map_err(|code| ControlError::Refused(format!("error {code} for {options:?}")))?;
         let now = unix_micros();
         // The insert changes nothing if the stream exists.
         let fresh =
             Stream { created_at: now, options: WireOptions::empty(), topics: Slots::default() };
         core.streams.insert(stream.clone(), fresh);
-        let Some(stream) = core.streams.named_mut(stream.as_str()) else { return Ok(false) };
-        Ok(stream.topics.insert(topic, Topic::new(now, partitions, chosen)).is_some())
+        Ok(core.put_topic(stream.as_str(), topic.as_str(), Topic::new(now, partitions, chosen)))
     }
 
     /// Adds partitions.
     pub fn add_partitions(&self, stream: &str, topic: &str, add: u32) -> Result<(), ControlError> {
-        self.with_topic(stream, topic, |topic| topic.add_partitions(add, unix_micros()))
+        self.change_topic(stream, topic, |topic| topic.add_partitions(add, unix_micros()))
     }
 
     /// Deletes a topic; its slot is free at once.
@@ -316,7 +315,7 @@ impl Control {
 
     /// Deletes a topic and creates it anew, empty, with a later creation time.
     pub fn recreate(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
-        self.with_topic(stream, topic, |topic| {
+        self.change_topic(stream, topic, |topic| {
             let created_at = unix_micros().max(topic.created_at + 1);
             *topic = Topic::new(created_at, topic.width(), topic.options.clone());
         })
@@ -324,7 +323,7 @@ impl Control {
 
     /// Empties a topic; offsets start at 0 again, the creation time stays.
     pub fn purge(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
-        self.with_topic(stream, topic, Topic::purge)
+        self.change_topic(stream, topic, Topic::purge)
     }
 
     /// Creation time of a topic.
@@ -357,7 +356,41 @@ impl Control {
         partition: u32,
         messages: &[Message],
     ) -> Result<u64, ControlError> {
-        let batch = verified(partition, messages)?;
+        self.append_batch(stream, topic, partition, verified(partition, messages)?)
+    }
+
+    /// Appends as [`Control::append`] does, with a producer section. Only 0.10 has such batches.
+    pub fn append_as(
+        &self,
+        producer: Producer,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        messages: &[Message],
+    ) -> Result<u64, ControlError> {
+        let batch = verified(partition, messages)?.with_producer(producer);
+        let batch = batch.filter(|_| self.core().speaks_0_10());
+        let batch = batch.ok_or_else(|| ControlError::Refused(format!("{producer:?}")))?;
+        self.append_batch(stream, topic, partition, batch)
+    }
+
+    /// Makes a partition forget its producers, as it may after a day of rest.
+    pub fn forget_producers(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+    ) -> Result<(), ControlError> {
+        self.with_partition(stream, topic, partition, |found| found.log.writers.forget_producers())
+    }
+
+    fn append_batch(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        batch: VerifiedBatch,
+    ) -> Result<u64, ControlError> {
         let mut core = self.core();
         let target = core.target(stream, topic, partition);
         let appended = target.and_then(|target| core.append(target, batch, unix_micros()));
@@ -456,8 +489,8 @@ impl Control {
         self.with_partition(stream, topic, partition, |partition| partition.lose_tail(count))
     }
 
-    fn core(&self) -> MutexGuard<'_, Core> {
-        lock(&self.shared.core)
+    fn core(&self) -> CoreGuard<'_> {
+        self.shared.core.lock()
     }
 
     fn with_topic<T>(
@@ -471,6 +504,23 @@ impl Control {
         found.map(act).ok_or_else(|| unknown(stream, topic, None))
     }
 
+    /// Changes a topic as a metadata commit of its own.
+    fn change_topic(
+        &self,
+        stream: &str,
+        topic: &str,
+        change: impl FnOnce(&mut Topic),
+    ) -> Result<(), ControlError> {
+        let mut core = self.core();
+        let revision = core.next_revision();
+        let found = core.streams.named_mut(stream).and_then(|found| found.topics.named_mut(topic));
+        let found = found.ok_or_else(|| unknown(stream, topic, None))?;
+        change(found);
+        found.incarnate(revision);
+        core.v0_10.wake_all();
+        Ok(())
+    }
+
     fn with_partition<T>(
         &self,
         stream: &str,
@@ -478,8 +528,13 @@ impl Control {
         partition: u32,
         act: impl FnOnce(&mut Partition) -> T,
     ) -> Result<T, ControlError> {
-        let found = self.with_topic(stream, topic, |topic| topic.partition_mut(partition).map(act));
-        found?.ok_or_else(|| unknown(stream, topic, Some(partition)))
+        let mut core = self.core();
+        let Some(target) = core.target(stream, topic, partition) else {
+            let has_topic = core.streams.named_mut(stream).and_then(|it| it.topics.id_of(topic));
+            return Err(unknown(stream, topic, has_topic.map(|_| partition)));
+        };
+        core.v0_10.wake(target);
+        core.partition_mut(target).map(act).ok_or_else(|| unknown(stream, topic, Some(partition)))
     }
 }
 
@@ -489,25 +544,6 @@ fn text_options(options: &[(&str, &str)]) -> WireOptions {
         encode_user_headers(&[(TEXT, key.as_bytes(), TEXT, value.as_bytes())], &mut block);
     }
     WireOptions::from_validated(block.freeze())
-}
-
-fn messages_of(records: &Bytes) -> Vec<StoredMessage> {
-    let mut messages = Vec::new();
-    let mut at = 0;
-    while at < records.len() {
-        let batch = decode_batch_slice_with(&records[at..], BatchIntegrity::LayoutOnly);
-        let batch = batch.expect("records were checked when they were appended");
-        messages.extend(batch.iter().map(|message| StoredMessage {
-            offset: batch.header.base_offset + u64::from(message.header.offset_delta),
-            id: message.header.id,
-            origin_timestamp: batch.header.origin_timestamp
-                + u64::from(message.header.timestamp_delta),
-            payload: records.slice_ref(message.payload),
-            user_headers: records.slice_ref(message.user_headers),
-        }));
-        at += batch.header.total_size();
-    }
-    messages
 }
 
 fn unknown(stream: &str, topic: &str, partition: Option<u32>) -> ControlError {

@@ -3,21 +3,30 @@
 //! `handle` takes one decoded request and the time and returns what to write, when, and whether
 //! to close. Requests of one connection must be handed in in the order they were read.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use iggy_binary_protocol::requests::messages::PollMessagesRequest;
-use iggy_binary_protocol::{EvictionReason, Operation, WireDecode, WireName, WirePollingStrategy};
-use twox_hash::XxHash3_64;
+use iggy_binary_protocol::{EvictionReason, Operation, WireName, WirePollingStrategy};
+use iggy_binary_protocol::{codes, lookup_command};
 
 use super::answer::{Answer, Call, INVALID_COMMAND, INVALID_FORMAT, UNAUTHENTICATED, local_status};
 use super::catalog::{Slots, Stream, Topic};
 use super::faults::{Fault, FaultTable, Op, Stage, Subject};
-use super::frame::{Acks, Frame, RequestHead, eviction};
-use super::log::{BatchError, Log, VerifiedBatch};
-use super::messages::{LateSend, SendBody, Target, corrupt_checksum, corrupt_message};
+use super::frame::Frame;
+use super::inbound::Action;
+pub use super::inbound::Inbound;
+use super::log::Log;
+use super::messages::{LateSend, Target, corrupt_reply};
 use super::nodes::Nodes;
 use super::session::{Connection, Session};
+use super::v0_10::{self, Context};
+use super::version::ServerVersion;
+
+/// How long a reply waits so that later ones overtake it.
+const REORDER_DELAY: Duration = Duration::from_millis(2);
+
+/// Requests with higher codes are counted under this one.
+const LAST_COUNTED_CODE: u32 = 4095;
 
 /// Which server line the broker answers like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,22 +62,6 @@ pub struct Settings {
     pub ip: String,
     /// Advertised port.
     pub port: u16,
-}
-
-/// A request, decoded as far as that needs no state.
-#[derive(Debug)]
-pub struct Inbound {
-    /// Header fields.
-    pub head: RequestHead,
-    stamp_matches: bool,
-    action: Action,
-}
-
-#[derive(Debug)]
-pub(super) enum Action {
-    Send(Box<SendBody>),
-    Poll(Option<PollMessagesRequest>),
-    Other(Vec<u8>),
 }
 
 /// What the front does next.
@@ -109,7 +102,13 @@ pub struct Core {
     pub(super) starting_until: u64,
     pub(super) connections: HashMap<u64, Connection>,
     last_connection: u64,
+    /// The sessions of 0.9.
     pub(super) sessions: HashMap<u128, Session>,
+    version: ServerVersion,
+    pub(super) v0_10: v0_10::State,
+    /// Requests by operation and code.
+    requests: BTreeMap<(u8, u32), u64>,
+    pub(super) misnumbered: u64,
 }
 
 impl Default for Settings {
@@ -130,74 +129,15 @@ impl Default for Settings {
     }
 }
 
-impl Inbound {
-    /// Decodes a request. A batch is checked here, so that the core's lock is not held for it.
-    pub fn decode(head: RequestHead, body: Vec<u8>) -> Inbound {
-        Inbound::decode_with(head, body, VerifiedBatch::check)
-    }
-
-    /// The same for a core that discards: a batch is counted and not checked. `beyond`: bytes at
-    /// the end of a send's body that were left out of `body`.
-    pub fn counted(head: RequestHead, body: Vec<u8>, beyond: usize) -> Inbound {
-        Inbound::decode_with(head, body, |body, at| VerifiedBatch::trusted(body, at, beyond))
-    }
-
-    fn decode_with(
-        head: RequestHead,
-        body: Vec<u8>,
-        check: impl Fn(Vec<u8>, usize) -> Result<VerifiedBatch, BatchError>,
-    ) -> Inbound {
-        let stamp_matches =
-            head.checksum == 0 || head.checksum == u128::from(XxHash3_64::oneshot(&body));
-        let action = match (head.operation, head.code) {
-            (SEND, _) => Action::Send(Box::new(SendBody::decode(body, check))),
-            (NON_REPLICATED, POLL | POLL_ON_PRIMARY) => {
-                Action::Poll(PollMessagesRequest::decode_from(&body).ok())
-            }
-            _ => Action::Other(body),
-        };
-        Inbound { head, stamp_matches, action }
-    }
-
-    /// True for a send, whatever becomes of it.
-    pub fn is_send(&self) -> bool {
-        matches!(self.action, Action::Send(_))
-    }
-
-    /// The messages of a send whose batch is right.
-    pub fn batch(&self) -> Option<&VerifiedBatch> {
-        match &self.action {
-            Action::Send(send) => send.batch.as_ref().ok(),
-            Action::Poll(_) | Action::Other(_) => None,
-        }
-    }
-
-    /// What a confirmation of this request would ack; origin timestamps only if `watched`.
-    pub(super) fn acks(&self, watched: bool) -> Option<Acks> {
-        let batch = self.batch()?;
-        let origins = if watched { batch.origins() } else { Vec::new() };
-        Some(Acks { count: batch.count(), origins })
-    }
-
-    fn op(&self) -> Op {
-        match self.action {
-            Action::Send(_) => Op::Send,
-            Action::Poll(_) => Op::Poll,
-            Action::Other(_) if self.head.operation == REGISTER => Op::Login,
-            Action::Other(_) => Op::Other,
-        }
-    }
-}
-
 pub(super) const REGISTER: u8 = Operation::Register as u8;
 pub(super) const NON_REPLICATED: u8 = Operation::NonReplicated as u8;
-const LOGOUT: u8 = Operation::Logout as u8;
+pub(super) const LOGOUT: u8 = Operation::Logout as u8;
 pub(super) const SEND: u8 = Operation::SendMessages as u8;
-const STORE_OFFSET: u8 = Operation::StoreConsumerOffset as u8;
-const DELETE_OFFSET: u8 = Operation::DeleteConsumerOffset as u8;
-const POLL: u32 = iggy_binary_protocol::codes::POLL_MESSAGES_CODE;
-pub(super) const POLL_ON_PRIMARY: u32 = iggy_binary_protocol::codes::POLL_MESSAGES_ON_PRIMARY_CODE;
-const PING: u32 = iggy_binary_protocol::codes::PING_CODE;
+pub(super) const STORE_OFFSET: u8 = Operation::StoreConsumerOffset as u8;
+pub(super) const DELETE_OFFSET: u8 = Operation::DeleteConsumerOffset as u8;
+pub(super) const POLL: u32 = codes::POLL_MESSAGES_CODE;
+pub(super) const POLL_ON_PRIMARY: u32 = codes::POLL_MESSAGES_ON_PRIMARY_CODE;
+pub(super) const PING: u32 = codes::PING_CODE;
 
 impl Core {
     /// An empty broker.
@@ -218,7 +158,59 @@ impl Core {
             connections: HashMap::new(),
             last_connection: 0,
             sessions: HashMap::new(),
+            version: ServerVersion::default(),
+            v0_10: v0_10::State::default(),
+            requests: BTreeMap::new(),
+            misnumbered: 0,
         }
+    }
+
+    /// Speaks the protocol of this release from now on. Every session ends; the data stays.
+    pub fn set_server_version(&mut self, version: ServerVersion) {
+        if version == self.version {
+            return;
+        }
+        self.evict_all(EvictionReason::NoSession);
+        self.expire_sessions();
+        if self.settings.version == self.version.release() {
+            self.settings.version = version.release();
+        }
+        self.version = version;
+        let revision = self.next_revision();
+        self.topics_mut().for_each(|topic| topic.incarnate(revision));
+    }
+
+    /// Commits a change to the catalogue that no request made. Only 0.10 shows revisions.
+    pub(super) fn next_revision(&mut self) -> u64 {
+        self.commit += u64::from(self.speaks_0_10());
+        if self.speaks_0_10() { self.commit } else { 0 }
+    }
+
+    /// The release whose protocol the broker speaks.
+    pub fn server_version(&self) -> ServerVersion {
+        self.version
+    }
+
+    pub(super) fn speaks_0_10(&self) -> bool {
+        self.version == ServerVersion::V0_10
+    }
+
+    /// How many requests with this command code arrived, refused ones included. Sends are 101,
+    /// logouts 39 and logins of either form 40.
+    pub fn requests(&self, code: u32) -> u64 {
+        let operation = match code {
+            codes::LOGIN_REGISTER_CODE => Some(Operation::Register),
+            codes::LOGOUT_USER_CODE => Some(Operation::Logout),
+            _ => lookup_command(code).and_then(|command| command.operation),
+        };
+        let key = operation.map_or((NON_REPLICATED, code), |operation| (operation as u8, 0));
+        self.requests.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Appended batches whose offset deltas do not count from 0. A server accepts them too, and
+    /// they damage its log, so a test should require that there are none.
+    pub fn misnumbered_batches(&self) -> u64 {
+        self.misnumbered
     }
 
     /// A peer connected to the first node; the answer is its transport id.
@@ -243,16 +235,21 @@ impl Core {
         self.connections.get(&connection).map_or(0, |connection| connection.node)
     }
 
-    /// The connection is gone: its session and its group memberships end.
+    /// The connection is gone. On 0.9 its session and its group memberships end.
     pub fn disconnect(&mut self, connection: u64) {
         self.unbind(connection);
         self.connections.remove(&connection);
     }
 
     /// One request in, what to do out.
-    pub fn handle(&mut self, connection: u64, inbound: Inbound, now: u64) -> Vec<Effect> {
-        let call = Call { connection, head: inbound.head, now };
-        if let Some(answer) = self.gate(&call, &inbound) {
+    pub fn handle(&mut self, connection: u64, mut inbound: Inbound, now: u64) -> Vec<Effect> {
+        let (head, is_0_10) = (inbound.head, self.speaks_0_10());
+        let context = if is_0_10 { inbound.context } else { Context::default() };
+        let call = Call { connection, head, context, now };
+        let code = if head.operation == NON_REPLICATED { head.code } else { 0 };
+        *self.requests.entry((head.operation, code.min(LAST_COUNTED_CODE))).or_default() += 1;
+        let refusal = if is_0_10 { self.gate_0_10(&call) } else { self.gate(&call, &inbound) };
+        if let Some(answer) = refusal {
             let mut frame = self.frame(&call, answer);
             frame.iter_mut().for_each(|frame| frame.answers_send = inbound.is_send());
             return frame.map(|frame| Effect::Reply(frame, Delivery::Now)).into_iter().collect();
@@ -266,12 +263,12 @@ impl Core {
         if let Ok(target) = target {
             self.count_arrival(op, target);
         }
-        // Only faults need the names.
-        let named = target.ok().filter(|_| !self.faults.is_empty());
-        let place = named.and_then(|target| self.place(target));
-        let place = place.as_ref().map(|(s, t, p)| (s.as_str(), t.as_str(), *p));
-        let subject = Subject { op, place, connection, request: call.head.request, now };
-        self.act(&call, inbound.action, target, &subject)
+        let subject = match &mut inbound.action {
+            Action::Read(Some(read)) if is_0_10 => self.route_read(&call, read),
+            _ => target.ok(),
+        };
+        let place = self.place_for_faults(subject);
+        self.act(&call, inbound.action, target, &call.subject(op, place.as_ref()))
     }
 
     /// The faults to come and the faults applied.
@@ -282,6 +279,7 @@ impl Core {
     /// The log of a partition, for whoever plays retention, a lost tail or a reset.
     pub fn log(&mut self, stream: &str, topic: &str, partition: u32) -> Option<&mut Log> {
         let target = self.target(stream, topic, partition)?;
+        self.v0_10.wake(target);
         Some(&mut self.partition_mut(target)?.log)
     }
 
@@ -292,12 +290,14 @@ impl Core {
 
     /// Takes a topic out, for [`Core::put_topic`].
     pub fn take_topic(&mut self, stream: &str, topic: &str) -> Option<Topic> {
+        self.v0_10.wake_all();
         let topics = &mut self.streams.named_mut(stream)?.topics;
         topics.remove(topics.id_of(topic)?)
     }
 
     /// Puts a topic back as it was; false when there is no such stream.
-    pub fn put_topic(&mut self, stream: &str, topic: &str, content: Topic) -> bool {
+    pub fn put_topic(&mut self, stream: &str, topic: &str, mut content: Topic) -> bool {
+        content.incarnate(self.next_revision());
         let stream = self.streams.named_mut(stream);
         let (Some(stream), Ok(name)) = (stream, WireName::new(topic)) else { return false };
         stream.topics.insert(name, content).is_some()
@@ -306,6 +306,7 @@ impl Core {
     /// Until then polls find every partition empty, as those of a starting server do.
     pub fn starting_until(&mut self, until: u64) {
         self.starting_until = until;
+        self.v0_10.wake_all();
     }
 
     /// Ends every session with an eviction, as a server does on its own account.
@@ -314,8 +315,8 @@ impl Core {
         connections.sort_unstable();
         let evict = |connection| {
             let client = self.bound(connection)?.client;
-            self.unbind(connection);
-            Some((connection, eviction(self.settings.cluster, client, reason)))
+            self.evict(connection, reason);
+            Some((connection, self.eviction(client, reason)))
         };
         connections.into_iter().filter_map(evict).collect()
     }
@@ -334,19 +335,19 @@ impl Core {
             Some(Fault::Reject { code, applied }) => {
                 rejected = Some(code);
                 if !applied {
-                    let answer = self.rejection(call.head.operation, code);
+                    let answer = self.committed_refusal(call, code);
+                    let answer =
+                        answer.unwrap_or_else(|| self.rejection(call.head.operation, code));
                     return self.deliver(call, answer, subject);
                 }
             }
             Some(Fault::Evict(reason)) => {
                 let frame = self.frame(call, Answer::Evict(reason));
-                self.unbind(call.connection);
+                self.evict(call.connection, reason);
                 return frame.map(|f| Effect::Reply(f, Delivery::Now)).into_iter().collect();
             }
             Some(Fault::LateAppend { after }) => {
-                // A node that does not lead never appends, not even late.
-                let leads = self.nodes.is_primary(self.node_of(call.connection));
-                let late = self.late(action, target).filter(|_| leads);
+                let late = target.ok().and_then(|target| self.late(call, action, target));
                 let late = late.map(|late| Effect::LateAppend(after, late));
                 return vec![late.unwrap_or(Effect::Close)];
             }
@@ -355,6 +356,8 @@ impl Core {
                     && poll.strategy.kind == WirePollingStrategy::offset(from).kind
                 {
                     poll.strategy = WirePollingStrategy::offset(from);
+                } else if let Action::Read(Some(read)) = &mut action {
+                    read.parts.iter_mut().for_each(|part| part.redirect(from));
                 }
             }
             _ => {}
@@ -362,23 +365,53 @@ impl Core {
         let answer = match action {
             Action::Send(send) => self.send(call, *send, target).unwrap_or_else(Answer::Denied),
             Action::Poll(poll) => self.poll(call, poll, target).unwrap_or_else(local_status),
+            Action::Read(read) => {
+                let read = read.filter(|_| self.speaks_0_10()).map(|read| *read);
+                self.read(call, read).unwrap_or_else(local_status)
+            }
+            Action::Other(body) if self.speaks_0_10() => self.other_0_10(call, &body),
             Action::Other(body) => self.other(call, &body),
         };
         let answer = rejected.map_or(answer, |code| self.rejection(call.head.operation, code));
         self.deliver(call, answer, subject)
     }
 
+    /// The result and delivery stages of a request that was answered after its arrival.
+    pub(super) fn deliver_later(
+        &mut self,
+        call: &Call,
+        op: Op,
+        target: Option<Target>,
+        answer: Answer,
+        effects: &mut Vec<(u64, Effect)>,
+    ) {
+        if self.connections.contains_key(&call.connection) {
+            let place = self.place_for_faults(target);
+            let delivered = self.deliver(call, answer, &call.subject(op, place.as_ref()));
+            effects.extend(delivered.into_iter().map(|effect| (call.connection, effect)));
+        }
+    }
+
+    /// Only faults need the names.
+    fn place_for_faults(&self, target: Option<Target>) -> Option<(String, String, u32)> {
+        self.place(target.filter(|_| !self.faults.is_empty())?)
+    }
+
     /// The result and delivery stages.
     fn deliver(&mut self, call: &Call, answer: Answer, subject: &Subject<'_>) -> Vec<Effect> {
         let Some(mut frame) = self.frame(call, answer) else { return Vec::new() };
         frame.answers_send = subject.op == Op::Send;
+        let odd_read = call.head.operation == NON_REPLICATED && call.head.request % 2 == 1;
+        let reordered = odd_read && self.speaks_0_10() && self.v0_10.reorders_reads();
+        let usual = if reordered { Delivery::After(REORDER_DELAY) } else { Delivery::Now };
         if self.faults.is_empty() {
-            return vec![Effect::Reply(frame, Delivery::Now)];
+            return vec![Effect::Reply(frame, usual)];
         }
         let mut effects = Vec::new();
         let fits = |fault: &Fault| match *fault {
-            Fault::CorruptRecord { offset } => corrupt_message(&frame, offset).is_some(),
-            Fault::CorruptChecksum => corrupt_checksum(&frame).is_some(),
+            Fault::CorruptRecord { .. } | Fault::CorruptChecksum => {
+                corrupt_reply(&frame, fault).is_some()
+            }
             Fault::EmptyConfirmation => frame.is_ok(),
             _ => true,
         };
@@ -387,10 +420,9 @@ impl Core {
                 let empty = Answer::Partition { op: 0, commit: 0, status: 0, body: Vec::new() };
                 frame.pieces = self.frame(call, empty).unwrap_or_default().pieces;
             }
-            Some(Fault::CorruptRecord { offset }) => {
-                frame = corrupt_message(&frame, offset).unwrap_or(frame);
+            Some(fault @ (Fault::CorruptRecord { .. } | Fault::CorruptChecksum)) => {
+                frame = corrupt_reply(&frame, &fault).unwrap_or(frame);
             }
-            Some(Fault::CorruptChecksum) => frame = corrupt_checksum(&frame).unwrap_or(frame),
             Some(Fault::StrayReply) => {
                 effects.push(Effect::Reply(self.stray(call, &frame), Delivery::Now));
             }
@@ -402,7 +434,7 @@ impl Core {
             Some(Fault::Slow(delay)) => Delivery::After(delay),
             Some(Fault::SlowReply { piece, every }) => Delivery::Trickle(piece.max(1), every),
             Some(Fault::CutMidFrame { after }) => Delivery::Cut(after),
-            _ => Delivery::Now,
+            _ => usual,
         };
         effects.push(Effect::Reply(frame, delivery));
         effects

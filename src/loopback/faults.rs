@@ -73,9 +73,9 @@ pub enum Op {
     Any,
     /// Operation 160.
     Send,
-    /// Codes 100 and 104.
+    /// Codes 100, 104, 106 and 109.
     Poll,
-    /// Operation 1.
+    /// Operation 1, and the bind of 0.10.
     Login,
     /// Everything else.
     Other,
@@ -280,11 +280,28 @@ impl FaultTable {
         subject: &Subject<'_>,
         acts: impl Fn(&Fault) -> bool,
     ) -> Option<Fault> {
+        self.take_rule(subject, |rule| rule.fault.stage() == stage && acts(&rule.fault))
+    }
+
+    /// The first rule that names the subject's partition and can act on one section of a fetch.
+    pub(super) fn take_for_section(&mut self, subject: &Subject<'_>) -> Option<Fault> {
+        self.take_rule(subject, |rule| {
+            let fits = matches!(
+                rule.fault,
+                Fault::Reject { .. } | Fault::WrongRange { .. } | Fault::DropRequest
+            );
+            fits && rule.scope.partition.is_some()
+        })
+    }
+
+    /// Whether any rule is set for this request.
+    pub(super) fn covers(&self, subject: &Subject<'_>) -> bool {
+        self.rules.iter().any(|rule| rule.scope.covers(subject))
+    }
+
+    fn take_rule(&mut self, subject: &Subject<'_>, acts: impl Fn(&Rule) -> bool) -> Option<Fault> {
         let position = self.rules.iter().position(|rule| {
-            rule.fault.stage() == stage
-                && rule.fault.suits(subject.op)
-                && rule.scope.covers(subject)
-                && acts(&rule.fault)
+            rule.fault.suits(subject.op) && rule.scope.covers(subject) && acts(rule)
         })?;
         let fault = self.rules[position].fault;
         if let Times::Next(left) = &mut self.rules[position].times {

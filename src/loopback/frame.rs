@@ -5,8 +5,11 @@
 //!          184 session  196 code (operation 2 only)
 //! reply    32 cluster  48 size  60 command=8  128 request checksum  160 client  176 op
 //!          184 commit  192 timestamp  200 request  208 operation  216 status
+//!          220 committed and 224 incarnation (0.10 only)
 //! eviction 32 cluster  48 size=256  60 command=13  128 client  144 max  148 min  255 reason
 //! ```
+
+use std::ops::RangeInclusive;
 
 use bytes::{Buf, Bytes};
 use iggy_binary_protocol::{Command, HEADER_SIZE, IGGY_PROTOCOL_VERSION};
@@ -120,6 +123,17 @@ impl RequestHead {
 impl ReplyHead {
     /// The whole reply.
     pub fn frame(&self, body: Vec<Bytes>) -> Frame {
+        self.frame_marked(false, 0, body)
+    }
+
+    /// The whole reply, with the two fields of server 0.10: the mark of a final, committed result
+    /// and the incarnation.
+    pub(super) fn frame_marked(
+        &self,
+        committed: bool,
+        incarnation: u64,
+        body: Vec<Bytes>,
+    ) -> Frame {
         let size = HEADER_SIZE + body.iter().map(Bytes::len).sum::<usize>();
         let mut header = vec![0u8; HEADER_SIZE];
         put(&mut header, 32, &self.cluster.to_le_bytes());
@@ -133,6 +147,8 @@ impl ReplyHead {
         put(&mut header, 200, &self.request.to_le_bytes());
         header[208] = self.operation;
         put(&mut header, 216, &self.status.to_le_bytes());
+        header[220] = u8::from(committed);
+        put(&mut header, 224, &incarnation.to_le_bytes());
         let pieces = [Bytes::from(header)].into_iter().chain(body).collect();
         Frame { pieces, ..Frame::default() }
     }
@@ -152,14 +168,24 @@ impl Frame {
 
 /// An eviction frame; reason 14 names the accepted protocol window.
 pub fn eviction(cluster: u128, client: u128, reason: EvictionReason) -> Frame {
+    eviction_with(IGGY_PROTOCOL_VERSION_MIN..=IGGY_PROTOCOL_VERSION, cluster, client, reason)
+}
+
+/// An eviction frame of a server that accepts these protocols.
+pub(super) fn eviction_with(
+    window: RangeInclusive<u32>,
+    cluster: u128,
+    client: u128,
+    reason: EvictionReason,
+) -> Frame {
     let mut header = vec![0u8; HEADER_SIZE];
     put(&mut header, 32, &cluster.to_le_bytes());
     put(&mut header, 48, &(HEADER_SIZE as u32).to_le_bytes());
     header[60] = Command::Eviction as u8;
     put(&mut header, 128, &client.to_le_bytes());
     if reason == EvictionReason::IncompatibleProtocol {
-        put(&mut header, 144, &IGGY_PROTOCOL_VERSION.to_le_bytes());
-        put(&mut header, 148, &IGGY_PROTOCOL_VERSION_MIN.to_le_bytes());
+        put(&mut header, 144, &window.end().to_le_bytes());
+        put(&mut header, 148, &window.start().to_le_bytes());
     }
     header[255] = reason as u8;
     Frame { pieces: vec![Bytes::from(header)], ..Frame::default() }

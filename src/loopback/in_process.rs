@@ -11,6 +11,8 @@ use super::arrivals::Tally;
 use super::core::{Core, Delivery, Effect, Inbound, Settings};
 use super::frame::{Framing, RequestHead, framing};
 use super::server::unix_micros;
+use super::v0_10::Context;
+use super::version::ServerVersion;
 use crate::iggy_wire::session::Outgoing;
 
 /// A broker that belongs to one thread.
@@ -25,6 +27,12 @@ impl InProcessBroker {
     pub fn new(user: (String, String), tally: Tally) -> InProcessBroker {
         let settings = Settings { users: vec![user], discard: true, ..Settings::default() };
         InProcessBroker { core: Core::new(settings), tally }
+    }
+
+    /// The same broker with the protocol of this release. It never answers a parked read.
+    pub fn with_version(mut self, version: ServerVersion) -> InProcessBroker {
+        self.core.set_server_version(version);
+        self
     }
 
     /// Opens a connection and returns its id.
@@ -51,7 +59,8 @@ impl InProcessBroker {
         if watching {
             request.parts().skip(1).for_each(|part| body.extend_from_slice(part));
         }
-        let inbound = Inbound::counted(RequestHead::read(header), body, beyond);
+        let inbound =
+            Inbound::counted_in(Context::read(header), RequestHead::read(header), body, beyond);
         let acks = inbound.acks(watching);
         let effect = self.core.handle(connection, inbound, unix_micros()).pop();
         // Other effects need a fault, and none can be set on this broker.

@@ -9,13 +9,13 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::hash::Hasher;
 
 use bytes::Bytes;
-use iggy_binary_protocol::batch::{
-    BATCH_HEADER_SIZE, BatchHeader, BatchMessageHeader, BatchRef, calculate_batch_checksum,
-};
+use iggy_binary_protocol::batch::{BATCH_HEADER_SIZE, BatchHeader, BatchMessageHeader, BatchRef};
 use twox_hash::XxHash3_64;
+
+use super::producer::{Producer, batch_checksum, decode_header, encode_header};
+use super::v0_10::Writers;
 
 /// From so many bytes on the frames of a batch that is appended again and again are kept once.
 const SHARE_FROM: usize = 16 << 10;
@@ -29,6 +29,9 @@ pub struct VerifiedBatch {
     start: usize,
     /// Header as sent.
     header: BatchHeader,
+    producer: Option<Producer>,
+    /// The offset deltas do not count from 0.
+    misnumbered: bool,
     /// The frames' checksum fields, back to back: all that the batch checksum needs.
     checksums: Vec<u8>,
 }
@@ -90,6 +93,9 @@ pub struct Log {
     end: u64,
     messages: u64,
     bytes: u64,
+    /// On 0.10, the metadata revision that created the partition.
+    pub(super) incarnation: u64,
+    pub(super) writers: Writers,
 }
 
 /// An unclean stop of a single node of 0.9.0 or later. The node had reserved offsets ahead and
@@ -113,11 +119,13 @@ impl Default for Crash {
 impl VerifiedBatch {
     /// Checks the batch that fills `buffer` from `start` on: layout, both checksums.
     pub fn check(buffer: Vec<u8>, start: usize) -> Result<VerifiedBatch, BatchError> {
-        let VerifiedBatch { buffer, header, .. } = VerifiedBatch::trusted(buffer, start, 0)?;
+        let VerifiedBatch { buffer, header, producer, .. } =
+            VerifiedBatch::trusted(buffer, start, 0)?;
         let blob = &buffer[start + BATCH_HEADER_SIZE..];
         let mut checksums = Vec::new();
         let mut at = 0;
         let mut index = 0;
+        let mut misnumbered = false;
         while at < blob.len() {
             let frame = BatchMessageHeader::decode(&blob[at..]).map_err(|_| BatchError::Layout)?;
             let end = at + frame.total_size();
@@ -126,16 +134,17 @@ impl VerifiedBatch {
                 return Err(BatchError::MessageChecksum { index });
             }
             checksums.extend_from_slice(&frame.checksum.to_le_bytes());
+            misnumbered |= frame.offset_delta != index;
             at = end;
             index += 1;
         }
         if index != header.message_count {
             return Err(BatchError::Layout);
         }
-        if batch_checksum(&header, &checksums) != header.batch_checksum {
+        if batch_checksum(&header, producer, &checksums) != header.batch_checksum {
             return Err(BatchError::BatchChecksum);
         }
-        Ok(VerifiedBatch { buffer, start, header, checksums })
+        Ok(VerifiedBatch { buffer, start, header, producer, misnumbered, checksums })
     }
 
     /// The same without a look behind the header: for a log that keeps nothing. `beyond`: bytes
@@ -146,12 +155,32 @@ impl VerifiedBatch {
         beyond: usize,
     ) -> Result<VerifiedBatch, BatchError> {
         let batch = buffer.get(start..).ok_or(BatchError::Layout)?;
-        let header = BatchHeader::decode(batch).map_err(|_| BatchError::Layout)?;
+        let (header, producer) = decode_header(batch).ok_or(BatchError::Layout)?;
         let length = batch.len().saturating_add(beyond) as u64;
         if header.batch_length != length || header.message_count == 0 {
             return Err(BatchError::Layout);
         }
-        Ok(VerifiedBatch { buffer, start, header, checksums: Vec::new() })
+        Ok(VerifiedBatch {
+            buffer,
+            start,
+            header,
+            producer,
+            misnumbered: false,
+            checksums: Vec::new(),
+        })
+    }
+
+    /// The same messages with a producer section; `None` if its numbers are out of range.
+    pub fn with_producer(self, producer: Producer) -> Option<VerifiedBatch> {
+        producer.is_valid().then_some(VerifiedBatch { producer: Some(producer), ..self })
+    }
+
+    pub(super) fn producer(&self) -> Option<Producer> {
+        self.producer
+    }
+
+    pub(super) fn is_misnumbered(&self) -> bool {
+        self.misnumbered
     }
 
     /// Messages in the batch.
@@ -178,8 +207,8 @@ impl Log {
         segment_bytes: u64,
     ) -> u64 {
         let header = self.stamped(&batch, partition, now);
-        let VerifiedBatch { mut buffer, start, .. } = batch;
-        header.encode_into(&mut buffer[start..]);
+        let VerifiedBatch { mut buffer, start, producer, .. } = batch;
+        encode_header(&header, producer, &mut buffer[start..]);
         self.push(Bytes::from(buffer).slice(start..), Bytes::new(), &header, segment_bytes);
         header.base_offset
     }
@@ -203,7 +232,7 @@ impl Log {
         let shared = Bytes::copy_from_slice(frames);
         for _ in 0..copies {
             let header = self.stamped(batch, partition, now);
-            self.push(encoded(&header), shared.clone(), &header, segment_bytes);
+            self.push(encoded(&header, batch.producer), shared.clone(), &header, segment_bytes);
         }
     }
 
@@ -214,7 +243,7 @@ impl Log {
         header.base_offset = self.next;
         // Append times never go back: timestamp polls search them.
         header.base_timestamp = self.records.back().map_or(now, |last| last.timestamp.max(now));
-        header.batch_checksum = batch_checksum(&header, &batch.checksums);
+        header.batch_checksum = batch_checksum(&header, batch.producer, &batch.checksums);
         header
     }
 
@@ -228,6 +257,11 @@ impl Log {
 
     /// At most `count` messages from `from` on.
     pub fn read(&self, from: u64, count: u32) -> Found {
+        self.read_within(from, count, u64::MAX).0
+    }
+
+    /// The same in at most `bytes` of records, and whether that limit left messages out.
+    pub(super) fn read_within(&self, from: u64, count: u32, mut bytes: u64) -> (Found, bool) {
         let mut found = Found::default();
         let first = self.records.partition_point(|record| record.next() <= from);
         for record in self.records.range(first..) {
@@ -235,18 +269,26 @@ impl Log {
             if left == 0 {
                 break;
             }
-            if record.base >= from && record.count <= left {
+            if record.base >= from && record.count <= left && record.len() <= bytes {
                 found.pieces.push(record.bytes.clone());
                 found.pieces.extend((!record.shared.is_empty()).then(|| record.shared.clone()));
                 found.count += record.count;
                 found.last = Some(record.next() - 1);
-            } else if let Some(cut) = record.cut(from, left) {
+                bytes -= record.len();
+                continue;
+            }
+            let tight = record.len() > bytes;
+            if let Some(cut) = record.cut(from, left, bytes) {
+                bytes -= (cut.header.len() + cut.blob.len()) as u64;
                 found.pieces.extend([cut.header, cut.blob]);
                 found.count += cut.count;
                 found.last = Some(cut.last);
             }
+            if tight && found.count < count && found.last < Some(record.next() - 1) {
+                return (found, true);
+            }
         }
-        found
+        (found, false)
     }
 
     /// The log as a node shows it that has not heard of the last `lag` messages.
@@ -351,15 +393,16 @@ impl Log {
             }
             let keep = record.count.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
             (left, end) = (left - u64::from(record.count - keep), record.base);
-            if let Some(cut) = record.cut(record.base, keep).filter(|_| keep > 0) {
+            if let Some(cut) = record.cut(record.base, keep, u64::MAX).filter(|_| keep > 0) {
                 let bytes = Bytes::from([cut.header, cut.blob].concat());
-                let header = BatchHeader::decode(&bytes).expect("a cut keeps the layout");
+                let (header, _) = decode_header(&bytes).expect("a cut keeps the layout");
                 self.push(bytes, Bytes::new(), &header, u64::MAX);
             }
         }
         if count > 0 {
             self.end = self.records.back().map_or(end.saturating_sub(left), Record::next);
             self.next = self.end;
+            self.writers.truncate(self.end);
         }
     }
 
@@ -380,7 +423,7 @@ impl Log {
 
     /// Back to empty: offsets start at 0.
     pub fn clear(&mut self) {
-        *self = Log::default();
+        *self = Log { incarnation: self.incarnation, ..Log::default() };
     }
 
     fn push(&mut self, bytes: Bytes, shared: Bytes, header: &BatchHeader, segment_bytes: u64) {
@@ -428,9 +471,10 @@ impl Record {
         (self.bytes.len() + self.shared.len()) as u64
     }
 
-    /// The first `limit` messages with an offset of at least `from`.
-    fn cut(&self, from: u64, limit: u32) -> Option<Cut> {
-        let mut header = BatchHeader::decode(&self.bytes).expect("checked when it was appended");
+    /// The first `limit` messages with an offset of at least `from`, as a record of at most
+    /// `bytes`. It keeps the producer section of the whole.
+    fn cut(&self, from: u64, limit: u32, bytes: u64) -> Option<Cut> {
+        let (mut header, producer) = decode_header(&self.bytes).expect("checked at the append");
         let frames = self.frames();
         let batch = BatchRef::new(header, &frames);
         let offset = |delta: u32| self.base + u64::from(delta);
@@ -438,32 +482,25 @@ impl Record {
             batch.iter_with_offsets().filter(|at| offset(at.message.header.offset_delta) >= from);
         let mut wanted = (1..=limit).zip(wanted).peekable();
         let start = wanted.peek()?.1.start;
-        let (count, end) = wanted.last()?;
+        let fitting =
+            wanted.take_while(|(_, at)| (BATCH_HEADER_SIZE + at.end - start) as u64 <= bytes);
+        let (count, end) = fitting.last()?;
         let (blob, last) = (frames.slice(start..end.end), offset(end.message.header.offset_delta));
         header.batch_length = (BATCH_HEADER_SIZE + blob.len()) as u64;
         header.message_count = count;
-        header.batch_checksum = calculate_batch_checksum(&header, &blob);
-        Some(Cut { header: encoded(&header), blob, count, last })
+        let mut checksums = Vec::with_capacity(8 * count as usize);
+        for message in &BatchRef::new(header, &blob) {
+            checksums.extend_from_slice(&message.header.checksum.to_le_bytes());
+        }
+        header.batch_checksum = batch_checksum(&header, producer, &checksums);
+        Some(Cut { header: encoded(&header, producer), blob, count, last })
     }
 }
 
-fn encoded(header: &BatchHeader) -> Bytes {
+fn encoded(header: &BatchHeader, producer: Option<Producer>) -> Bytes {
     let mut bytes = vec![0; BATCH_HEADER_SIZE];
-    header.encode_into(&mut bytes);
+    encode_header(header, producer, &mut bytes);
     bytes.into()
-}
-
-/// XXH3-64 over the six header fields and the frames' checksum fields.
-fn batch_checksum(header: &BatchHeader, checksums: &[u8]) -> u64 {
-    let mut hasher = XxHash3_64::new();
-    hasher.write(&header.partition_id.to_le_bytes());
-    hasher.write(&header.base_offset.to_le_bytes());
-    hasher.write(&header.base_timestamp.to_le_bytes());
-    hasher.write(&header.origin_timestamp.to_le_bytes());
-    hasher.write(&header.batch_length.to_le_bytes());
-    hasher.write(&header.message_count.to_le_bytes());
-    hasher.write(checksums);
-    hasher.finish()
 }
 
 #[cfg(test)]

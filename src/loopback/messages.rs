@@ -1,7 +1,7 @@
 //! Sends, polls and consumer offsets.
 
 use bytes::Bytes;
-use iggy_binary_protocol::batch::{BATCH_CHECKSUM_OFFSET, BATCH_HEADER_SIZE, BatchHeader};
+use iggy_binary_protocol::batch::{BATCH_CHECKSUM_OFFSET, BATCH_HEADER_SIZE};
 use iggy_binary_protocol::batch::{BATCH_MESSAGE_HEADER_SIZE, BatchRef};
 use iggy_binary_protocol::requests::consumer_offsets::{
     DeleteConsumerOffsetRequest, GetConsumerOffsetRequest, StoreConsumerOffsetRequest,
@@ -18,19 +18,22 @@ use iggy_binary_protocol::{
 
 use super::answer::{Answer, Call, INVALID_COMMAND, result};
 use super::catalog::{ConsumerKey, Partition, Topic};
-use super::core::{Action, Core, Flavour, POLL_ON_PRIMARY, Settings};
-use super::faults::Op;
+use super::core::{Core, Flavour, POLL_ON_PRIMARY, Settings};
+use super::faults::{Fault, Op};
 use super::frame::Frame;
+use super::inbound::Action;
 use super::log::{BatchError, Found, Log, VerifiedBatch};
 use super::nodes::NOT_ACCEPTED;
+use super::producer::decode_header;
+use super::v0_10::{self, Admitted, Read};
 
 pub(super) const RESOURCE_NOT_FOUND: u32 = 20;
 pub(super) const STREAM_NOT_FOUND: u32 = 1009;
 pub(super) const TOPIC_NOT_FOUND: u32 = 2010;
 pub(super) const PARTITION_NOT_FOUND: u32 = 3007;
-const OFFSET_NOT_FOUND: u32 = 3021;
-const INVALID_OFFSET: u32 = 4100;
-const NOT_A_MEMBER: u32 = 5009;
+pub(super) const OFFSET_NOT_FOUND: u32 = 3021;
+pub(super) const INVALID_OFFSET: u32 = 4100;
+pub(super) const NOT_A_MEMBER: u32 = 5009;
 
 /// Partition id of a poll reply that tells a group member to sync again.
 const RESYNC: u32 = u32::MAX;
@@ -41,25 +44,27 @@ const POLL_HEAD: usize = 16;
 /// A send, its batch checked.
 #[derive(Debug)]
 pub(super) struct SendBody {
-    head: Option<SendMessagesHeader>,
+    pub head: Option<SendMessagesHeader>,
     pub batch: Result<VerifiedBatch, BatchError>,
 }
 
 /// Where a send or poll goes, by ids.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
-    stream: u32,
-    topic: u32,
-    partition: u32,
+    pub stream: u32,
+    pub topic: u32,
+    pub partition: u32,
 }
 
 /// A send that outlives its connection.
 #[derive(Debug)]
 pub struct LateSend {
-    stream: String,
-    topic: String,
-    partition: u32,
-    batch: VerifiedBatch,
+    pub(super) stream: String,
+    pub(super) topic: String,
+    pub(super) partition: u32,
+    pub(super) batch: VerifiedBatch,
+    /// Only on 0.10.
+    pub(super) admitted: Option<Admitted>,
 }
 
 impl SendBody {
@@ -83,11 +88,19 @@ impl SendBody {
         };
         SendBody { head, batch }
     }
+
+    /// The batch if 0.9 accepts it: the bytes of a producer section are reserved there.
+    fn batch_0_9(self) -> Option<VerifiedBatch> {
+        self.batch.ok().filter(|batch| batch.producer().is_none())
+    }
 }
 
 impl Core {
     /// The partition of a send. A balanced one moves the round robin on.
     pub(super) fn route_send(&mut self, send: &SendBody) -> Result<Target, u32> {
+        if self.speaks_0_10() {
+            return self.route_send_0_10(send);
+        }
         let head = send.head.as_ref().ok_or(INVALID_COMMAND)?;
         let (stream, topic) =
             self.find_topic(&head.stream_id, &head.topic_id).map_err(|_| RESOURCE_NOT_FOUND)?;
@@ -135,20 +148,17 @@ impl Core {
         target: Result<Target, u32>,
     ) -> Result<Answer, u32> {
         let target = target?;
+        if self.speaks_0_10() {
+            return self.send_0_10(call, send, target);
+        }
         if !self.nodes.is_primary(self.node_of(call.connection)) {
             return Err(NOT_ACCEPTED);
         }
-        let Ok(batch) = send.batch else {
+        let Some(batch) = send.batch_0_9() else {
             return self.settings.invalid_batch_status.map_or(Ok(Answer::Silence), Err);
         };
         let (base_offset, ops) = self.append(target, batch, call.now).ok_or(RESOURCE_NOT_FOUND)?;
-        let confirmation = SendMessagesConfirmationResponse {
-            stream_id: target.stream,
-            topic_id: target.topic,
-            partition_id: target.partition,
-            base_offset,
-        };
-        let body = SendMessagesResponse { confirmations: vec![confirmation] }.to_bytes();
+        let body = confirmation(target, base_offset);
         Ok(Answer::Partition { op: ops, commit: ops, status: 0, body: vec![body] })
     }
 
@@ -164,30 +174,47 @@ impl Core {
         let segment = topic.options.segment_size(segment_bytes);
         let limit = topic.options.max_size().min(max_topic_bytes);
         let partition = topic.partition_mut(target.partition)?;
+        let (producer, count, misnumbered) =
+            (batch.producer(), batch.count(), batch.is_misnumbered());
         let base = match discard {
-            true => partition.log.skip(batch.count()),
+            true => partition.log.skip(count),
             false => partition.log.append(batch, target.partition, now, segment),
         };
+        if let Some(producer) = producer {
+            partition.log.writers.record_batch(producer, count, base);
+        }
         partition.ops += 1;
         partition.counters.sends_applied += 1;
         let ops = partition.ops;
         if limit != u64::MAX {
             topic.shrink_to(limit);
         }
+        self.misnumbered += u64::from(misnumbered);
+        self.v0_10.wake(target);
         Some((base, ops))
     }
 
     /// What is left of a send when its connection goes.
-    pub(super) fn late(&self, action: Action, target: Result<Target, u32>) -> Option<LateSend> {
-        let (Action::Send(send), Ok(target)) = (action, target) else { return None };
+    pub(super) fn late(&mut self, call: &Call, action: Action, target: Target) -> Option<LateSend> {
+        let Action::Send(send) = action else { return None };
+        if self.speaks_0_10() {
+            return self.late_0_10(call, *send, target);
+        }
+        // A node that does not lead never appends, not even late.
+        if !self.nodes.is_primary(self.node_of(call.connection)) {
+            return None;
+        }
         let (stream, topic, partition) = self.place(target)?;
-        Some(LateSend { stream, topic, partition, batch: send.batch.ok()? })
+        Some(LateSend { stream, topic, partition, batch: send.batch_0_9()?, admitted: None })
     }
 
     /// Appends a send whose connection is gone; false when its topic is gone, too.
     pub fn late_append(&mut self, late: LateSend, now: u64) -> bool {
         let target = self.target(&late.stream, &late.topic, late.partition);
-        target.and_then(|target| self.append(target, late.batch, now)).is_some()
+        match late.admitted {
+            Some(admitted) => self.commit_late(admitted, late.batch, target, now).is_ok(),
+            None => target.and_then(|target| self.append(target, late.batch, now)).is_some(),
+        }
     }
 
     /// An error is the status of an empty reply.
@@ -197,6 +224,9 @@ impl Core {
         poll: Option<PollMessagesRequest>,
         target: Result<Target, u32>,
     ) -> Result<Answer, u32> {
+        if self.speaks_0_10() {
+            return self.read(call, poll.map(|poll| Read::plain(poll, call.context)));
+        }
         let is_edge = self.settings.flavour == Flavour::Edge5;
         let poll = match poll {
             _ if is_edge && call.head.code == POLL_ON_PRIMARY => return Err(INVALID_COMMAND),
@@ -214,7 +244,7 @@ impl Core {
             return Ok(polled(target.partition, 0, Found::default()));
         }
         let seen = partition.log.without_last(lag);
-        let from = start(&seen, &poll, partition.offsets.get(&key));
+        let from = start(&seen, &poll.strategy, poll.count, partition.offsets.get(&key));
         let (found, current) = (seen.read(from, poll.count), seen.current());
         if let Some(last) = found.last.filter(|_| poll.auto_commit) {
             partition.offsets.insert(key, last);
@@ -360,16 +390,21 @@ impl Core {
 }
 
 /// The first offset that a poll reads; `stored` is the offset of its consumer.
-fn start(log: &Log, poll: &PollMessagesRequest, stored: Option<&u64>) -> u64 {
+pub(super) fn start(
+    log: &Log,
+    strategy: &WirePollingStrategy,
+    count: u32,
+    stored: Option<&u64>,
+) -> u64 {
     const OFFSET: u8 = WirePollingStrategy::offset(0).kind;
     const TIMESTAMP: u8 = WirePollingStrategy::timestamp(0).kind;
     const FIRST: u8 = WirePollingStrategy::first().kind;
     const LAST: u8 = WirePollingStrategy::last().kind;
-    match poll.strategy.kind {
-        OFFSET => poll.strategy.value,
-        TIMESTAMP => log.offset_at(poll.strategy.value),
+    match strategy.kind {
+        OFFSET => strategy.value,
+        TIMESTAMP => log.offset_at(strategy.value),
         FIRST => log.earliest(),
-        LAST => log.end().saturating_sub(u64::from(poll.count)),
+        LAST => log.end().saturating_sub(u64::from(count)),
         _ => stored.map_or(0, |stored| stored + 1),
     }
 }
@@ -390,42 +425,49 @@ fn refused(partition: &Partition, status: u32) -> Answer {
     Answer::Partition { op: 0, commit: partition.ops, status, body: Vec::new() }
 }
 
-/// The poll reply with one byte of the message at `offset` flipped: of its payload, or of its id
-/// when the payload is empty. `None` when the message is not in it.
-pub(super) fn corrupt_message(frame: &Frame, offset: u64) -> Option<Frame> {
-    edit_records(frame, |records| {
-        let mut at = 0;
-        while at < records.len() {
-            let header = BatchHeader::decode(&records[at..]).ok()?;
-            let blob = at + BATCH_HEADER_SIZE..at + header.total_size();
-            for framed in BatchRef::new(header, &records[blob.clone()]).iter_with_offsets() {
-                let frame = &framed.message.header;
-                if header.base_offset + u64::from(frame.offset_delta) == offset {
-                    let empty = frame.payload_length == 0;
-                    let inside = if empty { 8 } else { BATCH_MESSAGE_HEADER_SIZE };
-                    return Some(blob.start + framed.start + inside);
-                }
-            }
-            at = blob.end;
-        }
-        None
-    })
+/// The body of the reply to a send.
+pub(super) fn confirmation(target: Target, base_offset: u64) -> Bytes {
+    let Target { stream: stream_id, topic: topic_id, partition: partition_id } = target;
+    let only = SendMessagesConfirmationResponse { stream_id, topic_id, partition_id, base_offset };
+    SendMessagesResponse { confirmations: vec![only] }.to_bytes()
 }
 
-/// The poll reply with the batch checksum of its first record flipped.
-pub(super) fn corrupt_checksum(frame: &Frame) -> Option<Frame> {
-    edit_records(frame, |records| (!records.is_empty()).then_some(BATCH_CHECKSUM_OFFSET))
-}
-
-/// A copy of the reply with the byte flipped that `find` points at in the records.
-fn edit_records(frame: &Frame, find: impl Fn(&[u8]) -> Option<usize>) -> Option<Frame> {
-    let [header, head, ..] = frame.pieces.as_slice() else { return None };
-    if head.len() != POLL_HEAD {
+/// A copy of a poll reply with the damage of `fault`; `None` if the fault does not fit it.
+pub(super) fn corrupt_reply(frame: &Frame, fault: &Fault) -> Option<Frame> {
+    let [header, head, records @ ..] = frame.pieces.as_slice() else { return None };
+    if ![POLL_HEAD, v0_10::POLL_HEAD].contains(&head.len()) {
         return None;
     }
-    let mut records = frame.pieces[2..].concat();
-    let at = find(&records)?;
-    records[at] ^= 0x40;
-    let pieces = vec![header.clone(), head.clone(), records.into()];
+    let pieces = vec![header.clone(), head.clone(), corrupt(records, fault)?];
     Some(Frame { pieces, answers_send: frame.answers_send, acks: None })
+}
+
+/// A copy of the records with one byte flipped; `None` if the fault does not fit them.
+pub(super) fn corrupt(records: &[Bytes], fault: &Fault) -> Option<Bytes> {
+    let mut records = records.concat();
+    let at = match *fault {
+        Fault::CorruptRecord { offset } => byte_of_message(&records, offset)?,
+        Fault::CorruptChecksum => BATCH_CHECKSUM_OFFSET,
+        _ => return None,
+    };
+    *records.get_mut(at)? ^= 0x40;
+    Some(records.into())
+}
+
+/// The position of a byte of the message at `offset`: of its payload, or of its id when the payload
+/// is empty.
+fn byte_of_message(records: &[u8], offset: u64) -> Option<usize> {
+    let mut at = 0;
+    loop {
+        let (header, _) = decode_header(&records[at..])?;
+        let blob = at + BATCH_HEADER_SIZE..at + header.total_size();
+        for framed in BatchRef::new(header, &records[blob.clone()]).iter_with_offsets() {
+            let frame = &framed.message.header;
+            if header.base_offset + u64::from(frame.offset_delta) == offset {
+                let inside = if frame.payload_length == 0 { 8 } else { BATCH_MESSAGE_HEADER_SIZE };
+                return Some(blob.start + framed.start + inside);
+            }
+        }
+        at = blob.end;
+    }
 }

@@ -23,7 +23,7 @@ use iggy_binary_protocol::requests::topics::{
 };
 use iggy_binary_protocol::responses::personal_access_tokens::RawPersonalAccessTokenResponse;
 use iggy_binary_protocol::responses::topics::GetTopicResponse;
-use iggy_binary_protocol::{Operation, WireDecode, WireIdentifier, WireName};
+use iggy_binary_protocol::{Operation, WireDecode, WireIdentifier, WireName, WireOptions};
 use twox_hash::XxHash3_128;
 
 use super::answer::{
@@ -38,7 +38,8 @@ use super::options::TopicOptions;
 const STREAM_EXISTS: u32 = 1012;
 const TOPIC_EXISTS: u32 = 2013;
 const BAD_PARTITION_COUNT: u32 = 2015;
-const GROUP_NOT_FOUND: u32 = 5000;
+const FIXED_TOPIC: u32 = 2023;
+pub(super) const GROUP_NOT_FOUND: u32 = 5000;
 const GROUP_EXISTS: u32 = 5004;
 const TOKEN_EXISTS: u32 = 51;
 const TOKEN_NOT_FOUND: u32 = 20;
@@ -68,6 +69,11 @@ impl Core {
             Ok(body) => body,
         };
         self.commit += 1;
+        let deletes =
+            [Operation::DeleteStream, Operation::DeleteTopic, Operation::DeletePartitions];
+        if deletes.iter().any(|&operation| operation as u8 == call.head.operation) {
+            self.v0_10.wake_all();
+        }
         Answer::Committed { operation: reply_operation(call.head.operation), body: vec![body] }
     }
 
@@ -80,7 +86,7 @@ impl Core {
             Operation::UpdateStream => self.update_stream(decode(body)?),
             Operation::DeleteStream => self.delete_stream(&decode(body)?),
             Operation::PurgeStream => self.purge_stream(&decode(body)?),
-            Operation::CreateTopic => self.create_topic(decode(body)?, call.now),
+            Operation::CreateTopic => self.create_topic(decode(body)?, call),
             Operation::UpdateTopic => self.update_topic(decode(body)?),
             Operation::DeleteTopic => self.delete_topic(&decode(body)?),
             Operation::PurgeTopic => self.purge_topic(&decode(body)?),
@@ -105,6 +111,9 @@ impl Core {
         let CreateStreamRequest { name, options } = request;
         let stream = Stream { created_at: now, options, topics: Slots::default() };
         let id = self.streams.insert(name.clone(), stream).ok_or(STREAM_EXISTS)?;
+        if self.speaks_0_10() {
+            return Ok([result(0), self.stream_reply(id)].concat().into());
+        }
         Ok(with_result_section(&self.streams.get(id).ok_or(STREAM_NOT_FOUND)?.row(id, &name)))
     }
 
@@ -123,23 +132,38 @@ impl Core {
         Ok(result(0))
     }
 
-    fn create_topic(&mut self, request: CreateTopicRequest, now: u64) -> Outcome {
+    fn create_topic(&mut self, request: CreateTopicRequest, call: &Call) -> Outcome {
         let CreateTopicRequest { stream_id, partitions_count, name, options: wire } = request;
         if partitions_count > MAX_PARTITIONS {
             return Err(Refusal::Denied(BAD_PARTITION_COUNT));
         }
         let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
-        let mut options = TopicOptions::default();
-        options.merge(&wire, flavour, segment).map_err(Refusal::Denied)?;
+        let options = self.topic_options(&wire).map_err(Refusal::Denied)?;
+        let mut topic = Topic::new(call.now, partitions_count, options);
+        topic.incarnate(self.commit + 1);
         let topics = self.topics_of(&stream_id)?;
-        let topic = Topic::new(now, partitions_count, options);
         let id = topics.insert(name.clone(), topic).ok_or(TOPIC_EXISTS)?;
-        let topic = topics.get(id).ok_or(TOPIC_NOT_FOUND)?;
+        let stream = self.streams.find(&stream_id).ok_or(STREAM_NOT_FOUND)?;
+        if self.speaks_0_10() {
+            let reply = self.topic_reply(stream, id, self.node_of(call.connection));
+            return Ok([result(0), reply].concat().into());
+        }
+        let topic = self.topic(stream, id).ok_or(TOPIC_NOT_FOUND)?;
         let head = topic.head(id, &name, flavour, segment);
         let mut response = GetTopicResponse { topic: head, partitions: topic.rows(0) };
         // The partitions' first segments are made after the reply is built.
         response.partitions.iter_mut().for_each(|row| row.segments_count = 0);
         Ok(with_result_section(&response))
+    }
+
+    /// The options of a new topic; the error is a status code.
+    pub(super) fn topic_options(&self, wire: &WireOptions) -> Result<TopicOptions, u32> {
+        let (mut options, segment) = (TopicOptions::default(), self.settings.segment_bytes);
+        match self.speaks_0_10() {
+            true => options.merge_0_10(wire, self.nodes.count(), segment)?,
+            false => options.merge(wire, self.settings.flavour, segment)?,
+        }
+        Ok(options)
     }
 
     fn update_topic(&mut self, request: UpdateTopicRequest) -> Outcome {
@@ -167,13 +191,15 @@ impl Core {
         if !(1..=MAX_PARTITIONS).contains(&count) {
             return Err(Refusal::Denied(BAD_PARTITION_COUNT));
         }
-        let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
+        let revision = self.commit + 1;
+        let topic = self.resizable_topic(&request.stream_id, &request.topic_id)?;
         topic.add_partitions(count, now);
+        topic.incarnate(revision);
         Ok(result(0))
     }
 
     fn delete_partitions(&mut self, request: &DeletePartitionsRequest) -> Outcome {
-        let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
+        let topic = self.resizable_topic(&request.stream_id, &request.topic_id)?;
         let left = topic.width().saturating_sub(request.partitions_count);
         topic.partitions.truncate(left as usize);
         topic.groups.values_mut().for_each(|group| group.generation += 1);
@@ -206,14 +232,16 @@ impl Core {
     }
 
     fn join_group(&mut self, request: &JoinConsumerGroupRequest, call: &Call) -> Outcome {
+        let member = self.member(call.connection);
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
-        group_mut(topic, &request.group_id)?.join(call.connection);
+        group_mut(topic, &request.group_id)?.join(member);
         Ok(result(0))
     }
 
     fn leave_group(&mut self, request: &LeaveConsumerGroupRequest, call: &Call) -> Outcome {
+        let member = self.member(call.connection);
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
-        done(group_mut(topic, &request.group_id)?.leave(call.connection), 5006)
+        done(group_mut(topic, &request.group_id)?.leave(member), 5006)
     }
 
     /// Tokens need not be secret here; they must only differ.
@@ -231,6 +259,16 @@ impl Core {
     fn topics_of(&mut self, stream: &WireIdentifier) -> Result<&mut Slots<Topic>, u32> {
         let stream = self.streams.find(stream).and_then(|id| self.streams.at_mut(id));
         Ok(&mut stream.ok_or(STREAM_NOT_FOUND)?.topics)
+    }
+
+    fn resizable_topic(
+        &mut self,
+        stream: &WireIdentifier,
+        topic: &WireIdentifier,
+    ) -> Result<&mut Topic, u32> {
+        Some(self.named_topic(stream, topic)?)
+            .filter(|it| !it.options.is_fixed())
+            .ok_or(FIXED_TOPIC)
     }
 
     fn named_topic(

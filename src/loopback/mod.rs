@@ -9,22 +9,26 @@
 //! It stands in for a broker in tests, benchmarks and the demo: everything is in memory, one lock,
 //! one node or several that are views of the same log ([`Nodes`]). The core is pure; time comes in
 //! as an argument. It owns no client behaviour and no durability: what a crash would lose is lost
-//! on request ([`Restart`]).
+//! on request ([`Restart`]). It speaks the protocol of one [`ServerVersion`] at a time.
 
 mod answer;
 mod arrivals;
+mod batches;
 pub mod catalog;
 mod control;
 pub mod core;
 pub mod faults;
 pub mod frame;
+mod hub;
 mod in_process;
+mod inbound;
 pub mod log;
 mod messages;
 mod metadata;
 pub mod nodes;
 mod options;
 mod outbox;
+mod producer;
 mod query;
 mod server;
 mod session;
@@ -33,17 +37,23 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod v0_10;
+mod version;
 
 pub use iggy_binary_protocol::EvictionReason;
 
 pub use self::arrivals::{Acked, Arrival, Tally};
+pub use self::batches::{Message, StoredMessage};
 pub use self::catalog::Counters;
-pub use self::control::{Control, ControlError, Message, Restart, StoredMessage};
+pub use self::control::{Control, ControlError, Restart};
 pub use self::core::Flavour;
 pub use self::faults::{AppliedFault, Fault, FaultId, Op, Scope, Times};
 pub use self::in_process::InProcessBroker;
 pub use self::log::Crash;
 pub use self::messages::LateSend;
 pub use self::nodes::Nodes;
+pub use self::producer::Producer;
 pub use self::server::{Server, ServerOptions};
+pub use self::v0_10::Behaviour;
+pub use self::version::ServerVersion;
 pub use crate::compat::paths::loopback::*;

@@ -4,6 +4,11 @@
 //! the *leader* takes metadata operations; the others refuse with 58. Reads go anywhere, but a
 //! node that is not the primary shows every partition without its last `lag` messages. What a
 //! crash of a node would lose is not played.
+//!
+//! On 0.10 each partition may have a primary of its own, which also serves the polls; the other
+//! nodes refuse with 89.
+
+use std::collections::BTreeMap;
 
 use iggy_binary_protocol::responses::system::{ClusterMetadataResponse, ClusterNodeResponse};
 
@@ -15,6 +20,10 @@ pub(super) const NOT_ACCEPTED: u32 = 58;
 pub struct Nodes {
     nodes: Vec<Node>,
     primary: Option<usize>,
+    /// Primaries by partition id, where they differ from `primary`.
+    moved: BTreeMap<u32, usize>,
+    /// Counts the changes of primaries.
+    view: u32,
     leader: usize,
     routes: bool,
 }
@@ -33,7 +42,14 @@ impl Nodes {
     /// One node, which leads.
     pub(super) fn single(ip: String, port: u16) -> Nodes {
         let node = Node { ip, port, ..Node::default() };
-        Nodes { nodes: vec![node], primary: Some(0), leader: 0, routes: true }
+        Nodes {
+            nodes: vec![node],
+            primary: Some(0),
+            moved: BTreeMap::new(),
+            view: 1,
+            leader: 0,
+            routes: true,
+        }
     }
 
     /// One more node; its number comes back.
@@ -51,6 +67,25 @@ impl Nodes {
     /// Who leads the partitions from now on; `None`: nobody, as in a view change.
     pub fn set_primary(&mut self, node: Option<usize>) {
         self.primary = node;
+        self.moved.clear();
+        self.view += 1;
+    }
+
+    /// On 0.10, gives the partitions with this id a primary of their own, in every topic, until the
+    /// next [`Nodes::set_primary`].
+    pub fn move_primary(&mut self, partition: u32, node: usize) {
+        self.moved.insert(partition, node);
+        self.view += 1;
+    }
+
+    /// On 0.10, spreads the primaries of the first partitions over the nodes, round robin.
+    pub fn spread_primaries(&mut self, partitions: u32) {
+        (0..partitions).for_each(|id| self.move_primary(id, id as usize % self.nodes.len()));
+    }
+
+    /// The primary of the partitions with this id, on 0.10.
+    pub fn primary_of(&self, partition: u32) -> Option<usize> {
+        self.moved.get(&partition).copied().or(self.primary)
     }
 
     /// Who leads the partitions.
@@ -109,6 +144,32 @@ impl Nodes {
         self.nodes[node].names.or(self.primary).map(|named| self.row(named)).ok_or(NOT_ACCEPTED)
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(super) fn view(&self) -> u32 {
+        self.view
+    }
+
+    /// The view and the primary of a partition as a node sees them. A node that was told to name
+    /// another primary is still in the first view.
+    pub(super) fn route_of(&self, partition: u32, node: usize) -> Option<(u32, usize)> {
+        let current = self.primary_of(partition).map(|primary| (self.view, primary));
+        self.nodes[node].names.map(|named| (0, named)).or(current)
+    }
+
+    /// Messages of a partition that a node's counters leave out.
+    pub(super) fn lag_of(&self, partition: u32, node: usize) -> u64 {
+        if self.primary_of(partition) == Some(node) { 0 } else { self.nodes[node].lag }
+    }
+
+    /// The nodes with a copy of a partition: its primary and those after it.
+    pub(super) fn members(&self, partition: u32, factor: Option<usize>) -> Vec<usize> {
+        let (first, count) = (self.primary_of(partition).unwrap_or(0), self.nodes.len());
+        (first..first + factor.unwrap_or(count)).map(|node| node % count).collect()
+    }
+
     pub(super) fn roster(&self) -> ClusterMetadataResponse {
         let name = if self.nodes.len() == 1 { "single-node" } else { "loopback-cluster" };
         let nodes = (0..self.nodes.len()).map(|node| self.row(node)).collect();
@@ -129,6 +190,11 @@ impl Nodes {
             status: 0,
         }
     }
+}
+
+/// A node's replica id, which differs from its position in the roster: 3, 0, 29, 26 and so on.
+pub(super) fn replica_id(node: usize) -> u8 {
+    ((node * 29 + 3) % 32) as u8
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Topic options: the catalogue of both server lines, and what a topic makes of a request.
+//! Topic options: the catalogue of each server line, and what a topic makes of a request.
 //!
 //! Values arrive typed or as text and are kept in the catalogue's kind. What a request leaves out
 //! comes back in the derived block. The edge server knows `enforce_fsync`, the release knows the
@@ -17,6 +17,8 @@ use super::core::Flavour;
 pub const BAD_KEY: u32 = 4041;
 /// Value that does not fit its key.
 pub const BAD_VALUE: u32 = 4042;
+/// Zero, or more copies than there are nodes.
+const BAD_REPLICATION_FACTOR: u32 = 2018;
 
 /// Type bytes of option values.
 pub const TEXT: u8 = 2;
@@ -31,7 +33,9 @@ const MAX_SEGMENT: u64 = 1 << 30;
 enum Line {
     Both,
     Edge,
+    /// 0.9.0 and later.
     Release,
+    V0_10,
 }
 
 struct Key {
@@ -46,7 +50,7 @@ const fn key(name: &'static str, kind: u8, line: Line, description: &'static str
 }
 
 /// In the order a server describes them.
-const CATALOGUE: [Key; 10] = [
+const CATALOGUE: [Key; 12] = [
     key("compression_algorithm", TEXT, Line::Both, "none or gzip"),
     key("message_expiry", U64, Line::Both, "microseconds until a message may be removed"),
     key("max_topic_size", U64, Line::Both, "bytes after which the oldest segments go"),
@@ -57,6 +61,8 @@ const CATALOGUE: [Key; 10] = [
     key("messages_required_to_save", U32, Line::Both, "messages that trigger a flush"),
     key("size_of_messages_required_to_save", U64, Line::Both, "bytes that trigger a flush"),
     key("preallocate_segments", BOOL, Line::Both, "reserve a segment's bytes up front"),
+    key("partition_resize_policy", TEXT, Line::V0_10, "mutable or fixed"),
+    key("replication_factor", U32, Line::V0_10, "nodes that hold a copy; default: all"),
 ];
 
 /// What a topic was created with, and what follows from it.
@@ -73,8 +79,29 @@ impl TopicOptions {
         flavour: Flavour,
         default_segment: u64,
     ) -> Result<(), u32> {
+        let accepts = |line| line == Line::Edge || shown(flavour, line);
+        self.merge_keys(wire, accepts, default_segment)
+    }
+
+    /// The same on 0.10, in a cluster of so many nodes.
+    pub(super) fn merge_0_10(
+        &mut self,
+        wire: &WireOptions,
+        nodes: usize,
+        default_segment: u64,
+    ) -> Result<(), u32> {
+        self.merge_keys(wire, |line| line != Line::Edge, default_segment)?;
+        let fits = self.replication_factor().is_none_or(|factor| (1..=nodes).contains(&factor));
+        fits.then_some(()).ok_or(BAD_REPLICATION_FACTOR)
+    }
+
+    fn merge_keys(
+        &mut self,
+        wire: &WireOptions,
+        accepts: impl Fn(Line) -> bool,
+        default_segment: u64,
+    ) -> Result<(), u32> {
         let mut merged = self.explicit.clone();
-        let accepts = |line| flavour == Flavour::Release || line != Line::Release;
         for entry in wire {
             let key = CATALOGUE
                 .iter()
@@ -98,6 +125,26 @@ impl TopicOptions {
         let is_derived =
             |key: &Key| shown(flavour, key.line) && !self.explicit.contains_key(key.name);
         encode(|key| is_derived(key).then(|| default_value(key, default_segment)))
+    }
+
+    /// The derived block on 0.10, in a cluster of so many nodes. It ends with [`unknown_option`].
+    pub(super) fn derived_0_10(&self, nodes: usize, default_segment: u64) -> WireOptions {
+        let known = encode(|key| match key.name {
+            name if key.line == Line::Edge || self.explicit.contains_key(name) => None,
+            "replication_factor" => Some(Bytes::copy_from_slice(&(nodes as u32).to_le_bytes())),
+            _ => Some(default_value(key, default_segment)),
+        });
+        WireOptions::from_validated([known.as_bytes(), unknown_option().as_bytes()].concat().into())
+    }
+
+    pub(super) fn replication_factor(&self) -> Option<usize> {
+        let value = self.explicit.get("replication_factor")?;
+        Some(u32::from_le_bytes(value.as_ref().try_into().ok()?) as usize)
+    }
+
+    /// Whether the number of partitions can never change.
+    pub(super) fn is_fixed(&self) -> bool {
+        self.explicit.get("partition_resize_policy").is_some_and(|value| value.as_ref() == b"fixed")
     }
 
     /// 1 none, 2 gzip.
@@ -139,6 +186,7 @@ impl TopicOptions {
         self.number("segment_size").is_none_or(fits)
             && self.max_size() >= self.segment_size(default_segment)
             && one_of("compression_algorithm", &[b"none", b"gzip"])
+            && one_of("partition_resize_policy", &[b"mutable", b"fixed"])
             && one_of("durability", durability)
             && one_of("consumer_offset_durability", durability)
     }
@@ -146,20 +194,44 @@ impl TopicOptions {
 
 /// The reply to a describe request for topics.
 pub fn describe(flavour: Flavour, default_segment: u64) -> DescribeOptionsResponse {
-    let entries =
-        CATALOGUE.iter().filter(|key| shown(flavour, key.line)).map(|key| OptionDescriptor {
-            key: WireName::new(key.name).expect("catalogue names are short"),
-            kind: key.kind,
-            default_value: default_value(key, default_segment),
-            description: key.description.to_owned(),
-        });
-    DescribeOptionsResponse { entries: entries.collect() }
+    let keys = CATALOGUE.iter().filter(|key| shown(flavour, key.line));
+    DescribeOptionsResponse { entries: keys.map(|key| descriptor(key, default_segment)).collect() }
+}
+
+/// The catalogue of 0.10 with each key's flags. It lists `name`, which is no option of a create.
+pub(super) fn describe_0_10(default_segment: u64) -> Vec<(OptionDescriptor, u8)> {
+    const UPDATABLE: u8 = 1;
+    const RESETTABLE: u8 = 2;
+    const NAME: Key = key("name", TEXT, Line::V0_10, "the topic's name");
+    let flags = |key: &Key| match key.name {
+        "name" => UPDATABLE,
+        "message_expiry" | "max_topic_size" => UPDATABLE | RESETTABLE,
+        _ => 0,
+    };
+    let keys = [&NAME].into_iter().chain(CATALOGUE.iter().filter(|key| key.line != Line::Edge));
+    keys.map(|key| (descriptor(key, default_segment), flags(key))).collect()
+}
+
+/// A derived option that no catalogue lists, as a later server may add. A client must skip it.
+pub(super) fn unknown_option() -> WireOptions {
+    let mut block = BytesMut::new();
+    encode_user_headers(&[(TEXT, b"x_loopback", BOOL, &[1])], &mut block);
+    WireOptions::from_validated(block.freeze())
+}
+
+fn descriptor(key: &Key, default_segment: u64) -> OptionDescriptor {
+    OptionDescriptor {
+        key: WireName::new(key.name).expect("catalogue names are short"),
+        kind: key.kind,
+        default_value: default_value(key, default_segment),
+        description: key.description.to_owned(),
+    }
 }
 
 fn shown(flavour: Flavour, line: Line) -> bool {
     match flavour {
-        Flavour::Edge5 => line != Line::Release,
-        Flavour::Release => line != Line::Edge,
+        Flavour::Edge5 => matches!(line, Line::Both | Line::Edge),
+        Flavour::Release => matches!(line, Line::Both | Line::Release),
     }
 }
 
@@ -178,6 +250,8 @@ fn default_value(key: &Key, default_segment: u64) -> Bytes {
     match key.name {
         "compression_algorithm" => Bytes::from_static(b"none"),
         "durability" | "consumer_offset_durability" => Bytes::from_static(b"replicated"),
+        "partition_resize_policy" => Bytes::from_static(b"mutable"),
+        "name" | "replication_factor" => Bytes::new(),
         "messages_required_to_save" => Bytes::copy_from_slice(&1024u32.to_le_bytes()),
         "size_of_messages_required_to_save" => Bytes::copy_from_slice(&(1u64 << 20).to_le_bytes()),
         "segment_size" => Bytes::copy_from_slice(&default_segment.to_le_bytes()),

@@ -63,7 +63,7 @@ struct Outbox {
 struct Timed {
     due: Instant,
     frame: Frame,
-    trickle: Option<(usize, Duration)>,
+    delivery: Delivery,
 }
 
 impl Gate {
@@ -135,33 +135,43 @@ impl Link {
 
     /// Takes a frame over. An error means that the connection is of no more use.
     pub(super) fn deliver(&self, gate: &Gate, frame: Frame, delivery: Delivery) -> io::Result<()> {
-        let now = Instant::now();
-        let timed = match delivery {
-            Delivery::Now => return self.write_in_turn(gate, &frame, None),
+        match delivery {
+            Delivery::Now | Delivery::Cut(_) => self.write_as(gate, &frame, delivery),
+            _ => {
+                self.queue(frame, delivery);
+                Ok(())
+            }
+        }
+    }
+
+    /// Leaves a frame to the second thread, without blocking. A full queue closes the connection.
+    pub(super) fn queue(&self, frame: Frame, delivery: Delivery) {
+        let mut outbox = lock(&self.outbox);
+        let delay = if let Delivery::After(delay) = delivery { delay } else { Duration::ZERO };
+        match delivery {
+            Delivery::Hold => outbox.held.push_back(frame),
+            _ => outbox.timed.push(Timed { due: Instant::now() + delay, frame, delivery }),
+        }
+        let full = outbox.timed.len() + outbox.held.len() > WAITING_LIMIT;
+        drop(outbox);
+        if full { self.close() } else { self.work.notify_all() }
+    }
+
+    fn write_as(&self, gate: &Gate, frame: &Frame, delivery: Delivery) -> io::Result<()> {
+        match delivery {
             Delivery::Cut(after) => {
                 let mut bytes = frame.to_vec();
                 bytes.truncate(after);
                 let cut = Frame { pieces: vec![bytes.into()], ..Frame::default() };
                 self.write_in_turn(gate, &cut, None)?;
                 self.close();
-                return Err(io::ErrorKind::ConnectionAborted.into());
+                Err(io::ErrorKind::ConnectionAborted.into())
             }
-            Delivery::After(delay) => Timed { due: now + delay, frame, trickle: None },
             Delivery::Trickle(piece, every) => {
-                Timed { due: now, frame, trickle: Some((piece, every)) }
+                self.write_in_turn(gate, frame, Some((piece, every)))
             }
-            Delivery::Hold => {
-                let mut outbox = lock(&self.outbox);
-                outbox.held.push_back(frame);
-                return outbox.bounded();
-            }
-        };
-        let mut outbox = lock(&self.outbox);
-        outbox.timed.push(timed);
-        let bounded = outbox.bounded();
-        drop(outbox);
-        self.work.notify_all();
-        bounded
+            _ => self.write_in_turn(gate, frame, None),
+        }
     }
 
     /// Lets held replies go, in their order; how many there were.
@@ -170,7 +180,11 @@ impl Link {
         let due = Instant::now();
         let held = std::mem::take(&mut outbox.held);
         let count = held.len();
-        outbox.timed.extend(held.into_iter().map(|frame| Timed { due, frame, trickle: None }));
+        outbox.timed.extend(held.into_iter().map(|frame| Timed {
+            due,
+            frame,
+            delivery: Delivery::Now,
+        }));
         drop(outbox);
         self.work.notify_all();
         count
@@ -190,9 +204,9 @@ impl Link {
                 outbox = wait(&self.work, outbox, next.map(|(due, _)| due));
                 continue;
             };
-            let Timed { frame, trickle, .. } = outbox.timed.remove(next);
+            let Timed { frame, delivery, .. } = outbox.timed.remove(next);
             drop(outbox);
-            if self.write_in_turn(gate, &frame, trickle).is_err() {
+            if self.write_as(gate, &frame, delivery).is_err() {
                 self.close();
                 return;
             }
@@ -261,15 +275,6 @@ impl Link {
         for bytes in frame.to_vec().chunks(piece) {
             (&self.socket).write_all(bytes)?;
             drop(self.work.wait_timeout_while(lock(&self.outbox), every, |_| !self.is_closed()));
-        }
-        Ok(())
-    }
-}
-
-impl Outbox {
-    fn bounded(&self) -> io::Result<()> {
-        if self.timed.len() + self.held.len() > WAITING_LIMIT {
-            return Err(io::ErrorKind::OutOfMemory.into());
         }
         Ok(())
     }

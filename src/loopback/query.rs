@@ -142,7 +142,7 @@ impl Core {
     fn assignment(&self, request: &SyncConsumerGroupRequest, call: &Call) -> Option<Bytes> {
         let topic = self.topic_by(&request.stream_id, &request.topic_id).ok()?;
         let (_, _, group) = topic.groups.entry(&request.group_id)?;
-        let partitions = group.assigned(call.connection, topic.width())?;
+        let partitions = group.assigned(self.member(call.connection), topic.width())?;
         let response = SyncConsumerGroupResponse { generation: group.generation, partitions };
         Some(response.to_bytes())
     }
@@ -168,10 +168,10 @@ impl Core {
     }
 
     fn memberships(&self, connection: u64) -> Vec<ConsumerGroupInfoResponse> {
-        let mut found = Vec::new();
+        let (mut found, member) = (Vec::new(), self.member(connection));
         for (stream_id, _, stream) in self.streams.iter() {
             for (topic_id, _, topic) in stream.topics.iter() {
-                let joined = topic.groups.iter().filter(|(.., g)| g.members.contains(&connection));
+                let joined = topic.groups.iter().filter(|(.., g)| g.members.contains(&member));
                 let info =
                     |(group_id, _, _)| ConsumerGroupInfoResponse { stream_id, topic_id, group_id };
                 found.extend(joined.map(info));

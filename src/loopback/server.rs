@@ -1,4 +1,5 @@
-//! The TCP front: an accept thread, two threads per connection, one for late appends.
+//! The TCP front: an accept thread, two threads per connection, one for late appends and one for
+//! deadlines.
 //!
 //! Requests of a connection are handed to the core in the order they were read; the core is behind
 //! one lock that is never held while a socket is touched. Batches are checked before the lock.
@@ -20,10 +21,12 @@ use socket2::{Domain, SockRef, Socket, Type};
 use super::arrivals::Tally;
 use super::control::Control;
 use super::core::{Core, Effect, Flavour, Inbound, Settings};
-use super::frame::{Framing, MAX_REQUEST_SIZE, RequestHead, framing};
+use super::frame::{Framing, MAX_REQUEST_SIZE, framing};
+use super::hub::Hub;
 use super::messages::LateSend;
 use super::outbox::{Gate, Link, lock, wait};
 use super::transport::Transport;
+use super::version::ServerVersion;
 
 /// Bytes a connection reads ahead; larger bodies go straight into their own buffer.
 const READ_AHEAD: usize = 16 << 10;
@@ -58,13 +61,13 @@ pub struct ServerOptions {
 #[derive(Debug)]
 pub struct Server {
     shared: Arc<Shared>,
-    timer: Option<JoinHandle<()>>,
+    timers: Vec<JoinHandle<()>>,
 }
 
 /// What front, timer and controls share.
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) core: Arc<Mutex<Core>>,
+    pub(super) core: Arc<Hub>,
     /// Which node of the core this is the door to.
     node: usize,
     pub(super) gate: Gate,
@@ -130,28 +133,32 @@ impl Server {
     /// Listens and serves.
     pub fn start(options: ServerOptions) -> io::Result<Server> {
         let (reserved, address) = reserve(&options.address)?;
-        let core = Arc::new(Mutex::new(Core::new(options.settings(address))));
+        let core = Hub::new(Core::new(options.settings(address)));
         Server::open(core, 0, reserved, address)
     }
 
-    /// Starts `count` nodes of one cluster, each with its own port; the first leads. All have the
-    /// same log: see [`super::Nodes`] for what makes them differ.
+    /// Starts `count` nodes of one cluster, each with its own port. The first leads and listens on
+    /// the given address. All have the same log:
+    /// see [`super::Nodes`] for what makes them differ.
     pub fn start_cluster(options: ServerOptions, count: usize) -> io::Result<Vec<Server>> {
+        let host = options.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let any_port = format!("{host}:0");
+        let address = |node| if node == 0 { &options.address } else { &any_port };
         let doors: Vec<_> =
-            (0..count).map(|_| reserve(&options.address)).collect::<io::Result<_>>()?;
+            (0..count).map(|node| reserve(address(node))).collect::<io::Result<_>>()?;
         let Some((_, first)) = doors.first() else { return Ok(Vec::new()) };
         let mut core = Core::new(options.settings(*first));
         for (_, address) in &doors[1..] {
             core.nodes().add(&address.ip().to_string(), address.port());
         }
-        let core = Arc::new(Mutex::new(core));
+        let core = Hub::new(core);
         let open =
             |(node, (reserved, address))| Server::open(Arc::clone(&core), node, reserved, address);
         doors.into_iter().enumerate().map(open).collect()
     }
 
     fn open(
-        core: Arc<Mutex<Core>>,
+        core: Arc<Hub>,
         node: usize,
         reserved: Socket,
         address: SocketAddr,
@@ -177,7 +184,20 @@ impl Server {
             let shared = Arc::clone(&shared);
             move || shared.run_late_appends()
         })?;
-        Ok(Server { shared, timer: Some(timer) })
+        let mut server = Server { shared, timers: vec![timer] };
+        server.timers.push(std::thread::Builder::new().name("loopback-timer".to_owned()).spawn(
+            {
+                let shared = Arc::clone(&server.shared);
+                move || shared.core.run_timer(&shared.ending)
+            },
+        )?);
+        Ok(server)
+    }
+
+    /// The same broker with the protocol of this release, on all nodes of its cluster.
+    pub fn with_version(self, version: ServerVersion) -> Server {
+        self.control().set_server_version(version);
+        self
     }
 
     /// Where it listens.
@@ -203,7 +223,8 @@ impl Drop for Server {
         self.shared.silence();
         drop(lock(&self.shared.late));
         self.shared.late_changed.notify_all();
-        if let Some(timer) = self.timer.take() {
+        self.shared.core.wake_timers();
+        for timer in self.timers.drain(..) {
             // A panic of that thread has been printed; there is nothing to add.
             let _ = timer.join();
         }
@@ -296,7 +317,7 @@ impl Shared {
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
             move || link.run_timed(&shared.gate)
         })?;
-        let id = lock(&self.core).connect_to(self.node, peer.to_string());
+        let id = self.core.connect(self.node, peer.to_string(), &link);
         lock(&self.links).insert(id, Arc::clone(&link));
         let reader = std::thread::Builder::new().name("loopback-conn".to_owned()).spawn({
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
@@ -343,12 +364,12 @@ impl Shared {
             if link.is_closed() {
                 return Ok(());
             }
-            let inbound = Inbound::decode(RequestHead::read(&header), body);
+            let inbound = Inbound::read(&header, body);
             if inbound.is_send() {
                 link.send_arrived();
             }
             let mut acks = inbound.acks(self.tally.is_watching());
-            let effects = lock(&self.core).handle(id, inbound, unix_micros());
+            let effects = self.core.lock().handle(id, inbound, unix_micros());
             for effect in effects {
                 match effect {
                     Effect::Reply(mut frame, delivery) => {
@@ -376,7 +397,7 @@ impl Shared {
     }
 
     fn forget(&self, id: u64) {
-        lock(&self.core).disconnect(id);
+        self.core.disconnect(id);
         lock(&self.links).remove(&id);
         self.links_changed.notify_all();
     }
@@ -391,7 +412,7 @@ impl Shared {
             };
             // Held until it is appended, so that "none pending" means "all appended".
             let (_, send) = late.remove(next);
-            lock(&self.core).late_append(send, unix_micros());
+            self.core.lock().late_append(send, unix_micros());
         }
     }
 }

@@ -12,7 +12,7 @@ use iggy_binary_protocol::{
 
 use super::answer::{Answer, Call, local_status};
 use super::core::Core;
-use super::frame::Frame;
+use super::frame::{Frame, RequestHead};
 use super::nodes::NOT_ACCEPTED;
 
 /// Replies of metadata operations kept per session, to answer a repeated number.
@@ -39,8 +39,35 @@ pub(super) struct Bound {
 #[derive(Debug)]
 pub(super) struct Session {
     connection: u64,
+    replies: Replies,
+}
+
+/// The latest replies to a session's metadata operations, by request number and stamp.
+#[derive(Debug, Default)]
+pub(super) struct Replies {
     watermark: u64,
-    replies: VecDeque<(u64, u128, Frame)>,
+    cached: VecDeque<(u64, u128, Frame)>,
+}
+
+impl Replies {
+    /// The answer to a number that is cached: silence if another request had it.
+    pub(super) fn repeat(&self, head: &RequestHead) -> Option<Answer> {
+        let (_, stamp, frame) = self.cached.iter().find(|(number, ..)| *number == head.request)?;
+        let reused = head.checksum != 0 && *stamp != head.checksum;
+        Some(if reused { Answer::Silence } else { Answer::Again(frame.clone()) })
+    }
+
+    pub(super) fn is_too_old(&self, head: &RequestHead) -> bool {
+        head.request <= self.watermark
+    }
+
+    pub(super) fn record(&mut self, head: &RequestHead, frame: Frame) {
+        self.watermark = head.request;
+        self.cached.push_back((head.request, head.checksum, frame));
+        if self.cached.len() > CACHED_REPLIES {
+            self.cached.pop_front();
+        }
+    }
 }
 
 impl Core {
@@ -54,29 +81,33 @@ impl Core {
         if session.connection != call.connection {
             return Answer::Evict(EvictionReason::SessionTooLow);
         }
-        let number = call.head.request;
-        let cached = session.replies.iter().find(|(cached, _, _)| *cached == number);
-        if let Some((_, checksum, frame)) = cached {
-            let reused = call.head.checksum != 0 && *checksum != call.head.checksum;
-            return if reused { Answer::Silence } else { Answer::Again(frame.clone()) };
+        if let Some(answer) = session.replies.repeat(&call.head) {
+            return answer;
         }
-        if number <= session.watermark {
+        if session.replies.is_too_old(&call.head) {
             return self.rejection(call.head.operation, 59);
         }
+        let (answer, committed) = self.at_leader(call, |core| core.metadata(call, body));
+        if let (Some(session), Some(frame)) = (self.sessions.get_mut(&bound.client), committed) {
+            session.replies.record(&call.head, frame);
+        }
+        answer
+    }
+
+    /// Applies a metadata operation if the connection's node leads. A committed reply is also
+    /// returned as a frame, for the session's cache.
+    pub(super) fn at_leader(
+        &mut self,
+        call: &Call,
+        apply: impl FnOnce(&mut Core) -> Answer,
+    ) -> (Answer, Option<Frame>) {
         if !self.nodes.is_leader(self.node_of(call.connection)) {
-            return self.rejection(call.head.operation, NOT_ACCEPTED);
+            return (self.rejection(call.head.operation, NOT_ACCEPTED), None);
         }
-        let answer = self.metadata(call, body);
+        let answer = apply(self);
         let committed = matches!(answer, Answer::Committed { .. });
-        let Some(frame) = self.frame(call, answer) else { return Answer::Silence };
-        if let Some(session) = self.sessions.get_mut(&bound.client).filter(|_| committed) {
-            session.watermark = number;
-            session.replies.push_back((number, call.head.checksum, frame.clone()));
-            if session.replies.len() > CACHED_REPLIES {
-                session.replies.pop_front();
-            }
-        }
-        Answer::Again(frame)
+        let frame = self.frame(call, answer);
+        (frame.clone().map_or(Answer::Silence, Answer::Again), frame.filter(|_| committed))
     }
 
     pub(super) fn login(&mut self, call: &Call, body: &[u8]) -> Answer {
@@ -95,7 +126,7 @@ impl Core {
         };
         self.commit += 1;
         let bound = Bound { client: call.head.client, session: self.commit, user };
-        let fresh = Session { connection: call.connection, watermark: 0, replies: VecDeque::new() };
+        let fresh = Session { connection: call.connection, replies: Replies::default() };
         self.sessions.insert(bound.client, fresh);
         if let Some(connection) = self.connections.get_mut(&call.connection) {
             connection.bound = Some(bound);
@@ -105,7 +136,7 @@ impl Core {
 
     /// The password form is tried first, then the token form, as the server does. Secrets are
     /// compared by encoding what would have been right.
-    fn authenticate(&self, body: &[u8], now: u64) -> Result<u32, EvictionReason> {
+    pub(super) fn authenticate(&self, body: &[u8], now: u64) -> Result<u32, EvictionReason> {
         let password = LoginRegisterRequest::decode(body).ok();
         if let Some((request, _)) = password.filter(|(_, used)| *used == body.len()) {
             let right = |(name, secret): &(String, String)| {
@@ -140,9 +171,39 @@ impl Core {
         frame.map_or(Answer::Silence, Answer::Again)
     }
 
-    /// Ends the session as a commit of its own.
+    /// Detaches the connection from its session. On 0.9 that ends the session, as a commit of its
+    /// own.
     pub(super) fn unbind(&mut self, connection: u64) {
-        self.commit += u64::from(self.end_session(connection));
+        if !self.speaks_0_10() {
+            self.commit += u64::from(self.end_session(connection));
+        } else if let Some(found) = self.connections.get_mut(&connection) {
+            found.bound = None;
+            self.v0_10.disconnect(connection);
+        }
+    }
+
+    /// Ends the connection's session. On 0.10 a stale client loses only the connection's binding.
+    pub(super) fn evict(&mut self, connection: u64, reason: EvictionReason) {
+        if let Some(bound) =
+            self.bound(connection).filter(|_| reason != EvictionReason::StaleClient)
+        {
+            self.close_session(bound.client);
+        }
+        self.unbind(connection);
+    }
+
+    /// The id under which a connection joins groups: its own on 0.9, its session's on 0.10.
+    pub(super) fn member(&self, connection: u64) -> u64 {
+        match self.speaks_0_10() {
+            true => self.bound(connection).map_or(0, |bound| bound.session),
+            false => connection,
+        }
+    }
+
+    pub(super) fn leave_groups(&mut self, member: u64) {
+        for group in self.topics_mut().flat_map(|topic| topic.groups.values_mut()) {
+            group.leave(member);
+        }
     }
 
     /// Ends the session and its group memberships; false if there is none.
@@ -152,9 +213,7 @@ impl Core {
         if self.sessions.get(&bound.client).is_some_and(|s| s.connection == connection) {
             self.sessions.remove(&bound.client);
         }
-        for group in self.topics_mut().flat_map(|topic| topic.groups.values_mut()) {
-            group.leave(connection);
-        }
+        self.leave_groups(connection);
         true
     }
 }

@@ -1,1 +1,0 @@
-//! The official SDK for server 0.10 against the loopback broker.

@@ -1,0 +1,259 @@
+//! Polls (100), deferred polls (106) and fetches (109).
+//!
+//! A read is evaluated when it arrives, and again whenever one of its partitions changes. It is
+//! answered once it has `min_count` messages, meets its byte limit, fails, or its wait ends.
+//!
+//! A fault that is scoped to a partition acts on that partition's section of a fetch: `Reject`
+//! gives the section its status, and `DropRequest` omits it.
+
+use bytes::Bytes;
+
+use super::layout::{self, POLL_HEAD, SectionHead};
+use super::parked::Reading;
+use super::request::{Context, Part, Read};
+use super::{FETCH, MESSAGE_TOO_LARGE, SESSION_GONE, TOO_MANY_PARKED, micros};
+use crate::loopback::answer::{Answer, Call, INVALID_COMMAND, UNAUTHENTICATED, local_status};
+use crate::loopback::catalog::ConsumerKey;
+use crate::loopback::core::{Core, Effect};
+use crate::loopback::faults::{Fault, Op, Stage};
+use crate::loopback::messages::{Target, corrupt, start};
+
+/// What a read found in one partition.
+#[derive(Default)]
+struct Section {
+    head: SectionHead,
+    records: Vec<Bytes>,
+    /// Whose offset `auto_commit` stores.
+    consumer: Option<ConsumerKey>,
+    /// The byte limit left messages out, or the log has shrunk: waiting would not help.
+    complete: bool,
+}
+
+/// What is left of the limits of a reply.
+#[derive(Clone, Copy)]
+struct Budget {
+    count: u32,
+    bytes: u64,
+}
+
+impl Core {
+    /// Counts the arrival of a deferred poll or a fetch, applies the faults of single sections, and
+    /// returns the partition that the faults of the whole request are matched against.
+    pub(in crate::loopback) fn route_read(
+        &mut self,
+        call: &Call,
+        read: &mut Read,
+    ) -> Option<Target> {
+        let (stream, topic) = self.find_topic(&read.stream, &read.topic).ok()?;
+        let target_of = |part: &Part| Target { stream, topic, partition: part.partition };
+        read.parts.iter().for_each(|part| self.count_arrival(Op::Poll, target_of(part)));
+        if self.faults.is_empty() || call.head.code != FETCH {
+            return read.parts.first().map(target_of);
+        }
+        let mut untouched = Vec::new();
+        read.parts.retain_mut(|part| {
+            let place = self.place(target_of(part));
+            let fault = self.faults.take_for_section(&call.subject(Op::Poll, place.as_ref()));
+            match fault {
+                Some(Fault::Reject { code, .. }) => part.rejection = Some(code),
+                Some(Fault::WrongRange { from }) => part.redirect(from),
+                Some(_) => return false,
+                None => untouched.push(target_of(part)),
+            }
+            true
+        });
+        self.most_faulty(call, untouched.into_iter())
+    }
+
+    /// An error is the status of an empty reply. A parked read is met with silence for now.
+    pub(in crate::loopback) fn read(
+        &mut self,
+        call: &Call,
+        read: Option<Read>,
+    ) -> Result<Answer, u32> {
+        let mut read = read.ok_or(INVALID_COMMAND)?;
+        let identity = self.bound(call.connection).ok_or(UNAUTHENTICATED)?;
+        let (stream, topic) = self.find_topic(&read.stream, &read.topic)?;
+        let topic = Target { stream, topic, partition: 0 };
+        for part in &mut read.parts {
+            let found = self.locate(Target { partition: part.partition, ..topic });
+            part.end = found.map_or(0, |(_, partition)| partition.log.end());
+        }
+        let wait = read.wait.min(micros(self.v0_10.behaviour.longest_wait));
+        let mut deadline = call.now.saturating_add(wait);
+        if call.now < self.starting_until {
+            deadline = deadline.min(self.starting_until);
+        }
+        let (client, session) = (identity.client, identity.session);
+        let reading = Reading { call: *call, read, topic, client, session, deadline };
+        if let Some(sections) = self.evaluate(&reading, call.now) {
+            return Ok(self.reply(&reading, sections));
+        }
+        let (parked, limits) = (&mut self.v0_10.parked, &self.v0_10.behaviour);
+        if parked.len() >= limits.parked || parked.count_of(session) >= limits.parked_per_session {
+            return Err(TOO_MANY_PARKED);
+        }
+        parked.insert(reading);
+        Ok(Answer::Silence)
+    }
+
+    pub(super) fn cancel_read(&mut self, call: &Call) {
+        let reading = self.v0_10.parked.remove((call.connection, call.head.request));
+        if let Some(reading) = reading.filter(|_| self.v0_10.behaviour.answer_cancelled) {
+            self.v0_10.parked.insert(Reading { deadline: call.now, ..reading });
+        }
+    }
+
+    /// Answers the parked reads that are ready.
+    pub(super) fn answer_parked(&mut self, now: u64, effects: &mut Vec<(u64, Effect)>) {
+        while let Some(key) = self.v0_10.parked.next_due(now) {
+            let Some(reading) = self.v0_10.parked.find(key) else { continue };
+            let open = self.v0_10.sessions.is_open(reading.client);
+            let sections = self.evaluate(reading, now);
+            if open && sections.is_none() {
+                continue;
+            }
+            let Some(mut reading) = self.v0_10.parked.remove(key) else { continue };
+            reading.call.now = now;
+            let sections = sections.filter(|_| open);
+            let served = sections.iter().flatten().filter(|section| section.head.count > 0);
+            let served = served.map(|it| Target { partition: it.head.partition, ..reading.topic });
+            let target = self.most_faulty(&reading.call, served.chain(reading.targets()));
+            let answer = match sections {
+                Some(sections) => self.reply(&reading, sections),
+                None => local_status(SESSION_GONE),
+            };
+            self.deliver_later(&reading.call, Op::Poll, target, answer, effects);
+        }
+    }
+
+    /// The first of these partitions that a fault is set for, or else the first.
+    fn most_faulty(&self, call: &Call, targets: impl Iterator<Item = Target>) -> Option<Target> {
+        let mut targets = targets.peekable();
+        let first = targets.peek().copied();
+        if self.faults.is_empty() {
+            return first;
+        }
+        let faulty = |target: &Target| {
+            self.faults.covers(&call.subject(Op::Poll, self.place(*target).as_ref()))
+        };
+        targets.find(faulty).or(first)
+    }
+
+    /// The sections of the reply; `None` while the read should wait.
+    fn evaluate(&self, reading: &Reading, now: u64) -> Option<Vec<Section>> {
+        let (read, fetch) = (&reading.read, reading.call.head.code == FETCH);
+        let limit = read.max_bytes.map(|bytes| bytes.min(self.v0_10.behaviour.largest_reply));
+        let head = if fetch { 0 } else { POLL_HEAD as u64 };
+        let whole = Budget { count: read.count, bytes: limit.unwrap_or(u64::MAX) };
+        let whole = Budget { bytes: whole.bytes.saturating_sub(head), ..whole };
+        let (mut left, mut sections, mut complete) = (whole, Vec::new(), false);
+        for part in &read.parts {
+            let section =
+                self.section(reading, part, (left, whole), now).unwrap_or_else(|status| {
+                    let head =
+                        SectionHead { partition: part.partition, status, ..Default::default() };
+                    Section { head, complete: true, ..Section::default() }
+                });
+            left.count -= section.head.count;
+            left.bytes = left.bytes.saturating_sub(section.head.bytes);
+            complete |= section.complete || left.bytes == 0;
+            sections.push(section);
+            if left.count == 0 {
+                break;
+            }
+        }
+        let found = whole.count - left.count;
+        if !complete && found < read.min_count && now < reading.deadline {
+            return None;
+        }
+        if fetch && (found > 0 || self.v0_10.behaviour.omit_empty_sections) {
+            sections.retain(|section| section.head.count > 0 || section.head.status != 0);
+        }
+        Some(sections)
+    }
+
+    fn section(
+        &self,
+        reading: &Reading,
+        part: &Part,
+        (left, whole): (Budget, Budget),
+        now: u64,
+    ) -> Result<Section, u32> {
+        part.rejection.map_or(Ok(()), Err)?;
+        let Reading { call, read, .. } = reading;
+        let target = Target { partition: part.partition, ..reading.topic };
+        let (_, partition) = self.fence(call, target, part.context)?;
+        let (consumer, owner_generation) =
+            self.owner(call, &read.consumer, target, part.context)?;
+        let log = &partition.log;
+        let from = start(log, &part.strategy, read.count, partition.offsets.get(&consumer));
+        let mut head = SectionHead {
+            partition: part.partition,
+            context: Context { owner_generation, ..self.context_of(partition) },
+            next_offset: from,
+            ..SectionHead::default()
+        };
+        if now < self.starting_until {
+            return Ok(Section { head, ..Section::default() });
+        }
+        let (mut found, cut) = log.read_within(from, left.count, part.max_bytes.min(left.bytes));
+        if cut && found.count == 0 {
+            // A poll returns an oversized first message alone. A fetch never passes its limit.
+            let first = log.read(from, 1);
+            if call.head.code != FETCH {
+                found = first;
+            } else if size(&first.pieces) > part.max_bytes.min(whole.bytes) {
+                return Err(MESSAGE_TOO_LARGE);
+            }
+        }
+        head.current_offset = log.current();
+        head.count = found.count;
+        head.next_offset = found.last.map_or(from, |last| last + 1);
+        head.bytes = size(&found.pieces);
+        let complete = cut || log.end() < part.end;
+        Ok(Section { head, records: found.pieces, consumer: Some(consumer), complete })
+    }
+
+    fn reply(&mut self, reading: &Reading, mut sections: Vec<Section>) -> Answer {
+        let fetch = reading.call.head.code == FETCH;
+        let head = match sections.first() {
+            _ if fetch => layout::section_table(sections.iter().map(|section| &section.head)),
+            Some(only) if only.head.status != 0 => return local_status(only.head.status),
+            Some(only) if self.v0_10.behaviour.zero_context_polls > 0 => {
+                self.v0_10.behaviour.zero_context_polls -= 1;
+                let failed = SectionHead { partition: only.head.partition, ..Default::default() };
+                return Answer::Local { status: 0, body: vec![layout::poll_head(&failed)] };
+            }
+            Some(only) => layout::poll_head(&only.head),
+            None => return local_status(INVALID_COMMAND),
+        };
+        for section in sections.iter_mut().filter(|section| section.head.count > 0) {
+            let target = Target { partition: section.head.partition, ..reading.topic };
+            if let Some(consumer) = section.consumer.filter(|_| reading.read.auto_commit)
+                && let Some(partition) = self.partition_mut(target)
+            {
+                partition.offsets.insert(consumer, section.head.next_offset - 1);
+                partition.ops += 1;
+            }
+            if fetch && !self.faults.is_empty() {
+                self.corrupt_section(&reading.call, target, section);
+            }
+        }
+        let records = sections.into_iter().flat_map(|section| section.records);
+        Answer::Local { status: 0, body: [head].into_iter().chain(records).collect() }
+    }
+
+    fn corrupt_section(&mut self, call: &Call, target: Target, section: &mut Section) {
+        let place = self.place(target);
+        let fits = |fault: &Fault| corrupt(&section.records, fault).is_some();
+        let fault = self.faults.take(Stage::Result, &call.subject(Op::Poll, place.as_ref()), fits);
+        if let Some(damaged) = fault.and_then(|fault| corrupt(&section.records, &fault)) {
+            section.records = vec![damaged];
+        }
+    }
+}
+
+fn size(pieces: &[Bytes]) -> u64 {
+    pieces.iter().map(|piece| piece.len() as u64).sum()
+}

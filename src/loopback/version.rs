@@ -1,0 +1,32 @@
+//! The Iggy releases whose protocols the broker speaks.
+
+use std::fmt;
+
+/// A release of the Iggy server. Each has a protocol of its own and refuses the other's login.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum ServerVersion {
+    /// Protocol 0.11.0
+    #[default]
+    #[value(name = "0.9")]
+    V0_9,
+    /// Protocol 0.12.2
+    #[value(name = "0.10")]
+    V0_10,
+}
+
+impl ServerVersion {
+    /// The version string of the login reply.
+    pub(super) fn release(self) -> String {
+        format!("{self}.0")
+    }
+}
+
+impl fmt::Display for ServerVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ServerVersion::V0_9 => "0.9",
+            ServerVersion::V0_10 => "0.10",
+        })
+    }
+}
