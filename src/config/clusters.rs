@@ -1,4 +1,4 @@
-//! `[clusters.<key>]`: where a cluster is and how to log in.
+//! `[clusters.<key>]`: the addresses and credentials of a cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,9 +26,10 @@ pub(super) const KEYS: &[&str] = &[
 /// The keys that can ask for TLS. A reader that passes on only [`ClusterPlan`] must refuse them.
 pub(super) const TLS_CAPABLE: &[&str] = &["tls", "connection_string"];
 
-/// The clusters of a file: what was named, and what of it is usable.
+/// The clusters of a configuration file, valid or not.
 pub(super) struct Clusters {
-    /// Keys as written; a cluster with findings has no plan but is not missing either.
+    /// A cluster with errors has a key but no plan, so references to it are not reported as
+    /// missing.
     by_key: BTreeMap<Arc<str>, Option<Arc<ClusterPlan>>>,
     pub access: BTreeMap<Arc<str>, AccessPlan>,
 }
@@ -38,7 +39,7 @@ impl Clusters {
         self.by_key.keys().map(AsRef::as_ref).collect()
     }
 
-    /// Outer `None`: no such cluster; inner `None`: it has findings.
+    /// The outer `None` means no such cluster, and the inner `None` a cluster with errors.
     pub fn find(&self, key: &str) -> Option<Option<&Arc<ClusterPlan>>> {
         self.by_key.get(key).map(Option::as_ref)
     }
@@ -89,7 +90,7 @@ pub(crate) fn with_default_port(address: &str) -> String {
     }
 }
 
-/// Two spellings of one address compare equal.
+/// Normalizes an address, so that different spellings compare equal.
 pub(super) fn canonical_address(address: &str) -> String {
     let address = with_default_port(address);
     let Some((host, port)) = address.rsplit_once(':') else { return address.to_lowercase() };
@@ -106,27 +107,28 @@ pub(super) fn canonical_address(address: &str) -> String {
     }
 }
 
-/// For one address a single server's queue has to empty; several stand for a cluster that may
-/// change its leader meanwhile.
+/// With one address, only that server's queue has to drain. Several addresses mean a cluster, which
+/// may also change its leader meanwhile.
 const SETTLE_SINGLE: Duration = Duration::from_secs(2);
 const SETTLE_SEVERAL: Duration = Duration::from_secs(10);
 
 /// How long a request of a lost connection may still be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settle {
-    /// As far as the configuration tells. Default 2 s for one address, 10 s for several.
+    /// Applies unless the server reports several nodes. Default 2 s for one address, 10 s for
+    /// several.
     pub configured: Duration,
-    /// Where the server says that it is one of several nodes. Default 10 s.
+    /// Applies if the server reports several nodes. Default 10 s.
     pub several: Duration,
 }
 
 impl Settle {
-    /// The same for every cluster.
+    /// The same time for any number of nodes.
     pub fn always(time: Duration) -> Settle {
         Settle { configured: time, several: time }
     }
 
-    /// `several`: the server says that its cluster has more than one node.
+    /// The settle time. `several` is true if the server reports more than one node.
     pub fn among(self, several: bool) -> Duration {
         if several { self.several } else { self.configured }
     }
@@ -137,7 +139,7 @@ fn usual_settle(addresses: usize) -> Duration {
 }
 
 const ADDRESS_EXAMPLE: &str = "\"host:port\", such as \"10.0.0.1:8090\"";
-/// Bound on the addresses of one cluster.
+/// The most addresses of one cluster.
 const MOST_ADDRESSES: usize = 64;
 
 fn read_cluster(
@@ -246,7 +248,7 @@ fn read_addresses(section: &Section<'_>) -> Option<Vec<String>> {
 }
 
 fn check_address(section: &Section<'_>, key: &str, address: &str, shown: &str) -> bool {
-    // Everything with an '@' may carry a password and is not shown.
+    // An address with an '@' may contain a password and is not shown.
     let (seen, advice) = if address.contains('@') {
         let advice = "leave out user and password here; they are keys of their own, or part of \
                       connection_string";

@@ -1,8 +1,8 @@
-//! Decided replies and their headers.
+//! The broker's replies and their headers.
 //!
-//! Where a reply was decided shows in its header: *local* ones (reads) carry the session in `op`,
-//! *committed* ones a log position and the cluster id, *denials* a transport id and no position.
-//! Errors take two roads: the status, or the result section in front of the body.
+//! The header depends on where the reply was decided. *Local* replies (reads) carry the session in
+//! `op`, *committed* ones a log position and the cluster id, and *denials* a transport id and no
+//! position. An error is reported either in the status or in the result section before the body.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use iggy_binary_protocol::responses::users::LoginRegisterResponse;
@@ -21,7 +21,7 @@ pub(super) const INVALID_COMMAND: u32 = 3;
 pub(super) const INVALID_FORMAT: u32 = 4;
 pub(super) const FEATURE_UNAVAILABLE: u32 = 5;
 
-/// A request on its way, with what is needed to answer it.
+/// A request in progress, with the context needed to answer it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     pub connection: u64,
@@ -60,7 +60,7 @@ pub(super) enum Answer {
         status: u32,
         body: Vec<Bytes>,
     },
-    /// Refused at the edge.
+    /// Refused before it reached the log.
     Denied(u32),
     /// Committed on the metadata plane, under the operation byte the reply shows.
     Committed {
@@ -81,7 +81,7 @@ pub(super) enum Answer {
     },
     /// Login or its repetition.
     LoggedIn(Bound),
-    /// A metadata reply given before.
+    /// A cached metadata reply.
     Again(Frame),
 }
 
@@ -165,7 +165,7 @@ impl Core {
         }
     }
 
-    /// An error by the road the operation uses: the result section, or the status.
+    /// An error in the form that the operation uses: the result section or the status.
     pub(super) fn rejection(&self, operation: u8, code: u32) -> Answer {
         let framed = (Operation::METADATA_START..SEND).contains(&operation);
         let transient = matches!(code, 57..=59 | 85);
@@ -178,8 +178,8 @@ impl Core {
         }
     }
 
-    /// A copy of the true reply under a number nobody asked with. A confirmation names an offset
-    /// far off, so that taking it for the answer shows.
+    /// A copy of the true reply under an unused request number. A confirmation gets a distant
+    /// offset, so that a test notices if the client accepts it.
     pub(super) fn stray(&self, call: &Call, truth: &Frame) -> Frame {
         let operation = call.head.operation;
         let head = ReplyHead {

@@ -56,7 +56,7 @@ pub struct Partition {
     pub ops: u64,
     /// Stored consumer offsets.
     pub offsets: HashMap<ConsumerKey, u64>,
-    /// What was asked of it.
+    /// The request counters.
     pub counters: Counters,
 }
 
@@ -111,7 +111,7 @@ impl<T> Slots<T> {
         Some(id)
     }
 
-    /// The id behind a name or number, if it exists.
+    /// The id for a name or number, if it exists.
     pub fn find(&self, id: &WireIdentifier) -> Option<u32> {
         match id {
             WireIdentifier::Numeric(id) => self.get(*id).map(|_| *id),
@@ -119,7 +119,7 @@ impl<T> Slots<T> {
         }
     }
 
-    /// The id behind a name.
+    /// The id for a name.
     pub fn id_of(&self, name: &str) -> Option<u32> {
         self.ids.get(name).copied()
     }
@@ -316,7 +316,7 @@ impl Partition {
         self.offsets.clear();
     }
 
-    /// Loses the last messages. Consumer offsets behind the new end are pulled back to it.
+    /// Drops the last messages. Consumer offsets past the new end are moved back to it.
     pub(super) fn lose_tail(&mut self, count: u64) {
         if count == 0 {
             return;
@@ -361,7 +361,7 @@ impl Group {
         left
     }
 
-    /// The partitions of a member, round robin over the members; `None` for a stranger.
+    /// The partitions of a member, round robin over the members; `None` for a non-member.
     pub fn assigned(&self, member: u64, width: u32) -> Option<Vec<u32>> {
         let position = self.members.iter().position(|&other| other == member)?;
         let members = self.members.len();

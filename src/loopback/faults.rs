@@ -1,7 +1,8 @@
-//! Named faults: what to do wrong, to whom, how often, and what was done.
+//! Named faults: the rules that select requests, and a log of the applied faults.
 //!
-//! A request meets at most one fault of each stage: before it is applied, on its result, and on
-//! the way out. Rules are tried in the order they were set; a rule is used up only when it acts.
+//! A request meets at most one fault in each stage: before it is applied, on its result, and on
+//! delivery. Rules are tried in the order they were set, and a rule's count drops only when it
+//! acts.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,9 +17,10 @@ const LOG_LIMIT: usize = 65_536;
 pub enum Fault {
     /// Not applied, no reply.
     DropRequest,
-    /// An error reply, with or without the request being applied behind it.
+    /// An error reply. The request may be applied nevertheless.
     Reject {
-        /// Error code; 57 and 58 take the road the real server takes for the operation.
+        /// The error code. 57 and 58 are reported as the real server reports them for the
+        /// operation.
         code: u32,
         /// True: applied all the same.
         applied: bool,
@@ -44,7 +46,7 @@ pub enum Fault {
     },
     /// The batch checksum of the first record of a poll reply is wrong.
     CorruptChecksum,
-    /// A reply with a number nobody asked with goes out first.
+    /// A reply with an unused request number is sent first.
     StrayReply,
     /// Applied, no reply.
     DropReply,
@@ -122,7 +124,7 @@ pub struct AppliedFault {
     pub request: u64,
 }
 
-/// The request a rule is held against.
+/// The request that rules are matched against.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
     /// Kind of request.
@@ -140,7 +142,7 @@ pub struct Subject<'a> {
 /// When a fault acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// In place of applying the request, or bending it.
+    /// Replaces or alters the application of the request.
     Request,
     /// On the finished reply.
     Result,
@@ -246,7 +248,7 @@ impl Fault {
 }
 
 impl FaultTable {
-    /// Adds a rule behind the others.
+    /// Adds a rule after the others.
     pub fn set(&mut self, fault: Fault, scope: Scope, times: Times) -> FaultId {
         self.last_id += 1;
         let id = FaultId(self.last_id);

@@ -31,7 +31,7 @@ pub enum Framing {
     Request(usize),
     /// A known command that is no request: read and forget this many body bytes.
     Ignore(usize),
-    /// Not the protocol, or too large: close without a word.
+    /// Not the protocol, or too large: close without a reply.
     Close,
 }
 

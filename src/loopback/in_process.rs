@@ -85,7 +85,7 @@ mod tests {
     use crate::iggy_wire::{Reply, Request, SendTo};
     use crate::loopback::{Server, ServerOptions};
 
-    /// Writes a request and returns header and body of its reply.
+    /// Writes a request and returns the header and body of its reply.
     type Road<'a> = Box<dyn FnMut(&Outgoing) -> (Vec<u8>, Bytes) + 'a>;
 
     fn over_tcp(server: &Server) -> Road<'_> {
@@ -150,8 +150,8 @@ mod tests {
         ]
     }
 
-    /// A login and every request over one road: what the session makes of the replies, without
-    /// what a clock decides and what only a broker that keeps messages can say.
+    /// Runs a login and every request over one transport. Returns the decoded replies, without the
+    /// fields that depend on the clock or on stored messages.
     fn replies(password: &str, mut road: Road<'_>) -> Vec<String> {
         let credentials =
             Credentials::Password { username: "iggy".into(), password: password.into() };

@@ -1,4 +1,4 @@
-//! The log of one partition: whole batch records, found by offset, cut on the way out.
+//! The log of one partition: whole batch records, found by offset and sliced when they are polled.
 //!
 //! A record is stored as it came, with the four fields the server owns stamped in place. A poll
 //! hands out records by reference; only the 256-byte header of a cut record is new. A cut keeps
@@ -17,7 +17,7 @@ use twox_hash::XxHash3_64;
 use super::producer::{Producer, batch_checksum, decode_header, encode_header};
 use super::v0_10::Writers;
 
-/// From so many bytes on the frames of a batch that is appended again and again are kept once.
+/// From this size on, the frames of a repeatedly appended batch are stored only once.
 const SHARE_FROM: usize = 16 << 10;
 
 /// A batch that passed every check and waits for its offsets.
@@ -61,7 +61,7 @@ struct Record {
     timestamp: u64,
     /// Header and frames, or the header alone where the frames are those of other records too.
     bytes: Bytes,
-    /// Frames that are not behind the header.
+    /// The shared frames, if they do not follow the header.
     shared: Bytes,
 }
 
@@ -147,8 +147,8 @@ impl VerifiedBatch {
         Ok(VerifiedBatch { buffer, start, header, producer, misnumbered, checksums })
     }
 
-    /// The same without a look behind the header: for a log that keeps nothing. `beyond`: bytes
-    /// of the batch that are not in `buffer`.
+    /// Like `check`, but reads only the header, for a log that stores nothing. `beyond` is the
+    /// number of the batch's bytes that are not in `buffer`.
     pub fn trusted(
         buffer: Vec<u8>,
         start: usize,
@@ -291,7 +291,7 @@ impl Log {
         (found, false)
     }
 
-    /// The log as a node shows it that has not heard of the last `lag` messages.
+    /// The log as seen on a node that lags by `lag` messages.
     pub fn without_last(&self, lag: u64) -> Cow<'_, Log> {
         if lag == 0 {
             return Cow::Borrowed(self);

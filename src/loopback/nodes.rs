@@ -1,9 +1,9 @@
-//! A broker that plays several nodes of one cluster: one catalogue and one log, seen from each.
+//! Simulates several nodes of one cluster as views of one catalogue and one log.
 //!
 //! Every connection is to one node. The *primary* of all partitions takes sends and offset writes,
-//! the *leader* takes metadata operations; the others refuse with 58. Reads go anywhere, but a
-//! node that is not the primary shows every partition without its last `lag` messages. What a
-//! crash of a node would lose is not played.
+//! the *leader* takes metadata operations; the others refuse with 58. Reads go anywhere, but a node
+//! that is not the primary shows every partition without its last `lag` messages. Data loss from
+//! the crash of a node is not simulated.
 //!
 //! On 0.10 each partition may have a primary of its own, which also serves the polls; the other
 //! nodes refuse with 89.
@@ -33,7 +33,7 @@ struct Node {
     ip: String,
     port: u16,
     lag: u64,
-    /// Has yet to hear of every topic.
+    /// Whether the node does not know any topic yet.
     unaware: bool,
     names: Option<usize>,
 }
@@ -52,7 +52,7 @@ impl Nodes {
         }
     }
 
-    /// One more node; its number comes back.
+    /// Adds a node and returns its number.
     pub fn add(&mut self, ip: &str, port: u16) -> usize {
         self.nodes.push(Node { ip: ip.to_owned(), port, ..Node::default() });
         self.nodes.len() - 1
@@ -64,7 +64,7 @@ impl Nodes {
         self.nodes[node].port = port;
     }
 
-    /// Who leads the partitions from now on; `None`: nobody, as in a view change.
+    /// Sets the primary of all partitions. `None` means no primary, as during a view change.
     pub fn set_primary(&mut self, node: Option<usize>) {
         self.primary = node;
         self.moved.clear();
@@ -88,12 +88,12 @@ impl Nodes {
         self.moved.get(&partition).copied().or(self.primary)
     }
 
-    /// Who leads the partitions.
+    /// The primary of all partitions.
     pub fn primary(&self) -> Option<usize> {
         self.primary
     }
 
-    /// Who leads the metadata from now on.
+    /// Sets the metadata leader.
     pub fn set_leader(&mut self, node: usize) {
         self.leader = node;
     }
@@ -103,7 +103,7 @@ impl Nodes {
         self.nodes[node].lag = messages;
     }
 
-    /// Whether a node has yet to hear of every topic: it answers that there is none.
+    /// Sets whether a node reports every topic as missing.
     pub fn set_unaware(&mut self, node: usize, unaware: bool) {
         self.nodes[node].unaware = unaware;
     }
@@ -112,12 +112,12 @@ impl Nodes {
         self.nodes[node].unaware
     }
 
-    /// Whether the question for a partition's primary (103) is known.
+    /// Sets whether the query for a partition's primary (103) is supported.
     pub fn set_routes(&mut self, known: bool) {
         self.routes = known;
     }
 
-    /// Whom a node takes for the primary; `None`: the true one.
+    /// Sets the primary that a node reports. `None` means the true one.
     pub fn set_named(&mut self, node: usize, named: Option<usize>) {
         self.nodes[node].names = named;
     }

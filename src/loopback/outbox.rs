@@ -1,8 +1,8 @@
 //! The writing half of one connection: one frame at a time, now, later, in pieces or when released.
 //!
-//! The reader thread writes ordinary replies itself; a second thread writes what has to wait. Both
-//! take turns by the `busy` mark, so that frames never mix. At most [`WAITING_LIMIT`] frames wait;
-//! beyond that the connection is closed.
+//! The reader thread writes ordinary replies itself; a second thread writes what has to wait. They
+//! take turns through the `busy` flag, so that frames never mix. At most [`WAITING_LIMIT`] frames
+//! wait; beyond that the connection is closed.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::collections::VecDeque;
@@ -26,10 +26,10 @@ const WAITING_LIMIT: usize = 4096;
 /// Pieces handed to one vectored write.
 const PIECES_PER_WRITE: usize = 512;
 
-/// Stops everything at the door while the broker is paused.
+/// Blocks all I/O while the broker is paused.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// Read without the lock by those who pass; changed under it.
+    /// Read without the lock, and changed under it.
     paused: AtomicBool,
     lock: Mutex<()>,
     changed: Condvar,
@@ -40,13 +40,13 @@ pub(super) struct Gate {
 pub(super) struct Link {
     socket: Transport,
     outbox: Mutex<Outbox>,
-    /// For the second thread: something waits, or the connection closed.
+    /// Wakes the second thread when a frame is queued or the connection closes.
     work: Condvar,
-    /// For those who want to write: the one who did is done.
+    /// Wakes waiting writers when the current write ends.
     turn: Condvar,
     closed: AtomicBool,
     unacked_sends: AtomicUsize,
-    /// Of the whole broker.
+    /// The broker-wide counters.
     tally: Tally,
 }
 
@@ -85,7 +85,7 @@ impl Gate {
         }
     }
 
-    /// Lets waiters look at their reason to give up.
+    /// Wakes the waiters, so that they check `give_up` again.
     pub(super) fn nudge(&self) {
         drop(lock(&self.lock));
         self.changed.notify_all();
@@ -133,7 +133,7 @@ impl Link {
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
-    /// Takes a frame over. An error means that the connection is of no more use.
+    /// Delivers or queues a frame. An error means that the connection is unusable.
     pub(super) fn deliver(&self, gate: &Gate, frame: Frame, delivery: Delivery) -> io::Result<()> {
         match delivery {
             Delivery::Now | Delivery::Cut(_) => self.write_as(gate, &frame, delivery),
@@ -174,7 +174,7 @@ impl Link {
         }
     }
 
-    /// Lets held replies go, in their order; how many there were.
+    /// Releases the held replies in order, and returns their number.
     pub(super) fn release(&self) -> usize {
         let mut outbox = lock(&self.outbox);
         let due = Instant::now();
@@ -290,7 +290,7 @@ pub(super) fn wait<'a, T>(
     changed.wait_timeout(guard, left).unwrap_or_else(PoisonError::into_inner).0
 }
 
-/// A lock that outlives a panic of its holder: the state behind it is only ever replaced whole.
+/// Locks a mutex and ignores poisoning, because its state is only ever replaced whole.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

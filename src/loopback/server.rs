@@ -68,7 +68,7 @@ pub struct Server {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) core: Arc<Hub>,
-    /// Which node of the core this is the door to.
+    /// The node of the core that this server represents.
     node: usize,
     pub(super) gate: Gate,
     pub(super) tally: Tally,
@@ -83,7 +83,7 @@ pub(super) struct Shared {
     late_changed: Condvar,
     ending: AtomicBool,
     pub(super) address: SocketAddr,
-    /// Bound and never listening: keeps the port ours while the broker is stopped.
+    /// Bound but never listening, to reserve the port while the broker is stopped.
     _reserved: Socket,
 }
 
@@ -205,7 +205,7 @@ impl Server {
         self.shared.address
     }
 
-    /// A handle to look into it and to make it misbehave.
+    /// A handle to inspect the broker and inject faults.
     pub fn control(&self) -> Control {
         Control { shared: Arc::clone(&self.shared) }
     }
@@ -225,7 +225,7 @@ impl Drop for Server {
         self.shared.late_changed.notify_all();
         self.shared.core.wake_timers();
         for timer in self.timers.drain(..) {
-            // A panic of that thread has been printed; there is nothing to add.
+            // A panic of that thread has already been printed.
             let _ = timer.join();
         }
     }

@@ -1,4 +1,4 @@
-//! Who a connection is: login, logout, and the numbers of metadata operations.
+//! The identity of a connection: login, logout, and the numbers of metadata operations.
 //!
 //! A client id has one session; a second login under it takes the session over, and the first
 //! connection learns of it at its next metadata operation. Secrets are compared and never shown.

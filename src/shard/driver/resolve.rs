@@ -1,10 +1,10 @@
-//! Addresses: literals are parsed at once, names are looked up on threads of their own, because
-//! `getaddrinfo` blocks for as long as the name server likes. The answer comes back through a
-//! mailbox; a thread that asks never waits for it other than in its runtime.
+//! Address resolution. Literal addresses are parsed at once. Names are looked up on separate
+//! threads, because `getaddrinfo` can block indefinitely. The result returns through a mailbox, so
+//! the caller's thread never blocks.
 //!
-//! A name is asked for once at a time, whoever wants it, and each on its own thread, so one
-//! cluster's dead name server delays no other cluster. Beyond [`THREADS`] names at a time the
-//! next ones wait; a name that nobody waits for any more is skipped.
+//! Concurrent requests for a name share one lookup. Each name has its own thread, so one cluster's
+//! dead name server delays no other cluster. Beyond [`THREADS`] lookups, names are queued, and a
+//! queued name without waiters is skipped.
 //!
 //! The same threads read the files of a cluster again ([`super::access`]), which can block too.
 
@@ -24,12 +24,12 @@ use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
 use crate::shard::mailbox::{ChannelSender, mailbox};
 
-/// Names being looked up at a time; each has a thread for as long as it takes.
+/// The most concurrent lookups. Each occupies a thread.
 const THREADS: usize = 8;
 /// Names that may wait for a thread; more are answered with an error at once.
 const QUEUE: usize = 256;
 
-/// What a look-up found, or why nothing.
+/// The result of a lookup.
 pub type Answer = Result<Vec<SocketAddr>, String>;
 
 /// What a thread is asked for.
@@ -41,15 +41,15 @@ enum Name {
     Files(String),
 }
 
-/// Somebody who waits for a name.
+/// A caller that waits for a name.
 struct Asker {
     id: u64,
     reply: ChannelSender<(u64, Answer)>,
-    /// Gone when the asker has given up.
+    /// Dead once the caller has cancelled.
     alive: Weak<()>,
 }
 
-/// Who waits for which name.
+/// The waiting callers of each name.
 #[derive(Default)]
 struct Book {
     askers: HashMap<Name, Vec<Asker>>,
@@ -58,7 +58,7 @@ struct Book {
     threads: usize,
 }
 
-/// What an asker has to do after [`Book::ask`].
+/// The caller's next step after [`Book::ask`].
 #[derive(Debug, PartialEq, Eq)]
 enum Asked {
     /// Nothing: a thread has the name or will take it.
@@ -88,7 +88,7 @@ impl Book {
         Asked::ThreadWanted
     }
 
-    /// The next name somebody still waits for; `None` ends the thread that asks.
+    /// The next name that still has a waiter. `None` ends the calling thread.
     fn next(&mut self) -> Option<Name> {
         while let Some(name) = self.waiting.pop_front() {
             let askers = self.askers.get(&name).map(Vec::as_slice).unwrap_or_default();
@@ -109,7 +109,7 @@ impl Book {
 /// How a name is looked up.
 type LookUp = dyn Fn(&str) -> Answer + Send + Sync;
 
-/// The resolver's threads, seen from other threads. They end when they have nothing to look up.
+/// A handle to the resolver's threads, which exit when no name is queued.
 #[derive(Clone)]
 pub struct ResolverThread {
     book: Arc<Mutex<Book>>,
@@ -159,7 +159,7 @@ impl ResolverThread {
 }
 
 fn lock(book: &Mutex<Book>) -> std::sync::MutexGuard<'_, Book> {
-    // Nothing panics while it is held.
+    // No code panics while holding the lock.
     book.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -177,7 +177,7 @@ fn answer_all(ResolverThread { book, look_up, accesses }: &ResolverThread) {
         };
         for Asker { id, reply, alive } in lock(book).answered(&name) {
             if alive.strong_count() > 0 {
-                // A full mailbox or a thread that ended: the asker times out by itself.
+                // If the mailbox is full or its thread has ended, the caller times out.
                 let _ = reply.send((id, answer.clone()));
             }
         }
@@ -200,7 +200,7 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// To be made inside the runtime that asks.
+    /// Must be called inside the runtime that will use the resolver.
     pub fn new(thread: ResolverThread) -> io::Result<Rc<Resolver>> {
         let (reply, inbox, heard) = mailbox(QUEUE)?;
         let (last_id, slots) = Default::default();
@@ -212,8 +212,8 @@ impl Resolver {
         Ok(resolver)
     }
 
-    /// The socket addresses of `host:port`; waits in the runtime for a name, unless `given_up`
-    /// turns true first (the caller is woken by whoever makes it true).
+    /// Resolves `host:port`. The wait for a name ends early if `given_up` becomes true; the code
+    /// that makes it true must wake the caller.
     pub async fn look_up(&self, address: &str, given_up: impl Fn() -> bool) -> Answer {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
@@ -261,7 +261,7 @@ impl Resolver {
     }
 
     fn arrived(&self, id: u64, answer: Answer) {
-        // Nobody waits any more for an id that is not there.
+        // An unknown id belongs to a cancelled lookup.
         if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
             slot.answer = Some(answer);
             slot.waker.iter().for_each(Waker::wake_by_ref);
@@ -301,7 +301,7 @@ mod tests {
         runtime.block_on(async { monoio::time::timeout(PATIENCE, test()).await.unwrap() });
     }
 
-    /// Starts a look-up as a task; sends what came of it.
+    /// Starts a lookup as a task, and returns the cell that receives its result.
     fn ask(resolver: &Rc<Resolver>, name: &str) -> Rc<RefCell<Option<Answer>>> {
         let found = Rc::new(RefCell::new(None));
         let (resolver, name, put) = (resolver.clone(), name.to_owned(), found.clone());

@@ -25,22 +25,22 @@ use crate::shard::driver::socket;
 use crate::shard::driver::tls::Session;
 use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
 
-/// Bytes that may wait for a server that does not read.
+/// The most bytes that may be queued for a server that does not read.
 const MOST_UNSENT: usize = 4 << 20;
 /// How long the watchdog sleeps when there is nothing to watch.
 const FAR: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
 pub struct PgDial {
-    /// Slot.
+    /// The connection slot.
     pub conn: PgConnId,
-    /// Where, and as whom.
+    /// The server's address and login.
     pub plan: Arc<PostgresPlan>,
     /// Ask for a walsender.
     pub replication: bool,
-    /// Where events go.
+    /// The queue that receives the connection's events.
     pub events: Rc<EventQueue>,
-    /// For host names.
+    /// Resolves host names.
     pub resolver: Rc<Resolver>,
 }
 
@@ -61,17 +61,17 @@ pub(super) struct Shared {
     state: RefCell<State>,
 }
 
-/// What the messages of the server mean now.
+/// The protocol phase, which decides how the server's messages are read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// The login goes on.
+    /// The login is in progress.
     #[default]
     Starting,
-    /// Answers to queries.
+    /// The server answers queries.
     Asking,
     /// The rows of a named portal against grants, and then its answer.
     Fetching,
-    /// Data, against grants.
+    /// The server streams data, which is read as grants allow.
     Copying,
     /// The server has ended COPY, and the end of its query follows. A server in the middle of a
     /// transaction still sends the rest of it, which is dropped: the next stream repeats it.
@@ -88,7 +88,7 @@ enum Grant {
 #[derive(Default)]
 struct State {
     phase: Phase,
-    /// Queries without an answer; the one that copies is among them.
+    /// The unanswered queries, including the one that started the copy.
     unanswered: usize,
     answered: u64,
     collector: Collector,
@@ -97,14 +97,14 @@ struct State {
     grant: Option<Grant>,
     unsent: Vec<u8>,
     is_writing: bool,
-    /// Our side of the copy is over.
+    /// Whether CopyDone was sent.
     sent_copy_done: bool,
     silence: Option<Duration>,
     /// Since when a granted read has brought nothing.
     waiting_since: Option<Instant>,
 }
 
-/// What has to happen before the next message can be looked at.
+/// The precondition for processing the next message.
 pub(super) enum Wants {
     /// More bytes, for a message of this size.
     Bytes(usize),
@@ -121,7 +121,7 @@ impl PgConn {
         PgConn { shared }
     }
 
-    /// Does what is asked; [`PgCommand::Connect`] is [`PgConn::open`].
+    /// Performs a command. [`PgCommand::Connect`] is handled by [`PgConn::open`].
     pub fn command(&self, command: PgCommand) {
         match command {
             PgCommand::Connect { .. } => {}
@@ -210,13 +210,13 @@ impl Shared {
         }
     }
 
-    /// Bytes for the socket, encrypted where they must be; empty when there are none.
+    /// The bytes to write, encrypted if TLS is on; empty if there are none.
     pub(super) fn take_output(&self) -> Vec<u8> {
         let plain = std::mem::take(&mut self.state.borrow_mut().unsent);
         self.seal(plain)
     }
 
-    /// The same for these bytes.
+    /// Encrypts `plain` if TLS is on.
     pub(super) fn seal(&self, plain: Vec<u8>) -> Vec<u8> {
         let Some(tls) = &mut *self.tls.borrow_mut() else { return plain };
         let mut bytes = Vec::new();
@@ -248,7 +248,7 @@ impl Shared {
         self.state.borrow().grant.is_some()
     }
 
-    /// A read begins, or brought something.
+    /// Records that a read began or returned data.
     pub(super) fn waits_since(&self, now: Option<Instant>) {
         self.state.borrow_mut().waiting_since = now;
     }

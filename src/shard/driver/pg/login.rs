@@ -151,7 +151,7 @@ impl Login<'_> {
         }
     }
 
-    /// The byte that answers the request for TLS. Nothing may come with it.
+    /// Reads the one-byte response to SSLRequest. No other bytes may follow it.
     async fn tls_answer(&mut self) -> Result<Step, PgConnError> {
         while self.source.intake.is_empty() {
             self.read(1).await?;
@@ -226,7 +226,8 @@ impl Login<'_> {
         match self.source.read(&self.shared.tls, need).await {
             Ok(_) => Ok(()),
             Err(ReadError::Lost(why)) => Err(self.lost(&why)),
-            // With TLS 1.3 a server refuses our certificate only now.
+            // With TLS 1.3, the server's refusal of a client certificate arrives only after the
+            // handshake.
             Err(ReadError::Tls(error)) => Err(self.tls_failed(error)),
         }
     }

@@ -12,12 +12,12 @@ use crate::secret::Secret;
 use crate::shard::driver::socket::SocketOptions;
 use crate::shard::driver::tls::{Check, Roots, TlsOptions};
 
-/// Without `keepalives_idle`: with the kernel's two hours a dead server would go unnoticed for as
-/// long.
+/// The default of `keepalives_idle`. With the kernel's default, a dead server would go unnoticed
+/// for two hours.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_COUNT: u32 = 3;
-/// Without `tcp_user_timeout`.
+/// The default of `tcp_user_timeout`.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Login settings for one of the plan's hosts. A unix socket has no TLS and needs none.

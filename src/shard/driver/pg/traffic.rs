@@ -34,21 +34,21 @@ pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake, coal
     .await;
 }
 
-/// Why a read brought nothing.
+/// Why a read failed.
 pub(super) enum ReadError {
-    /// The connection ended, in the kernel's words or ours.
+    /// The connection ended, for the given reason.
     Lost(String),
     /// The TLS session ended.
     Tls(TlsError),
 }
 
-/// Where bytes come from.
+/// The reading side of a connection.
 pub(super) struct Source<'a, R> {
     /// The socket.
     pub(super) stream: &'a mut R,
-    /// What arrived and is not taken yet.
+    /// The received bytes that are not consumed yet.
     pub(super) intake: Intake,
-    /// What arrived encrypted.
+    /// The buffer for encrypted input.
     sealed: Vec<u8>,
 }
 
@@ -57,7 +57,7 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
         Source { stream, intake, sealed: Vec::new() }
     }
 
-    /// One read, decrypted where it must be; bytes at the socket.
+    /// Reads once, decrypts if TLS is on, and returns the byte count at the socket.
     pub(super) async fn read(
         &mut self,
         tls: &RefCell<Option<Session>>,
@@ -90,7 +90,7 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
                 .map_err(ReadError::Tls)?,
             None => true,
         };
-        // What came before the end is still to be looked at; then a read finds the end.
+        // Process the data that preceded the close first. The next read reports the close.
         if goes_on || !self.intake.is_empty() { Ok(bytes) } else { Err(closed()) }
     }
 }
