@@ -1,6 +1,7 @@
 //! Types that all modules share: ids, topic names, fingerprints, gaps and offset maps.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::time::UnixMicros;
@@ -174,10 +175,10 @@ pub const MAX_PIECES: usize = 256;
 
 /// The piecewise mapping between upstream and destination offsets of one feed.
 ///
-/// Pieces ascend by `from_upstream`. Between two pieces lies a gap of upstream offsets that the
-/// destination never received, so destination offsets stay contiguous. Only the latest
-/// [`MAX_PIECES`] are kept (I5). Older pieces matter only if a destination loses its log back
-/// across that many gaps, which is then treated as ending below the start of the copy.
+/// Each piece skips offsets on one side. A smaller delta skips upstream offsets, a gap or a hole.
+/// A greater delta skips a hole in the destination, and may begin at the same upstream offset as
+/// the piece before it. Only the latest [`MAX_PIECES`] are kept (I5): older ones matter only for a
+/// destination that lost everything after them, which then ends below the start of the copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OffsetMap(Vec<DeltaPiece>);
 
@@ -208,6 +209,47 @@ impl OffsetMap {
         self.forget_oldest();
     }
 
+    /// The destination has skipped offsets: upstream offset `upstream` went to `downstream`.
+    pub(crate) fn push_hole(&mut self, upstream: u64, downstream: u64) {
+        self.0.retain(|piece| piece.from_upstream <= upstream && target(piece) < downstream);
+        self.0.push(DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) });
+        self.forget_oldest();
+    }
+
+    /// The destination was cut back to `end`, so its holes above that are gone too.
+    pub(crate) fn forget_holes(&mut self, end: u64) {
+        let (mut before, mut skipped) = (i64::MAX, 0i64);
+        self.0.retain_mut(|piece| {
+            let step = piece.delta.saturating_sub(std::mem::replace(&mut before, piece.delta));
+            let is_gone = step > 0 && target(piece) > end;
+            skipped = skipped.saturating_add(if is_gone { step } else { 0 });
+            piece.delta = piece.delta.saturating_sub(skipped);
+            !is_gone
+        });
+    }
+
+    /// The destination's holes, ascending.
+    fn holes(&self) -> impl Iterator<Item = Range<u64>> {
+        let steps = self.0.iter().zip(self.0.iter().skip(1));
+        steps.filter(|(before, piece)| piece.delta > before.delta).map(|(before, piece)| {
+            piece.from_upstream.saturating_add_signed(before.delta)..target(piece)
+        })
+    }
+
+    /// How many destination offsets from `from` up to `to` lie in no hole.
+    pub(crate) fn count(&self, from: u64, to: u64) -> u64 {
+        let overlap = |hole: Range<u64>| hole.end.min(to).saturating_sub(hole.start.max(from));
+        self.holes().map(overlap).fold(to.saturating_sub(from), u64::saturating_sub)
+    }
+
+    /// The destination offset that has `count` offsets outside of holes below it.
+    pub(crate) fn nth(&self, count: u64) -> u64 {
+        let pass = |at: u64, hole: Range<u64>| {
+            if at < hole.start { at } else { at.saturating_add(hole.end - hole.start) }
+        };
+        self.holes().fold(count, pass)
+    }
+
     fn forget_oldest(&mut self) {
         self.0.drain(..self.0.len().saturating_sub(MAX_PIECES));
     }
@@ -216,7 +258,7 @@ impl OffsetMap {
     /// loses its tail and then ends before a recorded gap.
     pub fn newly_missing(&self, gap: &Gap) -> u64 {
         let [from, to] = [gap.first, gap.last + 1].map(|offset| self.downstream(offset));
-        from.zip(to).map_or(gap.len(), |(from, to)| to.saturating_sub(from))
+        from.zip(to).map_or(gap.len(), |(from, to)| self.count(from, to))
     }
 
     /// The pieces, ascending.
@@ -233,9 +275,12 @@ impl OffsetMap {
     }
 
     /// The upstream offset that belongs at destination offset `downstream`; `None` below the first
-    /// piece. At the boundary of two pieces the later one applies, because its gap was saved before
-    /// any later message was sent.
+    /// piece and within a hole. Where two pieces meet the later one applies, because its gap was
+    /// saved before the next send.
     pub fn upstream(&self, downstream: u64) -> Option<u64> {
+        if self.holes().any(|hole| hole.start < downstream && downstream < hole.end) {
+            return None;
+        }
         downstream.checked_add_signed(self.piece_of(downstream)?.delta.checked_neg()?)
     }
 
@@ -279,6 +324,25 @@ mod tests {
         assert_eq!(map.delta(350), 800);
         let missing = |first, last| map.newly_missing(&Gap { first, last, found_at: 0 });
         assert_eq!((missing(90, 299), missing(90, 309), missing(310, 319)), (10, 20, 10));
+    }
+
+    #[test]
+    fn offsets_map_both_ways_across_holes_on_both_sides() {
+        let mut map = OffsetMap::starting(0, 0);
+        map.push_hole(0, 100);
+        map.push(50, 110);
+        map.push_hole(50, 200);
+        map.push(70, 205);
+        let down = [0, 9, 10, 50, 55, 70].map(|offset| map.downstream(offset));
+        assert_eq!(down, [Some(100), Some(109), None, Some(200), None, Some(205)]);
+        let up = [0, 1, 100, 110, 111, 201].map(|offset| map.upstream(offset));
+        assert_eq!(up, [Some(0), None, Some(0), Some(50), None, Some(51)]);
+        assert_eq!((map.count(0, 207), map.count(105, 150)), (17, 5));
+        assert_eq!([0, 9, 10, 16].map(|count| map.nth(count)), [100, 109, 200, 206]);
+        map.forget_holes(105);
+        assert_eq!([9, 50, 70].map(|offset| map.downstream(offset)), [109, 110, 115].map(Some));
+        map.forget_holes(0);
+        assert_eq!((map.downstream(0), map.pieces().len()), (Some(0), 3));
     }
 
     #[test]

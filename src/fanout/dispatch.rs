@@ -3,8 +3,8 @@
 //! only if the round trip is long, because merging rewrites every message.
 //!
 //! The writer knows the offset that the destination must assign next. An ack with another offset
-//! means a foreign writer or a hole, and stops the feed. After a lost reply or an empty
-//! confirmation the outcome is *unknown*: the writer drops its queue and the feed reads the
+//! means a foreign writer or a hole, which the feed tells apart. After a lost reply or an
+//! empty confirmation the outcome is *unknown*: the writer drops its queue and the feed reads the
 //! destination before it sends again.
 
 use std::time::Duration;

@@ -122,6 +122,10 @@ impl Record {
     pub fn first_offset(&self) -> u64 {
         self.base_offset.saturating_add(u64::from(self.first_delta))
     }
+    /// Where the record begins in the log, even if the reply has cut its head.
+    pub(crate) fn base_offset(&self) -> u64 {
+        self.base_offset
+    }
     /// Offset behind the last message.
     pub fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.count))

@@ -2,8 +2,8 @@
 //!
 //! The reader owns the cursor (the next offset to read, ahead of the acks) and the size of the next
 //! poll. After a reconnect, an empty reply or a stall it polls from one message earlier, which must
-//! equal the last one read and so proves the history. It never accepts a jump by itself: only a
-//! poll of the earliest message can show a gap.
+//! equal the last one read and so proves the history. It never accepts a jump by itself: only
+//! further polls can show a gap or a hole.
 
 use std::time::Duration;
 
@@ -99,6 +99,8 @@ pub struct Reader {
     replied_at: Millis,
     end: u64,
     heard_end: bool,
+    /// A cursor, and an end above it that upstream reports although it has lost those messages.
+    lost_end: Option<(u64, u64)>,
     not_ready_since: Option<Millis>,
 }
 
@@ -124,6 +126,7 @@ impl Reader {
             replied_at: Millis(0),
             end: 0,
             heard_end: false,
+            lost_end: None,
             not_ready_since: None,
         }
     }
@@ -158,6 +161,22 @@ impl Reader {
         self.cursor
     }
 
+    /// The offset and the fingerprint of the message before the cursor, if it is known.
+    pub(crate) fn last_read(&self) -> Option<(u64, Fingerprint)> {
+        self.cursor.checked_sub(1).zip(self.last)
+    }
+
+    /// Upstream has no message from the cursor to `end`, which it still reports after a crash.
+    pub(crate) fn ignore_end(&mut self, end: u64) {
+        self.lost_end = Some((self.cursor, end));
+        self.end = self.stored_end(self.end);
+        self.not_ready_since = None;
+    }
+
+    fn stored_end(&self, reported: u64) -> u64 {
+        if self.lost_end == Some((self.cursor, reported)) { self.cursor } else { reported }
+    }
+
     /// A poll is outstanding.
     pub fn is_waiting(&self) -> bool {
         self.asked.is_some()
@@ -181,7 +200,7 @@ impl Reader {
     /// Takes the end from a topic lookup, while this reader does not poll.
     pub fn saw_end(&mut self, end: u64) {
         self.heard_end = true;
-        self.end = end;
+        self.end = self.stored_end(end);
     }
 
     /// When the next poll may go out.
@@ -284,7 +303,7 @@ impl Reader {
         let Some(run) = run else {
             return self.replied_empty(now, asked, &polled);
         };
-        self.end = polled.current_offset.saturating_add(1).max(run.next_offset());
+        self.end = self.stored_end(polled.current_offset.saturating_add(1)).max(run.next_offset());
         match self.accept(asked, run) {
             Ok(run) => {
                 // A poll from below the cursor has proven the history.
@@ -314,7 +333,7 @@ impl Reader {
         self.prove = true;
         self.pause(now);
         // A poll below the cursor must return a message. At the cursor, the log may end.
-        self.end = end_of_log_read(polled, self.cursor);
+        self.end = self.stored_end(end_of_log_read(polled, self.cursor));
         let not_there_yet = self.ahead && self.end < self.cursor;
         let caught_up = asked == self.cursor && (self.end == self.cursor || not_there_yet);
         // Retention may have removed everything up to the end: then the end has not moved.
@@ -366,7 +385,10 @@ impl Reader {
         run: Option<Run>,
         size: u64,
     ) -> Outcome {
-        self.not_ready_since = None;
+        // The proof alone does not show that the log returns the messages that it reports.
+        if run.is_some() || self.end <= self.cursor {
+            self.not_ready_since = None;
+        }
         self.learn(count, size);
         // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);

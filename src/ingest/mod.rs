@@ -5,6 +5,7 @@
 
 pub(crate) mod file;
 pub mod history;
+pub(crate) mod holes;
 pub(crate) mod http;
 pub mod iggy;
 pub(crate) mod io;

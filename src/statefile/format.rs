@@ -383,7 +383,8 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
             return bad(format!("name {name:?}"), "1 to 255 bytes without NUL");
         }
     }
-    if !feed.deltas.is_sorted_by(|a, b| a.from_upstream < b.from_upstream) {
+    // A hole in the destination may begin where the piece before it does.
+    if !feed.deltas.is_sorted_by(|a, b| (a.from_upstream, a.delta) < (b.from_upstream, b.delta)) {
         return bad(format!("delta pieces {:?}", feed.deltas), "ascending by from_upstream");
     }
     let position = feed.position;

@@ -54,6 +54,7 @@ faults! {
     UpstreamStarts,
     UpstreamRetention,
     UpstreamForks,
+    UpstreamSkips,
     UpstreamAnew,
     PartitionsAdded,
     DestinationCut,
@@ -61,6 +62,7 @@ faults! {
     DestinationMute,
     DestinationStarts,
     DestinationLosesTail,
+    DestinationSkips,
     DestinationRetention,
     DestinationAnew,
     ForeignWriter,
@@ -226,6 +228,8 @@ impl Sim {
             Fault::DestinationRetention => self.destination_retention(),
             Fault::ForeignWriter => self.write_foreign(),
             Fault::UpstreamForks => self.fork(),
+            Fault::UpstreamSkips => self.upstream_skips(),
+            Fault::DestinationSkips => self.destination_skips(),
             Fault::UpstreamAnew => self.make_anew(EAST),
             Fault::DestinationAnew => self.make_anew(WEST),
             Fault::PartitionsAdded => self.add_partition(),
@@ -272,7 +276,7 @@ impl Sim {
         }
     }
 
-    fn cut(&mut self, cluster: usize) -> Option<Reach> {
+    pub fn cut(&mut self, cluster: usize) -> Option<Reach> {
         let wires = &mut self.daemon.as_mut()?.wires;
         let is_used = wires.reach(cluster);
         wires.cut(&mut self.world, cluster, None);
@@ -301,12 +305,12 @@ impl Sim {
     }
 
     /// A crash also ends what was still on its way in.
-    fn forget_late(&mut self, cluster: usize) {
+    pub fn forget_late(&mut self, cluster: usize) {
         let is_there = |due: &Due| matches!(due, Due::Cluster(due) if due.is_at(cluster));
         self.world.agenda.forget(is_there);
     }
 
-    fn any_line(&mut self) -> (usize, Topic) {
+    pub fn any_line(&mut self) -> (usize, Topic) {
         let line = self.rng.usize(0..self.lines.len());
         (line, self.topics[self.lines[line].topic].clone())
     }
@@ -316,7 +320,7 @@ impl Sim {
         let partition = self.lines[line].partition;
         let place = (&*topic.name.stream, &*topic.name.topic);
         let log = self.world.clusters[EAST].log(place, partition)?;
-        let (before, end) = (log.earliest(), log.next());
+        let (before, end) = (log.earliest().min(log.end()), log.stored_end());
         if end < 2 {
             // An empty log says the same as one that lost its only message.
             return None;
@@ -324,8 +328,9 @@ impl Sim {
         let first = self.rng.u64(before..=end);
         log.retain_from(first);
         self.lines[line].blurred();
+        self.lines[line].has_expired = true;
         self.world.story.tell(|| format!("{}/{partition} begins at {first} now", topic.name));
-        (log.earliest() > before).then_some(Reach::Partition(topic.name, partition))
+        (log.earliest().min(end) > before).then_some(Reach::Partition(topic.name, partition))
     }
 
     /// What goes was there for its readers: the shadow keeps it.
@@ -386,7 +391,7 @@ impl Sim {
         let log = self.world.clusters[WEST].log(place, partition)?;
         let before = log.next();
         // What is old enough for retention is on disk, and so is the message behind it.
-        let most = log.messages() - u64::from(log.earliest() > 0);
+        let most = log.messages().saturating_sub(u64::from(log.earliest() > 0));
         log.lose_tail(self.rng.u64(1..30).min(most));
         let end = log.next();
         self.world.story.tell(|| format!("{}/{partition} ends at {end} there", topic.name));
@@ -407,7 +412,7 @@ impl Sim {
             let (partition, place) = (self.lines[line].partition, (&*name.stream, &*name.topic));
             let log = self.world.clusters[WEST].log(place, partition);
             let Some(log) = log.filter(|_| self.lines[line].topic == topic) else { continue };
-            had_messages |= log.next() > 0;
+            had_messages |= log.end() > 0;
             log.clear();
             self.world.shared.insert((name.clone(), partition));
             self.lines[line].destination_emptied();

@@ -75,7 +75,8 @@ pub fn check_send(
     (stream, topic, partition): (&str, &str, u32),
     first: u64,
 ) {
-    let Some(end) = world.clusters[WEST].log((stream, topic), partition).map(|log| log.next())
+    let Some(end) =
+        world.clusters[WEST].log((stream, topic), partition).map(|log| log.stored_end())
     else {
         return;
     };

@@ -14,6 +14,7 @@ mod capture;
 mod cluster;
 mod control;
 mod coverage;
+mod crash;
 mod daemon;
 mod disk;
 mod faults;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::batch::Gap;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::status::{Status, reason};
 
@@ -22,8 +23,9 @@ pub fn is_at_rest(
     lines.iter().all(|line| {
         let name = &topics[line.topic].name;
         let place = (&*name.stream, &*name.topic);
-        let [up, down] = [EAST, WEST]
-            .map(|side| world.clusters[side].log(place, line.partition).map(|log| log.next()));
+        let [up, down] = [EAST, WEST].map(|side| {
+            world.clusters[side].log(place, line.partition).map(|log| log.stored_end())
+        });
         let end = up.unwrap_or(0);
         find(feeds, topics, line).is_some_and(|feed| {
             is_beyond_help(feed)
@@ -76,10 +78,14 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
         return;
     }
     // Upstream had removed the messages before these when the copy began.
-    let told = feed.gaps.iter().map(|gap| gap.first);
+    let told = feed.gaps.iter().map(|gap| line.number_at(gap.first));
     let began = told.chain(down.first().copied()).min().unwrap_or(line.next);
     let missing: BTreeSet<u64> = (began..line.next).filter(|n| !last.contains(n)).collect();
-    let told: BTreeSet<u64> = feed.gaps.iter().flat_map(|gap| gap.first..=gap.last).collect();
+    let numbers = |gap: &Gap| line.number_at(gap.first)..line.number_at(gap.last + 1);
+    let told: BTreeSet<u64> = feed.gaps.iter().flat_map(numbers).collect();
+    assert!(line.has_expired || feed.gaps.is_empty(), "{which} has gaps: {:?}", feed.gaps);
+    let skipped = line.holes.iter().filter(|_| line.has_expired);
+    let skipped: u64 = skipped.map(|hole| hole.end - hole.start).sum();
     assert!(
         told == missing,
         "{which} lacks {missing:?}, its gap records say {:?}; there are {runs:?}",
@@ -88,7 +94,8 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let (messages, gaps) = (feed.counters.messages, feed.counters.gap_messages);
     let (there, missing) = (down.len() as u64, missing.len() as u64);
     // Some may have been copied before both sides lost them.
-    let is_true = gaps == missing && (there..=there + missing).contains(&messages);
+    let is_true = (missing..=missing + skipped).contains(&gaps)
+        && (there..=there + missing).contains(&messages);
     assert!(
         is_true,
         "{which}: counted {messages} and {gaps} missing, {there} and {missing} are so"

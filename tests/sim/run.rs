@@ -59,6 +59,7 @@ pub struct Sim {
     pub lines: Vec<Line>,
     pub captures: Captures,
     pub figures: Figures,
+    pub crashes_often: bool,
     scenario: Scenario,
     generator: Option<Generator>,
     senders: Option<Senders>,
@@ -118,6 +119,7 @@ impl Sim {
             lines,
             captures,
             figures,
+            crashes_often: seed % 13 == 6,
             scenario,
             generator,
             senders,
@@ -147,7 +149,7 @@ impl Sim {
 
     /// Applies a fault just after the daemon has started or been paused.
     fn strike_early(&mut self) {
-        let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
+        let fault = self.any_fault();
         if self.rng.u8(0..3) > 0 || fault.needs_a_daemon() {
             return;
         }
@@ -159,7 +161,7 @@ impl Sim {
     fn act(&mut self) {
         match self.rng.u8(0..100) {
             0..=14 => {
-                let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
+                let fault = self.any_fault();
                 self.strike(fault);
                 if fault == Fault::Paused {
                     self.strike_early();
@@ -425,7 +427,7 @@ impl Sim {
             self.run_for(pause);
             match self.rng.bool() {
                 true => {
-                    let fault = Fault::ALL[self.rng.usize(0..Fault::ALL.len())];
+                    let fault = self.any_fault();
                     if !fault.needs_a_daemon() {
                         self.strike(fault);
                     }

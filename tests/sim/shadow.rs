@@ -2,6 +2,7 @@
 //! justify a stop, a repeat or a gap.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use crate::status::reason;
 
@@ -13,8 +14,13 @@ use crate::sim::scenario::Topic;
 pub struct Line {
     pub topic: usize,
     pub partition: u32,
-    /// Number of the next message; it is its upstream offset as long as nothing `repeats`.
+    /// Number of the next message. As long as nothing `repeats`, it is its upstream offset less the
+    /// holes below it.
     pub next: u64,
+    /// Offsets that upstream has skipped.
+    pub holes: Vec<Range<u64>>,
+    /// Upstream had retention. A hole that it has reached cannot be told from a gap.
+    pub has_expired: bool,
     /// How often there was a reason to copy everything again, behind what is there.
     pub repeats: u32,
     /// Reasons that a feed may stop for.
@@ -39,6 +45,8 @@ impl Line {
             topic,
             partition,
             next: 0,
+            holes: Vec::new(),
+            has_expired: false,
             repeats: 0,
             excuses: BTreeSet::new(),
             expired: Vec::new(),
@@ -52,6 +60,12 @@ impl Line {
         self.repeats += 1;
         // Behind an unknown outcome nobody can tell which side it was.
         self.excuses.extend([reason::HISTORY_CHANGED.code, reason::DIVERGED.code]);
+    }
+
+    /// The number of the first message at or above an upstream offset.
+    pub fn number_at(&self, offset: u64) -> u64 {
+        let below = |hole: &Range<u64>| hole.end.min(offset).saturating_sub(hole.start);
+        offset - self.holes.iter().map(below).sum::<u64>()
     }
 
     /// A message may have been seen damaged on two connections.

@@ -301,13 +301,15 @@ impl<'a> Judge<'a> {
             self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);
         }
         let other = logs.iter().find_map(|(feed, log)| {
-            let (last, seen) = (feed.last?, log.message?);
-            (seen != last.fingerprint).then_some((feed.partition, last.offset))
+            let last = feed.last?;
+            let differs = log.message.is_some_and(|seen| seen != last.fingerprint);
+            let held = if log.is_in_hole { "no" } else { "another" };
+            (differs || log.is_in_hole).then_some((feed.partition, last.offset, held))
         });
-        if let Some((partition, offset)) = other {
+        if let Some((partition, offset, held)) = other {
             let seen = format!(
-                "partition {partition} holds another message at offset {offset} than the one that \
-                 was copied from there: it lost messages that were copied, in a crash or a purge"
+                "partition {partition} holds {held} message at offset {offset}, where the last one \
+                 was copied from: it lost messages that were copied, in a crash or a purge"
             );
             let advice = about(partition, self.lost_history());
             self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);

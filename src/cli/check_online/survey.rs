@@ -75,6 +75,8 @@ pub(super) struct Log {
     pub end: u64,
     /// The message at the offset that was asked for, if it is still there.
     pub message: Option<Fingerprint>,
+    /// That message is gone, and the log has older and later ones.
+    pub is_in_hole: bool,
 }
 
 /// The requests for one cluster.
@@ -262,7 +264,10 @@ async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
             };
             let mut messages = records.iter().flat_map(Record::messages);
             let message = messages.find(|message| Some(message.offset) == *offset);
-            Ok(Some(Log { end, message: message.map(|message| fingerprint(&message)) }))
+            let message = message.map(|message| fingerprint(&message));
+            let is_skipped = message.is_none() && !records.is_empty();
+            let is_in_hole = is_skipped && begins_below(link, at).await;
+            Ok(Some(Log { end, message, is_in_hole }))
         }
         Ok(_) | Err(RequestError::Failed(Failure::Refused(_) | Failure::TooLarge { .. })) => {
             Ok(None)
@@ -270,6 +275,15 @@ async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
         Err(RequestError::Failed(failure)) => Err(words(&failure)),
         Err(RequestError::Unreachable(error)) => Err(error.to_string()),
     }
+}
+
+/// Whether the log is known to have a message below the offset.
+async fn begins_below(link: &mut Link, (name, partition, offset): &LogAt) -> bool {
+    let (stream, topic, partition) = (name.stream.clone(), name.topic.clone(), *partition);
+    let first = Request::Poll { stream, topic, partition, from: PollFrom::First, count: 1 };
+    let Ok(Reply::Polled(polled)) = link.ask(&first).await else { return false };
+    let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
+    records.first().is_some_and(|record| Some(record.first_offset()) < *offset)
 }
 
 fn words(failure: &Failure) -> String {

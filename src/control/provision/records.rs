@@ -84,6 +84,7 @@ impl Records {
         let rows = info.partitions.iter();
         let rows = rows.filter(|row| !topic.added.contains(&row.id) && !is_fixed(&row.id));
         let offsets = rows.map(|row| {
+            // Too high if the log has holes. The feed takes the lower of this and what it polls.
             let earliest = row.end().saturating_sub(row.messages_count);
             let offset = match self.initial {
                 // It was not there at the first lookup, so all its messages came after the start.

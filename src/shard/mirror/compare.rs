@@ -5,10 +5,15 @@
 //!                                                      ├─ different ────────▶ diverged
 //!                                                      └─ gone (retention) ─▶ saved fingerprint
 //! ```
+//!
+//! If the destination has a new hole, the messages before it are compared first, and then those
+//! after it.
 
 use super::ledger::Ledger;
 use super::parts::{Flow, Parts, hold, records_of};
-use crate::batch::{Fingerprint, target};
+use super::stop::with_loss;
+use super::tail::{Hole, Tail};
+use crate::batch::{Fingerprint, OffsetMap, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::pipeline::conns::Purpose;
@@ -40,12 +45,18 @@ pub(super) enum Verdict {
 
 #[derive(Debug)]
 pub(super) struct Comparison {
-    /// The destination's end offset.
-    pub end: u64,
+    pub tail: Tail,
+    /// Where the compared messages end: at the end of the destination, or before its new hole.
+    end: u64,
     /// The upstream offset that corresponds to `end`.
     pub position: u64,
     /// The destination's last messages were found upstream.
     pub has_match: bool,
+    /// The upstream and the destination offset after the new hole, once the comparison is past it.
+    pub hole: Option<(u64, u64)>,
+    /// The ledger's map, with that hole.
+    map: OffsetMap,
+    one_by_one: bool,
     /// Offsets and fingerprints of the destination's last messages, ascending.
     seen: Vec<(u64, Fingerprint)>,
 }
@@ -55,33 +66,82 @@ impl Comparison {
     pub fn begin(
         parts: &mut Parts,
         ctx: &mut Ctx<'_>,
-        end: u64,
+        tail: Tail,
         one_by_one: bool,
     ) -> (Comparison, Verdict) {
-        let first = parts.ledger.map().pieces().first().map_or(0, target);
-        let position = parts.ledger.map().upstream(end);
-        let verdict = if position.is_none() {
-            Verdict::Diverged(format!(
-                "the destination ends at offset {end}, below offset {first} where this copy began"
-            ))
-        } else if end == first {
-            Verdict::Equal(None)
-        } else if parts.ledger.sole_message().is_some() {
+        let (map, position) = (parts.ledger.map().clone(), parts.ledger.position());
+        let (end, has_match, hole, seen) = (tail.end, false, None, Vec::new());
+        let mut it = Comparison { tail, end, position, has_match, hole, map, one_by_one, seen };
+        let known = parts.ledger.known_end().unwrap_or(0);
+        let verdict = match tail.hole {
+            None => it.start(parts, ctx, end),
+            Some(Hole::Between { from, to }) if from < known => {
+                let detail = format!("the destination has messages from offset {to} on");
+                Verdict::Diverged(with_loss(format!("{detail}, after a hole"), from, known))
+            }
+            Some(Hole::Between { from, .. }) => it.start(parts, ctx, from),
+            Some(Hole::First { to } | Hole::Possible { to }) => it.cross(parts, ctx, to),
+        };
+        let verdict = it.proceed(parts, ctx, verdict);
+        (it, verdict)
+    }
+
+    /// Compares the messages before destination offset `end`.
+    fn start(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Verdict {
+        let first = self.map.pieces().first().map_or(0, target);
+        (self.end, self.has_match, self.seen) = (end, false, Vec::new());
+        let Some(position) = self.map.upstream(end) else {
+            let place = if end < first {
+                format!("below offset {first} where this copy began")
+            } else {
+                "among offsets that it had skipped".to_owned()
+            };
+            return Verdict::Diverged(format!("the destination ends at offset {end}, {place}"));
+        };
+        self.position = position;
+        if end == first {
+            return Verdict::Equal(None);
+        }
+        if self.has_sole_message(&parts.ledger) {
             // An append has no known ack. The destination's first offset tells where it landed.
             parts.poll(ctx, Purpose::CompareSaved, PollFrom::First, 1);
-            Verdict::Pending
         } else {
             let fit = COMPARE_BYTES / (last_len(&parts.ledger) + MESSAGE_OVERHEAD);
-            let most = if one_by_one { 1 } else { fit.clamp(1, COMPARE_MESSAGES) };
+            let most = if self.one_by_one { 1 } else { fit.clamp(1, COMPARE_MESSAGES) };
             let count = most.min(end - first);
             let from = PollFrom::Offset(end - count);
             parts.poll(ctx, Purpose::CompareDownstream, from, u32::try_from(count).unwrap_or(1));
-            Verdict::Pending
-        };
-        (
-            Comparison { end, position: position.unwrap_or(0), has_match: false, seen: Vec::new() },
-            verdict,
-        )
+        }
+        Verdict::Pending
+    }
+
+    /// Compares the messages after the hole, which must continue at the position.
+    fn cross(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, to: u64) -> Verdict {
+        self.map.push_hole(self.position, to);
+        self.hole = Some((self.position, to));
+        self.start(parts, ctx, self.tail.end)
+    }
+
+    /// Starts the next part of the comparison, if one has ended and another follows.
+    fn proceed(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, verdict: Verdict) -> Verdict {
+        match (self.tail.hole, self.hole, &verdict) {
+            (_, _, Verdict::Pending) => verdict,
+            (Some(Hole::Between { to, .. }), None, Verdict::Equal(_)) => self.cross(parts, ctx, to),
+            _ if self.is_tentative() && !self.has_match => {
+                (self.map, self.hole) = (parts.ledger.map().clone(), None);
+                self.start(parts, ctx, self.tail.end)
+            }
+            _ => verdict,
+        }
+    }
+
+    /// A possible hole is assumed, and only equal messages will confirm it.
+    fn is_tentative(&self) -> bool {
+        matches!(self.tail.hole, Some(Hole::Possible { .. })) && self.hole.is_some()
+    }
+
+    fn has_sole_message(&self, ledger: &Ledger) -> bool {
+        ledger.sole_message().is_some() && self.hole.is_none()
     }
 
     pub fn handle_reply(
@@ -92,19 +152,20 @@ impl Comparison {
         polled: &Polled,
     ) -> Flow<Verdict> {
         let records = records_of(polled)?;
-        match purpose {
-            Purpose::CompareDownstream => self.handle_destination(parts, ctx, polled, &records),
-            Purpose::CompareUpstream => self.handle_upstream(parts, ctx, polled, &records),
-            _ if parts.ledger.sole_message().is_none() => Ok(self.handle_saved(parts, &records)),
+        let verdict = match purpose {
+            Purpose::CompareDownstream => self.handle_destination(parts, ctx, polled, &records)?,
+            Purpose::CompareUpstream => self.handle_upstream(parts, ctx, polled, &records)?,
+            _ if !self.has_sole_message(&parts.ledger) => self.handle_saved(parts, &records),
             _ => {
                 match records.first().map(Record::first_offset) {
                     Some(0) => parts.ledger.sole_message_was_lost(ctx),
                     None if end_of_empty_reply(polled) != self.end => return self.not_ready(),
                     _ => parts.ledger.sole_message_had_expired(),
                 }
-                Ok(Verdict::Repeat)
+                Verdict::Repeat
             }
-        }
+        };
+        Ok(self.proceed(parts, ctx, verdict))
     }
 
     /// Takes the destination's last messages and polls upstream for the same ones.
@@ -125,7 +186,7 @@ impl Comparison {
             parts.poll(ctx, Purpose::CompareUpstream, from, 1);
             return Ok(Verdict::Pending);
         }
-        let Some((last, piece)) = last.zip(parts.ledger.map().piece_of(end - 1)) else {
+        let Some((last, piece)) = last.zip(self.map.piece_of(end - 1)) else {
             return self.not_ready();
         };
         if last + 1 != end {
@@ -147,7 +208,7 @@ impl Comparison {
         polled: &Polled,
         records: &[Record],
     ) -> Flow<Verdict> {
-        let map = parts.ledger.map();
+        let map = &self.map;
         let first = records.first().map(Record::first_offset);
         // Retention can explain later messages than those requested, but never earlier ones.
         let asked = self.seen.first().and_then(|(at, _)| map.upstream(*at));
@@ -155,8 +216,13 @@ impl Comparison {
             let detail = format!("asked upstream for offset {asked}, got {got}");
             return hold(reason::WAITING_UPSTREAM, detail);
         }
-        let mut has_match = false;
+        let until = asked.unwrap_or(0) + self.seen.len() as u64;
+        let (mut has_match, mut next) = (false, u64::MAX);
         for message in records.iter().flat_map(Record::messages) {
+            if next < message.offset.min(until) {
+                return Ok(self.upstream_lacks(&parts.ledger, records, next));
+            }
+            next = message.offset + 1;
             let Some(there) = map.downstream(message.offset) else { continue };
             let Some(seen) = self.seen_at(there) else { continue };
             if fingerprint(&message) != seen {
@@ -164,10 +230,7 @@ impl Comparison {
                     "upstream offset {} and destination offset {there} hold different messages",
                     message.offset
                 );
-                if self.upstream_differs(&parts.ledger, records) {
-                    return Ok(Verdict::OtherHistory(detail));
-                }
-                return Ok(Verdict::Diverged(detail));
+                return Ok(self.difference(&parts.ledger, records, first.unwrap_or(0), detail));
             }
             has_match = true;
         }
@@ -183,29 +246,39 @@ impl Comparison {
             return Ok(Verdict::Equal(self.seen.last().map(|(_, seen)| *seen)));
         }
         let (now, shown) = (ctx.now.mono, first.map_or(0, |first| log_end.saturating_sub(first)));
-        if !self.seen.is_empty()
-            && parts.history.messages() > shown
-            && now.since(parts.history.short_since(now)) < parts.plan.reset_grace
-        {
-            let detail = "upstream shows nothing to compare, and fewer messages than it counts";
-            return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());
+        if let Some(asked) = asked.filter(|_| parts.history.messages() > shown) {
+            if now.since(parts.history.short_since(now)) < parts.plan.reset_grace {
+                let detail = "upstream shows nothing to compare, and fewer messages than it counts";
+                return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());
+            }
+            if first.is_some() {
+                // Upstream has older messages, so retention has not removed these.
+                return Ok(self.upstream_lacks(&parts.ledger, records, asked));
+            }
         }
         Ok(self.compare_with_saved(parts, ctx))
     }
 
-    /// Whether upstream is the side that changed: the destination still has the message that was
-    /// saved as the last one, and upstream has another in its place.
-    fn upstream_differs(&self, ledger: &Ledger, records: &[Record]) -> bool {
-        let Some(saved) = ledger.entry().last else { return false };
+    /// Upstream has a hole at `offset`, where the destination has a message.
+    fn upstream_lacks(&self, ledger: &Ledger, records: &[Record], offset: u64) -> Verdict {
+        let detail = format!("upstream skips offset {offset}, which the destination has a copy of");
+        self.difference(ledger, records, offset, detail)
+    }
+
+    /// Upstream is the side that changed if the destination still has the message that was saved as
+    /// the last one, and upstream has another or none in its place. Retention explains what is
+    /// missing below offset `from`.
+    fn difference(&self, ledger: &Ledger, records: &[Record], from: u64, why: String) -> Verdict {
+        let Some(saved) = ledger.entry().last else { return Verdict::Diverged(why) };
         let is_copy = |(at, seen): &(u64, Fingerprint)| {
             ledger.map().downstream(saved.offset) == Some(*at) && *seen == saved.fingerprint
         };
         let mut messages = records.iter().flat_map(Record::messages);
         let upstream = messages.find(|message| message.offset == saved.offset);
-        let has_expired = records.first().is_some_and(|first| first.first_offset() > saved.offset);
-        !has_expired
+        let has_changed = from <= saved.offset
             && self.seen.iter().any(is_copy)
-            && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint)
+            && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint);
+        if has_changed { Verdict::OtherHistory(why) } else { Verdict::Diverged(why) }
     }
 
     /// The upstream log ends below what the destination holds. It is not ready, or it lost data.
@@ -219,7 +292,10 @@ impl Comparison {
         if ctx.now.mono.since(since) < parts.plan.reset_grace || parts.history.may_lag(ctx) {
             return parts.recheck(ctx, reason, detail);
         }
-        parts.history.clear_short();
+        // Without the possible hole the log is shorter still, so the wait is not repeated.
+        if !self.is_tentative() {
+            parts.history.clear_short();
+        }
         // If upstream has all that is known to be copied, the destination has too much.
         let is_intact = log_end >= parts.ledger.position();
         Ok(if is_intact { Verdict::Diverged(detail) } else { Verdict::HistoryLost(detail) })

@@ -231,6 +231,10 @@ impl Feed {
                 self.resume.set_divergence(detail);
                 self.leave(ctx, Stage::Waiting);
             }
+            Transition::Skipped(detail) => {
+                self.resume.skipped = Some(detail);
+                self.leave(ctx, Stage::Waiting);
+            }
             Transition::Emptied(detail) => {
                 self.resume.stop = Some(OpenStop::new(Doubt::DestinationLost, detail));
                 self.leave(ctx, Stage::Waiting);

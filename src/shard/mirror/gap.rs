@@ -1,26 +1,56 @@
-//! Decides whether offsets that a poll jumped over are a gap, and where the copy continues.
+//! Decides whether offsets that a poll jumped over are a gap or a hole, and where the copy goes on.
 //!
-//! A jump is a gap only if the log's earliest message lies above the cursor. A gap is permanent, so
-//! a second connection must show the same.
+//! ```text
+//! the log begins ─┬─ above the cursor ─▶ a gap, if a second connection shows the same
+//!                 └─ below it ─▶ oldest message ─▶ last one read ─┬─ equal ─▶ jump again ─▶ a hole
+//!                                                                 └─ gone ──▶ another history
+//! ```
+//!
+//! The poll of the oldest message by its offset shows that the server heeds offsets at all.
 
 use super::parts::{Flow, Parts, Transition, fail};
 use super::poll::distrust;
+use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
-use crate::ingest::history::end_of_empty_reply;
+use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::holes::is_first_after_crash;
 use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
+/// The next poll that explains a jump.
+#[derive(Clone, Copy, Debug, Default)]
+enum Query {
+    #[default]
+    Earliest,
+    /// The oldest message, at this offset.
+    Oldest(u64),
+    /// The last message that was read.
+    Before(u64, Fingerprint),
+    /// The cursor once more.
+    Again,
+}
+
+/// The offset at which the copy continues.
+#[derive(Clone, Copy, Debug)]
+enum Skip {
+    Gap(u64),
+    Hole(u64),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct GapDetector {
-    /// The offset that a poll jumped to, until the earliest message explains it.
+    /// The offset that a poll jumped to, until the queries explain it.
     jump: Option<u64>,
+    query: Query,
     is_querying: bool,
+    /// Where the log begins, once a query has shown that.
+    earliest: u64,
     /// The cursor at which one connection has shown a gap.
     seen_at: Option<u64>,
-    /// The offset at which the copy continues, once everything before the gap is acked.
-    skip_to: Option<u64>,
+    /// Takes effect once everything before it is acked.
+    skip: Option<Skip>,
 }
 
 impl GapDetector {
@@ -29,46 +59,109 @@ impl GapDetector {
     }
 
     pub fn has_gap(&self) -> bool {
-        self.skip_to.is_some()
+        self.skip.is_some()
     }
 
     pub fn set_jump(&mut self, jump: Option<u64>) {
-        (self.jump, self.is_querying) = (jump, false);
+        (self.jump, self.query, self.is_querying) = (jump, Query::Earliest, false);
     }
 
     pub fn forget_gap(&mut self) {
-        self.skip_to = None;
+        self.skip = None;
     }
 
-    pub fn query_earliest(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    pub fn query(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
         if !self.is_querying && parts.buffers.borrow_for_query(ctx) {
             self.is_querying = true;
-            parts.poll(ctx, Purpose::Earliest, PollFrom::First, 1);
+            let from = match self.query {
+                Query::Earliest => PollFrom::First,
+                Query::Oldest(offset) | Query::Before(offset, _) => PollFrom::Offset(offset),
+                Query::Again => PollFrom::Offset(parts.reader.cursor()),
+            };
+            parts.poll(ctx, Purpose::Earliest, from, 1);
         }
     }
 
-    pub fn handle_earliest(
+    /// Returns a description of the loss if the jump hides that the last message read is gone.
+    pub fn handle_reply(
         &mut self,
         parts: &mut Parts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
+    ) -> Flow<Option<String>> {
+        let Some(found) = self.jump.take() else { return Ok(None) };
+        let records = match record::scan(&polled.records, Verify::FramingOnly) {
+            Ok(records) => records,
+            Err(error) => {
+                distrust(parts, ctx, error.to_string());
+                return Ok(None);
+            }
+        };
+        let message = records.iter().flat_map(Record::messages).next();
+        let first = message.map(|message| message.offset);
+        let (cursor, end) = (parts.reader.cursor(), end_of_empty_reply(polled));
+        let is_all_read = parts.history.messages() <= cursor.saturating_sub(self.earliest);
+        match self.query {
+            Query::Earliest => self.handle_earliest(parts, ctx, found, (first, end))?,
+            Query::Oldest(offset) if first == Some(offset) => {
+                let saved = parts.ledger.entry().last.map(|it| (it.offset, it.fingerprint));
+                let last = parts.reader.last_read().or(saved).filter(|(at, _)| *at >= offset);
+                self.follow(found, last.map_or(Query::Again, |(at, it)| Query::Before(at, it)));
+            }
+            Query::Before(offset, expected)
+                if first.unwrap_or(end) >= offset && polled.current_offset > 0 =>
+            {
+                if message.map(|it| (it.offset, fingerprint(&it))) != Some((offset, expected)) {
+                    return Ok(Some(format!(
+                        "the log skips to offset {found}, and the message that was read at offset \
+                         {offset} is gone"
+                    )));
+                }
+                self.follow(found, Query::Again);
+            }
+            Query::Again if first == Some(found) => self.skip = Some(Skip::Hole(found)),
+            Query::Again if first.is_none() && end == found && is_all_read => {
+                parts.reader.ignore_end(end);
+            }
+            _ => {
+                let why = format!(
+                    "asked for offset {cursor}, got {found}, but another poll does not confirm a \
+                     hole: it got {first:?} (end {end})"
+                );
+                distrust(parts, ctx, why);
+            }
+        }
+        Ok(None)
+    }
+
+    fn follow(&mut self, found: u64, query: Query) {
+        (self.jump, self.query, self.is_querying) = (Some(found), query, false);
+    }
+
+    fn handle_earliest(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        found: u64,
+        (earliest, end): (Option<u64>, u64),
     ) -> Flow {
-        let Some(found) = self.jump.take() else { return Ok(()) };
         let (cursor, counted) = (parts.reader.cursor(), parts.history.messages());
-        let end = end_of_empty_reply(polled);
-        let records = record::scan(&polled.records, Verify::FramingOnly);
-        let why = match records.map(|records| records.first().map(Record::first_offset)) {
-            Err(error) => error.to_string(),
-            Ok(Some(earliest)) if earliest > cursor => return self.expired(parts, ctx, earliest),
-            Ok(None) if counted > 0 => format!("no message in a partition that counts {counted}"),
+        let why = match earliest {
+            Some(earliest) if earliest > cursor => return self.expired(parts, ctx, earliest),
+            None if counted > 0 => format!("no message in a partition that counts {counted}"),
             // No message is left, so the log begins where it ends.
-            Ok(None) if found > cursor && end == found => return self.expired(parts, ctx, found),
+            None if found > cursor && end == found => return self.expired(parts, ctx, found),
             // Retention has removed only the message that proves the history.
-            Ok(Some(earliest)) if earliest == cursor && found == cursor => {
+            Some(earliest) if earliest == cursor && found == cursor => {
                 parts.reader.seek(cursor, None);
                 return Ok(());
             }
-            Ok(earliest) => format!(
+            Some(earliest) if earliest < cursor && found > cursor => {
+                self.earliest = earliest;
+                self.follow(found, Query::Oldest(earliest));
+                return Ok(());
+            }
+            earliest => format!(
                 "asked for offset {cursor}, got {found}, but the log begins at {earliest:?} (end \
                  {end})"
             ),
@@ -84,7 +177,11 @@ impl GapDetector {
             return Ok(());
         }
         self.seen_at = None;
-        self.skip_to = Some(match (parts.plan.on_offset_expired, parts.plan.initial_offset) {
+        if cursor == 0 && is_first_after_crash(earliest) {
+            self.skip = Some(Skip::Hole(earliest));
+            return Ok(());
+        }
+        let to = match (parts.plan.on_offset_expired, parts.plan.initial_offset) {
             (OnOffsetExpired::Fail, _) => {
                 let last = earliest - 1;
                 let detail =
@@ -94,14 +191,19 @@ impl GapDetector {
             (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => earliest,
             (_, InitialOffset::Latest) => parts.reader.reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
-        });
+        };
+        self.skip = Some(Skip::Gap(to));
         Ok(())
     }
 
-    /// Records the gap once everything before it is acked. The record is saved before any send.
+    /// Skips once everything before is acked. The new piece of the map is saved before any send.
     pub fn skip_when_acked(&mut self, parts: &mut Parts, ctx: &Ctx<'_>) -> Flow {
-        let Some(to) = self.skip_to.take_if(|_| parts.writer.is_empty()) else { return Ok(()) };
-        parts.ledger.skip(ctx, to, parts.writer.next_offset());
+        let end = parts.writer.next_offset();
+        match self.skip.take_if(|_| parts.writer.is_empty()) {
+            Some(Skip::Gap(to)) => parts.ledger.skip(ctx, to, end),
+            Some(Skip::Hole(to)) => parts.ledger.continue_at(to, end),
+            None => return Ok(()),
+        }
         parts.seek(None);
         Err(Transition::Save)
     }

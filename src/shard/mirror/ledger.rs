@@ -225,13 +225,14 @@ impl Ledger {
                  are sent again",
                 self.entry.position - 1
             ));
-            let lost = known.saturating_sub(end).min(self.entry.counters.messages);
+            let lost = self.map.count(end, known).min(self.entry.counters.messages);
+            self.map.forget_holes(end);
             self.entry.counters.messages -= lost;
             self.missed += lost;
             self.new_epoch();
             self.needs_barrier = true;
         } else if position > self.entry.position {
-            self.count(end.saturating_sub(known));
+            self.count(self.map.count(known, end));
         }
         let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
         let newest = newest.map(|(fingerprint, piece)| LastMessage {
@@ -253,8 +254,21 @@ impl Ledger {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
             self.record_gap(gap, self.map.newly_missing(&gap));
         }
+        self.continue_at(to, end);
+    }
+
+    /// The same without a gap record, for offsets that upstream has skipped.
+    pub fn continue_at(&mut self, to: u64, end: u64) {
         self.map.push(to, end);
         self.entry.position = to;
+    }
+
+    /// The destination has skipped offsets: upstream offset `position` has landed at offset `to`.
+    /// [`Ledger::adopt`] follows.
+    pub fn record_hole(&mut self, ctx: &Ctx<'_>, position: u64, to: u64) {
+        self.sole_message_was_lost(ctx);
+        self.map.push_hole(position, to);
+        self.needs_barrier = true;
     }
 
     /// The upstream offset of the sole message, while its fate is open.

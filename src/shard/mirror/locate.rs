@@ -157,7 +157,7 @@ fn initial_offset(parts: &Parts) -> InitialOffset {
 }
 
 /// A server that is starting returns no messages either. A log that has had messages is therefore
-/// taken as empty only after `reset_grace`, and only if it counts none.
+/// taken as empty only after `reset_grace`, and only if it counts none or its end is the start.
 fn start_of_empty_log(parts: &mut Parts, ctx: &Ctx<'_>, log_end: u64) -> Flow<u64> {
     if let InitialOffset::At(offset) = initial_offset(parts)
         && offset >= log_end
@@ -167,7 +167,9 @@ fn start_of_empty_log(parts: &mut Parts, ctx: &Ctx<'_>, log_end: u64) -> Flow<u6
     let (now, counts_some) = (ctx.now.mono, parts.history.messages() > 0);
     if log_end > 0 || counts_some {
         let is_recent = now.since(parts.history.short_since(now)) < parts.plan.reset_grace;
-        if is_recent || counts_some {
+        // After a crash the end may name a lost message, and later ones come above it.
+        let is_latest = initial_offset(parts) == InitialOffset::Latest && log_end > 0;
+        if is_recent || (counts_some && !is_latest) {
             let detail =
                 "the upstream log answers no message although it has some; it may be starting";
             return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());

@@ -2,8 +2,8 @@
 //!
 //! Start with [`feed`], the coordinator. A feed alternates between two phases:
 //!
-//! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`locate`] and
-//!   [`compare`] as its steps.
+//! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`tail`], [`locate`]
+//!   and [`compare`] as its steps.
 //! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`].
 //!
 //! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard.
@@ -28,4 +28,5 @@ mod resume;
 mod rtt;
 mod send;
 pub(crate) mod stop;
+mod tail;
 pub(crate) mod watch;

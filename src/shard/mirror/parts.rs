@@ -37,8 +37,10 @@ pub(super) enum Transition {
     Restart,
     /// Resume again at this node of the destination.
     Move(Arc<str>),
-    /// An ack had an unexpected offset. Resume again, and fail unless the topic was replaced.
+    /// An ack had too low an offset. Resume again, and fail unless the topic was replaced.
     Diverged(String),
+    /// An ack had too high an offset. The same, but a hole before the batch explains it too.
+    Skipped(String),
     /// An ack had offset 0. Resume again, and apply `on_destination_lost` to what is found.
     Emptied(String),
     /// Resume again after a short pause, because what was seen may pass by itself.

@@ -105,7 +105,7 @@ impl Poller {
     /// Queries share one loan, so a lookup in flight comes first.
     fn explain_jump(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
         if !self.is_looking_up {
-            self.gaps.query_earliest(parts, ctx);
+            self.gaps.query(parts, ctx);
         }
     }
 
@@ -207,11 +207,13 @@ impl Poller {
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow {
-        if self.gaps.has_jump() {
+        let had_jump = self.gaps.has_jump();
+        let loss = self.gaps.handle_reply(parts, ctx, polled);
+        if had_jump && !self.gaps.has_jump() {
             parts.buffers.release_slot(ctx);
             self.needs_slot = false;
         }
-        self.gaps.handle_earliest(parts, ctx, polled)
+        loss?.map_or(Ok(()), |detail| self.handle_mismatch(parts, ctx, detail))
     }
 
     pub fn handle_poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, polled: Polled) -> Flow {
@@ -244,6 +246,8 @@ impl Poller {
                 parts.writer.push(*run);
                 self.report_running(parts, ctx);
             }
+            // Only the proof has come, from a log that still owes the messages after it.
+            Outcome::Idle if parts.reader.not_ready_since().is_some() => {}
             Outcome::Idle => {
                 if parts.writer.is_empty() && !has_more {
                     // Nothing is left to send, so earlier failures no longer matter.
@@ -294,7 +298,7 @@ impl Poller {
             || sabotage::is(Sabotage::EmptyAnswerIsReset);
         let end = parts.reader.reported_end();
         if is_lasting && end > parts.reader.cursor() {
-            // Retention may have removed every message. The start of the log tells.
+            // Retention or a crash may have removed the messages. The start of the log tells.
             self.handle_jump(parts, ctx, end);
             return Ok(());
         }

@@ -13,13 +13,13 @@ use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
 use super::history::{Reset, older_topic};
 use super::leader_discovery::{self, Search};
 use super::locate::StartSearch;
-use super::parts::{Flow, Parts, Transition, fail, hold, records_of};
+use super::parts::{Flow, Parts, Transition, fail, hold};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::stop::{OpenStop, divergence_reason, with_loss};
+use super::tail::{Expected, Tail, TailSearch};
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
-use crate::ingest::history::end_of_last_poll;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
@@ -39,6 +39,7 @@ enum Step {
     Identifying(Option<Box<Reply>>),
     IdentifyingDestination,
     Searching(Search),
+    ReadingTail(TailSearch),
     Locating(StartSearch),
     Comparing(Comparison),
 }
@@ -60,6 +61,10 @@ pub(super) struct Resume {
     has_large_message: bool,
     /// See [`Transition::Diverged`].
     divergence: Option<String>,
+    /// See [`Transition::Skipped`].
+    pub skipped: Option<String>,
+    /// A resume has finished since the feed was loaded.
+    has_finished: bool,
     /// The latest stop, until a resume has finished.
     pub stop: Option<OpenStop>,
     pub purge: PurgeDetector,
@@ -89,7 +94,7 @@ impl Resume {
     /// The operator restarts the source.
     pub fn handle_restart(&mut self) {
         self.stop.iter_mut().for_each(|stop| stop.is_restarted = true);
-        (self.divergence, self.has_differed) = (None, false);
+        (self.divergence, self.skipped, self.has_differed) = (None, None, false);
     }
 
     /// The destination was out of sight, so the grace periods start again.
@@ -130,12 +135,9 @@ impl Resume {
         match (purpose, &reply, &mut self.step) {
             (Purpose::UpstreamTopic, Ok(Reply::Topic(info)), _) => {
                 check_upstream(parts, ctx, info.as_ref())?;
-                match std::mem::replace(&mut self.step, Step::IdentifyingDestination) {
-                    Step::Identifying(Some(early)) => {
-                        self.handle_reply(parts, ctx, (conn, Purpose::DownstreamTopic), Ok(*early))
-                    }
-                    _ => Ok(()),
-                }
+                let step = std::mem::replace(&mut self.step, Step::IdentifyingDestination);
+                let Step::Identifying(Some(early)) = step else { return Ok(()) };
+                self.handle_reply(parts, ctx, (conn, Purpose::DownstreamTopic), Ok(*early))
             }
             (Purpose::DownstreamTopic, Ok(Reply::Topic(info)), Step::Identifying(early)) => {
                 *early = Some(Box::new(Reply::Topic(info.clone())));
@@ -165,7 +167,11 @@ impl Resume {
             }
             (Purpose::Tail, Ok(Reply::Polled(polled)), Step::Searching(Search::Here(highest))) => {
                 let highest = highest.take();
-                self.handle_end(parts, ctx, polled, highest)
+                self.handle_last(parts, ctx, polled, highest)
+            }
+            (Purpose::Tail, Ok(Reply::Polled(polled)), Step::ReadingTail(search)) => {
+                search.handle_reply(polled)?;
+                search.advance(parts, ctx).map_or(Ok(()), |tail| self.handle_tail(parts, ctx, tail))
             }
             (Purpose::Locate, Ok(Reply::Polled(polled)), Step::Locating(search)) => {
                 let Some(start) = search.handle_reply(parts, ctx, polled)? else { return Ok(()) };
@@ -316,19 +322,35 @@ impl Resume {
     }
 
     /// Takes the destination's last message. `highest` is the most that another node showed.
-    fn handle_end(
+    fn handle_last(
         &mut self,
         parts: &mut Parts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
         highest: Option<Shown>,
     ) -> Flow {
-        let end = end_of_last_poll(polled, &records_of(polled)?);
+        let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts));
+        let expected =
+            Expected { end: known, is_current: self.has_finished, messages: self.messages };
+        let mut search = TailSearch::new(polled, expected)?;
+        let end = search.end();
         if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
             let why = format!("has the partition up to offset {higher}, this one up to {end}");
             return Err(parts.leader.hop(ctx, place.address, &why));
         }
+        let tail = search.advance(parts, ctx);
+        self.step = Step::ReadingTail(search);
+        tail.map_or(Ok(()), |tail| self.handle_tail(parts, ctx, tail))
+    }
+
+    fn handle_tail(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
+        let end = tail.end;
         let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts)).unwrap_or(0);
+        let is_foreign =
+            end > known && tail.hole.is_none() && parts.history.reset != Some(Reset::Refill);
+        if let Some(detail) = self.skipped.take_if(|_| is_foreign) {
+            return fail(reason::DIVERGED, detail);
+        }
         self.await_stable_end(parts, ctx, end, known)?;
         self.short_end = None;
         if is_new_copy(parts) {
@@ -350,7 +372,7 @@ impl Resume {
             );
             return self.diverged(parts, ctx, detail, end);
         }
-        self.compare(parts, ctx, end)
+        self.compare(parts, ctx, tail)
     }
 
     fn stop_with(&self, doubt: Doubt) -> Option<OpenStop> {
@@ -434,17 +456,19 @@ impl Resume {
         self.finish(end)
     }
 
-    fn compare(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Flow {
-        let (comparison, verdict) = Comparison::begin(parts, ctx, end, self.has_large_message);
+    fn compare(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
+        // The comparison may end in a new copy, whose tail is read again.
+        self.skipped = None;
+        let (comparison, verdict) = Comparison::begin(parts, ctx, tail, self.has_large_message);
         self.step = Step::Comparing(comparison);
         self.conclude(parts, ctx, verdict)
     }
 
     fn conclude(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, verdict: Verdict) -> Flow {
-        let Step::Comparing(Comparison { end, position, has_match, .. }) = self.step else {
+        let Step::Comparing(Comparison { tail, position, has_match, hole, .. }) = self.step else {
             return Ok(());
         };
-        let known = parts.ledger.known_end().unwrap_or(0);
+        let (end, known) = (tail.end, parts.ledger.known_end().unwrap_or(0));
         let stands = |stop: &OpenStop| match verdict {
             Verdict::Equal(_) => !stop.is_over(has_match, end, known),
             Verdict::Diverged(_) => stop.doubt == Doubt::DestinationLost,
@@ -455,7 +479,7 @@ impl Resume {
         }
         match verdict {
             Verdict::Pending => Ok(()),
-            Verdict::Repeat => self.compare(parts, ctx, end),
+            Verdict::Repeat => self.compare(parts, ctx, tail),
             Verdict::Diverged(detail) => self.diverged(parts, ctx, detail, end),
             Verdict::OtherHistory(detail) => {
                 self.confirm_difference(parts, ctx, &detail)?;
@@ -474,6 +498,9 @@ impl Resume {
                 poison::judge(parts, ctx, position)?;
                 if position > parts.ledger.position() {
                     parts.health.clear_failures();
+                }
+                if let Some((position, to)) = hole {
+                    parts.ledger.record_hole(ctx, position, to);
                 }
                 parts.ledger.adopt(ctx, position, end, last);
                 self.finish(end)
@@ -499,7 +526,7 @@ impl Resume {
 
     fn finish(&mut self, end: u64) -> Flow {
         (self.step, self.has_large_message, self.absent_since) = (Step::Idle, false, None);
-        (self.stop, self.short_end) = (None, None);
+        (self.stop, self.short_end, self.skipped, self.has_finished) = (None, None, None, true);
         self.purge.handle_resumed();
         Err(Transition::Resumed(end))
     }

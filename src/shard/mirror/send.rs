@@ -114,14 +114,12 @@ fn handle_ack(parts: &mut Parts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) ->
             parts.topic.downstream, parts.partition
         ))),
         Ack::Diverged { expected, confirmed } => {
-            let why = if confirmed > expected {
-                "somebody else writes there"
+            let seen = format!("the destination gave offset {confirmed}, expected was {expected}");
+            Err(if confirmed > expected {
+                Transition::Skipped(format!("{seen}: somebody else writes there"))
             } else {
-                "it lost messages below our batch"
-            };
-            Err(Transition::Diverged(format!(
-                "the destination gave offset {confirmed}, expected was {expected}: {why}"
-            )))
+                Transition::Diverged(format!("{seen}: it lost messages below our batch"))
+            })
         }
     }
 }

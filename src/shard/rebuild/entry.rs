@@ -49,7 +49,7 @@ pub fn found(
 ) -> Option<FeedState> {
     let position = place.offset + 1;
     let last = Some(LastMessage { offset: place.offset, fingerprint: last });
-    let map = saved.map(FeedState::map).unwrap_or_default();
+    let mut map = saved.map(FeedState::map).unwrap_or_default();
     let known = saved.filter(|saved| identity.is_of(saved) && map.upstream(end) == Some(position));
     if known.is_some_and(|known| known.position == position && known.last == last) {
         return None;
@@ -59,7 +59,10 @@ pub fn found(
         Some(known) => {
             // If the destination lost acked messages, they are sent again and are not counted here.
             let acked = map.downstream(known.position).unwrap_or(end);
-            entry.counters.messages = (entry.counters.messages + end).saturating_sub(acked);
+            let messages = entry.counters.messages + map.count(acked, end);
+            entry.counters.messages = messages.saturating_sub(map.count(end, acked));
+            map.forget_holes(end);
+            entry.deltas = map.pieces().to_vec();
         }
         None => {
             let there = end - (position - place.from);

@@ -17,15 +17,20 @@ pub mod fork;
 pub mod matching;
 mod refusal;
 pub mod sift;
+mod step;
+mod tail;
 
 use self::fork::Fork;
 use self::matching::{Matcher, Place};
 pub use self::refusal::Refusal;
 use self::sift::Sift;
+pub use self::step::{ReadRequest, Side, Step, Verdict};
+use self::tail::Tail;
 use crate::batch::{Fingerprint, OffsetMap, target};
 pub use crate::compat::paths::shard_rebuild::*;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
 use crate::ingest::history::{end_of_last_poll, fingerprint};
+use crate::ingest::holes::LastBelow;
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 
@@ -46,68 +51,6 @@ const POLL_FIRST: u64 = 64;
 /// The most attempts of a request without a usable reply.
 const TRIES: u32 = 8;
 
-/// Which cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// Where messages were copied from.
-    Upstream,
-    /// Where they were copied to.
-    Destination,
-}
-
-/// A poll of the partition on one side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadRequest {
-    /// Which side.
-    pub side: Side,
-    /// Where to start.
-    pub from: PollFrom,
-    /// How many messages.
-    pub count: u32,
-    /// Largest reply, bytes.
-    pub limit: u64,
-}
-
-/// What to do next.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    /// Send this poll.
-    Ask(ReadRequest),
-    /// Send this poll after a pause, on a new connection.
-    AskAgain(ReadRequest),
-    /// Finished.
-    Done(Verdict),
-}
-
-/// The result of the search.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
-    /// The destination holds no message and never did.
-    Empty,
-    /// The destination's last messages occur at exactly one place upstream.
-    Found {
-        /// Where the destination ends.
-        end: u64,
-        /// The place.
-        place: Place,
-        /// Messages of the tail.
-        tail: u64,
-        /// The destination's last message.
-        last: Fingerprint,
-    },
-    /// The operator's position, checked against the end offsets of both logs.
-    Accepted {
-        /// Where the destination ends.
-        end: u64,
-        /// Next upstream offset to copy.
-        position: u64,
-        /// The upstream offset up to which the destination holds the copy, if that could be seen.
-        agreed: Option<u64>,
-    },
-    /// No position can be derived from the two logs.
-    Refused(Refusal),
-}
-
 /// The search for the position of one partition.
 #[derive(Debug)]
 pub struct Search {
@@ -117,7 +60,8 @@ pub struct Search {
     /// above zero.
     counted: Counted,
     end: u64,
-    tail: Vec<(u64, Fingerprint)>,
+    tail: Tail,
+    below: LastBelow,
     upstream_end: u64,
     matcher: Matcher,
     /// The offset map that was saved for the partition.
@@ -128,7 +72,11 @@ pub struct Search {
     copy: Option<Fingerprint>,
     /// Next offset to read, on the side that is being read.
     cursor: u64,
+    /// Where the upstream log and the destination begin, once that is known.
     first: Option<u64>,
+    destination_first: Option<u64>,
+    /// Offsets in upstream holes that the scan has passed and the map lacks.
+    unmapped: u64,
     count: u64,
     wide: bool,
     /// Where a reply jumped from and to.
@@ -150,6 +98,10 @@ enum Stage {
     End,
     Tail,
     UpstreamEnd,
+    /// Searches for the message before a hole, or before an end that names a lost message.
+    Below(Side),
+    /// Where a log begins, which tells a hole from retention.
+    First(Side),
     Scan,
     /// A message of the destination, to find the fork.
     Copy,
@@ -168,7 +120,8 @@ impl Search {
             accept,
             counted,
             end: 0,
-            tail: Vec::new(),
+            tail: Tail::default(),
+            below: LastBelow::default(),
             upstream_end: 0,
             matcher: Matcher::new(Vec::new()),
             map,
@@ -177,6 +130,8 @@ impl Search {
             copy: None,
             cursor: 0,
             first: None,
+            destination_first: None,
+            unmapped: 0,
             count: TAIL_MESSAGES,
             wide: false,
             jump: None,
@@ -190,6 +145,8 @@ impl Search {
         let limit = if self.wide { LARGEST_REPLY } else { REPLY_LIMIT };
         let (from, count) = match self.stage {
             Stage::End | Stage::UpstreamEnd => (PollFrom::Last, 1),
+            Stage::Below(_) => (PollFrom::Offset(self.below.probe().unwrap_or(0)), 1),
+            Stage::First(_) => (PollFrom::First, 1),
             // A second poll must confirm that a log begins above 0.
             Stage::Scan if self.cursor == 0 && self.jump.is_some() => (PollFrom::First, self.count),
             Stage::Tail | Stage::Scan | Stage::Sift(_) => {
@@ -205,6 +162,11 @@ impl Search {
         (self.stage == Stage::Scan).then_some((self.cursor, self.upstream_end))
     }
 
+    /// Offsets that upstream has skipped below the place, as far as the saved map lacks them.
+    pub(crate) fn unmapped(&self) -> u64 {
+        self.unmapped
+    }
+
     /// Handles the reply to [`Search::ask`].
     pub fn polled(&mut self, polled: &Polled) -> Step {
         let records = match polled.scan(Verify::FramingOnly) {
@@ -215,6 +177,8 @@ impl Search {
             Stage::End => self.destination_end(polled, &records),
             Stage::Tail => self.destination_tail(&records),
             Stage::UpstreamEnd => self.upstream_end(polled, &records),
+            Stage::Below(side) => self.probed(side, polled, &records),
+            Stage::First(side) => self.began(side, &records),
             Stage::Scan => self.scanned(polled, &records),
             Stage::Copy | Stage::Original => self.one(&records),
             Stage::Sift(side) => self.sifted(side, polled, &records),
@@ -244,7 +208,7 @@ impl Search {
         match self.stage {
             Stage::End | Stage::Tail | Stage::Copy => Side::Destination,
             Stage::UpstreamEnd | Stage::Scan | Stage::Original => Side::Upstream,
-            Stage::Sift(side) => side,
+            Stage::Sift(side) | Stage::Below(side) | Stage::First(side) => side,
         }
     }
 
@@ -254,36 +218,67 @@ impl Search {
             let counted = self.counted.destination;
             return self.again(format!("no message in a partition that counts {counted}"));
         }
+        if records.is_empty() && self.counted.destination > 0 {
+            return self.search_below(Side::Destination, self.end);
+        }
+        self.read_tail()
+    }
+
+    fn search_below(&mut self, side: Side, limit: u64) -> Step {
+        self.below = LastBelow::new(limit, 0);
+        self.enter(Stage::Below(side))
+    }
+
+    fn probed(&mut self, side: Side, polled: &Polled, records: &[Record]) -> Step {
+        if polled.current_offset == 0 {
+            return self.again("a log that was not empty before".to_owned());
+        }
+        if let Err(why) = self.below.handle_reply(records.first().map(Record::first_offset)) {
+            return self.again(why);
+        }
+        match (side, self.below.end()) {
+            _ if self.below.probe().is_some() => self.next(),
+            (Side::Upstream, end) => {
+                self.upstream_end = end.unwrap_or(self.upstream_end);
+                self.read_upstream()
+            }
+            (Side::Destination, end) if self.tail.messages().is_empty() => {
+                self.end = end.unwrap_or(self.end);
+                self.read_tail()
+            }
+            (Side::Destination, Some(end)) => self.read_tail_before(end),
+            (Side::Destination, None) => self.enter(Stage::UpstreamEnd),
+        }
+    }
+
+    fn read_tail(&mut self) -> Step {
         if self.accept.is_some() {
             return self.enter(Stage::UpstreamEnd);
         }
         if self.end == 0 {
             return Step::Done(Verdict::Empty);
         }
-        self.cursor = self.end.saturating_sub(TAIL_MESSAGES);
+        self.read_tail_before(self.end)
+    }
+
+    fn read_tail_before(&mut self, end: u64) -> Step {
+        self.cursor = self.tail.begin_stretch(end);
         self.enter(Stage::Tail)
     }
 
     /// Collects the tail, which takes several replies if messages are large. Retention at the
     /// destination may have shortened it.
     fn destination_tail(&mut self, records: &[Record]) -> Step {
-        let before = self.tail.len();
-        for message in records.iter().flat_map(Record::messages) {
-            let is_next = message.offset == self.cursor || self.tail.is_empty();
-            if message.offset >= self.cursor && message.offset < self.end && is_next {
-                self.tail.push((message.offset, fingerprint(&message)));
-                self.cursor = message.offset + 1;
-            }
-        }
-        if self.tail.len() == before {
+        let Some(cursor) = self.tail.read(self.cursor, records) else {
             let (from, end) = (self.cursor, self.end);
             return self.again(format!("no message from offset {from} on, the log ends at {end}"));
+        };
+        (self.cursor, self.wide) = (cursor, false);
+        match self.tail.wants_below() {
+            _ if self.tail.is_reading() => self.next(),
+            Some(first) => self.search_below(Side::Destination, first),
+            None => self.enter(Stage::UpstreamEnd),
         }
-        self.wide = false;
-        if self.cursor < self.end {
-            return self.next();
-        }
-        self.enter(Stage::UpstreamEnd)
     }
 
     fn upstream_end(&mut self, polled: &Polled, records: &[Record]) -> Step {
@@ -292,6 +287,13 @@ impl Search {
             let counted = self.counted.upstream;
             return self.again(format!("no message in a partition that counts {counted}"));
         }
+        if records.is_empty() && self.counted.upstream > 0 {
+            return self.search_below(Side::Upstream, self.upstream_end);
+        }
+        self.read_upstream()
+    }
+
+    fn read_upstream(&mut self) -> Step {
         let upstream_end = self.upstream_end;
         match self.accept {
             Some(position) if position > upstream_end => {
@@ -299,8 +301,8 @@ impl Search {
             }
             Some(_) => self.find_fork(),
             None => {
-                let tail = self.tail.iter().map(|(_, fingerprint)| *fingerprint).collect();
-                self.matcher = Matcher::new(tail);
+                let tail = self.tail.messages().iter().map(|(_, fingerprint)| *fingerprint);
+                self.matcher = Matcher::new(tail.collect());
                 (self.cursor, self.count) = (0, POLL_FIRST);
                 if upstream_end == 0 {
                     return self.verdict();
@@ -345,7 +347,11 @@ impl Search {
             self.jump = Some(jump);
             return false;
         }
-        self.jump = None;
+        (self.jump, self.tries) = (None, 0);
+        let is_mapped = self.map.as_ref().is_none_or(|map| map.downstream(self.cursor).is_none());
+        if self.first.is_some() && !is_mapped && self.matcher.places().is_empty() {
+            self.unmapped += first - self.cursor;
+        }
         // All offsets below the start of a log are missing.
         let missing = if self.first.is_none() { u64::MAX } else { first - self.cursor };
         self.matcher.hole(missing);
@@ -362,20 +368,28 @@ impl Search {
 
     /// The destination's tail is not upstream, or the operator has named the position.
     fn find_fork(&mut self) -> Step {
-        let first = self.map.as_ref().and_then(|map| map.pieces().first()).map(target);
-        self.fork = first.map_or_else(Fork::default, |first| Fork::between(first, self.end));
+        if let Some(map) = &self.map {
+            // The search counts offsets without the destination's holes.
+            let first = map.pieces().first().map_or(self.end, target);
+            self.fork = Fork::between(map.count(0, first), map.count(0, self.end));
+        }
         self.compare_next()
     }
 
+    /// The destination offset of a place in the search for the fork.
+    fn offset_of(&self, place: u64) -> u64 {
+        self.map.as_ref().map_or(place, |map| map.nth(place)).min(self.end)
+    }
+
     fn compare_next(&mut self) -> Step {
-        while let Some(at) = self.fork.at() {
+        while let Some(at) = self.fork.at().map(|at| self.offset_of(at)) {
             if self.counterpart(at).is_some_and(|there| there < self.upstream_end) {
                 self.cursor = at;
                 return self.enter(Stage::Copy);
             }
             self.fork.saw(Some(false));
         }
-        let at = self.fork.parted();
+        let at = self.offset_of(self.fork.parted());
         let Some(position) = self.counterpart(at) else { return self.conclude() };
         self.sift = Sift::new(at, position);
         self.sift_next()
@@ -397,7 +411,12 @@ impl Search {
             return self.again(format!("no message from offset {from} on"));
         };
         if first > from && self.jump.replace((from, first)) == Some((from, first)) {
-            return self.conclude();
+            if self.fork.found().is_none() {
+                return self.conclude();
+            }
+            // Both sides have an older message, so this is a hole.
+            self.sift.skip(side, first);
+            return self.sift_next();
         }
         if first != from {
             return self.again(format!("a jump from offset {from} to {first}"));
@@ -410,18 +429,21 @@ impl Search {
     }
 
     fn conclude(&self) -> Step {
-        let (end, at, Sift { position, met, .. }) = (self.end, self.fork.parted(), &self.sift);
+        let (end, at) = (self.end, self.offset_of(self.fork.parted()));
+        let Sift { position, met, .. } = &self.sift;
+        let surplus = self.map.as_ref().map_or(0, |map| map.count(at, end));
         let agreed = (self.fork.found().is_some() || *met > 0).then_some(*position);
         if let Some(position) = self.accept {
             return Step::Done(Verdict::Accepted { end, position, agreed });
         }
         // A batch was copied after a hole. Continuing before it would copy it twice.
         let has_later = self.matcher.nearest().is_some_and(|near| {
-            near.offset >= *position && self.tail.get(near.index).is_some_and(|it| it.0 >= at)
+            near.offset >= *position
+                && self.tail.messages().get(near.index).is_some_and(|it| it.0 >= at)
         });
         Step::Done(Verdict::Refused(match (agreed.filter(|_| !has_later), *met) {
             (None, _) => self.nowhere(),
-            (Some(position), 0) => Refusal::Forked { end, position, surplus: end - at },
+            (Some(position), 0) => Refusal::Forked { end, position, surplus },
             (Some(position), met) => Refusal::Mingled { end, at, position, met },
         }))
     }
@@ -442,14 +464,31 @@ impl Search {
             self.cursor = self.counterpart(self.cursor).unwrap_or(0);
             return self.enter(Stage::Original);
         }
-        self.fork.saw(seen.map(|seen| Some(seen) == self.copy));
+        let side = self.side();
+        let first = if side == Side::Upstream { self.first } else { self.destination_first };
+        self.fork.saw(match (seen, first) {
+            (Some(seen), _) => Some(Some(seen) == self.copy),
+            (None, None) => return self.enter(Stage::First(side)),
+            // A message that is missing above the start of its log was lost in a hole.
+            (None, Some(first)) => (first < self.cursor).then_some(false),
+        });
+        self.compare_next()
+    }
+
+    fn began(&mut self, side: Side, records: &[Record]) -> Step {
+        let first = records.first().map(Record::first_offset);
+        match side {
+            _ if first.is_none() => return self.again("no first message".to_owned()),
+            Side::Upstream => self.first = first,
+            Side::Destination => self.destination_first = first,
+        }
         self.compare_next()
     }
 
     fn nowhere(&self) -> Refusal {
         Refusal::Nowhere {
             end: self.end,
-            tail: self.tail.len() as u64,
+            tail: self.tail.messages().len() as u64,
             first: self.first.unwrap_or(self.upstream_end),
             upstream_end: self.upstream_end,
             nearest: self.matcher.nearest(),
@@ -457,15 +496,17 @@ impl Search {
     }
 
     fn verdict(&mut self) -> Step {
-        let (end, tail) = (self.end, self.tail.len() as u64);
-        let last = self.tail.last().map(|(_, fingerprint)| *fingerprint);
+        let (end, tail) = (self.end, self.tail.messages().len() as u64);
+        let last = self.tail.messages().last().map(|(_, fingerprint)| *fingerprint);
         let refusal = match (self.matcher.places(), last) {
             ([first, second, ..], _) => Refusal::TwoPlaces { end, first: *first, second: *second },
             ([place], _) if place.compared < COMPARE_LEAST => {
                 Refusal::TooFew { end, place: *place }
             }
             ([place], Some(last)) => {
-                return Step::Done(Verdict::Found { end, place: *place, tail, last });
+                let from = place.from.max((place.offset + 1).saturating_sub(self.tail.unbroken()));
+                let place = Place { from, ..*place };
+                return Step::Done(Verdict::Found { end, place, tail, last });
             }
             // A match of the destination's last messages is better evidence than the fork.
             _ if self.matcher.nearest().is_some_and(|near| near.index as u64 + 1 == tail) => {
@@ -496,7 +537,7 @@ impl Search {
     }
 
     fn no_answer(&self, why: String) -> Step {
-        if let (Some(position), Stage::Copy | Stage::Original | Stage::Sift(_)) =
+        if let (Some(position), Stage::Copy | Stage::Original | Stage::First(_) | Stage::Sift(_)) =
             (self.accept, self.stage)
         {
             // The comparison only affects the gap and repeat records, so the position is still

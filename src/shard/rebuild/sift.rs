@@ -20,6 +20,8 @@ pub struct Sift {
     at: u64,
     /// The first upstream offset not yet found at the destination.
     pub position: u64,
+    /// The offset of the next upstream message, which lies above `position` after a hole.
+    next: u64,
     /// The number of copied messages found.
     pub met: u64,
     copies: VecDeque<Fingerprint>,
@@ -29,15 +31,23 @@ pub struct Sift {
 impl Sift {
     /// Starts where destination offset `at` should hold upstream offset `position` but does not.
     pub fn new(at: u64, position: u64) -> Sift {
-        Sift { at, position, ..Sift::default() }
+        Sift { at, position, next: position, ..Sift::default() }
     }
 
     /// Where to read on; `None` at the end of either log.
     pub fn wants(&self, end: u64, upstream_end: u64) -> Option<(Side, u64)> {
-        (self.at < end && self.position < upstream_end).then_some(match self.originals.front() {
-            None => (Side::Upstream, self.position),
+        (self.at < end && self.next < upstream_end).then_some(match self.originals.front() {
+            None => (Side::Upstream, self.next),
             Some(_) => (Side::Destination, self.at),
         })
+    }
+
+    /// The side has a hole where [`Sift::wants`] named, and continues at offset `to`.
+    pub(super) fn skip(&mut self, side: Side, to: u64) {
+        match side {
+            Side::Upstream => self.next = to,
+            Side::Destination => self.at = to,
+        }
     }
 
     /// The messages that [`Sift::wants`] named.
@@ -52,7 +62,8 @@ impl Sift {
             self.at += 1;
             if copy == *original {
                 self.originals.pop_front();
-                self.position += 1;
+                self.next += 1;
+                self.position = self.next;
                 self.met += 1;
             }
         }

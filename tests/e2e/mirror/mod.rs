@@ -12,6 +12,7 @@ mod destination;
 mod files;
 mod first_sight;
 mod history;
+mod holes;
 mod limits;
 mod nodes;
 mod outage;

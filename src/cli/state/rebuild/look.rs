@@ -11,7 +11,8 @@ use crate::cli::report;
 use crate::cli::state::forget::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
-use crate::ingest::history::end_of_empty_reply;
+use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
+use crate::ingest::holes::LastBelow;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::describe_failure;
 use crate::shard::driver::link::Link;
@@ -20,9 +21,7 @@ use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::event::{Failure, RequestError};
 use crate::shard::pipeline::conns::look_up;
 use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::{
-    Counted, LARGEST_REPLY, ReadRequest, Search, Side, Step, Verdict, end_of,
-};
+use crate::shard::rebuild::{Counted, LARGEST_REPLY, ReadRequest, Search, Side, Step, Verdict};
 use crate::statefile::FeedState;
 
 /// The pause before a request is retried.
@@ -59,8 +58,17 @@ pub(super) struct Looked {
 pub(super) enum Answer {
     /// A topic or partition is missing. Holds the description and the advice.
     Missing(String, &'static str),
-    /// What came of the search, and the offset at which the upstream log begins, if that was read.
-    Verdict(Identity, Verdict, Option<u64>),
+    /// What came of the search.
+    Verdict(Identity, Verdict, Upstream),
+}
+
+/// What the search has shown of the upstream log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Upstream {
+    /// The offset at which it begins, if that was read.
+    pub earliest: Option<u64>,
+    /// See [`Search::unmapped`].
+    pub unmapped: u64,
 }
 
 /// The connections to both clusters of a source.
@@ -101,11 +109,7 @@ pub(super) fn ends(
             if let Some(down) = links.describe(Side::Destination, topic).await? {
                 links.go_to_authority(topic, *partition, down.created_at).await?;
             }
-            let (side, from) = (Side::Destination, PollFrom::Last);
-            let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
-            let polled = links.poll(ask, topic, *partition).await;
-            let polled = polled.map_err(|error| links.explain(side, error))?;
-            ends.push(end_of(&polled).map_err(|error| error.to_string())?);
+            ends.push(links.destination_end(topic, *partition).await?);
         }
         Ok(ends)
     })
@@ -200,19 +204,38 @@ impl Links<'_> {
         }
         if partition >= down.partitions_count {
             // The daemon creates the partition when it starts.
-            return Ok(Answer::Verdict(identity, Verdict::Empty, None));
+            return Ok(Answer::Verdict(identity, Verdict::Empty, Upstream::default()));
         }
         let counted =
             Counted { upstream: messages(up, partition), destination: messages(down, partition) };
         self.go_to_authority(&topic.downstream, partition, down.created_at).await?;
         let saved = wanted.saved.iter().find(|saved| identity.is_of(saved));
-        let search = Search::new(accept, counted, saved.map(FeedState::map));
-        let verdict = self.search(wanted, topic, partition, search).await?;
+        let mut search = Search::new(accept, counted, saved.map(FeedState::map));
+        let verdict = self.search(wanted, topic, partition, &mut search).await?;
         let earliest = match verdict {
             Verdict::Empty | Verdict::Found { .. } => None,
             _ => self.earliest(&topic.upstream, partition).await,
         };
-        Ok(Answer::Verdict(identity, verdict, earliest))
+        Ok(Answer::Verdict(identity, verdict, Upstream { earliest, unmapped: search.unmapped() }))
+    }
+
+    /// The offset after the last message. After a crash the server may report a higher end.
+    async fn destination_end(&mut self, name: &TopicName, partition: u32) -> Result<u64, String> {
+        let mut poll = async |from| {
+            let side = Side::Destination;
+            let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
+            let polled = self.poll(ask, name, partition).await;
+            let polled = polled.map_err(|error| self.explain(side, error))?;
+            let records = polled.scan(Verify::FramingOnly).map_err(|error| error.to_string())?;
+            let first = records.first().map(Record::first_offset);
+            Ok::<_, String>((first, end_of_last_poll(&polled, &records)))
+        };
+        let (last, end) = poll(PollFrom::Last).await?;
+        let mut search = LastBelow::new(if last.is_none() { end } else { 0 }, 0);
+        while let Some(offset) = search.probe() {
+            search.handle_reply(poll(PollFrom::Offset(offset)).await?.0)?;
+        }
+        Ok(search.end().unwrap_or(end))
     }
 
     /// Where the upstream log begins. Only the report depends on it, so a failure is no error.
@@ -229,7 +252,7 @@ impl Links<'_> {
         wanted: Wanted<'_>,
         topic: &TopicPlan,
         partition: u32,
-        mut search: Search,
+        search: &mut Search,
     ) -> Result<Verdict, String> {
         let mut reported_at = Instant::now();
         let mut ask = search.ask();

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::look::{Answer, Looked};
+use super::look::{Answer, Looked, Upstream};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::cli::report::table;
 use crate::config::TopicPlan;
@@ -140,8 +140,8 @@ impl Outcome {
                 outcome.detail = why;
                 outcome.advice = to_do.to_owned();
             }
-            Answer::Verdict(identity, verdict, earliest) => {
-                outcome.judge(&identity, verdict, earliest, saved, now);
+            Answer::Verdict(identity, verdict, upstream) => {
+                outcome.judge(&identity, verdict, upstream, saved, now);
                 outcome.offer_copy(&identity, saved);
             }
         }
@@ -162,7 +162,7 @@ impl Outcome {
         &mut self,
         identity: &Identity,
         verdict: Verdict,
-        earliest: Option<u64>,
+        Upstream { earliest, unmapped }: Upstream,
         saved: Option<&FeedState>,
         now: u64,
     ) {
@@ -171,7 +171,8 @@ impl Outcome {
             Verdict::Found { end, place, tail, last } => {
                 self.end = Some(end);
                 self.compared = Some((place.compared, tail));
-                if let Some(missing) = missing(identity, saved, end, place.offset + 1) {
+                let missing = missing(identity, saved, end, place.offset + 1).unwrap_or(0);
+                if let missing @ 1.. = missing.saturating_sub(unmapped) {
                     self.detail = format!(
                         "the last messages are those up to upstream offset {}, and {missing} that \
                          were copied before them are not there any more",
