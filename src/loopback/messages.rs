@@ -253,7 +253,7 @@ impl Core {
         Ok(polled(target.partition, current, found))
     }
 
-    /// Whose offsets count, and the partition read; `None` for a group poll by a stranger or of a
+    /// Whose offsets count, and the partition read; `None` for a group poll by a non-member or of a
     /// partition that is not the member's.
     fn consumer(
         &self,
@@ -343,7 +343,7 @@ impl Core {
         Ok((self.partition_mut(target).ok_or(RESOURCE_NOT_FOUND)?, key))
     }
 
-    /// Ids behind two identifiers, or the code of what is missing.
+    /// The ids for two identifiers, or the error code for the missing one.
     pub(super) fn find_topic(
         &self,
         stream: &WireIdentifier,
@@ -353,7 +353,7 @@ impl Core {
         Ok((id, stream.topics.find(topic).ok_or(TOPIC_NOT_FOUND)?))
     }
 
-    /// The topic behind two identifiers, or the code of what is missing.
+    /// The topic for two identifiers, or the error code for the missing one.
     pub(super) fn topic_by(
         &self,
         stream: &WireIdentifier,

@@ -12,7 +12,7 @@ use crate::sim::scenario::{Topic, WEST};
 use crate::sim::shadow::Line;
 use crate::sim::world::World;
 
-/// Things on the agenda at most: whatever is asked for is bounded (I5).
+/// The most scheduled events, because all requests are bounded (I5).
 const MOST_DUE: usize = 2000;
 /// One read, and the 32 spare buffers for its next rows, bytes.
 const CAPTURE_AT_REST: u64 = FEED_SHARE + 32 * (6 << 10);
@@ -32,7 +32,7 @@ pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
     }
 }
 
-/// What is held, reserved or lent has its bound.
+/// Checks that held, reserved and lent memory stays within its bounds.
 fn buffers(shard: &Shard) {
     let (held, limit) = shard.pipeline.buffered();
     let (lent, _) = shard.pipeline.reserve();
@@ -55,7 +55,7 @@ fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
     assert!(durable <= saved, "I1: {durable} is called durable, {saved} is on disk: {feed:?}");
 }
 
-/// No feed stops for good without a reason that the world gave it.
+/// A feed may stop permanently only for a reason that a fault justifies.
 fn stops(topics: &[Topic], lines: &[Line], feed: &FeedSnapshot) {
     if feed.condition.status != Status::Error {
         return;
@@ -98,7 +98,8 @@ pub fn check_send(
     assert_eq!(leads_to, Some(first), "I1: {which} at {end}, the disk leads elsewhere");
 }
 
-/// Bytes in the books beyond what requests may still bring, and what captures keep at hand.
+/// The accounted bytes beyond what outstanding requests may return and what captures keep for
+/// reuse.
 pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
     let reads = shard.pipeline.routed(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
     shard.pipeline.buffered().0.saturating_sub(shard.memory.bytes() + reads)

@@ -12,8 +12,8 @@ use crate::sim::shadow::Line;
 use crate::sim::workload::{FOREIGN, number};
 use crate::sim::world::World;
 
-/// All that is upstream is copied, and that is on disk; the destination ends where the feed
-/// believes, or the feed will notice. One that nobody can help has stopped.
+/// Whether all upstream messages are copied and that is on disk, and the destination ends where the
+/// feed expects or the feed will notice. A feed that cannot recover must have stopped.
 pub fn is_at_rest(
     world: &mut World,
     topics: &[Topic],
@@ -41,7 +41,7 @@ pub fn is_beyond_help(feed: &FeedSnapshot) -> bool {
     feed.condition.reason == reason::DIVERGED.code
 }
 
-/// It stopped, and its advice says what to set.
+/// Whether the feed stopped with advice that names a setting.
 pub fn can_be_helped(feed: &FeedSnapshot) -> bool {
     feed.condition.status == Status::Error && !is_beyond_help(feed)
 }

@@ -21,7 +21,7 @@ pub struct Line {
     pub holes: Vec<Range<u64>>,
     /// Upstream had retention. A hole that it has reached cannot be told from a gap.
     pub has_expired: bool,
-    /// How often there was a reason to copy everything again, behind what is there.
+    /// How often a fault justified copying everything again, after the existing messages.
     pub repeats: u32,
     /// Reasons that a feed may stop for.
     pub excuses: BTreeSet<&'static str>,
@@ -58,7 +58,7 @@ impl Line {
     /// Upstream is another log now, from some message on.
     pub fn upstream_changed(&mut self) {
         self.repeats += 1;
-        // Behind an unknown outcome nobody can tell which side it was.
+        // After an unknown outcome, it is impossible to tell which side changed.
         self.excuses.extend([reason::HISTORY_CHANGED.code, reason::DIVERGED.code]);
     }
 
