@@ -1,7 +1,7 @@
 //! The socket of one connection, plain or TLS, read by one thread while others write.
 //!
-//! The TLS session is behind a lock that is never held while the socket is touched. A client that
-//! does not speak TLS gets an alert, and the connection ends.
+//! The TLS session is behind a lock that is never held while the socket is touched. As on a real
+//! server, a client that does not speak TLS sees its connection closed without an alert.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
@@ -108,12 +108,12 @@ impl Read for Decrypting<'_> {
             }
             let mut tls = lock(self.tls);
             tls.read_tls(&mut self.socket)?;
-            let (outcome, has_answer) = (tls.process_new_packets(), tls.wants_write());
+            tls.process_new_packets().map_err(io::Error::other)?;
+            let has_answer = tls.wants_write();
             drop(tls);
             if has_answer {
                 self.transport.send(self.tls, &[])?;
             }
-            outcome.map_err(io::Error::other)?;
         }
     }
 }

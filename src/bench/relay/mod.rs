@@ -347,7 +347,7 @@ fn machine(args: &RelayArgs, bench: &Bench) -> Value {
         "max_batch_bytes": args.max_batch_bytes,
         "max_buffered_bytes": bench.setting.buffers(),
         "round_trip_ms": args.round_trip,
-        "tls": bench.tls || bench.real.iter().any(|(up, down)| up.tls.is_some() || down.tls.is_some()),
+        "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
         "peer": bench.peer.map_or("none", Who::name),
         "latency_seconds": args.latency,

@@ -15,6 +15,8 @@ use crate::shard::event::TlsFault;
 pub(super) struct Access {
     pub credentials: Credentials,
     pub tls: Option<Tls>,
+    /// The cluster is from a configuration that could turn TLS on.
+    pub is_configured: bool,
     /// Grows when a file has changed.
     pub version: u64,
 }
@@ -50,9 +52,10 @@ impl Accesses {
 
     pub fn of(&self, cluster: &ClusterPlan) -> Access {
         let current = self.0.get(&cluster.key).map(|(_, current)| lock(current).clone());
+        let is_configured = current.is_some();
         let Current { credentials, tls, version } = current.unwrap_or_default();
         let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
-        Access { credentials, tls, version }
+        Access { credentials, tls, is_configured, version }
     }
 
     /// Whether anything of the cluster comes from a file.
@@ -97,7 +100,8 @@ fn lock(current: &Mutex<Current>) -> MutexGuard<'_, Current> {
 }
 
 impl Tls {
-    /// Reads the authorities; blocks. [`Tls::begin`] reports a failure.
+    /// Reads the authorities, if there are any to check; that blocks. [`Tls::begin`] reports a
+    /// failure.
     pub fn read(plan: &TlsPlan) -> Tls {
         let setup = |why| TlsError { fault: TlsFault::Setup, why };
         let trust = plan.authorities(&SystemSecrets).map_err(setup).and_then(|authorities| {

@@ -9,12 +9,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::access::Access;
+use super::access::{Access, Tls};
 use super::dial::{Attempt, ConnTask};
 use super::resolve::Resolver;
 use super::socket::{SocketOptions, Target};
-use super::stream::{ExpectsTls, HandshakeError, Stream};
+use super::stream::{HandshakeError, Stream};
 use super::tls::TlsError;
+use crate::config::access::TlsPlan;
 use crate::config::{ClusterPlan, Credentials};
 use crate::shard::event::{ConnError, Place, TlsFault};
 
@@ -31,7 +32,7 @@ pub(super) type Opened<T> = (Stream, Place, T);
 
 impl Connector<'_> {
     /// `log_in` gets the current credentials, which replace those of the plan. It reports a refusal
-    /// as [`ConnError::Login`], and a failed read as [`ConnError::Lost`] with the error's text.
+    /// as [`ConnError::Login`], and a failed read or write as [`ConnError::Lost`].
     pub async fn open<T>(
         &self,
         address: &str,
@@ -104,8 +105,7 @@ impl Connector<'_> {
                 let outcome = stream.shake_hands(session).await;
                 outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;
             }
-            let outcome = log_in(&mut stream, &access.credentials).await;
-            outcome.map_err(|error| or_timeout(self.no_login(address, error)))
+            log_in(&mut stream, &access.credentials).await.map_err(or_timeout)
         };
         match exchange.await {
             Ok(login) => {
@@ -114,6 +114,20 @@ impl Connector<'_> {
             }
             Err(error) => {
                 stream.close(self.task);
+                let is_suspect = access.is_configured
+                    && access.tls.is_none()
+                    && matches!(error, ConnError::Lost(_));
+                if is_suspect
+                    && !self.task.is_ending()
+                    && self.expects_tls(attempt, address, to).await
+                {
+                    let key = &self.cluster.key;
+                    let why = format!(
+                        "the port expects TLS, and this connection is plain; add \
+                         [clusters.{key}.tls], or tls=true in connection_string"
+                    );
+                    return Err(ConnError::tls(address, &why));
+                }
                 Err(error)
             }
         }
@@ -147,15 +161,21 @@ impl Connector<'_> {
         }
     }
 
-    fn no_login(&self, address: &str, error: ConnError) -> ConnError {
-        match error {
-            ConnError::Lost(why) if why.ends_with(&ExpectsTls.to_string()) => {
-                let key = &self.cluster.key;
-                let advice = format!("add [clusters.{key}.tls], or tls=true in connection_string");
-                ConnError::tls(address, &format!("{ExpectsTls}; {advice}"))
-            }
-            other => other,
-        }
+    /// Iggy's TLS port closes a plain connection without a word, as a server that stops does. A
+    /// second connection, which carries no credentials, tells the two apart.
+    async fn expects_tls(
+        &self,
+        attempt: &Attempt<'_, ConnError>,
+        address: &str,
+        to: SocketAddr,
+    ) -> bool {
+        let unchecked = TlsPlan { insecure_skip_verify: true, ..TlsPlan::default() };
+        let Ok(session) = Tls::read(&unchecked).begin(address) else { return false };
+        let socket = attempt.connect(&Target::Tcp(to), &SocketOptions::default()).await;
+        let Ok(mut stream) = socket.map(Stream::new) else { return false };
+        let answer = stream.probe(session).await;
+        stream.close(self.task);
+        answer.unwrap_or(false)
     }
 
     /// Names the fault and the key that corrects it.

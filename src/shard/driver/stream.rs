@@ -26,8 +26,6 @@ const RECORD: usize = 17 * 1024;
 pub(crate) struct Stream<S = TcpStream> {
     socket: S,
     tls: Option<Box<Encrypted>>,
-    /// Nothing has been read yet.
-    fresh: bool,
 }
 
 /// The reading direction of a [`Stream`].
@@ -51,11 +49,6 @@ pub(crate) enum HandshakeError {
     Refused(TlsError),
 }
 
-/// The error of the first read of a plain stream, where the server answers in TLS.
-#[derive(Debug, thiserror::Error)]
-#[error("the port expects TLS, and this connection is plain")]
-pub(super) struct ExpectsTls;
-
 /// The session, which both directions share, and the ciphertext of this value's direction.
 struct Encrypted {
     session: Rc<RefCell<Session>>,
@@ -67,20 +60,21 @@ struct Encrypted {
 impl Stream {
     /// A stream that is plain until [`Stream::shake_hands`].
     pub fn new(socket: TcpStream) -> Stream {
-        Stream { socket, tls: None, fresh: true }
+        Stream { socket, tls: None }
     }
 
     /// A stream that continues what was begun on `socket`, with this session or in plain.
     pub fn resume(socket: TcpStream, session: Option<Session>) -> Stream {
         let tls = session.map(|session| Encrypted::new(Rc::new(RefCell::new(session))));
-        Stream { socket, tls, fresh: false }
+        Stream { socket, tls }
     }
 
     /// Runs the handshake of `session`; from then on the stream is encrypted.
     pub async fn shake_hands(&mut self, session: Session) -> Result<(), HandshakeError> {
         let tls = self.tls.insert(Encrypted::new(Rc::new(RefCell::new(session))));
+        let mut is_silent = true;
         loop {
-            let lost = if self.fresh { HandshakeError::Unanswered } else { HandshakeError::Lost };
+            let lost = if is_silent { HandshakeError::Unanswered } else { HandshakeError::Lost };
             tls.flush(&mut self.socket).await.map_err(lost)?;
             if !tls.session.borrow().is_handshaking() {
                 return Ok(());
@@ -88,7 +82,7 @@ impl Stream {
             if tls.is_used_up() && tls.fill(&mut self.socket, 0).await.map_err(lost)? == 0 {
                 return Err(lost(io::Error::other("the server closed the connection")));
             }
-            if std::mem::take(&mut self.fresh) && !matches!(tls.arrived[0], ALERT | HANDSHAKE) {
+            if std::mem::take(&mut is_silent) && !matches!(tls.arrived[0], ALERT | HANDSHAKE) {
                 return Err(HandshakeError::NotTls);
             }
             if let Err(error) = tls.feed() {
@@ -99,6 +93,17 @@ impl Stream {
         }
     }
 
+    /// Sends the first message of `session` and nothing more, and tells whether the server answers
+    /// in TLS. A plain server sees the stream end within a header, and closes it.
+    pub(super) async fn probe(&mut self, mut session: Session) -> io::Result<bool> {
+        let mut hello = Vec::new();
+        session.take_output(&mut hello);
+        self.socket.write_all(hello).await.0?;
+        self.socket.shutdown().await?;
+        let (read, answer) = self.socket.read(Vec::with_capacity(2)).await;
+        read.map(|_| matches!(answer[..], [ALERT | HANDSHAKE, 3]))
+    }
+
     /// Runs `reader` and `writer` to their ends, then closes the socket ([`duplex::run`]).
     pub(super) async fn run<E: Clone>(
         self,
@@ -107,13 +112,13 @@ impl Stream {
         writer: impl AsyncFnOnce(&mut Writing<'_>),
         watchdog: impl Future<Output = ()>,
     ) {
-        let Stream { socket, tls, fresh } = self;
+        let Stream { socket, tls } = self;
         let writers = tls.as_ref().map(|tls| Encrypted::new(tls.session.clone()));
         duplex::run(
             task,
             socket,
-            async |socket| reader(&mut Stream { socket, tls, fresh }).await,
-            async |socket| writer(&mut Stream { socket, tls: writers, fresh }).await,
+            async |socket| reader(&mut Stream { socket, tls }).await,
+            async |socket| writer(&mut Stream { socket, tls: writers }).await,
             watchdog,
         )
         .await;
@@ -128,22 +133,6 @@ impl Stream {
 /// The first byte of a TLS record of each kind that can answer a client.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
-
-/// Explains a first read that shows, or may show, a TLS port.
-fn judge_first(read: io::Result<usize>, buffer: &mut impl IoBufMut) -> io::Result<usize> {
-    let why = match read {
-        Ok(0) => "the server closed the connection".to_owned(),
-        Err(error) => error.to_string(),
-        Ok(len) => {
-            // SAFETY: the read has just written `len` bytes there.
-            let bytes = unsafe { std::slice::from_raw_parts(buffer.write_ptr(), len) };
-            let is_alert = matches!(bytes, [ALERT, 3, _, 0, 2, _, _]);
-            return if is_alert { Err(io::Error::other(ExpectsTls)) } else { Ok(len) };
-        }
-    };
-    let hint = "if the port expects TLS, give the cluster a tls table";
-    Err(io::Error::other(format!("{why} before the first reply; {hint}")))
-}
 
 impl Encrypted {
     fn new(session: Rc<RefCell<Session>>) -> Box<Encrypted> {
@@ -226,11 +215,7 @@ impl<S: AsyncReadRent> AsyncReadRent for Stream<S> {
         if let Some(tls) = &mut self.tls {
             return (tls.read(&mut self.socket, &mut buffer).await, buffer);
         }
-        let (read, mut buffer) = self.socket.read(buffer).await;
-        if std::mem::take(&mut self.fresh) {
-            return (judge_first(read, &mut buffer), buffer);
-        }
-        (read, buffer)
+        self.socket.read(buffer).await
     }
 
     async fn readv<T: IoVecBufMut>(&mut self, buffers: T) -> BufResult<usize, T> {

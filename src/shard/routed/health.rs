@@ -65,7 +65,12 @@ impl Health<'_> {
         }
         if let Some(cause) = self.unreachable.filter(|_| is_waiting) {
             let detail = format!("{cause}; {topic} is waited for");
-            return Some((since, reason::DESTINATION_UNREACHABLE, detail));
+            let reason = if cause.is_tls() {
+                reason::CLUSTER_TLS_FAILED
+            } else {
+                reason::DESTINATION_UNREACHABLE
+            };
+            return Some((since, reason, detail));
         }
         if let Some(error) = self.producer.troubles(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };

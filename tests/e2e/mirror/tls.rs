@@ -146,9 +146,9 @@ fn a_new_password_and_a_new_authority_need_no_restart() {
 #[test]
 fn each_fault_names_its_cause_and_its_key() {
     const FAILED: &str = "cluster_tls_failed";
-    // The name in the server's certificate, the cluster's keys, the reason, and words of the detail.
+    // The name in the server's certificate, the cluster's keys, the reason, words of the detail.
     let cases = [
-        (Some(HOST), "", "destination_unreachable", ["expects TLS", "a tls table"]),
+        (Some(HOST), "", FAILED, ["expects TLS", "add [clusters.down.tls]"]),
         (None, "tls.ca_file = OTHER", "destination_unreachable", ["plain port", "[clusters.down]"]),
         (Some(HOST), "tls.ca_file = OTHER", FAILED, ["trusted authority", "set ca_file"]),
         (Some("a.test"), "tls.ca_file = OWN", FAILED, ["another name", "set domain"]),

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -121,6 +121,8 @@ impl Trust {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.extend(wish.protocol.map(<[u8]>::to_vec));
+        // Every connection checks the certificate, and shards share no cache.
+        config.resumption = Resumption::disabled();
         Ok(Trust { config: Arc::new(config), verifier })
     }
 

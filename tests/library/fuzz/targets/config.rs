@@ -49,8 +49,8 @@ pub fn text(data: &[u8]) {
     iggy_connection_string(&text);
 }
 
-/// `text` as an Iggy connection string, in which `%` stands for a part of the password. The released
-/// `parse` refuses the key, but reports the mistakes in its value too.
+/// `text` as an Iggy connection string, in which `%` stands for a part of the password. The
+/// released `parse` refuses the key, but reports the mistakes in its value too.
 fn iggy_connection_string(text: &str) {
     let value = toml::Value::from(text.replace('%', SECRET).replace("${", ""));
     let file = format!("[clusters.c]\nconnection_string = {value}");
