@@ -114,7 +114,7 @@ fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
         ("tidegate_capture_bytes", "Bytes of those", |s| s.counters.bytes),
         ("tidegate_capture_errors", "Failed operations", |s| s.counters.errors),
         ("tidegate_capture_resets", "Positions given up", |s| s.counters.resets),
-        ("tidegate_capture_lost_tails", "Offsets that a destination gave out again", |s| {
+        ("tidegate_capture_lost_tails", "Times that a destination lost acked messages", |s| {
             s.outlet.lost_tails
         }),
         ("tidegate_capture_destination_trips", "Times that a circuit breaker opened", |s| {

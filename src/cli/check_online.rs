@@ -3,12 +3,15 @@
 //! [`survey`] sends each cluster the read-only requests that a daemon sends at its start, and
 //! [`database`] does the same for each captured database. [`judge`] and [`routed`] compare the
 //! replies with the plan and the saved positions, without I/O. [`alias`] detects one server that is
-//! configured as two clusters.
+//! configured as two clusters. [`access`] reads the user's grants, and [`rights`] compares them
+//! with what each source needs.
 
+mod access;
 mod alias;
 mod database;
 mod files;
 mod judge;
+mod rights;
 mod routed;
 mod survey;
 
@@ -67,6 +70,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         findings.extend(files::findings(source));
         findings.extend(routed::findings(source, &survey, running));
     }
+    findings.extend(rights::findings(plan, &survey));
     findings.extend(alias::findings(plan, &survey));
     join_notes(findings)
 }

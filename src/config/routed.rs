@@ -84,6 +84,8 @@ pub(crate) struct DeliveryPlan {
     /// The destination cluster.
     pub to: Arc<ClusterPlan>,
     pub routing: RoutingPlan,
+    /// `topic_defaults.segment_size`, in bytes. `None`: the server's default.
+    pub segment_size: Option<u64>,
     pub on_row_moved: OnRowMoved,
     /// In the order in which they apply.
     pub transforms: Vec<Transform>,
@@ -144,6 +146,7 @@ impl DeliveryPlan {
             key: capture.key.clone(),
             to: capture.to.clone(),
             routing: capture.routing.clone(),
+            segment_size: None,
             on_row_moved: OnRowMoved::UpdateOnly,
             transforms: Vec::new(),
             has_tables: true,

@@ -15,6 +15,7 @@ use std::time::Duration;
 use super::failure::Failure;
 use crate::batch::TopicName;
 use crate::config::{Durability, TopicDefaults};
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo, TopicOption};
 use crate::time::Millis;
 
@@ -49,7 +50,7 @@ pub struct Ensure {
     /// When the creation began.
     making_since: Option<Millis>,
     /// The server refused to create the stream, but may still create the topic.
-    stream_refused: Option<u32>,
+    is_stream_denied: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,6 +84,16 @@ pub enum Outcome {
 impl Ensure {
     /// The next request.
     pub fn request(&mut self, now: Millis, recipe: &Recipe<'_>) -> Request {
+        self.request_with(now, recipe, None)
+    }
+
+    /// The same with an option that [`TopicDefaults`] lacks.
+    pub(crate) fn request_with(
+        &mut self,
+        now: Millis,
+        recipe: &Recipe<'_>,
+        segment_size: Option<u64>,
+    ) -> Request {
         let (stream, topic) = (recipe.topic.stream.clone(), recipe.topic.topic.clone());
         if self.step == Step::Options && recipe.catalogue.is_some() {
             self.step = Step::Stream;
@@ -98,10 +109,15 @@ impl Ensure {
                 let none = BTreeSet::new();
                 let known = recipe.catalogue.unwrap_or(&none);
                 let partitions = recipe.defaults.partitions_count;
-                let options = topic_options(recipe.defaults, known).0;
+                let options = topic_options_with(recipe.defaults, segment_size, known).0;
                 Request::CreateTopic { stream, topic, partitions, options }
             }
         }
+    }
+
+    /// Whether the last request creates a stream, which the user may be denied without harm.
+    pub(crate) fn creates_stream(&self) -> bool {
+        self.step == Step::Stream
     }
 
     /// Handles the reply to the last request.
@@ -163,26 +179,29 @@ impl Ensure {
         }
         // The stream may be there, and making topics in it be permitted.
         if step == Step::Stream && error.is_unauthorized() {
-            self.stream_refused = Some(error.code);
+            self.is_stream_denied = true;
             return self.go(Step::Topic);
         }
-        let code = self.stream_refused.filter(|_| error.is_not_found()).unwrap_or(error.code);
+        let lacks_stream = self.is_stream_denied && error.is_not_found();
+        self.step = if lacks_stream { Step::Stream } else { step };
+        let code = if lacks_stream { ServerError::UNAUTHORIZED } else { error.code };
         self.failed(recipe, &Failure::Refused(code))
     }
 
     fn failed(&mut self, recipe: &Recipe<'_>, failure: &Failure) -> Outcome {
-        let what = match self.step {
-            Step::Look | Step::LookAgain => "looking up",
-            Step::Options => "asking for the options of",
-            Step::Stream => "making the stream of",
-            Step::Topic => "making",
+        let (what, right) = match self.step {
+            Step::Look | Step::LookAgain => ("looking up", Right::ReadTopic),
+            Step::Options => ("asking for the options of", Right::ReadTopic),
+            Step::Stream => ("making the stream of", Right::CreateStream),
+            Step::Topic => ("making", Right::CreateTopic),
         };
-        self.fail(format!("{what} {}: {failure}", recipe.topic), failure.counts())
+        let why = failure.describe(right, recipe.topic);
+        self.fail(format!("{what} {}: {why}", recipe.topic), failure.counts())
     }
 
     fn fail(&mut self, why: String, counts: bool) -> Outcome {
         self.step = Step::Look;
-        self.stream_refused = None;
+        self.is_stream_denied = false;
         Outcome::Failed { why, counts }
     }
 
@@ -195,6 +214,15 @@ impl Ensure {
 /// The options to create a topic with, and a description of each unsupported one.
 pub fn topic_options(
     defaults: &TopicDefaults,
+    catalogue: &BTreeSet<String>,
+) -> (Vec<TopicOption>, Vec<String>) {
+    topic_options_with(defaults, None, catalogue)
+}
+
+/// The same with an option that [`TopicDefaults`] lacks.
+pub(crate) fn topic_options_with(
+    defaults: &TopicDefaults,
+    segment_size: Option<u64>,
     catalogue: &BTreeSet<String>,
 ) -> (Vec<TopicOption>, Vec<String>) {
     const UNKNOWN: &str = "the server does not know the option";
@@ -210,6 +238,7 @@ pub fn topic_options(
         ("compression_algorithm", defaults.compression_algorithm.clone()),
         ("message_expiry", defaults.message_expiry.map(|micros| micros.to_string())),
         ("max_topic_size", defaults.max_topic_size.map(|bytes| bytes.to_string())),
+        ("segment_size", segment_size.map(|bytes| bytes.to_string())),
         ("replication_factor", defaults.replication_factor.map(|copies| copies.to_string())),
     ];
     for (key, value) in wanted {
@@ -416,7 +445,7 @@ mod tests {
         let Outcome::Failed { why, .. } = driven.step(Err(Failure::Refused(1009))) else {
             panic!("failed");
         };
-        assert!(why.contains("unauthorized"), "{why}");
+        assert!(why.contains("lacks the global manage_streams"), "{why}");
     }
 
     #[test]

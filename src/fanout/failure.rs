@@ -2,7 +2,9 @@
 
 use std::fmt;
 
+use crate::batch::TopicName;
 use crate::iggy_wire::ServerError;
+use crate::iggy_wire::grants::Right;
 use crate::sabotage::{self, Sabotage};
 
 /// Why a request failed.
@@ -39,6 +41,18 @@ impl Failure {
             Failure::Refused(code) => !ServerError { code: *code }.is_passing(),
             Failure::TimedOut | Failure::Malformed(_) => true,
             Failure::Lost => sabotage::is(Sabotage::BreakerCountsDisconnects),
+        }
+    }
+
+    /// The failure of a request that needs `right` on a topic, with the remedy if one is known.
+    pub(crate) fn describe(&self, right: Right, name: &TopicName) -> String {
+        match self {
+            Failure::Refused(ServerError::UNAUTHORIZED) => right.lacking(&name.stream, &name.topic),
+            Failure::Refused(ServerError::SIZE_BELOW_SEGMENT) => format!(
+                "{self}; in topic_defaults, set segment_size (1MiB at least) to max_topic_size or \
+                 less, and restart the daemon"
+            ),
+            _ => self.to_string(),
         }
     }
 

@@ -12,6 +12,7 @@ pub mod decode;
 pub mod encode;
 pub mod error;
 pub mod frame;
+pub(crate) mod grants;
 mod layout;
 pub mod record;
 pub mod run;

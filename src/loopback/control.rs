@@ -273,6 +273,18 @@ impl Control {
         act(self.core().nodes())
     }
 
+    /// Creates a user, or replaces its password and grants. A grant is a permission's name with
+    /// its scope: `manage_streams`, `manage_topics orders` or `read_topic orders/eu`.
+    pub fn set_user(
+        &self,
+        name: &str,
+        password: &str,
+        grants: &[&str],
+    ) -> Result<(), ControlError> {
+        let unknown = || ControlError::Refused(format!("an unknown name in {grants:?}"));
+        self.core().set_user(name, password, grants).ok_or_else(unknown)
+    }
+
     /// Creates a topic, and its stream if need be; false when the topic exists.
     pub fn create_topic(&self, stream: &str, topic: &str, partitions: u32) -> bool {
         self.create_topic_with(stream, topic, partitions, &[]).unwrap_or(false)

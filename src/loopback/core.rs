@@ -21,6 +21,7 @@ use super::nodes::Nodes;
 use super::session::{Connection, Session};
 use super::v0_10::{self, Context};
 use super::version::ServerVersion;
+use crate::iggy_wire::grants::Grants;
 
 /// How long a reply waits so that later ones overtake it.
 const REORDER_DELAY: Duration = Duration::from_millis(2);
@@ -97,6 +98,8 @@ pub struct Core {
     pub(super) nodes: Nodes,
     pub(super) streams: Slots<Stream>,
     pub(super) tokens: Slots<(String, u64)>,
+    /// By user id. A user without an entry may do everything.
+    pub(super) grants: HashMap<u32, Grants>,
     pub(super) commit: u64,
     pub(super) faults: FaultTable,
     pub(super) starting_until: u64,
@@ -152,6 +155,7 @@ impl Core {
             settings,
             streams: Slots::default(),
             tokens,
+            grants: HashMap::new(),
             commit: 0,
             faults: FaultTable::default(),
             starting_until: 0,
@@ -329,6 +333,9 @@ impl Core {
         target: Result<Target, u32>,
         subject: &Subject<'_>,
     ) -> Vec<Effect> {
+        if let Some(refusal) = self.unauthorized(call, &action, target.ok()) {
+            return self.deliver(call, refusal, subject);
+        }
         let mut rejected = None;
         match self.faults.take(Stage::Request, subject, |_| true) {
             Some(Fault::DropRequest) => return Vec::new(),

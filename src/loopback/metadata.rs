@@ -34,6 +34,7 @@ use super::catalog::{ConsumerKey, Group, Slots, Stream, Topic};
 use super::core::Core;
 use super::messages::{PARTITION_NOT_FOUND, STREAM_NOT_FOUND, TOPIC_NOT_FOUND};
 use super::options::TopicOptions;
+use crate::iggy_wire::ServerError;
 
 const STREAM_EXISTS: u32 = 1012;
 const TOPIC_EXISTS: u32 = 2013;
@@ -81,6 +82,9 @@ impl Core {
         let Some(operation) = operation_of(call.head.operation) else {
             return Err(Refusal::Denied(FEATURE_UNAVAILABLE));
         };
+        if self.is_denied(call, body) {
+            return Err(Refusal::Committed(ServerError::UNAUTHORIZED));
+        }
         match operation {
             Operation::CreateStream => self.create_stream(decode(body)?, call.now),
             Operation::UpdateStream => self.update_stream(decode(body)?),

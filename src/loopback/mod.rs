@@ -37,6 +37,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod users;
 mod v0_10;
 mod version;
 

@@ -111,7 +111,13 @@ impl TopicOptions {
             merged.insert(key.name, value);
         }
         let merged = TopicOptions { explicit: merged };
-        *self = merged.is_valid(default_segment).then_some(merged).ok_or(BAD_VALUE)?;
+        if !merged.is_valid() {
+            return Err(BAD_VALUE);
+        }
+        if merged.max_size() < merged.segment_size(default_segment) {
+            return Err(crate::iggy_wire::ServerError::SIZE_BELOW_SEGMENT);
+        }
+        *self = merged;
         Ok(())
     }
 
@@ -175,7 +181,7 @@ impl TopicOptions {
         Some(u64::from_le_bytes(value.as_ref().try_into().ok()?))
     }
 
-    fn is_valid(&self, default_segment: u64) -> bool {
+    fn is_valid(&self) -> bool {
         let fits = |segment: u64| {
             (MIN_SEGMENT..=MAX_SEGMENT).contains(&segment) && segment.is_multiple_of(512)
         };
@@ -184,7 +190,6 @@ impl TopicOptions {
         };
         let durability: &[&[u8]] = &[b"replicated", b"persisted"];
         self.number("segment_size").is_none_or(fits)
-            && self.max_size() >= self.segment_size(default_segment)
             && one_of("compression_algorithm", &[b"none", b"gzip"])
             && one_of("partition_resize_policy", &[b"mutable", b"fixed"])
             && one_of("durability", durability)
@@ -343,9 +348,8 @@ mod tests {
 
     #[test]
     fn bad_values_are_named_as_such() {
-        let bad: [(&str, u8, &[u8]); 5] = [
+        let bad: [(&str, u8, &[u8]); 4] = [
             ("segment_size", TEXT, b"1000"),
-            ("max_topic_size", TEXT, b"4096"),
             ("durability", TEXT, b"sometimes"),
             ("message_expiry", TEXT, b"soon"),
             ("enforce_fsync", BOOL, &[2]),
@@ -353,6 +357,8 @@ mod tests {
         for entry in bad {
             assert_eq!(merged(Flavour::Release, &[entry]).err(), Some(BAD_VALUE), "{entry:?}");
         }
+        let small = merged(Flavour::Release, &[("max_topic_size", TEXT, b"4096")]);
+        assert_eq!(small.err(), Some(1019));
         assert_eq!(merged(Flavour::Release, &[("nope", TEXT, b"1")]).err(), Some(BAD_KEY));
     }
 

@@ -49,7 +49,7 @@ reasons! {
         "run a 0.9.x server or set allow_untested_server = true on the cluster";
     /// The user lacks a permission.
     UNAUTHORIZED = Degraded "unauthorized",
-        "grant the user read on the upstream topic and write on the destination topic";
+        "give the user the grant that the detail names; retried by itself";
     /// The upstream topic or partition is missing, or its log is shorter than before.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "wait, or see whether the upstream topic was deleted or its server is still starting";
@@ -234,7 +234,7 @@ reasons! {
     /// A destination's circuit breaker is open.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "see what the destination refuses; tried again by itself after cool_down";
-    /// A destination reused offsets or was recreated.
+    /// A destination lost acked messages or was recreated.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "the destination lost messages it had acked; give it durability = \"persisted\" and fill \
          in what is missing";

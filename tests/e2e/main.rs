@@ -7,6 +7,7 @@ mod cli;
 mod demo;
 mod fault;
 mod file;
+mod grants;
 mod harness;
 mod http;
 mod mirror;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
+use tidegate::loopback::Crash;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use crate::support::schema::violations;
@@ -348,4 +349,20 @@ fn batches_above_the_frame_limit_of_the_destination_are_split() {
     assert_eq!((&shown["status"], &shown["reason"]), (&"Running".into(), &"send_limited".into()));
     assert_eq!(rig.count(), 400);
     daemon.says("sends are limited to");
+}
+
+#[test]
+fn a_crash_of_the_destination_is_reported_only_if_acked_messages_are_gone() {
+    let rig = Rig::new(&format!("{STEADY}retry_interval = \"20ms\"\ndegraded_after = \"60s\""));
+    let Some(broker) = rig.pair.down.control() else { return };
+    let daemon = rig.start();
+    let lost_tails = |source: &Value| source["routed"]["routing"]["lost_tails"].as_u64();
+    for (lose_tail, lost) in [(0, 0), (u64::from(u32::MAX), 1)] {
+        rig.wait_for(rig.count() + 50);
+        broker.crash(Crash { lose_tail, ..Crash::default() }).expect("a restart");
+        rig.wait_for(rig.count() + 100);
+        let shown = source(&daemon, "the verdict", |source| lost_tails(source) == Some(lost));
+        assert_eq!(shown["reason"] == "destination_lost_tail", lost == 1, "{shown:#}");
+    }
+    daemon.stop();
 }

@@ -9,6 +9,7 @@ use crate::config::{
     OnOffsetExpired, Partitions, TopicPlan,
 };
 use crate::control::provision::options::options_for;
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::shard::event::ConnError;
 use crate::shard::mirror::stop::divergence_reason;
@@ -161,7 +162,7 @@ impl<'a> Judge<'a> {
                 None
             }
             Some(Look::Refused(error)) => {
-                self.refused(&self.source.from.key, &self.topic.upstream, *error, "read");
+                self.refused(&self.source.from.key, &self.topic.upstream, *error, false);
                 None
             }
             None => None,
@@ -176,7 +177,7 @@ impl<'a> Judge<'a> {
             }
             Some(Look::Missing) => self.destination_missing(upstream),
             Some(Look::Refused(error)) => {
-                self.refused(&self.source.to.key, &self.topic.downstream, *error, "write to");
+                self.refused(&self.source.to.key, &self.topic.downstream, *error, true);
             }
             None => {}
         }
@@ -457,8 +458,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn refused(&mut self, cluster: &str, topic: &TopicName, error: ServerError, verb: &str) {
-        let finding = refused(self.subject(topic), cluster, error, verb);
+    fn refused(&mut self, cluster: &str, topic: &TopicName, error: ServerError, sends: bool) {
+        let finding = refused(self.subject(topic), cluster, topic, error, sends);
         self.findings.push(finding);
     }
 
@@ -491,10 +492,18 @@ fn about(partition: u32, advice: &str) -> String {
     Names::default().with("partition", partition).fill(advice)
 }
 
-/// Reports that the cluster refused the topic lookup.
-pub(super) fn refused(subject: String, cluster: &str, error: ServerError, verb: &str) -> Finding {
+/// Reports that the cluster refused the topic lookup. `sends`: the source writes to it.
+pub(super) fn refused(
+    subject: String,
+    cluster: &str,
+    name: &TopicName,
+    error: ServerError,
+    sends: bool,
+) -> Finding {
     let advice = if error.is_unauthorized() {
-        format!("grant the user of cluster {cluster} the right to {verb} this topic")
+        let grant = Right::ReadTopic.grant(&name.stream, &name.topic);
+        let also = if sends { ", which a destination needs besides send_messages" } else { "" };
+        format!("grant {grant}{also}")
     } else {
         format!("see the log of cluster {cluster}; check again")
     };
@@ -502,7 +511,7 @@ pub(super) fn refused(subject: String, cluster: &str, error: ServerError, verb: 
         class: Class::Peer,
         subject,
         seen: format!("cluster {cluster} refuses to describe it: {error}"),
-        expected: format!("a user that may {verb} it"),
+        expected: "a user that may read it".to_owned(),
         advice,
     }
 }

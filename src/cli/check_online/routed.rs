@@ -8,7 +8,7 @@ use super::survey::{Answers, Look, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
 use crate::config::{DeliveryPlan, RequireDurable, RoutedPlan};
-use crate::fanout::ensure::{durability_problem, topic_options};
+use crate::fanout::ensure::{durability_problem, topic_options_with};
 use crate::iggy_wire::TopicInfo;
 use crate::ingest::postgres_cdc::setup::{Finding as Found, Level};
 use crate::shard::event::{PgConnError, TlsFault};
@@ -145,7 +145,7 @@ impl Destinations<'_> {
                 }
                 Some(Look::Refused(error)) => {
                     let cluster = &self.plan.to.key;
-                    findings.push(refused(self.subject(&topic), cluster, *error, "write to"));
+                    findings.push(refused(self.subject(&topic), cluster, &topic, *error, true));
                 }
                 None => {}
             }
@@ -200,7 +200,8 @@ impl Destinations<'_> {
     fn options(&self) -> Option<Finding> {
         let none = BTreeSet::new();
         let known = self.answers.options.as_ref().unwrap_or(&none);
-        let (_, left_out) = topic_options(&self.plan.routing.topic_defaults, known);
+        let defaults = &self.plan.routing.topic_defaults;
+        let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
         let seen = format!("cluster {} cannot do all of it: {}", self.plan.to.key, {
             left_out.join("; ")
         });

@@ -5,6 +5,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::access::Access;
 use super::database::{self, Database};
 use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{ClusterPlan, Config, Partitions};
@@ -50,6 +51,8 @@ pub(super) struct Answers {
     pub topics: BTreeMap<TopicName, Look>,
     /// The logs of the partitions that have a saved position.
     pub logs: BTreeMap<LogAt, Log>,
+    /// What the user may do; `None` when the cluster does not say.
+    pub access: Option<Access>,
     /// Set if the connection ended before the last request.
     pub broken_off: Option<String>,
 }
@@ -236,13 +239,20 @@ impl Answers {
                 self.logs.insert(at, log);
             }
         }
+        self.access = Access::ask(link, &self.topics).await?;
         Ok(())
     }
 }
 
-/// The cluster's reply or error status. Fails if the cluster does not respond.
 async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerError>, String> {
-    match link.ask(&request).await {
+    answer_of(link.ask(&request).await)
+}
+
+/// The cluster's reply or error status. Fails if the cluster does not respond.
+pub(super) fn answer_of<T>(
+    result: Result<T, RequestError>,
+) -> Result<Result<T, ServerError>, String> {
+    match result {
         Ok(reply) => Ok(Ok(reply)),
         Err(RequestError::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
         Err(RequestError::Failed(failure)) => Err(words(&failure)),

@@ -30,6 +30,7 @@ pub const TOPIC_KEYS: &[&str] = &[
     "replication_factor",
     "message_expiry",
     "max_topic_size",
+    "segment_size",
     "durability",
 ];
 

@@ -6,6 +6,7 @@
 pub(super) mod admission;
 pub(super) mod moves;
 mod reachability;
+pub(super) mod segment_size;
 
 use self::admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
 use super::capture_plan::{TableName, Tables};

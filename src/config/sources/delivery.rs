@@ -95,6 +95,9 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         degraded_after: interval("degraded_after", 60),
         commit_stop_grace: grace,
         on_corrupt_state: read_on_corrupt_state(section),
+        segment_size: routing
+            .as_ref()
+            .and_then(|it| routing::segment_size::read(section, &it.topic_defaults)),
         on_row_moved: OnRowMoved::UpdateOnly,
         transforms: Vec::new(),
         has_tables: false,

@@ -49,6 +49,28 @@ fn a_random_source_has_defaults_and_the_delivery_keys() {
 }
 
 #[test]
+fn a_segment_must_fit_the_server_and_the_size_limit() {
+    let keys = |table: &str, size: &str| {
+        format!("{table} = {{ max_topic_size = \"64MiB\", segment_size = {size} }}")
+    };
+    for table in ["topic_defaults", "routing.topic_defaults"] {
+        assert_eq!(random(&keys(table, "\"64MiB\"")).0.segment_size, Some(64 << 20));
+        assert_eq!(random(&keys(table, "1048576")).0.segment_size, Some(1 << 20));
+    }
+    let read = |size| parse(&format!("{BOUND}{}", keys("topic_defaults", size)));
+    assert_eq!(read("\"server_default\"").unwrap().warnings.len(), 1);
+    for (size, expected) in [
+        ("\"128MiB\"", "max_topic_size is 64MiB, segment_size is 128MiB"),
+        ("\"10MB\"", "a multiple of 512"),
+        ("\"512KiB\"", "1MiB to 1GiB"),
+        ("true", "segment_size"),
+    ] {
+        let error = read(size).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn each_bad_key_of_a_random_source_is_one_error() {
     for (keys, expected) in [
         ("messages_range = [9, 3]", "messages_range: [9, 3] is reversed"),

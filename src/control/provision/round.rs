@@ -8,6 +8,7 @@ use super::records::Records;
 use super::topic::{Step, Topic};
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::{ConnError, Failure, RequestError};
 use crate::shard::mirror::history::reversed;
@@ -259,14 +260,24 @@ impl Rounds {
         if is_change && (error.is_exists() || error.is_already_applied()) {
             return self.changed(now, topic);
         }
+        // The stream may exist: the server checks the grant first.
+        if topic.step.creates_stream() && error.is_unauthorized() {
+            topic.is_stream_denied = true;
+            return self.changed(now, topic);
+        }
         if topic.step == Step::AskOptions && error.is_unsupported() {
             return self.replied(now, topic, Reply::Options(Vec::new()));
+        }
+        let lacks_stream = topic.is_stream_denied && is_change && error.is_not_found();
+        if lacks_stream || error.is_unauthorized() {
+            let right = if lacks_stream { Right::CreateStream } else { topic.step.right() };
+            let name = topic.subject();
+            let detail = topic.describe(right.lacking(&name.stream, &name.topic));
+            return self.retry(now, topic, reason::UNAUTHORIZED, detail);
         }
         let detail = topic.describe(error);
         if error.is_unknown_outcome() {
             self.unknown(now, topic, reason::NOT_ACCEPTED, detail);
-        } else if error.is_unauthorized() {
-            self.retry(now, topic, reason::UNAUTHORIZED, detail);
         } else if is_change && !error.is_passing() {
             self.retry(now, topic, reason::CREATE_REFUSED, detail);
         } else {

@@ -7,6 +7,7 @@ use super::{NewFeed, Output, Side, options};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::TopicPlan;
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Request, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::control::TopicStart;
@@ -55,6 +56,8 @@ pub(super) struct Topic {
     saved_upstream: u64,
     /// Whether the topic was created or grown in this round. The next lookup must show the change.
     pub changed: bool,
+    /// The user may not create streams, so a missing stream means a missing grant.
+    pub is_stream_denied: bool,
     pub ensuring: Vec<FeedId>,
     /// The feeds that have released an absent destination.
     pub released: BTreeSet<FeedId>,
@@ -95,6 +98,20 @@ impl Step {
         }
     }
 
+    pub fn creates_stream(self) -> bool {
+        matches!(self, Step::CreateUpstreamStream | Step::CreateStream)
+    }
+
+    /// The right that this step needs.
+    pub fn right(self) -> Right {
+        match self {
+            Step::CreateUpstreamStream | Step::CreateStream => Right::CreateStream,
+            Step::CreateUpstreamTopic | Step::CreateTopic => Right::CreateTopic,
+            Step::Grow { .. } => Right::ManageTopic,
+            _ => Right::ReadTopic,
+        }
+    }
+
     pub fn changes_something(self) -> bool {
         !matches!(self, Step::FindUpstream | Step::FindDownstream | Step::AskOptions)
     }
@@ -121,6 +138,7 @@ impl Topic {
             missing_at: None,
             saved_upstream: 0,
             changed: false,
+            is_stream_denied: false,
             ensuring: Vec::new(),
             released: BTreeSet::new(),
             create_at: Millis(0),
@@ -129,11 +147,16 @@ impl Topic {
         }
     }
 
+    /// The topic that the current step is about.
+    pub fn subject(&self) -> &TopicName {
+        match self.step.side() {
+            Side::Upstream => &self.name.upstream,
+            Side::Downstream => &self.name.downstream,
+        }
+    }
+
     pub fn request(&self, catalogue: Option<&BTreeSet<String>>) -> Request {
-        let TopicName { stream, topic } = match self.step.side() {
-            Side::Upstream => self.name.upstream.clone(),
-            Side::Downstream => self.name.downstream.clone(),
-        };
+        let TopicName { stream, topic } = self.subject().clone();
         match self.step {
             Step::FindUpstream | Step::FindDownstream | Step::Ended => {
                 Request::Topic { stream, topic }
@@ -237,7 +260,7 @@ impl Topic {
         if self.saved_count.is_none() {
             self.known_count.get_or_insert(count);
         }
-        (self.upstream, self.changed) = (Some(info.clone()), false);
+        (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
     }
 
     pub fn go(&mut self, step: Step, due: Millis) {

@@ -13,6 +13,7 @@ mod refresh;
 pub(super) mod refused;
 mod request;
 mod snapshot;
+mod tail_check;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -27,7 +28,7 @@ use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
 pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
-use self::topics::{LookupCtx, TopicLookups};
+use self::topics::{LookupCtx, TopicLookups, reset_idle_breaker};
 use super::admission::{Disposition, Reason, disposition};
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
@@ -39,6 +40,7 @@ use super::transform::Scratch;
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, KeyEncoding};
 use crate::iggy_wire::assemble::{Body, LeftOut};
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, SendTo};
 use crate::time::Millis;
 
@@ -243,6 +245,16 @@ impl Producer {
         self.queues.handle_outage();
     }
 
+    /// A connection to the destination was lost, perhaps in a crash of the server.
+    pub(crate) fn handle_disconnect(&mut self) {
+        self.queues.handle_disconnect();
+    }
+
+    /// The queue whose partition the outstanding poll reads.
+    pub(crate) fn polled_queue(&self) -> Option<QueueId> {
+        self.lookups.refresh.checked_queue()
+    }
+
     /// The limit that was found for the size of sends, for status.
     pub(crate) fn send_limit(&self, now: Millis) -> Option<String> {
         self.queues.send_limit().detail(now)
@@ -434,6 +446,11 @@ impl Producer {
         lookups.compare(&mut cx, saved)
     }
 
+    /// See [`super::ensure::Ensure::creates_stream`].
+    pub(crate) fn creates_stream(&self, dest: DestId) -> bool {
+        self.table.at(dest).ensure.creates_stream()
+    }
+
     /// The state of every destination.
     pub fn destinations(&self) -> Vec<DestinationSnapshot> {
         DestinationView::all(&self.table, &self.queues).map(DestinationView::snapshot).collect()
@@ -501,6 +518,7 @@ impl Producer {
             );
             self.log.lost_tail(now, acked.dest, record, text);
         }
+        self.lookups.refresh.schedule_check(self.queues.take_jump());
         if acked.closed {
             let topic = &self.table.at(acked.dest).topic;
             self.log.push(Notice::Done(format!("{topic} takes messages again")));
@@ -528,7 +546,7 @@ impl Producer {
         // Lost connections are counted by the connection pool.
         if *failure != Failure::Lost {
             record.counters.errors += 1;
-            record.last_error = Some(failure.to_string().into());
+            record.last_error = Some(failure.describe(Right::Send, &record.topic).into());
         }
         if failure.again() == Again::Looked {
             record.facts = None;
@@ -577,12 +595,5 @@ impl Producer {
     fn lookups(&mut self, now: Millis) -> (&mut TopicLookups, LookupCtx<'_>) {
         let Producer { lookups, table, queues, log, .. } = self;
         (lookups, LookupCtx { now, table, queues, log })
-    }
-}
-
-/// Closes the breaker of a destination that has no message to probe it with.
-fn reset_idle_breaker(table: &mut Destinations, queues: &PartitionQueues, dest: DestId) {
-    if !queues.waits_for(dest) {
-        table.at_mut(dest).breaker.succeeded();
     }
 }

@@ -1,6 +1,7 @@
 //! A whole way out against a small model of a cluster.
 
 mod changes;
+mod jumps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -282,7 +283,7 @@ fn a_topic_that_cannot_be_made_waits_with_its_cause() {
     world.run();
     assert_eq!(world.reasons(), [("waiting_destination", "s/a".to_owned())]);
     let trouble = world.producer.troubles(world.now).remove(0);
-    assert!(trouble.detail.contains("making s/a: server error 41"), "{}", trouble.detail);
+    assert!(trouble.detail.contains("lacks manage_topics on stream s"), "{}", trouble.detail);
     world.later(4);
     assert_eq!(world.reasons(), [("circuit_open", "s/a".to_owned())]);
     world.refuse_making = None;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::refresh::Refresh;
-use super::{Latency, Notice, NoticeLog, ProducerRequest, Token, reset_idle_breaker};
+use super::{Latency, Notice, NoticeLog, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::commit::policy::{doubled, jittered};
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destinations};
-use crate::fanout::ensure::{Outcome, Recipe, TopicFacts, topic_options};
+use crate::fanout::ensure::{Outcome, Recipe, TopicFacts, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::iggy_wire::Reply;
 use crate::time::Millis;
@@ -130,7 +130,8 @@ impl TopicLookups {
         lookup.is_outstanding = true;
         let record = cx.table.at_mut(dest);
         record.breaker.begin_request(now);
-        let request = record.ensure.request(now, &self.recipe(&record.topic));
+        let recipe = self.recipe(&record.topic);
+        let request = record.ensure.request_with(now, &recipe, self.plan.segment_size);
         Some(ProducerRequest { token: Token::Ensure(dest), request, suspect: record.is_suspect() })
     }
 
@@ -143,7 +144,7 @@ impl TopicLookups {
         rng: &mut fastrand::Rng,
     ) -> bool {
         if self.refresh.is_outstanding(dest) {
-            self.refresh.handle_reply(cx.table, dest, reply);
+            self.refresh.handle_reply(cx, dest, reply);
             return false;
         }
         match self.pending.get_mut(&dest) {
@@ -158,7 +159,8 @@ impl TopicLookups {
         match outcome {
             Outcome::Next => {}
             Outcome::Catalogue(known) => {
-                for text in topic_options(&self.plan.routing.topic_defaults, &known).1 {
+                let defaults = &self.plan.routing.topic_defaults;
+                for text in topic_options_with(defaults, self.plan.segment_size, &known).1 {
                     cx.log.remark_once(format!("topics are made without {text}"));
                 }
                 self.catalogue = Some(known);
@@ -245,6 +247,7 @@ impl TopicLookups {
         if before != Some(facts.created_at) {
             self.uncompared.push((dest, before.is_none()));
             if before.is_some() {
+                self.refresh.forget_checks(dest);
                 handle_recreated(cx, dest);
             }
         }
@@ -278,4 +281,11 @@ fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
     let text = format!("topic {} was made anew: what it had acked is gone", record.topic);
     cx.log.lost_tail(cx.now, dest, record, text);
     cx.queues.forget_offsets(dest);
+}
+
+/// Closes the breaker of a destination that has no message to probe it with.
+pub(super) fn reset_idle_breaker(table: &mut Destinations, queues: &PartitionQueues, dest: DestId) {
+    if !queues.waits_for(dest) {
+        table.at_mut(dest).breaker.succeeded();
+    }
 }

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use self::ledger::Ledger;
 use self::place::{PlaceCtx, Placer};
-use self::queue::{Item, Queue, Sealed};
+use self::queue::{Confirmed, Item, Queue, Sealed};
 use self::scheduler::Scheduler;
 use super::admission::{Disposition, Reason};
 use super::destinations::{DestId, Destinations};
@@ -102,6 +102,19 @@ pub struct Acked {
     pub buffer: Option<Vec<u8>>,
 }
 
+/// A partition's offsets jumped ahead across a lost connection, as they do after a crash.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Jump {
+    pub queue: QueueId,
+    pub dest: DestId,
+    pub partition: u32,
+    /// The offset of the last message that was acked before the jump.
+    pub last_acked: u64,
+    pub acked_at: Millis,
+    /// The offset that was confirmed next.
+    pub next: u64,
+}
+
 /// A message that was taken out of its group because its partition id is out of range.
 #[derive(Debug)]
 pub struct Outside {
@@ -132,6 +145,9 @@ pub struct PartitionQueues {
     limit: SendLimit,
     /// A change of the limit for the log, and whether it is a warning.
     limit_notice: Option<(bool, String)>,
+    disconnects: u64,
+    /// The jump that the latest ack has shown.
+    jump: Option<Jump>,
 }
 
 impl PartitionQueues {
@@ -150,6 +166,8 @@ impl PartitionQueues {
             drain_until: None,
             limit: SendLimit::default(),
             limit_notice: None,
+            disconnects: 0,
+            jump: None,
         }
     }
 
@@ -208,9 +226,16 @@ impl PartitionQueues {
         let queue = self.scheduler.queue_mut(id)?;
         queue.reset_backoff();
         let messages = u64::from(sealed.relay.count());
-        let expected = queue.confirmed_end.replace(base_offset.saturating_add(messages));
-        let lost_tail = expected.filter(|end| base_offset < *end).map(|end| (end, base_offset));
-        let (dest, partition) = (queue.dest, queue.partition);
+        let (dest, partition, disconnects) = (queue.dest, queue.sent_to, self.disconnects);
+        let end = base_offset.saturating_add(messages);
+        let before = queue.confirmed.replace(Confirmed { partition, end, at: now, disconnects });
+        let before = before.filter(|it| it.partition == partition);
+        let lost_tail = before.filter(|it| base_offset < it.end).map(|it| (it.end, base_offset));
+        // Without a lost connection there was no crash, and another producer took the offsets.
+        if let Some(it) = before.filter(|it| base_offset > it.end && it.disconnects < disconnects) {
+            let (last_acked, acked_at, next) = (it.end - 1, it.at, base_offset);
+            self.jump = Some(Jump { queue: id, dest, partition, last_acked, acked_at, next });
+        }
         let frame = frame_len(table, dest, &sealed);
         queue.resets.handle_ack(frame);
         if let Some(notice) = self.limit.handle_ack(frame) {
@@ -261,6 +286,14 @@ impl PartitionQueues {
     pub(crate) fn handle_outage(&mut self) {
         self.limit.handle_outage();
         self.scheduler.iter_mut().for_each(|queue| queue.resets = Resets::default());
+    }
+
+    pub(crate) fn handle_disconnect(&mut self) {
+        self.disconnects += 1;
+    }
+
+    pub(crate) fn take_jump(&mut self) -> Option<Jump> {
+        self.jump.take()
     }
 
     pub(crate) fn send_limit(&self) -> &SendLimit {
@@ -443,7 +476,7 @@ impl PartitionQueues {
     /// Forgets the confirmed offsets of a recreated topic, whose offsets start again.
     pub fn forget_offsets(&mut self, dest: DestId) {
         for queue in self.scheduler.iter_mut().filter(|queue| queue.dest == dest) {
-            queue.confirmed_end = None;
+            queue.confirmed = None;
         }
     }
 
@@ -525,7 +558,7 @@ impl PartitionQueues {
         let sealed = queue.seal(self.options.most_together.min(most), ordered, below)?;
         self.first_unsent = sealed.batches.iter().map(|n| n + 1).fold(self.first_unsent, u64::max);
         let (relay, suspect) = (sealed.relay.clone(), record.is_suspect());
-        (queue.outstanding, queue.suspect) = (true, suspect);
+        (queue.outstanding, queue.suspect, queue.sent_to) = (true, suspect, partition);
         self.outstanding += 1;
         self.suspects += usize::from(suspect);
         let suspect = suspect || queue.resets.refused_message().is_some();

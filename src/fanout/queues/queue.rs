@@ -40,6 +40,17 @@ pub(super) struct Sealed {
     pub cost: usize,
 }
 
+/// The latest ack of a queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Confirmed {
+    pub partition: u32,
+    /// The offset after its last message.
+    pub end: u64,
+    pub at: Millis,
+    /// How many connections the feed had lost by then.
+    pub disconnects: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Queue {
     pub dest: DestId,
@@ -54,8 +65,9 @@ pub(super) struct Queue {
     /// Consecutive [`Again::Soon`] failures.
     pub pauses: u32,
     pub resets: Resets,
-    /// The offset after the last confirmed message.
-    pub confirmed_end: Option<u64>,
+    /// The partition of the latest send: see [`Queue::target`].
+    pub sent_to: u32,
+    pub confirmed: Option<Confirmed>,
     /// The queue's keys in the scheduler's ready set and timer set.
     pub ready: Option<u64>,
     pub timer: Option<Millis>,
@@ -135,7 +147,8 @@ impl Queue {
             failures: 0,
             pauses: 0,
             resets: Resets::default(),
-            confirmed_end: None,
+            sent_to: partition,
+            confirmed: None,
             ready: None,
             timer: None,
         }

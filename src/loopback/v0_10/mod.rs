@@ -38,7 +38,7 @@ pub(super) const PROTOCOL: u32 = 0x3002;
 // Command codes that 0.9 does not have.
 pub(super) const BIND: u32 = 15;
 const METADATA_CHANGES: u32 = 17;
-const ROUTE: u32 = 105;
+pub(super) const ROUTE: u32 = 105;
 pub(super) const DEFERRED_POLL: u32 = 106;
 const CANCEL: u32 = 108;
 pub(super) const FETCH: u32 = 109;

@@ -97,7 +97,7 @@ impl LeaderCache {
         let target = Target::of(token);
         match reply {
             // Every node answers lookups.
-            Ok(Reply::Topic(_) | Reply::Options(_)) => {}
+            Ok(Reply::Topic(_) | Reply::Options(_) | Reply::Polled(_)) => {}
             Ok(_) => self.leaders.get_mut(&target)?.rotation = Rotation::default(),
             Err(Failure::Refused(ServerError::NOT_ACCEPTED)) => {
                 return self.handle_refusal(ctx, conn, target);

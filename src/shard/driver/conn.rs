@@ -17,6 +17,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use super::dial::ConnTask;
 use super::frames::Frame;
 use super::log_limit::LogLimit;
@@ -24,8 +26,10 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::{login, traffic};
 use crate::config::ClusterPlan;
+use crate::iggy_wire::encode::Outgoing;
+use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::session::Session;
-use crate::iggy_wire::{Reply, Request};
+use crate::iggy_wire::{Reply, Request, WireError};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Ticket};
 
 /// An idle connection is pinged after this long.
@@ -130,6 +134,16 @@ impl Conn {
         self.shared.enqueue(request, Flight::new(kind, reply_limit, timeout));
     }
 
+    /// Sends a query, one at a time. [`Conn::take_query_reply`] has the body once it is answered.
+    pub(super) fn query(&self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
+        let flight = Flight::new(Kind::Read(ticket), limit, timeout);
+        self.shared.enqueue_with(flight, |session| session.query(query));
+    }
+
+    pub(super) fn take_query_reply(&self) -> Option<Bytes> {
+        self.shared.state.borrow_mut().session.as_mut()?.take_query_reply()
+    }
+
     /// See [`crate::shard::event::Command::Close`].
     pub fn close(&self) {
         self.shared.task.fail(ConnError::Closed);
@@ -163,13 +177,21 @@ async fn run(shared: Rc<Shared>) {
 
 impl Shared {
     fn enqueue(&self, request: &Request, flight: Flight) {
+        self.enqueue_with(flight, |session| session.request(request));
+    }
+
+    fn enqueue_with(
+        &self,
+        flight: Flight,
+        encode: impl FnOnce(&mut Session) -> Result<(u64, Outgoing), WireError>,
+    ) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         let session = match &mut state.session {
             Some(session) if !self.task.is_ending() => session,
             _ => return self.dial.events.extend(flight.failed(Failure::Lost)),
         };
-        match session.request(request) {
+        match encode(session) {
             Ok((number, bytes)) => {
                 state.flights.insert(number, flight);
                 state.unsent.push_back(Frame { number, bytes });

@@ -9,10 +9,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::conn::{Conn, Dial};
 use super::queue::EventQueue;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
+use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
@@ -90,12 +93,29 @@ impl Link {
         answer
     }
 
+    /// Sends a query over the connection of the last request, and returns the reply's body.
+    pub(crate) async fn query(&mut self, query: &Query) -> Result<Bytes, RequestError> {
+        self.notice_the_end();
+        self.ticket += 1;
+        let conn = self.conn.as_ref().ok_or(RequestError::Failed(Failure::Lost))?;
+        conn.query(Ticket(self.ticket), query, REPLY_LIMIT, self.cluster.request_timeout);
+        self.reply(Ticket(self.ticket)).await?;
+        self.conn
+            .as_ref()
+            .and_then(Conn::take_query_reply)
+            .ok_or(RequestError::Failed(Failure::Lost))
+    }
+
     async fn exchange(&mut self, request: &Request, limit: u32) -> Result<Reply, RequestError> {
         self.ticket += 1;
         let ticket = Ticket(self.ticket);
         if let Some(conn) = &self.conn {
             conn.request(ticket, request, limit, self.cluster.request_timeout);
         }
+        self.reply(ticket).await
+    }
+
+    async fn reply(&mut self, ticket: Ticket) -> Result<Reply, RequestError> {
         loop {
             match self.events.next().await {
                 Event::Replied { ticket: seen, result } if seen == ticket => {

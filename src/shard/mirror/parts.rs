@@ -15,6 +15,7 @@ use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::dispatch::Writer;
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, Verify, record};
 use crate::ingest::iggy::Reader;
 use crate::sabotage::{self, Sabotage};
@@ -150,6 +151,15 @@ impl Parts {
     /// The connection that requests with this purpose use.
     pub fn conn_for(&self, purpose: Purpose) -> ConnId {
         if is_upstream(purpose) { self.up } else { self.down() }
+    }
+
+    /// The status detail for a read on `conn` that the user may not make.
+    pub fn denied_read(&self, conn: ConnId) -> String {
+        let (side, name) = match conn == self.up {
+            true => ("upstream", &self.topic.upstream),
+            false => ("the destination", &self.topic.downstream),
+        };
+        format!("reading {side}: {}", Right::ReadTopic.lacking(&name.stream, &name.topic))
     }
 
     pub fn request(&mut self, ctx: &mut Ctx<'_>, request: Request, purpose: Purpose, limit: u64) {

@@ -374,9 +374,11 @@ impl Poller {
         // The slot can serve another feed meanwhile.
         parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
         if let Failure::Refused(code) = *failure {
-            let is_denied = code == ServerError::UNAUTHORIZED;
-            let reason = if is_denied { reason::UNAUTHORIZED } else { reason::WAITING_UPSTREAM };
-            parts.report(ctx, reason, format!("upstream refused with code {code}"));
+            let (reason, detail) = match code {
+                ServerError::UNAUTHORIZED => (reason::UNAUTHORIZED, parts.denied_read(parts.up)),
+                _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
+            };
+            parts.report(ctx, reason, detail);
             parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.history.is_verified = false;
             if (ServerError { code }).is_unauthenticated() {

@@ -206,7 +206,9 @@ impl Resume {
                 parts.ledger.error(detail);
                 Ok(())
             }
-            Failure::Refused(ServerError::UNAUTHORIZED) => hold(reason::UNAUTHORIZED, detail),
+            Failure::Refused(ServerError::UNAUTHORIZED) => {
+                hold(reason::UNAUTHORIZED, parts.denied_read(conn))
+            }
             &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
                 Err(Transition::Relogin(conn, waiting, detail))
             }

@@ -6,6 +6,7 @@ use super::parts::{Flow, Parts, Transition, fail, hold};
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
+use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Batch, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::sabotage::{self, Sabotage};
@@ -168,7 +169,9 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
             Ok(())
         }
         ServerError::UNAUTHORIZED => {
-            hold(reason::UNAUTHORIZED, "the destination refused: code 41".into())
+            let name = &parts.topic.downstream;
+            let lacking = Right::Send.lacking(&name.stream, &name.topic);
+            hold(reason::UNAUTHORIZED, format!("sending to the destination: {lacking}"))
         }
         _ if error.needs_lookup() => {
             hold(reason::WAITING_DESTINATION, format!("the destination is not there (code {code})"))

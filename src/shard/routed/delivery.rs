@@ -34,13 +34,14 @@ impl Delivery {
     ) -> Delivery {
         let mut producer = Producer::with_plan(plan.clone());
         producer.start(ctx.now.mono);
+        let sender = Sender::new(ctx, dialer, plan.max_batch_bytes);
         Delivery {
             plan,
             producer,
             barrier: Barrier::new(ctx.now.mono),
             has_entry: saved.is_some(),
             state: saved.unwrap_or_default(),
-            sender: Sender::new(ctx, dialer),
+            sender,
             last_error: String::new(),
         }
     }
@@ -75,7 +76,7 @@ impl Delivery {
         if let Some(text) = self.sender.leaders.handle_reply(ctx, conn, token, &reply) {
             self.log(ctx, false, text);
         }
-        if sender::is_error(token, &reply) {
+        if sender::is_error(&self.producer, token, &reply) {
             self.barrier.record_failure();
             self.state.counters.errors += 1;
         }
@@ -100,6 +101,9 @@ impl Delivery {
     }
 
     pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
+        if !matches!(cause, ConnError::TooLarge { .. }) {
+            self.producer.handle_disconnect();
+        }
         let closed_by_us = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
         if !closed_by_us {
             self.count_failure(cause.to_string());

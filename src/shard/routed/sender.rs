@@ -22,13 +22,17 @@ pub(super) struct Sender {
     conns: Vec<ConnId>,
     pub leaders: LeaderCache,
     unreachable: Option<ConnError>,
+    /// The reply limit of a poll for one message.
+    poll_limit: u64,
 }
 
 impl Sender {
-    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer) -> Sender {
+    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, max_batch_bytes: u32) -> Sender {
         let conns = (0..CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
         let feed = dialer.feed;
-        Sender { feed, conns, leaders: LeaderCache::new(dialer, CONNECTIONS), unreachable: None }
+        let leaders = LeaderCache::new(dialer, CONNECTIONS);
+        let poll_limit = u64::from(max_batch_bytes) + TOPIC_REPLY;
+        Sender { feed, conns, leaders, unreachable: None, poll_limit }
     }
 
     /// Why no connection is up, if that is known.
@@ -48,6 +52,7 @@ impl Sender {
         while may_send && let Some(next) = producer.next(ctx.now.mono) {
             let (number, limit) = match next.token {
                 Token::Send(queue) => (queue.number(), RESERVE_LEAST),
+                Token::Ensure(dest) if is_poll(&next) => (dest.0, self.poll_limit),
                 Token::Ensure(dest) => (dest.0, TOPIC_REPLY),
             };
             let pick = |conns: &[ConnId]| pick(ctx, conns, number, next.suspect);
@@ -67,9 +72,11 @@ impl Sender {
         producer: &Producer,
         next: &ProducerRequest,
     ) -> Option<&[ConnId]> {
-        let conns = self.leaders.conns(next.token)?;
+        // A poll goes where the sends of its partition go.
+        let token = if is_poll(next) { Token::Send(producer.polled_queue()?) } else { next.token };
+        let conns = self.leaders.conns(token)?;
         let is_trusted = conns.iter().all(|conn| self.leaders.trusts(ctx, *conn));
-        let is_allowed = match (next.token, &next.request) {
+        let is_allowed = match (token, &next.request) {
             (Token::Send(_), _) => is_trusted,
             (_, Request::Topic { .. }) => false,
             // Before any topic is known, a node cannot be probed.
@@ -84,6 +91,10 @@ impl Sender {
     }
 }
 
+fn is_poll(next: &ProducerRequest) -> bool {
+    matches!(next.request, Request::Poll { .. })
+}
+
 /// The connection for the queue or destination with this number, or any other that is up.
 fn pick(ctx: &Ctx<'_>, conns: &[ConnId], number: u32, is_suspect: bool) -> Option<ConnId> {
     let (last, plain) = conns.split_last()?;
@@ -96,14 +107,19 @@ fn pick(ctx: &Ctx<'_>, conns: &[ConnId], number: u32, is_suspect: bool) -> Optio
 }
 
 /// Whether a reply counts as an error of the feed.
-pub(super) fn is_error(token: Token, reply: &Result<Reply, Failure>) -> bool {
+pub(super) fn is_error(producer: &Producer, token: Token, reply: &Result<Reply, Failure>) -> bool {
     match (token, reply) {
         // A lost connection is counted once, when it goes down.
         (_, Ok(_) | Err(Failure::Lost)) => false,
         // A missing topic, one that exists by now and a server without options are all answers.
-        (Token::Ensure(_), Err(Failure::Refused(code))) => {
+        // So is a denied stream, which may exist.
+        (Token::Ensure(dest), Err(Failure::Refused(code))) => {
             let error = ServerError { code: *code };
-            !(error.is_not_found() || error.is_exists() || error.is_unsupported())
+            let is_denied_stream = error.is_unauthorized() && producer.creates_stream(dest);
+            !(is_denied_stream
+                || error.is_not_found()
+                || error.is_exists()
+                || error.is_unsupported())
         }
         (_, Err(_)) => true,
     }

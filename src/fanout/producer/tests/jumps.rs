@@ -1,0 +1,104 @@
+//! Offsets that jump ahead: after a crash with or without a loss, or past another producer.
+
+use super::*;
+use crate::iggy_wire::{BatchBuilder, PollFrom, Polled};
+
+const NEXT: u64 = 65_537;
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// A server that has acked offsets 0 to 2, and confirms the next send at [`NEXT`].
+struct Crashed {
+    world: World,
+    /// The offsets that it holds.
+    offsets: Vec<u64>,
+    /// `message_expiry` and `max_topic_size`.
+    retention: (u64, u64),
+    polls: usize,
+}
+
+impl Crashed {
+    fn new(survivors: &[u64]) -> Crashed {
+        let mut world = World::new(&routed(""));
+        world.batch(&[(1, "a"), (2, "a"), (3, "a")]);
+        world.run();
+        world.now = world.now + HOUR;
+        world.producer.handle_disconnect();
+        world.batch(&[(4, "a")]);
+        Crashed { world, offsets: [survivors, &[NEXT]].concat(), retention: (0, 0), polls: 0 }
+    }
+
+    /// Answers what is due. Returns the lost tails that were counted.
+    fn run(&mut self) -> u64 {
+        while let Some(ask) = self.world.producer.next(self.world.now) {
+            let reply = match ask.request {
+                Request::Send { .. } => Reply::Sent { base_offset: Some(NEXT) },
+                Request::Poll { from, .. } => self.poll(from),
+                _ => {
+                    let (message_expiry, max_size) = self.retention;
+                    Reply::Topic(Some(TopicInfo { message_expiry, max_size, ..self.world.info(1) }))
+                }
+            };
+            self.world.producer.answer(self.world.now, ask.token, Ok(reply), &mut self.world.rng);
+        }
+        self.world.producer.counters().lost_tails
+    }
+
+    fn poll(&mut self, from: PollFrom) -> Reply {
+        self.polls += 1;
+        let from = if let PollFrom::Offset(offset) = from { offset } else { 0 };
+        let mut batch = BatchBuilder::default();
+        assert!(batch.add(1, 1, usize::MAX, copy_of(b"payload", b"")).is_ok());
+        let found = self.offsets.iter().find(|offset| **offset >= from);
+        let records = found.map(|at| batch.seal().unwrap().stored(0, *at, 0)).unwrap_or_default();
+        let count = found.is_some().into();
+        Reply::Polled(Polled { partition: 0, current_offset: NEXT, count, records })
+    }
+}
+
+#[test]
+fn a_hole_is_a_lost_tail_only_if_the_last_acked_message_is_gone() {
+    for (survivors, lost) in [(&[0, 1, 2][..], 0), (&[2], 0), (&[0, 1], 1), (&[], 1)] {
+        let mut crashed = Crashed::new(survivors);
+        assert_eq!(crashed.run(), lost, "{survivors:?}");
+        assert_eq!(crashed.world.reasons().len() as u64, lost);
+        assert_eq!(crashed.world.told().contains("from offset 2 to 65537"), lost == 1);
+        assert_eq!(crashed.world.producer.complete(), 2, "nothing stops");
+    }
+}
+
+#[test]
+fn what_retention_may_have_removed_is_logged_and_not_counted() {
+    let hour = HOUR.as_micros() as u64;
+    for (retention, survivors, lost) in [
+        ((hour, 0), &[][..], 0),
+        ((hour, 0), &[0], 1),
+        ((2 * hour, u64::MAX), &[], 1),
+        ((u64::MAX, 1 << 30), &[], 0),
+        ((u64::MAX, 1 << 40), &[], 1),
+    ] {
+        let mut crashed = Crashed { retention, ..Crashed::new(survivors) };
+        assert_eq!(crashed.run(), lost, "{retention:?} {survivors:?}");
+        assert_eq!(crashed.world.told().contains("retention may have"), lost == 0);
+    }
+}
+
+#[test]
+fn an_empty_poll_proves_nothing_and_is_repeated_later() {
+    let mut crashed = Crashed { offsets: Vec::new(), ..Crashed::new(&[]) };
+    assert_eq!((crashed.run(), crashed.polls), (0, 1));
+    crashed.offsets = vec![0, NEXT];
+    crashed.world.producer.handle_timeout(crashed.world.now);
+    assert_eq!(crashed.run(), 1);
+}
+
+#[test]
+fn another_producer_causes_no_polls() {
+    let mut world = World::new(&routed(""));
+    for id in 1..=3 {
+        world.batch(&[(id, "a")]);
+        // This world panics at a poll.
+        world.run();
+        world.topics.get_mut("s/a").unwrap()[0].push(100 + id);
+    }
+    assert_eq!(world.ids("s/a"), [1, 101, 2, 102, 3, 103]);
+}

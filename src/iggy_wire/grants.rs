@@ -1,0 +1,226 @@
+//! Iggy's permission model, and the reads by which a user learns its own grants.
+
+use bytes::{Bytes, BytesMut};
+use iggy_binary_protocol::{WireDecode, WireEncode, WireIdentifier, WirePermissions, codes};
+
+use super::encode::{Envelope, Outgoing};
+use super::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader};
+use super::layout::wide;
+
+/// An action that the server authorizes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Right {
+    CreateStream,
+    ListStreams,
+    ManageStream,
+    ReadStream,
+    CreateTopic,
+    ListTopics,
+    /// Includes adding partitions.
+    ManageTopic,
+    ReadTopic,
+    Poll,
+    Send,
+}
+
+impl Right {
+    /// The narrowest grant that gives this right, by its name on the server.
+    pub fn grant(self, stream: &str, topic: &str) -> String {
+        match self {
+            Right::CreateStream => "the global manage_streams".to_owned(),
+            Right::ListStreams => "the global read_streams".to_owned(),
+            Right::ManageStream => format!("manage_stream on stream {stream}"),
+            Right::ReadStream => format!("read_stream on stream {stream}"),
+            Right::CreateTopic => format!("manage_topics on stream {stream}"),
+            Right::ListTopics => format!("read_topics on stream {stream}"),
+            Right::ManageTopic => format!("manage_topic on topic {stream}/{topic}"),
+            Right::ReadTopic => format!("read_topic on topic {stream}/{topic}"),
+            Right::Poll => format!("poll_messages on topic {stream}/{topic}"),
+            Right::Send => format!("send_messages on topic {stream}/{topic}"),
+        }
+    }
+
+    /// The status detail for a request that was refused for lack of this right.
+    pub fn lacking(self, stream: &str, topic: &str) -> String {
+        format!("unauthorized (41): the user lacks {}", self.grant(stream, topic))
+    }
+}
+
+/// The grants of one user. They name streams and topics by numeric id.
+#[derive(Clone, Debug)]
+pub(crate) struct Grants(pub Option<WirePermissions>);
+
+impl Grants {
+    /// Decodes the reply to [`Query::User`]. A user has one block of options in 0.9 and two in
+    /// 0.10, and only the right count leads to the end of the body.
+    pub fn decode(body: &[u8]) -> Option<Grants> {
+        let name_len = usize::from(*body.get(13)?);
+        let mut rest = body.get(14..)?.get(name_len..)?;
+        for _ in 0..2 {
+            rest = length_prefixed(rest)?.1;
+            if rest == [0; 4] {
+                return Some(Grants(None));
+            }
+            if let Some((&1, block)) = rest.split_first()
+                && let Some((permissions, [])) = length_prefixed(block)
+            {
+                return Some(Grants(Some(WirePermissions::decode_from(permissions).ok()?)));
+            }
+        }
+        None
+    }
+
+    /// The streams on which something is granted.
+    pub fn streams(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().flat_map(|all| &all.streams).map(|stream| stream.stream_id)
+    }
+
+    /// Whether the user has `right` there. Without an id, only wider grants count.
+    pub fn allows(&self, right: Right, stream_id: Option<u32>, topic_id: Option<u32>) -> bool {
+        let Some(WirePermissions { global, streams }) = &self.0 else { return false };
+        let stream = streams.iter().find(|it| Some(it.stream_id) == stream_id);
+        let topic = stream.and_then(|it| it.topics.iter().find(|it| Some(it.topic_id) == topic_id));
+        let has = |wider| self.allows(wider, stream_id, topic_id);
+        match right {
+            Right::CreateStream => global.manage_streams,
+            Right::ListStreams => global.read_streams || has(Right::CreateStream),
+            Right::ManageStream => {
+                stream.is_some_and(|it| it.manage_stream) || has(Right::CreateStream)
+            }
+            Right::ReadStream => {
+                stream.is_some_and(|it| it.read_stream)
+                    || has(Right::ListStreams)
+                    || has(Right::ManageStream)
+            }
+            Right::CreateTopic => {
+                global.manage_topics
+                    || stream.is_some_and(|it| it.manage_topics)
+                    || has(Right::ManageStream)
+            }
+            Right::ListTopics => {
+                global.read_topics
+                    || stream.is_some_and(|it| it.read_topics)
+                    || has(Right::ReadStream)
+                    || has(Right::CreateTopic)
+            }
+            Right::ManageTopic => {
+                topic.is_some_and(|it| it.manage_topic) || has(Right::CreateTopic)
+            }
+            Right::ReadTopic => {
+                topic.is_some_and(|it| it.read_topic)
+                    || has(Right::ListTopics)
+                    || has(Right::ManageTopic)
+            }
+            Right::Poll => {
+                global.poll_messages
+                    || stream.is_some_and(|it| it.poll_messages)
+                    || topic.is_some_and(|it| it.poll_messages)
+                    || has(Right::ReadTopic)
+            }
+            Right::Send => {
+                global.send_messages
+                    || stream.is_some_and(|it| it.send_messages)
+                    || topic.is_some_and(|it| it.send_messages)
+                    || has(Right::ManageTopic)
+            }
+        }
+    }
+}
+
+/// Splits off a block that has its length in front.
+fn length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(wide(u32::from_le_bytes(*len)))
+}
+
+/// A read that may name a stream by id. Its reply stays undecoded, and the fields that are named
+/// here have the same place in every protocol version.
+#[derive(Clone, Debug)]
+pub(crate) enum Query {
+    /// The reply begins with the client's id and the user's id.
+    Me,
+    /// Every user may read itself: see [`Grants::decode`].
+    User(u32),
+    /// The reply begins with the stream's id, and is empty if there is no such stream.
+    Stream(WireIdentifier),
+    /// The reply begins with the count, then the id and creation time of the first topic.
+    Topics(WireIdentifier),
+    /// The reply begins with the topic's id and creation time.
+    Topic(WireIdentifier, WireIdentifier),
+}
+
+impl Query {
+    /// The frame, which is the same in every protocol version.
+    pub fn encode(&self, envelope: Envelope) -> Outgoing {
+        let (code, body) = self.code_and_body();
+        let Envelope { client, session, number: request } = envelope;
+        let size = u32::try_from(HEADER_LEN.saturating_add(body.len())).unwrap_or(u32::MAX);
+        let (operation, request_checksum, mut head) = (OP_NON_REPLICATED, 0, [0; HEADER_LEN]);
+        RequestHeader { size, client, request_checksum, request, operation, session, code }
+            .encode_into(&mut head);
+        Outgoing { head: [&head[..], &body].concat().into(), tail: None, more: Vec::new() }
+    }
+
+    fn code_and_body(&self) -> (u32, Bytes) {
+        match self {
+            Query::Me => (codes::GET_ME_CODE, Bytes::new()),
+            Query::User(id) => (codes::GET_USER_CODE, WireIdentifier::numeric(*id).to_bytes()),
+            Query::Stream(stream) => (codes::GET_STREAM_CODE, stream.to_bytes()),
+            Query::Topics(stream) => (codes::GET_TOPICS_CODE, stream.to_bytes()),
+            Query::Topic(stream, topic) => {
+                let mut body = BytesMut::new();
+                stream.encode(&mut body);
+                topic.encode(&mut body);
+                (codes::GET_TOPIC_CODE, body.freeze())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use iggy_binary_protocol::WireGlobalPermissions;
+
+    use super::*;
+
+    /// A user who may send everywhere, or has no permissions, with this many empty option blocks.
+    fn user(blocks: usize, may_send: bool) -> Vec<u8> {
+        let mut body = [&[0; 12][..], &[1, 2, b'm', b'e'], &vec![0; 4 * blocks]].concat();
+        let global = WireGlobalPermissions {
+            manage_servers: false,
+            read_servers: false,
+            manage_users: false,
+            read_users: false,
+            manage_streams: false,
+            read_streams: false,
+            manage_topics: false,
+            read_topics: false,
+            poll_messages: false,
+            send_messages: true,
+        };
+        let permissions = WirePermissions { global, streams: Vec::new() }.to_bytes();
+        let len = u32::try_from(permissions.len()).unwrap().to_le_bytes();
+        body.extend(if may_send { [&[1][..], &len, &permissions].concat() } else { vec![0; 4] });
+        body
+    }
+
+    #[test]
+    fn grants_are_found_in_the_user_of_either_version() {
+        for (blocks, may_send) in [(1, true), (1, false), (2, true), (2, false)] {
+            let grants = Grants::decode(&user(blocks, may_send)).unwrap();
+            assert_eq!(grants.allows(Right::Send, Some(1), Some(2)), may_send);
+            assert!(!grants.allows(Right::ReadTopic, Some(1), Some(2)));
+        }
+    }
+
+    #[test]
+    fn a_cut_user_is_refused_and_a_damaged_one_causes_no_panic() {
+        let (whole, mut rng) = (user(1, true), fastrand::Rng::with_seed(1));
+        assert!((0..whole.len()).all(|len| Grants::decode(&whole[..len]).is_none()));
+        for _ in 0..5_000 {
+            let mut body = whole.clone();
+            (0..3).for_each(|_| body[rng.usize(..whole.len())] = rng.u8(..3));
+            Grants::decode(&body);
+        }
+    }
+}
