@@ -436,19 +436,18 @@ impl Control {
         from: u64,
         limit: u32,
     ) -> Result<Vec<StoredMessage>, ControlError> {
-        let read = |partition: &mut Partition| partition.log.read(from, limit);
-        let found = self.with_partition(stream, topic, partition, read)?;
+        let found = self.inspect(stream, topic, partition, |found| found.log.read(from, limit))?;
         Ok(messages_of(&found.pieces.concat().into()))
     }
 
     /// Offset of the next append.
     pub fn end(&self, stream: &str, topic: &str, partition: u32) -> Result<u64, ControlError> {
-        self.with_partition(stream, topic, partition, |partition| partition.log.next())
+        self.inspect(stream, topic, partition, |partition| partition.log.next())
     }
 
     /// First offset still there; the end when empty.
     pub fn earliest(&self, stream: &str, topic: &str, partition: u32) -> Result<u64, ControlError> {
-        self.with_partition(stream, topic, partition, |partition| partition.log.earliest())
+        self.inspect(stream, topic, partition, |partition| partition.log.earliest())
     }
 
     /// Requests seen by a partition since its topic was created.
@@ -458,7 +457,7 @@ impl Control {
         topic: &str,
         partition: u32,
     ) -> Result<Counters, ControlError> {
-        self.with_partition(stream, topic, partition, |partition| partition.counters)
+        self.inspect(stream, topic, partition, |partition| partition.counters)
     }
 
     /// Retention: drops up to `count` sealed segments; how many went.
@@ -533,6 +532,18 @@ impl Control {
         Ok(())
     }
 
+    fn inspect<T>(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        read: impl FnOnce(&Partition) -> T,
+    ) -> Result<T, ControlError> {
+        let found = self.with_topic(stream, topic, |topic| topic.partition(partition).map(read));
+        found?.ok_or_else(|| unknown(stream, topic, Some(partition)))
+    }
+
+    /// Changes a partition and wakes its parked reads.
     fn with_partition<T>(
         &self,
         stream: &str,
@@ -541,12 +552,10 @@ impl Control {
         act: impl FnOnce(&mut Partition) -> T,
     ) -> Result<T, ControlError> {
         let mut core = self.core();
-        let Some(target) = core.target(stream, topic, partition) else {
-            let has_topic = core.streams.named_mut(stream).and_then(|it| it.topics.id_of(topic));
-            return Err(unknown(stream, topic, has_topic.map(|_| partition)));
-        };
+        let missing = || unknown(stream, topic, Some(partition));
+        let target = core.target(stream, topic, partition).ok_or_else(missing)?;
         core.v0_10.wake(target);
-        core.partition_mut(target).map(act).ok_or_else(|| unknown(stream, topic, Some(partition)))
+        core.partition_mut(target).map(act).ok_or_else(missing)
     }
 }
 

@@ -19,7 +19,7 @@ use super::log::Log;
 use super::messages::{LateSend, Target, corrupt_reply};
 use super::nodes::Nodes;
 use super::session::{Connection, Session};
-use super::v0_10::{self, Context};
+use super::v0_10::{self, Context, Read};
 use super::version::ServerVersion;
 use crate::iggy_wire::grants::Grants;
 
@@ -373,7 +373,10 @@ impl Core {
             Action::Send(send) => self.send(call, *send, target).unwrap_or_else(Answer::Denied),
             Action::Poll(poll) => self.poll(call, poll, target).unwrap_or_else(local_status),
             Action::Read(read) => {
-                let read = read.filter(|_| self.speaks_0_10()).map(|read| *read);
+                // A rejected read has its one reply, so it must not be parked as well.
+                let wait = |read: &Read| if rejected.is_some() { 0 } else { read.wait };
+                let read = read.filter(|_| self.speaks_0_10());
+                let read = read.map(|read| Read { wait: wait(&read), ..*read });
                 self.read(call, read).unwrap_or_else(local_status)
             }
             Action::Other(body) if self.speaks_0_10() => self.other_0_10(call, &body),

@@ -83,7 +83,7 @@ impl Writers {
         let Some(numbers) = self.sessions.get(&id.client) else { return Ok(None) };
         match numbers.highest.checked_sub(id.request) {
             _ if numbers.latest.0 == id.request => Ok(Some(&numbers.latest.1)),
-            Some(below) if below >= 128 || numbers.used >> below & 1 == 1 => Err(REQUEST_TOO_OLD),
+            Some(below) if below >= 128 || (numbers.used >> below) & 1 == 1 => Err(REQUEST_TOO_OLD),
             _ => Ok(None),
         }
     }

@@ -1,6 +1,8 @@
 //! The rules of server 0.10, on the core with a test clock. sdk-0.10/ checks the layouts.
 
 mod reads;
+mod replicas;
+mod server;
 mod sessions;
 mod writes;
 

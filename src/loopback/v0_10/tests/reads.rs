@@ -1,23 +1,21 @@
 //! Deferred polls and fetches: limits, waits, sections and faults.
 
-use std::io::{Read as _, Write};
-
 use iggy_binary_protocol::batch::decode_batch_slice;
 use iggy_binary_protocol::{WireConsumer, WirePollingStrategy};
 use proptest::prelude::*;
 
 use super::super::{CANCEL, Context, DEFERRED_POLL, FETCH, Read};
 use super::*;
-use crate::loopback::testing::{eventually, poll_body};
-use crate::loopback::{Crash, Message, Server, ServerOptions};
+use crate::loopback::Crash;
+use crate::loopback::testing::poll_body;
 
 /// Bytes of a record with one message, and of each further message.
 const ONE: u32 = 256 + EACH;
 const EACH: u32 = 48 + 9;
-const MIB: u32 = 1 << 20;
+pub(super) const MIB: u32 = 1 << 20;
 
 /// A poll of partition 0 for at most nine messages.
-fn deferred(from: u64, wait: u64, min_count: u32, max_bytes: u32) -> Vec<u8> {
+pub(super) fn deferred(from: u64, wait: u64, min_count: u32, max_bytes: u32) -> Vec<u8> {
     let mut body = poll_body(0, from, 9);
     body.put_u64_le(wait);
     body.put_u32_le(min_count);
@@ -27,7 +25,7 @@ fn deferred(from: u64, wait: u64, min_count: u32, max_bytes: u32) -> Vec<u8> {
 }
 
 /// A fetch of at most nine messages from offset 0.
-fn fetch(client: Client, partitions: &[u32], wait: u64, max_bytes: u32) -> Vec<u8> {
+pub(super) fn fetch(client: Client, partitions: &[u32], wait: u64, max_bytes: u32) -> Vec<u8> {
     let mut body = WireConsumer::consumer(WireIdentifier::numeric(1)).to_bytes().to_vec();
     body.extend(names());
     [wait, wait + SECOND].iter().for_each(|&time| body.put_u64_le(time));
@@ -45,7 +43,7 @@ fn fetch(client: Client, partitions: &[u32], wait: u64, max_bytes: u32) -> Vec<u
 }
 
 /// The number of messages, or the status.
-fn count(reply: &Reply) -> Result<u32, u32> {
+pub(super) fn count(reply: &Reply) -> Result<u32, u32> {
     if reply.status() == 0 { Ok((&reply.body()[12..]).get_u32_le()) } else { Err(reply.status()) }
 }
 
@@ -210,43 +208,12 @@ fn a_fault_of_one_partition_acts_on_its_section() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "a test client is a socket")]
-fn over_tcp_an_append_and_a_deadline_answer_parked_polls_out_of_order() {
-    let server = Server::start(ServerOptions::default()).expect("a free port");
-    let control = server.control();
-    control.create_topic(STREAM, TOPIC, 1);
-    control.set_server_version(ServerVersion::V0_10);
-    let socket = std::net::TcpStream::connect(server.address()).expect("a connection");
-    socket.set_read_timeout(Some(std::time::Duration::from_secs(20))).expect("a live socket");
-    let write = |frame: Vec<u8>| (&socket).write_all(&frame).expect("a live socket");
-    let read = || {
-        let mut frame = vec![0; 256];
-        (&socket).read_exact(&mut frame).expect("a header");
-        frame.resize((&frame[48..]).get_u32_le() as usize, 0);
-        (&socket).read_exact(&mut frame[256..]).expect("a body");
-        Reply(frame)
-    };
-    let mut client = Client { connection: 0, id: 1, session: 0, incarnation: 0, minimum_op: 0 };
-    write(client.frame(Operation::Register, 0, 0, &login(PROTOCOL, 1)));
-    client.session = read().number(256 + 8);
-    write(client.frame(Operation::NonReplicated, ROUTE, 1, &[names(), vec![0; 4]].concat()));
-    client.incarnation = read().number(256);
-    for (request, wait) in [(2, 30 * SECOND), (3, 1000)] {
-        let body = deferred(0, wait, 1, MIB);
-        write(client.frame(Operation::NonReplicated, DEFERRED_POLL, request, &body));
-    }
-    let reply = read();
-    assert_eq!((reply.number(200), count(&reply), control.parked_reads()), (3, Ok(0), 1));
-    let message =
-        Message { id: 1, origin_timestamp: 1, payload: "m".into(), user_headers: "".into() };
-    let producer = crate::loopback::Producer { id: 9, epoch: 0, sequence: 0 };
-    assert_eq!(control.append_as(producer, STREAM, TOPIC, 0, &[message]), Ok(0));
-    let reply = read();
-    assert_eq!((reply.number(200), count(&reply), reply.body()[40 + 52]), (2, Ok(1), 1));
-    control.restart(Default::default()).expect("the same port");
-    assert_eq!(control.sessions(), 1, "a session survives a restart");
-    control.behaviour(|behaviour| behaviour.lease = std::time::Duration::from_millis(50));
-    eventually("the lease ends", || control.sessions() == 0);
+fn a_read_that_is_applied_and_rejected_has_one_reply() {
+    let mut cluster = Cluster::new();
+    let client = cluster.client(1);
+    cluster.fault_once(Fault::Reject { code: 11001, applied: true }, Scope::polls());
+    let reply = cluster.ask(client, DEFERRED_POLL, 1, &deferred(0, SECOND, 1, MIB));
+    assert_eq!((reply.map(|it| it.status()), cluster.after(SECOND)), (Some(11001), vec![]));
 }
 
 proptest! {

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use iggy_binary_protocol::WireOptions;
 use iggy_binary_protocol::batch::BATCH_HEADER_SIZE;
+use iggy_binary_protocol::requests::streams::CreateStreamRequest;
+use iggy_binary_protocol::requests::topics::CreateTopicRequest;
 
 use super::*;
+use crate::iggy_wire::session::Outgoing;
 use crate::loopback::producer::{batch_checksum, decode_header, encode_header};
-use crate::loopback::{LateSend, Producer};
+use crate::loopback::{InProcessBroker, LateSend, Producer, Tally};
 
 const LATE: Fault = Fault::LateAppend { after: Duration::ZERO };
 
@@ -192,4 +196,37 @@ fn a_forwarded_cut_record_is_accepted_and_counted() {
     body.truncate(4 + (&body[..]).get_u32_le() as usize);
     let reply = cluster.write(client, Operation::SendMessages, 2, &[body, cut].concat());
     assert_eq!((reply.confirmed(), cluster.core.misnumbered_batches()), (Ok(0), 1));
+}
+
+#[test]
+fn the_broker_without_a_socket_checks_incarnations_too() {
+    let broker = InProcessBroker::new(("iggy".into(), "iggy".into()), Tally::default());
+    let mut broker = broker.with_version(ServerVersion::V0_10);
+    let connection = broker.connect();
+    let mut exchange = |frame: Vec<u8>| {
+        let request = Outgoing { head: frame.into(), tail: None, more: Vec::new() };
+        Reply(broker.exchange(connection, &request).expect("a reply").concat())
+    };
+    let mut client = Client { connection, id: 1, session: 0, incarnation: 0, minimum_op: 0 };
+    client.session =
+        exchange(client.frame(Operation::Register, 0, 0, &login(PROTOCOL, 1))).number(256 + 8);
+    let stream = CreateStreamRequest { name: name(STREAM), options: WireOptions::empty() };
+    exchange(client.frame(Operation::CreateStream, 0, 1, &stream.to_bytes()));
+    let topic = CreateTopicRequest {
+        stream_id: WireIdentifier::numeric(0),
+        partitions_count: 1,
+        name: name(TOPIC),
+        options: WireOptions::empty(),
+    };
+    let revision =
+        exchange(client.frame(Operation::CreateTopic, 0, 2, &topic.to_bytes())).number(184);
+    for (incarnation, answer) in [(0, Err(87)), (revision, Ok(0))] {
+        let frame = Client { incarnation, ..client }.frame(
+            Operation::SendMessages,
+            0,
+            3,
+            &send_body(0, 1, 1),
+        );
+        assert_eq!(exchange(frame).confirmed(), answer);
+    }
 }
