@@ -10,9 +10,10 @@ use crate::pg_wire::query::{self, Rows, quote_identifier, quote_literal};
 use crate::time::UnixMicros;
 
 /// Run after each login. A locked table must not hold up the others, and a DELETE must skip a row
-/// that is updated meanwhile instead of failing.
-const SETTINGS: &str =
-    "SET lock_timeout = '2s'; SET default_transaction_isolation = 'read committed'; SET jit = off";
+/// that is updated meanwhile instead of failing. The lock timeout is below the server's default
+/// `deadlock_timeout`, so that in a deadlock our statement fails and not the application's.
+const SETTINGS: &str = "SET lock_timeout = '500ms'; \
+     SET default_transaction_isolation = 'read committed'; SET jit = off";
 /// Replaces the empty `search_path` of the login by the one that is set for the role or database.
 const ROLE_SEARCH_PATH: &str = "SELECT set_config('search_path', coalesce((SELECT substr(it, 13) \
      FROM pg_db_role_setting, unnest(setconfig) it WHERE starts_with(it, 'search_path=') \
@@ -164,7 +165,9 @@ pub(super) fn probe(plan: &PollPlan, layout: &Layout, low: Option<&Key>) -> Vec<
     };
     let has_nulls: String = nullable.map(exists).collect();
     let (name, sequence) = (quote_literal(&table), sequence_state(layout).unwrap_or_default());
-    let facts = format!("SELECT to_regclass({name})::oid, false{has_nulls}{sequence}");
+    // Locks the table before its sequence, in the order of DROP TABLE and TRUNCATE.
+    let lock = format!("EXISTS (SELECT FROM {table} WHERE false)");
+    let facts = format!("SELECT to_regclass({name})::oid, {lock}{has_nulls}{sequence}");
     let mut newest = Statement::default();
     let mut filter = unread(&mut newest, layout, low);
     if !plan.is_destructive() {

@@ -83,6 +83,22 @@ fn another_tracking_column_or_a_new_table_starts_over() {
 }
 
 #[test]
+fn a_poll_that_waits_for_the_table_holds_no_lock_on_its_sequence() {
+    let stage = stage(ORDERS, "");
+    insert(&stage, 1);
+    let mut daemon = stage.start();
+    expect(&stage, &mut daemon, [1]);
+    let mut application = stage.pg.session("postgres");
+    application.sql("begin; lock table orders");
+    let waits_and_holds = "select count(*) filter (where not granted), \
+         count(*) filter (where relation = 'orders_id_seq'::regclass) from pg_locks";
+    until(&stage, &format!("select it::text from ({waits_and_holds}) it"), "(1,0)");
+    application.sql("truncate orders restart identity; commit");
+    insert(&stage, 1);
+    expect(&stage, &mut daemon, [1, 1]);
+}
+
+#[test]
 fn a_missing_table_stops_no_other_and_a_backlog_starves_none() {
     let sql =
         format!("{ORDERS}; create table small (id int primary key); insert into small values (0)");
