@@ -233,6 +233,23 @@ fn wait_confirmed(stage: &Stage, daemon: &mut Daemon) {
     });
 }
 
+/// Inserts the hot rows and kills the daemon before they are acked. Random kills alone may all miss
+/// the rows in flight.
+fn kill_with_rows_in_flight(stage: &Stage, down: &Control) {
+    let no_acks = down.fault(Fault::DropReply, Scope::sends(), Times::UntilCleared);
+    let mut daemon = stage.start();
+    eventually(limit(), "both streams", || {
+        daemon.assert_running();
+        let lines = daemon.lines();
+        when(lines.iter().filter(|line| line.contains("streaming from slot")).count() >= 2)
+    });
+    stage.pg.sql(&rows(HOT));
+    let has_rows = |topic| stage.pair.down.total(&stage.topic(topic), PARTITIONS) > 0;
+    eventually(limit(), "rows of both sources", || when(has_rows("events") && has_rows("keys")));
+    daemon.kill();
+    down.clear(no_acks);
+}
+
 #[test]
 fn committed_rows_survive_kills_restarts_and_cuts() {
     let test = "committed_rows_survive_kills_restarts_and_cuts";
@@ -242,16 +259,11 @@ fn committed_rows_survive_kills_restarts_and_cuts() {
     let Some(down) = stage.pair.down.control() else {
         return skipped(test, "real servers have no fault switches");
     };
+    kill_with_rows_in_flight(&stage, down);
     // Acks take a while, so that there is something in flight at every moment.
     down.fault(Fault::Slow(Duration::from_millis(5)), Scope::sends(), Times::UntilCleared);
-    let mut daemon = start(&stage, &mut rng);
-    eventually(limit(), "both streams", || {
-        daemon.assert_running();
-        let lines = daemon.lines();
-        when(lines.iter().filter(|line| line.contains("streaming from slot")).count() >= 2)
-    });
-    stage.pg.sql(&rows(HOT));
-    let (stop, mut count, begun) = (AtomicBool::new(false), 0, Instant::now());
+    let daemon = start(&stage, &mut rng);
+    let (stop, mut count, begun) = (AtomicBool::new(false), 1, Instant::now());
     let mut daemon = std::thread::scope(|scope| {
         let (done, mut daemon) = (Done(&stop), daemon);
         let (mut first, mut second) = (rng.fork(), rng.fork());
