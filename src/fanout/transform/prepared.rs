@@ -33,17 +33,8 @@ impl<'r, M: Message> Prepared<'r, M> {
         scratch: &mut Scratch,
         observe: impl FnMut(&Transform, Outcome<'_>),
     ) -> Result<Prepared<'r, M>, M::Error> {
-        let message = Named::new(route, message);
-        let stripped = route.stripped_of(&message);
-        let mut it = Prepared {
-            route,
-            too_large: None,
-            unparsed: None,
-            bound: route,
-            message,
-            stripped,
-            payload: None,
-        };
+        let mut it = Prepared::unread(route, message);
+        it.stripped = route.stripped_of(&it.message);
         it.transform(scratch, observe)?;
         Ok(it)
     }
@@ -96,6 +87,7 @@ impl<'r, M: Message> Prepared<'r, M> {
     }
 
     /// The message without its transforms, for one that is too large to render.
+    #[inline]
     pub fn unread(route: &'r BoundRoute, message: M) -> Prepared<'r, M> {
         let (message, stripped) = (Named::new(route, message), Stripped::default());
         Prepared {
