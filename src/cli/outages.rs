@@ -9,12 +9,13 @@ use crate::status::advice::split_detail;
 use crate::status::{Condition, Status, reason};
 
 /// Reasons that concern a whole cluster or disk. Any other one is an outage of its own topic.
-const SHARED: [&str; 9] = [
+const SHARED: [&str; 10] = [
     reason::UPSTREAM_UNREACHABLE.code,
     reason::DESTINATION_UNREACHABLE.code,
     reason::LOGIN_REFUSED.code,
     reason::CLUSTER_TLS_FAILED.code,
     reason::UNTESTED_SERVER.code,
+    reason::UNKNOWN_PROTOCOL.code,
     reason::NOT_ACCEPTED.code,
     reason::STALLED.code,
     reason::DISK_FULL.code,

@@ -211,6 +211,7 @@ pub(crate) fn run(
             }));
         }
         let ended = control.main_loop(config.daemon.drain_timeout).await;
+        provisioning::await_logouts(&control).await;
         Ok((ended, control.shards.statuses()))
     })
 }

@@ -26,6 +26,8 @@ use crate::statefile::control::ControlState;
 use crate::statefile::{SourceState, format};
 use crate::time::{Millis, Now};
 
+const LOGOUT_GRACE: Duration = Duration::from_secs(2);
+
 /// One source on the control thread.
 pub(crate) struct Source {
     pub(crate) plan: Arc<MirrorPlan>,
@@ -39,6 +41,8 @@ pub(crate) struct Source {
     feeds: RefCell<HashMap<(usize, u32), (u16, FeedId)>>,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
+    /// The task has sessions to log out before the process ends.
+    pub(crate) needs_logout: Cell<bool>,
     poked: Notify,
 }
 
@@ -53,6 +57,7 @@ impl Source {
             save_problem: RefCell::default(),
             feeds: RefCell::default(),
             paused: Cell::new(false),
+            needs_logout: Cell::new(false),
             poked: Notify::default(),
         }
     }
@@ -149,6 +154,7 @@ pub(crate) async fn run(
                     Side::Upstream => upstream.ask(&request).await,
                     Side::Downstream => downstream.ask(&request).await,
                 };
+                source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
                 if let Some(machine) = source.machine.borrow_mut().as_mut() {
                     if machine.lacks_partitions(&answer) {
                         machine.copied(control.copied(&source));
@@ -164,6 +170,16 @@ pub(crate) async fn run(
     }
     upstream.close().await;
     downstream.close().await;
+    source.needs_logout.set(false);
+}
+
+/// Waits, for at most [`LOGOUT_GRACE`], until the tasks of a drained daemon have logged out.
+pub(crate) async fn await_logouts(control: &Control) {
+    let deadline = control.clock.now().mono + LOGOUT_GRACE;
+    let is_pending = || control.mirrors.borrow().iter().any(|source| source.needs_logout.get());
+    while is_pending() && control.clock.now().mono < deadline {
+        monoio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 /// Performs the provisioner's outputs and returns its next action.

@@ -3,14 +3,16 @@
 //! ```text
 //! batch header, 256 bytes, then `message_count` frames back to back
 //!   0 partition_id:8 | 8 base_offset:8 | 16 base_timestamp:8 | 24 origin_timestamp:8
-//!   32 batch_length:8 | 40 batch_checksum:8 | 48 message_count:4 | 52 zero:204
+//!   32 batch_length:8 | 40 batch_checksum:8 | 48 message_count:4 | 52 producer:20 | 72 zero:184
+//! producer, zero if absent: 52 01 | 53 zero:3 | 56 id:8 | 64 epoch:2 | 66 zero:2 | 68 sequence:4
 //! frame, 48 bytes, then payload, then user headers
 //!   0 checksum:8 | 8 id:16 | 24 offset_delta:4 | 28 timestamp_delta:4
 //!   32 user_headers_length:4 | 36 payload_length:4 | 40 zero:8
 //! ```
 //!
 //! A frame's checksum is XXH3-64 of the frame from byte 8 on. The batch's is XXH3-64 of the
-//! first five header fields but the checksum, the count, and every frame's checksum in order.
+//! first five header fields but the checksum, the count, a producer section that is present
+//! without its padding, and every frame's checksum in order.
 
 use std::hash::Hasher;
 
@@ -24,7 +26,12 @@ pub(super) const BATCH_HEADER_LEN: usize = 256;
 /// Length of a frame header.
 pub(super) const FRAME_HEADER_LEN: usize = 48;
 
-const RESERVED_FROM: usize = 52;
+const PRODUCER_AT: usize = 52;
+
+/// A producer section as the batch checksum covers it. It is never sent on: the destination would
+/// take the batch for that producer's, and refuse it or drop it as a duplicate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Producer([u8; 15]);
 
 /// A batch header's fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,15 +80,31 @@ impl BatchHeader {
         h
     }
 
-    /// The position of the first reserved byte that is not zero.
-    pub(super) fn dirty_reserved(h: &[u8; BATCH_HEADER_LEN]) -> Option<usize> {
-        // All at once first: it is the same for every record, and a loop with an early end is slow.
-        let (_, reserved) = h.split_at(RESERVED_FROM);
-        if reserved.iter().fold(0, |any, byte| any | byte) == 0 {
-            return None;
+    /// The producer section, or the position of the first reserved byte that is not zero.
+    #[inline]
+    pub(super) fn producer(h: &[u8; BATCH_HEADER_LEN]) -> Result<Option<Producer>, usize> {
+        // All at once first: most records have no section, and a loop with an early end is slow.
+        let (_, rest) = h.split_at(PRODUCER_AT);
+        if rest.iter().fold(0, |any, byte| any | byte) == 0 {
+            return Ok(None);
         }
-        let mut reserved = h.iter().enumerate().skip(RESERVED_FROM);
-        reserved.find(|(_, byte)| **byte != 0).map(|(at, _)| at)
+        Producer::read(h).map(Some)
+    }
+}
+
+impl Producer {
+    #[cold]
+    fn read(h: &[u8; BATCH_HEADER_LEN]) -> Result<Producer, usize> {
+        let is_present = get::<PRODUCER_AT, 1, 256>(h) == [1];
+        let is_field = |at| is_present && matches!(at, PRODUCER_AT | 56..66 | 68..72);
+        let mut rest = h.iter().enumerate().skip(PRODUCER_AT);
+        if let Some((at, _)) = rest.find(|(at, byte)| **byte != 0 && !is_field(*at)) {
+            return Err(at);
+        }
+        let mut hashed = [1; 15];
+        put::<1, 10, 15>(&mut hashed, get::<56, 10, 256>(h));
+        put::<11, 4, 15>(&mut hashed, get::<68, 4, 256>(h));
+        Ok(Producer(hashed))
     }
 }
 
@@ -97,13 +120,13 @@ pub(super) struct Seal {
 
 impl Seal {
     pub(super) fn write(self, h: &mut [u8; BATCH_HEADER_LEN]) {
-        put::<56, 8, 256>(h, self.checksum.to_le_bytes());
-        put::<64, 8, 256>(h, self.last.to_le_bytes());
+        put::<72, 8, 256>(h, self.checksum.to_le_bytes());
+        put::<80, 8, 256>(h, self.last.to_le_bytes());
     }
 
     pub(super) fn read(h: &[u8; BATCH_HEADER_LEN]) -> Option<Seal> {
-        let checksum = u64::from_le_bytes(get::<56, 8, 256>(h));
-        let last = u64::from_le_bytes(get::<64, 8, 256>(h));
+        let checksum = u64::from_le_bytes(get::<72, 8, 256>(h));
+        let last = u64::from_le_bytes(get::<80, 8, 256>(h));
         // No frame is empty.
         (last > 0).then_some(Seal { checksum, last })
     }
@@ -232,6 +255,12 @@ impl BatchChecksum {
         put::<32, 8, WAITING>(&mut waiting, header.batch_length.to_le_bytes());
         put::<40, 4, WAITING>(&mut waiting, header.message_count.to_le_bytes());
         BatchChecksum { hasher: None, waiting, used: FIELDS }
+    }
+
+    /// To be called before the first frame is added.
+    pub(super) fn add_producer(&mut self, producer: Producer) {
+        put::<FIELDS, 15, WAITING>(&mut self.waiting, producer.0);
+        self.used = const { FIELDS + 15 };
     }
 
     pub(super) fn add(&mut self, frame_checksum: u64) {

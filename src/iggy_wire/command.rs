@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::error::WireError;
 use super::record::Relay;
 
 /// Where a poll starts.
@@ -170,6 +171,18 @@ pub struct Polled {
 }
 
 impl Polled {
+    /// Refuses a reply whose count contradicts its records.
+    pub(super) fn checked(self) -> Result<Polled, WireError> {
+        if (self.count == 0) != self.records.is_empty() {
+            return Err(WireError::Invalid {
+                what: "poll reply",
+                seen: format!("{} messages in {} bytes", self.count, self.records.len()),
+                expected: "records exactly when the count is not 0",
+            });
+        }
+        Ok(self)
+    }
+
     /// Bytes of the reply's body: one buffer that lives as long as any record refers to it.
     pub fn body_len(&self) -> u64 {
         let records = u64::try_from(self.records.len()).unwrap_or(u64::MAX);

@@ -31,6 +31,7 @@ use super::frame::{
     OP_PARTITIONS_CREATED, OP_SEND, OP_TOPIC_CREATED, ReplyHeader,
 };
 use super::layout::{Reader, wide};
+use super::options::value_text;
 
 /// What the reply to a request must look like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +176,18 @@ pub fn decode(
     }))
 }
 
+/// For the fuzzer: takes `body` for each reply of server 0.10, and returns the records in it.
+#[doc(hidden)]
+pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Bytes) -> Vec<Polled> {
+    use super::v010::{self, reply};
+    let _ = (reply::bound(body), reply::route(body));
+    for expect in expectations {
+        let _ = v010::decode(*expect, v010::Context::default(), header, body.clone());
+    }
+    let sections = reply::sections(body).into_iter().flatten().map(|section| section.polled);
+    sections.chain(reply::polled(body).map(|(_, polled)| polled)).collect()
+}
+
 /// The reply to a login. `Ok(Err(None))` is the empty body that ends a login for good.
 pub fn decode_login(
     header: &ReplyHeader,
@@ -233,14 +246,7 @@ fn polled(body: Bytes) -> Result<Polled, WireError> {
     let current_offset = head.u64("poll reply current offset")?;
     let count = head.u32("poll reply count")?;
     let records = body.slice_ref(head.rest());
-    if (count == 0) != records.is_empty() {
-        return Err(WireError::Invalid {
-            what: "poll reply",
-            seen: format!("{count} messages in {} bytes", records.len()),
-            expected: "records exactly when the count is not 0",
-        });
-    }
-    Ok(Polled { partition, current_offset, count, records })
+    Polled { partition, current_offset, count, records }.checked()
 }
 
 fn sent(body: &[u8], partition: Option<u32>) -> Result<Option<u64>, WireError> {
@@ -280,14 +286,16 @@ pub const MOST_NODES: usize = 64;
 
 fn cluster(body: &[u8]) -> Result<Vec<Node>, WireError> {
     let (cluster, _) = ClusterMetadataResponse::decode(body).map_err(cold("cluster metadata"))?;
-    if cluster.nodes.len() > MOST_NODES {
-        return Err(WireError::Invalid {
-            what: "cluster metadata",
-            seen: format!("{} nodes", cluster.nodes.len()),
-            expected: "at most 64 nodes",
-        });
-    }
+    check_node_count(cluster.nodes.len())?;
     Ok(cluster.nodes.into_iter().map(node).collect())
+}
+
+pub(super) fn check_node_count(nodes: usize) -> Result<(), WireError> {
+    if nodes > MOST_NODES {
+        let (what, seen) = ("cluster metadata", format!("{nodes} nodes"));
+        return Err(WireError::Invalid { what, seen, expected: "at most 64 nodes" });
+    }
+    Ok(())
 }
 
 fn primary(body: &[u8]) -> Result<Node, WireError> {
@@ -366,33 +374,6 @@ fn option_texts(options: &WireOptions) -> impl Iterator<Item = TopicOption> {
         key: String::from_utf8_lossy(entry.key).into_owned(),
         value: value_text(entry.value_kind.0, entry.value),
     })
-}
-
-/// A typed option value in the text form that creating a topic takes; bytes of a kind or length
-/// this program does not know are shown as hex.
-fn value_text(kind: u8, value: &[u8]) -> String {
-    let text = match kind {
-        2 => std::str::from_utf8(value).ok().map(str::to_owned),
-        3 => number(value, u8::from_le_bytes).map(|b| (b != 0).to_string()),
-        4 => number(value, i8::from_le_bytes).map(|n| n.to_string()),
-        5 => number(value, i16::from_le_bytes).map(|n| n.to_string()),
-        6 => number(value, i32::from_le_bytes).map(|n| n.to_string()),
-        7 => number(value, i64::from_le_bytes).map(|n| n.to_string()),
-        8 => number(value, i128::from_le_bytes).map(|n| n.to_string()),
-        9 => number(value, u8::from_le_bytes).map(|n| n.to_string()),
-        10 => number(value, u16::from_le_bytes).map(|n| n.to_string()),
-        11 => number(value, u32::from_le_bytes).map(|n| n.to_string()),
-        12 => number(value, u64::from_le_bytes).map(|n| n.to_string()),
-        13 => number(value, u128::from_le_bytes).map(|n| n.to_string()),
-        14 => number(value, f32::from_le_bytes).map(|n| n.to_string()),
-        15 => number(value, f64::from_le_bytes).map(|n| n.to_string()),
-        _ => None,
-    };
-    text.unwrap_or_else(|| value.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-fn number<const N: usize, T>(value: &[u8], read: fn([u8; N]) -> T) -> Option<T> {
-    value.try_into().ok().map(read)
 }
 
 /// An error of the protocol crate in our words.

@@ -31,6 +31,7 @@ use super::frame::{
     HEADER_LEN, MAX_REQUEST, OP_CREATE_PARTITIONS, OP_CREATE_STREAM, OP_CREATE_TOPIC, OP_LOGOUT,
     OP_NON_REPLICATED, OP_REGISTER, OP_SEND, RequestHeader,
 };
+use super::layout::{bad_length, put_consumer, put_name};
 use super::record::{Relay, encode_header};
 use crate::secret::{Secret, wiped};
 
@@ -106,39 +107,46 @@ impl Outgoing {
     pub fn parts(&self) -> impl Iterator<Item = &Bytes> {
         [&self.head].into_iter().chain(&self.tail).chain(&self.more)
     }
+
+    /// The same frame, whose head is wiped when it is dropped.
+    pub(super) fn wiped(self) -> Outgoing {
+        Outgoing { head: wiped(self.head.into()), ..self }
+    }
 }
 
 /// The frame of `request`.
 pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireError> {
-    let code = command_code(request);
+    draft(request)?.seal_with_checksum(envelope)
+}
+
+/// The frame of `request` without its header, which is where the dialects differ.
+pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
     let (mut tail, mut more) = (None, Vec::new());
-    let (operation, stamp, head) = match request {
-        Request::Ping | Request::ClusterMetadata | Request::Streams => {
-            (OP_NON_REPLICATED, false, head(0))
-        }
+    let (operation, head) = match request {
+        Request::Ping | Request::ClusterMetadata | Request::Streams => (OP_NON_REPLICATED, head(0)),
         Request::DescribeTopicOptions => {
             let scope = system::describe_options::OPTIONS_SCOPE_TOPIC;
             let body = system::DescribeOptionsRequest { scope };
-            (OP_NON_REPLICATED, false, cold(&body))
+            (OP_NON_REPLICATED, cold(&body))
         }
         Request::Stream { stream } => {
             let body = streams::GetStreamRequest { stream_id: stream_id(stream)? };
-            (OP_NON_REPLICATED, false, cold(&body))
+            (OP_NON_REPLICATED, cold(&body))
         }
         Request::Topics { stream } => {
             let body = topics::GetTopicsRequest { stream_id: stream_id(stream)? };
-            (OP_NON_REPLICATED, false, cold(&body))
+            (OP_NON_REPLICATED, cold(&body))
         }
         Request::Topic { stream, topic } => {
             let (stream_id, topic_id) = (stream_id(stream)?, topic_id(topic)?);
-            (OP_NON_REPLICATED, false, cold(&topics::GetTopicRequest { stream_id, topic_id }))
+            (OP_NON_REPLICATED, cold(&topics::GetTopicRequest { stream_id, topic_id }))
         }
         Request::CreateStream { stream } => {
             let body = streams::CreateStreamRequest {
                 name: name("stream name", stream)?,
                 options: WireOptions::empty(),
             };
-            (OP_CREATE_STREAM, true, cold(&body))
+            (OP_CREATE_STREAM, cold(&body))
         }
         Request::CreateTopic { stream, topic, partitions, options } => {
             let body = topics::CreateTopicRequest {
@@ -147,7 +155,7 @@ pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireErr
                 name: name("topic name", topic)?,
                 options: topic_options(options)?,
             };
-            (OP_CREATE_TOPIC, true, cold(&body))
+            (OP_CREATE_TOPIC, cold(&body))
         }
         Request::CreatePartitions { stream, topic, add } => {
             let body = partitions::CreatePartitionsRequest {
@@ -155,22 +163,22 @@ pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireErr
                 topic_id: topic_id(topic)?,
                 partitions_count: *add,
             };
-            (OP_CREATE_PARTITIONS, true, cold(&body))
+            (OP_CREATE_PARTITIONS, cold(&body))
         }
         Request::Poll { stream, topic, partition, from, count } => {
-            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, *from, *count, false)?)
+            (OP_NON_REPLICATED, poll(stream, topic, *partition, *from, *count, false)?)
         }
         Request::Primary { stream, topic, partition } => {
-            (OP_NON_REPLICATED, false, poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
+            (OP_NON_REPLICATED, poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
         }
         Request::Send { stream, topic, to, record } => {
             tail = Some(record.blob().clone());
             more = record.more().to_vec();
-            (OP_SEND, false, send(stream, topic, *to, record)?)
+            (OP_SEND, send(stream, topic, *to, record)?)
         }
-        Request::Logout => (OP_LOGOUT, true, head(0)),
+        Request::Logout => (OP_LOGOUT, head(0)),
     };
-    seal(Outgoing { head: Bytes::new(), tail, more }, head, operation, code, stamp, envelope)
+    Ok(Draft { operation, code: command_code(request), head, tail, more })
 }
 
 /// The frame that logs in; it is wiped when it is dropped.
@@ -193,10 +201,8 @@ pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing,
             client_context: None,
         }),
     };
-    let outgoing = Outgoing { head: Bytes::new(), tail: None, more: Vec::new() };
     let envelope = Envelope { client, session: 0, number: 0 };
-    let login = seal(outgoing, head, OP_REGISTER, 0, true, envelope)?;
-    Ok(Outgoing { head: wiped(login.head.into()), ..login })
+    Draft::new(OP_REGISTER, 0, head).seal_with_checksum(envelope).map(Outgoing::wiped)
 }
 
 /// Length of the frame that sends a record of `record_len` bytes: above [`MAX_REQUEST`] no
@@ -208,7 +214,7 @@ pub fn send_frame_len(stream: &str, topic: &str, to: SendTo, record_len: usize) 
 }
 
 /// The command code of a read, 0 for an operation that has a byte of its own.
-pub(super) fn command_code(request: &Request) -> u32 {
+pub(crate) fn command_code(request: &Request) -> u32 {
     match request {
         Request::Ping => codes::PING_CODE,
         Request::ClusterMetadata => codes::GET_CLUSTER_METADATA_CODE,
@@ -241,8 +247,7 @@ fn poll(
         PollFrom::Last => (4, 0),
     };
     let mut buf = head(names_len(stream, topic).saturating_add(7 + 5 + 9 + 4 + 1));
-    buf.put_slice(&[1, 1, 4]);
-    buf.put_u32_le(POLL_CONSUMER_ID);
+    put_consumer(&mut buf, POLL_CONSUMER_ID);
     put_name(&mut buf, "stream name", stream)?;
     put_name(&mut buf, "topic name", topic)?;
     buf.put_u8(1);
@@ -273,7 +278,7 @@ fn send(stream: &str, topic: &str, to: SendTo, record: &Relay) -> Result<BytesMu
 }
 
 /// A head buffer: room for `body` bytes behind a header that is still zero.
-fn head(body: usize) -> BytesMut {
+pub(super) fn head(body: usize) -> BytesMut {
     let mut buf = BytesMut::with_capacity(HEADER_LEN.saturating_add(body));
     buf.put_bytes(0, HEADER_LEN);
     buf
@@ -285,43 +290,44 @@ fn cold(body: &impl WireEncode) -> BytesMut {
     buf
 }
 
-/// Fills in the header, now that the length is known.
-fn seal(
-    mut outgoing: Outgoing,
-    mut head: BytesMut,
+/// A frame whose header is still zero.
+pub(super) struct Draft {
     operation: u8,
-    code: u32,
-    stamp: bool,
-    envelope: Envelope,
-) -> Result<Outgoing, WireError> {
-    let length = head.len().saturating_add(outgoing.len());
-    let too_large = || WireError::Invalid {
-        what: "request frame",
-        seen: format!("{length} bytes"),
-        expected: "at most 67108864 bytes",
-    };
-    let size = u32::try_from(length).map_err(|_| too_large())?;
-    if length > MAX_REQUEST {
-        return Err(too_large());
+    pub code: u32,
+    pub head: BytesMut,
+    tail: Option<Bytes>,
+    more: Vec<Bytes>,
+}
+
+impl Draft {
+    pub fn new(operation: u8, code: u32, head: BytesMut) -> Draft {
+        Draft { operation, code, head, tail: None, more: Vec::new() }
     }
-    let request_checksum = match stamp {
-        true => u128::from(XxHash3_64::oneshot(head.get(HEADER_LEN..).unwrap_or_default())),
-        false => 0,
-    };
-    let header = RequestHeader {
-        size,
-        client: envelope.client,
-        request_checksum,
-        request: envelope.number,
-        operation,
-        session: envelope.session,
-        code,
-    };
-    if let Some(bytes) = head.first_chunk_mut::<HEADER_LEN>() {
-        header.encode_into(bytes);
+
+    fn seal_with_checksum(self, envelope: Envelope) -> Result<Outgoing, WireError> {
+        let checksum = match self.operation {
+            OP_NON_REPLICATED | OP_SEND => 0,
+            _ => XxHash3_64::oneshot(self.head.get(HEADER_LEN..).unwrap_or_default()),
+        };
+        self.seal(envelope, checksum.into())
     }
-    outgoing.head = head.freeze();
-    Ok(outgoing)
+
+    /// Fills in the header, now that the length is known.
+    pub fn seal(self, envelope: Envelope, request_checksum: u128) -> Result<Outgoing, WireError> {
+        let Draft { operation, code, mut head, tail, more } = self;
+        let rest = Outgoing { head: Bytes::new(), tail, more };
+        let length = head.len().saturating_add(rest.len());
+        let size = u32::try_from(length).ok().filter(|_| length <= MAX_REQUEST);
+        let size =
+            size.ok_or_else(|| bad_length("request frame", length, "at most 67108864 bytes"))?;
+        let Envelope { client, session, number: request } = envelope;
+        let header =
+            RequestHeader { size, client, request_checksum, request, operation, session, code };
+        if let Some(bytes) = head.first_chunk_mut::<HEADER_LEN>() {
+            header.encode_into(bytes);
+        }
+        Ok(Outgoing { head: head.freeze(), ..rest })
+    }
 }
 
 /// From the stream through the message count.
@@ -335,14 +341,6 @@ fn send_metadata_len(stream: &str, topic: &str, to: SendTo) -> usize {
 
 fn names_len(stream: &str, topic: &str) -> usize {
     4usize.saturating_add(stream.len()).saturating_add(topic.len())
-}
-
-fn put_name(buf: &mut BytesMut, what: &'static str, name: &str) -> Result<(), WireError> {
-    let length = u8::try_from(name.len()).ok().filter(|n| *n > 0);
-    let length = length.ok_or_else(|| bad_length(what, name.len(), "1 to 255 bytes"))?;
-    buf.put_slice(&[2, length]);
-    buf.put_slice(name.as_bytes());
-    Ok(())
 }
 
 fn name(what: &'static str, text: &str) -> Result<WireName, WireError> {
@@ -387,8 +385,4 @@ fn topic_options(options: &[TopicOption]) -> Result<WireOptions, WireError> {
         seen: why.to_string(),
         expected: "distinct keys, at most 1024 and 100000 bytes",
     })
-}
-
-fn bad_length(what: &'static str, seen: usize, expected: &'static str) -> WireError {
-    WireError::Invalid { what, seen: format!("{seen} bytes"), expected }
 }

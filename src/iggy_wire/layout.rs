@@ -4,6 +4,8 @@
 //! header does not compile. Bodies of varying length go through [`Reader`], whose every step
 //! says what was cut and by how much.
 
+use bytes::{BufMut, BytesMut};
+
 use super::error::WireError;
 
 /// Bytes `AT..AT + N` of a fixed header.
@@ -52,6 +54,31 @@ impl<'a> Reader<'a> {
         Ok(*head)
     }
 
+    /// The next `need` bytes.
+    pub(super) fn bytes(&mut self, need: usize, what: &'static str) -> Result<&'a [u8], WireError> {
+        let cut = WireError::Truncated { what, need, have: self.rest.len() };
+        let (head, rest) = self.rest.split_at_checked(need).ok_or(cut)?;
+        self.rest = rest;
+        Ok(head)
+    }
+
+    /// Bytes that follow their length of one byte.
+    pub(super) fn short(&mut self, what: &'static str) -> Result<&'a [u8], WireError> {
+        let length = self.u8(what)?;
+        self.bytes(length.into(), what)
+    }
+
+    /// Bytes that follow their length of four bytes.
+    pub(super) fn long(&mut self, what: &'static str) -> Result<&'a [u8], WireError> {
+        let length = self.u32(what)?;
+        self.bytes(wide(length), what)
+    }
+
+    /// The next byte.
+    pub(super) fn u8(&mut self, what: &'static str) -> Result<u8, WireError> {
+        Ok(u8::from_le_bytes(self.array(what)?))
+    }
+
     /// The next four bytes as a number.
     pub(super) fn u32(&mut self, what: &'static str) -> Result<u32, WireError> {
         Ok(u32::from_le_bytes(self.array(what)?))
@@ -61,6 +88,40 @@ impl<'a> Reader<'a> {
     pub(super) fn u64(&mut self, what: &'static str) -> Result<u64, WireError> {
         Ok(u64::from_le_bytes(self.array(what)?))
     }
+}
+
+/// Text of at least `least` bytes, 0 or 1, after its length of one byte.
+pub(super) fn put_short(
+    buf: &mut BytesMut,
+    what: &'static str,
+    text: &str,
+    least: u8,
+) -> Result<(), WireError> {
+    let expected = if least == 0 { "at most 255 bytes" } else { "1 to 255 bytes" };
+    let length = u8::try_from(text.len()).ok().filter(|length| *length >= least);
+    buf.put_u8(length.ok_or_else(|| bad_length(what, text.len(), expected))?);
+    buf.put_slice(text.as_bytes());
+    Ok(())
+}
+
+/// A stream or a topic, by name.
+pub(super) fn put_name(
+    buf: &mut BytesMut,
+    what: &'static str,
+    name: &str,
+) -> Result<(), WireError> {
+    buf.put_u8(2);
+    put_short(buf, what, name, 1)
+}
+
+/// A consumer that is no group, by number.
+pub(super) fn put_consumer(buf: &mut BytesMut, id: u32) {
+    buf.put_slice(&[1, 1, 4]);
+    buf.put_u32_le(id);
+}
+
+pub(super) fn bad_length(what: &'static str, seen: usize, expected: &'static str) -> WireError {
+    WireError::Invalid { what, seen: format!("{seen} bytes"), expected }
 }
 
 /// A 32-bit length of the wire as a length in memory; every target has at least 32 bits.

@@ -13,7 +13,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, renumber};
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Producer, Seal, renumber};
 use super::command::Polled;
 use super::run::SMALL_RECORD;
 
@@ -376,9 +376,10 @@ pub(super) fn check(
     };
     let header = BatchHeader::read(h);
     let base = header.base_offset;
-    if let Some(byte) = BatchHeader::dirty_reserved(h) {
-        return refuse(base, format!("reserved header byte {byte} is not zero"));
-    }
+    let producer = match BatchHeader::producer(h) {
+        Ok(producer) => producer,
+        Err(byte) => return refuse(base, format!("reserved header byte {byte} is not zero")),
+    };
     let length = usize::try_from(header.batch_length).unwrap_or(usize::MAX);
     if length < BATCH_HEADER_LEN {
         return refuse(base, format!("its length is {length}, expected at least 256 bytes"));
@@ -390,7 +391,7 @@ pub(super) fn check(
         return refuse(base, "it holds no message".to_owned());
     }
     let frames = rest.get(BATCH_HEADER_LEN..length).unwrap_or_default();
-    let Walked { first_delta, last, onward } = walk(&header, frames, verify)?;
+    let Walked { first_delta, last, onward } = walk(&header, producer, frames, verify)?;
     let first = base.checked_add(u64::from(first_delta));
     if first.and_then(|f| f.checked_add(u64::from(header.message_count))).is_none() {
         return refuse(base, "its offsets pass the end of 64 bits".to_owned());
@@ -406,8 +407,16 @@ struct Walked {
     onward: Option<u64>,
 }
 
-fn walk(header: &BatchHeader, blob: &[u8], verify: Verify) -> Result<Walked, RecordError> {
+fn walk(
+    header: &BatchHeader,
+    producer: Option<Producer>,
+    blob: &[u8],
+    verify: Verify,
+) -> Result<Walked, RecordError> {
     let mut sum = BatchChecksum::new(header);
+    if let Some(producer) = producer {
+        sum.add_producer(producer);
+    }
     let is_alone = blob.len() > SMALL_RECORD;
     let mut onward = is_alone.then(|| BatchChecksum::new(&header.onward()));
     let (mut at, mut last, mut first_delta) = (0, 0, 0);

@@ -17,7 +17,6 @@ use super::decode::{Expect, decode, decode_login};
 use super::encode::{Envelope, encode, encode_login};
 use super::error::{ServerError, WireError};
 use super::frame::{HEADER_LEN, HeaderBytes, OP_REGISTER, ReplyHeader, ServerHeader};
-use super::grants::Query;
 use super::layout::wide;
 
 pub use super::encode::{Credentials, Outgoing};
@@ -38,8 +37,6 @@ pub struct Session {
     credentials: Credentials,
     logging_in: bool,
     outstanding: Vec<(u64, Expect)>,
-    /// The number of the latest query, and the body of its reply.
-    query: Option<(u64, Bytes)>,
 }
 
 /// What a header announces. Before reading the body the driver compares
@@ -123,7 +120,6 @@ impl Session {
             credentials,
             logging_in: false,
             outstanding: Vec::new(),
-            query: None,
         }
     }
 
@@ -163,17 +159,6 @@ impl Session {
         Ok((number, outgoing))
     }
 
-    /// Numbers and encodes a query. Its reply is delivered like that of a ping.
-    pub(crate) fn query(&mut self, query: &Query) -> Result<(u64, Outgoing), WireError> {
-        let (number, _) = self.request(&Request::Ping)?;
-        self.query = Some((number, Bytes::new()));
-        Ok((number, query.encode(Envelope { client: self.client, session: self.session, number })))
-    }
-
-    pub(crate) fn take_query_reply(&mut self) -> Option<Bytes> {
-        self.query.take().map(|(_, body)| body)
-    }
-
     /// What a header announces, before its body is read.
     pub fn on_header(&self, header: &HeaderBytes) -> Result<Incoming, WireError> {
         let header = ServerHeader::of(header)?;
@@ -211,9 +196,6 @@ impl Session {
             Some((number, Some(expect))) => {
                 self.forget(number);
                 let malformed = |error| MalformedReply { number, what: expect.name(), error };
-                if let Some((_, kept)) = self.query.as_mut().filter(|it| it.0 == number) {
-                    *kept = body.clone();
-                }
                 let result = decode(expect, &reply, body).map_err(malformed)?;
                 if expect == Expect::LoggedOut && result.is_ok() {
                     self.end();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{CapturePlan, MirrorPlan};
+use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres_cdc::Spill;
@@ -208,8 +209,8 @@ pub enum ConnError {
     },
     /// A server version this program was not tested with.
     #[error(
-        "{address} runs version {seen}, expected 0.9.x; set allow_untested_server = true on the \
-         cluster to accept it"
+        "{address} runs version {seen}, expected 0.9.x with protocol 0.11.0 or 0.10.x with \
+         protocol 0.12.2; set allow_untested_server = true on the cluster to accept it"
     )]
     /// The server's version is outside the tested range.
     UntestedServer {
@@ -245,8 +246,32 @@ pub enum ConnError {
 
 /// How the text of a [`ConnError::Dial`] begins where TLS is the cause.
 const TLS_FAULT: &str = "TLS: ";
+/// How the text of a [`ConnError::Login`] begins where the protocol version is the cause.
+const OTHER_PROTOCOL: &str = "it speaks protocol ";
 
 impl ConnError {
+    /// The server accepts only protocols that this program does not speak.
+    pub(crate) fn unknown_protocol(address: &str, oldest: Protocol, newest: Protocol) -> ConnError {
+        let theirs =
+            if oldest == newest { newest.to_string() } else { format!("{oldest} to {newest}") };
+        let (old, new) = (Dialect::V09.protocol(), Dialect::V010.protocol());
+        let why = format!(
+            "{OTHER_PROTOCOL}{theirs}, and this Tidegate speaks {old} (server 0.9) and {new} \
+             (server 0.10)"
+        );
+        ConnError::Login { address: address.into(), why }
+    }
+
+    /// Whether it is a [`ConnError::unknown_protocol`].
+    pub(crate) fn is_unknown_protocol(&self) -> bool {
+        matches!(self, ConnError::Login { why, .. } if why.starts_with(OTHER_PROTOCOL))
+    }
+
+    /// Whether the server was reached and will refuse again until somebody changes something.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self, ConnError::Login { .. } | ConnError::UntestedServer { .. }) || self.is_tls()
+    }
+
     /// TLS failed in a way that the operator has to correct.
     pub(crate) fn tls(address: &str, why: &str) -> ConnError {
         ConnError::Dial { address: address.into(), why: format!("{TLS_FAULT}{why}") }
@@ -270,6 +295,7 @@ impl ConnError {
     /// The status reason. `unreachable` stands for every cause without a reason of its own.
     pub(crate) fn reason(&self, unreachable: Reason) -> Reason {
         match self {
+            _ if self.is_unknown_protocol() => reason::UNKNOWN_PROTOCOL,
             ConnError::Login { .. } => reason::LOGIN_REFUSED,
             ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
             _ if self.is_tls() => reason::CLUSTER_TLS_FAILED,

@@ -7,6 +7,7 @@
 //! of them.
 
 pub(crate) mod admin_command;
+pub(crate) mod client;
 pub(crate) mod cluster;
 pub mod driver;
 pub mod event;

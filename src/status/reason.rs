@@ -46,7 +46,10 @@ reasons! {
          changed configuration needs a restart of the daemon";
     /// The server's version is outside the tested range.
     UNTESTED_SERVER = Degraded "untested_server",
-        "run a 0.9.x server or set allow_untested_server = true on the cluster";
+        "run a 0.9.x or 0.10.x server or set allow_untested_server = true on the cluster";
+    /// The server accepts neither of the protocols that this program speaks.
+    UNKNOWN_PROTOCOL = Degraded "unknown_protocol",
+        "run a 0.9.x or 0.10.x server, or a release of Tidegate that speaks the server's protocol";
     /// The user lacks a permission.
     UNAUTHORIZED = Degraded "unauthorized",
         "give the user the grant that the detail names; retried by itself";

@@ -1,48 +1,47 @@
-//! The daemon's connections to Iggy clusters: real sessions over the brokers' cores, ending in
-//! the ways the driver reports.
+//! The daemon's connections to Iggy clusters: the product's [`Client`] over the brokers' cores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::config::ClusterPlan;
-use crate::iggy_wire::session::{Delivery, Outgoing, Session};
+use crate::iggy_wire::dialect::Dialect;
+use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
+use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
+use crate::shard::client::{
+    Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
+};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
-use bytes::Bytes;
-
 use crate::sim::agenda::{Due as Agendum, Owner};
-use crate::sim::cluster::{self, Cluster, credentials, inbound};
+use crate::sim::cluster::{self, Cluster, inbound};
 use crate::sim::faults::{Fault, reach_of};
 use crate::sim::world::World;
+use crate::time::Millis;
 
 /// On a connection, by its number.
 #[derive(Debug)]
 pub enum Due {
     Frame {
         link: u64,
+        socket: SocketId,
         frame: Frame,
     },
-    /// Some request may have waited long enough.
-    Watch {
+    /// The client's timeout may be due.
+    Timer {
         link: u64,
     },
-    Dead {
+    /// A socket that is not open by now never will be.
+    Dial {
         link: u64,
+        socket: SocketId,
+        address: Arc<str>,
+        why: &'static str,
     },
-    /// The login may have waited long enough.
-    Login {
-        link: u64,
-    },
-}
-
-struct Flight {
-    ticket: Ticket,
-    limit: u32,
-    deadline: u64,
-    sends: Option<Sending>,
 }
 
 struct Sending {
@@ -53,31 +52,40 @@ struct Sending {
     copy: Vec<u8>,
 }
 
-struct Link {
-    owner: Owner,
-    conn: ConnId,
-    cluster: usize,
+struct Socket {
     node: usize,
     address: Arc<str>,
     transport: u64,
-    session: Session,
-    flights: BTreeMap<u64, Flight>,
-    watched: bool,
-    /// A send timed out: the connection is ending.
-    dying: bool,
+    /// Its handshake was accepted.
+    is_open: bool,
+}
+
+struct Link {
+    number: u64,
+    owner: Owner,
+    conn: ConnId,
+    cluster: usize,
+    plan: Arc<ClusterPlan>,
+    client: Client,
+    /// `None` while a dial is about to be refused.
+    sockets: BTreeMap<SocketId, Option<Socket>>,
+    sends: BTreeMap<Ticket, Sending>,
+    /// The earliest [`Due::Timer`] on the agenda.
+    timer_at: Option<Millis>,
 }
 
 /// Every connection of one process.
 #[derive(Default)]
 pub struct Wires {
     links: BTreeMap<u64, Link>,
+    memories: Vec<((Owner, usize), Memory)>,
     last: u64,
 }
 
 impl Wires {
     /// Some connection leads there.
     pub fn reach(&self, cluster: usize) -> bool {
-        self.links.values().any(|link| link.cluster == cluster)
+        self.links.values().any(|link| link.cluster == cluster && link.connected().count() > 0)
     }
 
     /// Dials; the answer is an event.
@@ -85,50 +93,30 @@ impl Wires {
         &mut self,
         world: &mut World,
         (owner, conn): (Owner, ConnId),
-        (number, plan): (usize, &ClusterPlan),
+        (cluster, plan): (usize, &ClusterPlan),
         wanted: Option<&str>,
     ) {
-        let target = &mut world.clusters[number];
-        let configured = plan.addresses.iter().map(String::as_str);
-        let asked: Vec<&str> = wanted.map_or_else(|| configured.collect(), |one| vec![one]);
-        let node_at = |address: &str| {
-            target.nodes.iter().position(|node| node.up && *node.address == *address)
-        };
-        let found = asked.iter().find_map(|address| Some((node_at(address)?, *address)));
-        let Some((node, address)) = found else {
-            let address = asked.last().map_or("none", |address| address).to_owned();
-            let cause = ConnError::Dial { address, why: "refused".into() };
-            let news = Agendum::News(owner, Event::ConnDown { conn, cause });
-            return world.agenda.later(1, news);
-        };
-        let address: Arc<str> = address.into();
-        let transport = target.core.connect_to(node, String::new());
-        let client = world.rng.u64(1 << 32..);
-        let mut session = Session::new(u128::from(client) << 64, client, credentials());
-        let login = session.login().expect("a login");
+        let known = self.memories.iter().find(|(of, _)| *of == (owner, cluster));
+        let memory = known.map(|(_, memory)| memory.clone()).unwrap_or_else(|| {
+            self.memories.push(((owner, cluster), Memory::default()));
+            self.memories[self.memories.len() - 1].1.clone()
+        });
+        let (plan, mut rng) = (Arc::new(plan.clone()), world.rng.fork());
+        let entropy = Box::new(move |bytes: &mut [u8]| rng.fill(bytes));
+        let node = wanted.map(Arc::from);
+        let client =
+            Client::new(ClientOptions { conn, cluster: plan.clone(), node, memory, entropy });
         self.last += 1;
-        let link = Link {
-            owner,
-            conn,
-            cluster: number,
-            node,
-            address,
-            transport,
-            session,
-            flights: BTreeMap::new(),
-            watched: false,
-            dying: false,
-        };
-        self.links.insert(self.last, link);
-        let timeout = millis(plan.connect_timeout);
-        world.agenda.later(timeout, Agendum::Wire(Due::Login { link: self.last }));
-        self.submit(world, self.last, &login);
+        let (number, (sockets, sends, timer_at)) = (self.last, Default::default());
+        let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
+        self.links.insert(number, link);
+        self.drive(world, number, |_, _| ());
     }
 
     /// Ends a connection by the daemon's word.
     pub fn close(&mut self, world: &mut World, owner: Owner, conn: ConnId) {
-        if let Some(link) = self.find(owner, conn).filter(|link| !self.links[link].dying) {
-            self.end(world, link, ConnError::Closed, None);
+        if let Some(number) = self.find(owner, conn) {
+            self.drive(world, number, |link, world| link.client.close(now(world)));
         }
     }
 
@@ -141,103 +129,150 @@ impl Wires {
         limit: u32,
         timeout: Duration,
     ) {
-        let Some(number) = self.find(owner, conn).filter(|link| !self.links[link].dying) else {
+        let Some(number) = self.find(owner, conn) else {
             let lost = Event::Replied { ticket, result: Err(Failure::Lost) };
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
-        let to = destination(request);
-        assert!(to.is_none() || !self.is_sending(&to), "I2: two sends to {to:?} at once");
-        let link = self.links.get_mut(&number).expect("it was found");
-        let (id, outgoing) = link.session.request(request).expect("a request that is encoded");
-        let sends = matches!(request, Request::Send { .. }).then(|| {
-            let parts: Vec<Bytes> = outgoing.parts().skip(1).cloned().collect();
-            let copy = parts.concat();
-            Sending { to, parts, copy }
+        let sending = Sending::of(request);
+        if let Some(to) = sending.as_ref().map(|sending| &sending.to).filter(|to| to.is_some()) {
+            let mut others = self.links.values().flat_map(|link| link.sends.values());
+            assert!(others.all(|other| other.to != *to), "I2: two sends to {to:?} at once");
+        }
+        self.drive(world, number, |link, world| {
+            link.sends.extend(sending.map(|sending| (ticket, sending)));
+            link.client.request(now(world), (ticket, request), limit, timeout);
         });
-        let millis = millis(timeout);
-        let deadline = world.agenda.now() + millis;
-        link.flights.insert(id, Flight { ticket, limit, deadline, sends });
-        if !std::mem::replace(&mut link.watched, true) {
-            world.agenda.later(millis, Agendum::Wire(Due::Watch { link: number }));
-        }
-        if let Request::Send { record, .. } = request
-            && record.count() > 1
-            && record.len() > world.clusters[link.cluster].send_limit
-        {
-            return self.end(world, number, ConnError::Lost("frame too large".into()), None);
-        }
-        self.submit(world, number, &outgoing);
     }
 
     pub fn happen(&mut self, world: &mut World, due: Due) {
         match due {
-            Due::Frame { link, frame } => self.arrive(world, link, &frame),
-            Due::Watch { link } => self.watch(world, link),
-            Due::Login { link } => {
-                let is_late = |link: &Link| !link.session.is_logged_in();
-                if let Some(address) =
-                    self.links.get(&link).filter(|link| is_late(link)).map(|l| l.address.clone())
-                {
-                    let cause =
-                        ConnError::Dial { address: address.to_string(), why: "no login".into() };
-                    self.end(world, link, cause, None);
+            Due::Frame { link, socket, frame } => {
+                self.drive(world, link, |link, world| link.arrive(world, socket, &frame));
+            }
+            Due::Timer { link } => self.drive(world, link, |link, world| {
+                if link.timer_at.take_if(|at| *at <= now(world)).is_some() {
+                    link.client.handle_timeout(now(world));
                 }
-            }
-            Due::Dead { link } => {
-                let cause = ConnError::Silent(Duration::from_secs(10));
-                self.end(world, link, cause, None);
-            }
+            }),
+            Due::Dial { link, socket, address, why } => self.drive(world, link, |link, world| {
+                if !matches!(link.sockets.get(&socket), Some(Some(Socket { is_open: true, .. }))) {
+                    let (address, why) = (address.to_string(), why.to_owned());
+                    link.end(world, socket, ConnError::Dial { address, why });
+                }
+            }),
         }
     }
 
-    /// Cuts every connection that leads to this cluster, or to this node of it.
+    /// Cuts every socket that leads to this cluster, or to this node of it.
     pub fn cut(&mut self, world: &mut World, cluster: usize, node: Option<usize>) {
-        let there =
-            |link: &Link| link.cluster == cluster && node.is_none_or(|node| link.node == node);
-        let lost: Vec<u64> =
-            self.links.iter().filter(|(_, link)| there(link)).map(|(number, _)| *number).collect();
-        for link in lost {
-            self.end(world, link, ConnError::Lost("cut".into()), None);
+        let mut lost = Vec::new();
+        for link in self.links.values().filter(|link| link.cluster == cluster) {
+            let there = link.connected().filter(|(_, it)| node.is_none_or(|node| it.node == node));
+            lost.extend(there.map(|(socket, _)| (link.number, socket)));
+        }
+        for (number, socket) in lost {
+            let cause = ConnError::Lost("cut".into());
+            self.drive(world, number, |link, world| link.end(world, socket, cause));
         }
     }
 
     /// The process is gone: its sockets are reset.
     pub fn die(&mut self, world: &mut World) {
         for link in std::mem::take(&mut self.links).into_values() {
-            world.clusters[link.cluster].core.disconnect(link.transport);
+            let core = &mut world.clusters[link.cluster].core;
+            link.connected().for_each(|(_, socket)| core.disconnect(socket.transport));
         }
     }
 
-    /// Whether the node at the other end takes sends.
+    /// Whether a send on this connection reaches a node that takes it.
     pub fn leads(&self, world: &mut World, owner: Owner, conn: ConnId) -> bool {
-        let link = self.find(owner, conn).map(|number| &self.links[&number]);
-        link.is_some_and(|link| {
-            world.clusters[link.cluster].core.nodes().primary() == Some(link.node)
+        self.find(owner, conn).map(|number| &self.links[&number]).is_some_and(|link| {
+            let primary = world.clusters[link.cluster].core.nodes().primary();
+            link.client.dialect() == Dialect::V010
+                || link.connected().any(|(_, socket)| Some(socket.node) == primary)
         })
     }
 
-    fn is_sending(&self, to: &Option<(Arc<str>, Arc<str>, u32)>) -> bool {
-        let flights = self.links.values().flat_map(|link| link.flights.values());
-        flights.filter_map(|flight| flight.sends.as_ref()).any(|sending| sending.to == *to)
-    }
-
     fn find(&self, owner: Owner, conn: ConnId) -> Option<u64> {
-        let is_it = |(_, link): &(&u64, &Link)| link.owner == owner && link.conn == conn;
-        self.links.iter().find(is_it).map(|(number, _)| *number)
+        let is_it = |link: &&Link| link.owner == owner && link.conn == conn;
+        self.links.values().find(is_it).map(|link| link.number)
     }
 
-    fn submit(&mut self, world: &mut World, number: u64, outgoing: &Outgoing) {
-        let Some(link) = self.links.get(&number) else { return };
-        let (transport, cluster) = (link.transport, link.cluster);
-        let wall = world.agenda.wall();
-        let Cluster { core, mute, latency, .. } = &mut world.clusters[cluster];
+    /// Acts on a connection that has not ended, and performs what its client asks for.
+    fn drive(&mut self, world: &mut World, number: u64, act: impl FnOnce(&mut Link, &mut World)) {
+        let Some(link) = self.links.get_mut(&number) else { return };
+        act(link, world);
+        while let Some(output) = link.client.poll_output() {
+            link.perform(world, output);
+        }
+        let due = link.client.poll_timeout();
+        if let Some(at) = due.filter(|at| link.timer_at.is_none_or(|set| *at < set)) {
+            link.timer_at = Some(at);
+            world.agenda.later(millis(at - now(world)), Agendum::Wire(Due::Timer { link: number }));
+        }
+        if link.client.has_ended() {
+            self.links.remove(&number);
+        }
+    }
+}
+
+impl Link {
+    fn connected(&self) -> impl Iterator<Item = (SocketId, &Socket)> {
+        self.sockets.iter().filter_map(|(id, socket)| Some((*id, socket.as_ref()?)))
+    }
+
+    fn perform(&mut self, world: &mut World, output: Output) {
+        match output {
+            Output::Open { socket, address } => self.open(world, socket, address),
+            Output::Write { socket, number, frame } => {
+                self.client.handle_written(now(world), socket, number, true);
+                self.submit(world, socket, &frame);
+            }
+            Output::Reset { socket } => self.end(world, socket, ConnError::Closed),
+            Output::Event(event) => {
+                if let Event::Replied { ticket, .. } = &event {
+                    self.sends.remove(ticket).inspect(Sending::assert_unchanged);
+                }
+                world.agenda.later(0, Agendum::News(self.owner, event));
+            }
+            Output::Stray { .. } | Output::NodeUnreachable(_) => {}
+        }
+    }
+
+    fn open(&mut self, world: &mut World, id: SocketId, address: Arc<str>) {
+        let target = &mut world.clusters[self.cluster];
+        let node = target.nodes.iter().position(|node| node.up && node.address == address);
+        let socket = node.map(|node| {
+            let transport = target.core.connect_to(node, String::new());
+            Socket { node, address: address.clone(), transport, is_open: false }
+        });
+        self.sockets.insert(id, socket);
+        let (after, why) =
+            node.map_or((1, "refused"), |_| (millis(self.plan.connect_timeout), "no login"));
+        let dial = Due::Dial { link: self.number, socket: id, address, why };
+        world.agenda.later(after, Agendum::Wire(dial));
+        if node.is_some() {
+            match self.client.handshake(id, &self.plan.credentials) {
+                Ok(login) => self.submit(world, id, &login),
+                Err(cause) => self.end(world, id, cause),
+            }
+        }
+    }
+
+    fn submit(&mut self, world: &mut World, socket: SocketId, outgoing: &Outgoing) {
+        let Some(Some(Socket { transport, .. })) = self.sockets.get(&socket) else { return };
+        let (link, cluster, wall) = (self.number, self.cluster, world.agenda.wall());
+        let Cluster { core, mute, latency, send_limit, .. } = &mut world.clusters[cluster];
+        if exceeds(outgoing, *send_limit) {
+            return self.end(world, socket, ConnError::Lost("frame too large".into()));
+        }
         if *mute {
             return;
         }
         let latency = *latency;
         let before = core.faults().newest().map_or(0, |(before, _)| before + 1);
-        let arrives = |frame| Agendum::Wire(Due::Frame { link: number, frame });
-        let effects = core.handle(transport, inbound(outgoing), wall);
+        let arrives = |frame| Agendum::Wire(Due::Frame { link, socket, frame });
+        let effects = core.handle(*transport, inbound(outgoing), wall);
         if let Some((_, applied)) = core.faults().newest().filter(|(at, _)| *at >= before) {
             world.struck.push((Fault::of(cluster, applied), reach_of(cluster, applied)));
         }
@@ -251,135 +286,80 @@ impl Wires {
                 }
                 Effect::Reply(_, How::Hold) => {}
                 Effect::Reply(_, How::Cut(_)) | Effect::Close => {
-                    return self.end(world, number, ConnError::Lost("closed by peer".into()), None);
+                    return self.end(world, socket, ConnError::Lost("closed by peer".into()));
                 }
                 Effect::LateAppend(after, late) => {
                     let late = cluster::Due::Late { cluster, late };
                     world.agenda.later(millis(after), Agendum::Cluster(late));
-                    return self.end(world, number, ConnError::Lost("closed by peer".into()), None);
+                    return self.end(world, socket, ConnError::Lost("closed by peer".into()));
                 }
             }
         }
     }
 
-    fn arrive(&mut self, world: &mut World, number: u64, frame: &Frame) {
-        let Some(link) = self.links.get_mut(&number).filter(|link| !link.dying) else { return };
+    fn arrive(&mut self, world: &mut World, id: SocketId, frame: &Frame) {
+        let Some(Some(socket)) = self.sockets.get_mut(&id) else { return };
         let mut head = frame.to_vec();
         // Of its own, as the driver reads it: the pipeline may write into it.
         let body = Bytes::from(head.split_off(256));
-        let size = u32::try_from(head.len() + body.len()).expect("a frame");
-        let header: [u8; 256] = head.try_into().expect("a header");
-        let incoming = link.session.on_header(&header).expect("a header");
-        if let Some(flight) = incoming.number.and_then(|id| link.flights.get(&id)) {
-            let (ticket, limit) = (flight.ticket, flight.limit);
-            if size > limit {
-                let cause = ConnError::TooLarge { size, limit };
-                return self.end(world, number, cause, Some((ticket, Failure::TooLarge { size })));
+        let header: HeaderBytes = head.try_into().expect("a header");
+        if socket.is_open {
+            if let Body::Read(_) = self.client.handle_header(now(world), id, &header) {
+                self.client.handle_body(now(world), id, body);
             }
+            return;
         }
-        let (owner, conn) = (link.owner, link.conn);
-        match link.session.on_reply(&incoming, body).expect("a reply") {
-            Delivery::LoggedIn { server_version, .. } => {
-                let address = link.address.clone();
-                let place = Place { peer: address.clone(), address };
-                let up = Event::ConnUp { conn, server_version, place };
-                world.agenda.later(0, Agendum::News(owner, up));
+        let address = socket.address.clone();
+        let (header, _) = handshake_header(&address, &header).expect("a header");
+        match self.client.handle_handshake(id, header, body) {
+            Ok(true) => {
+                socket.is_open = true;
+                self.client.handle_opened(now(world), id, Place { peer: address.clone(), address });
             }
-            Delivery::Reply { number: id, result } => {
-                let Some(flight) = link.flights.remove(&id) else { return };
-                flight.assert_unchanged();
-                let result = result.map_err(|error| Failure::Refused(error.code));
-                let replied = Event::Replied { ticket: flight.ticket, result };
-                world.agenda.later(0, Agendum::News(owner, replied));
-            }
-            Delivery::Stray { .. } => {}
-            Delivery::Evicted { reason } => {
-                self.end(world, number, ConnError::Evicted(reason), None);
-            }
-            Delivery::LoginRefused { .. } => {
-                let address = link.address.to_string();
-                let cause = ConnError::Dial { address, why: "no login now".into() };
-                self.end(world, number, cause, None);
-            }
+            Ok(false) => {}
+            Err(cause) => self.end(world, id, cause),
         }
     }
 
-    /// Ends what waited too long: a read costs nothing more while others are answered, a send
-    /// costs its connection.
-    fn watch(&mut self, world: &mut World, number: u64) {
-        let now = world.agenda.now();
-        let Some(link) = self.links.get_mut(&number) else { return };
-        let mute = world.clusters[link.cluster].mute;
-        let late = |flight: &Flight| flight.deadline <= now;
-        let overdue: Vec<u64> =
-            link.flights.iter().filter(|(_, flight)| late(flight)).map(|(id, _)| *id).collect();
-        let mut dies = None;
-        for id in overdue {
-            let Some(flight) = link.flights.remove(&id) else { continue };
-            flight.assert_unchanged();
-            link.session.forget(id);
-            let timed_out =
-                Event::Replied { ticket: flight.ticket, result: Err(Failure::TimedOut) };
-            world.agenda.later(0, Agendum::News(link.owner, timed_out));
-            if flight.sends.is_some() {
-                (link.dying, dies) = (true, Some(0));
-            } else if mute {
-                // So does the ping that follows.
-                dies = dies.or(Some(10_000));
-            }
+    fn end(&mut self, world: &mut World, id: SocketId, cause: ConnError) {
+        let Some(socket) = self.sockets.remove(&id) else { return };
+        if let Some(socket) = socket {
+            world.clusters[self.cluster].core.disconnect(socket.transport);
         }
-        if let Some(millis) = dies {
-            world.agenda.later(millis, Agendum::Wire(Due::Dead { link: number }));
-        }
-        let next = link.flights.values().map(|flight| flight.deadline).min();
-        link.watched = next.is_some();
-        if let Some(at) = next {
-            world.agenda.later(at.saturating_sub(now), Agendum::Wire(Due::Watch { link: number }));
-        }
+        self.client.handle_closed(now(world), id, cause);
     }
+}
 
-    /// What is outstanding fails first, then the connection is down.
-    fn end(
-        &mut self,
-        world: &mut World,
-        number: u64,
-        cause: ConnError,
-        special: Option<(Ticket, Failure)>,
-    ) {
-        let Some(link) = self.links.remove(&number) else { return };
-        world.clusters[link.cluster].core.disconnect(link.transport);
-        for flight in link.flights.into_values() {
-            flight.assert_unchanged();
-            let failure = match &special {
-                Some((ticket, failure)) if *ticket == flight.ticket => failure.clone(),
-                _ => Failure::Lost,
-            };
-            let lost = Event::Replied { ticket: flight.ticket, result: Err(failure) };
-            world.agenda.later(0, Agendum::News(link.owner, lost));
-        }
-        let down = Event::ConnDown { conn: link.conn, cause };
-        world.agenda.later(0, Agendum::News(link.owner, down));
-    }
+fn now(world: &World) -> Millis {
+    Millis(world.agenda.now())
 }
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).expect("a short time")
 }
 
-fn destination(request: &Request) -> Option<(Arc<str>, Arc<str>, u32)> {
-    match request {
-        Request::Send { stream, topic, to: SendTo::Partition(partition), .. } => {
-            Some((stream.clone(), topic.clone(), *partition))
-        }
-        _ => None,
-    }
+/// Whether the frame sends several messages in a record of more than `limit` bytes.
+fn exceeds(frame: &Outgoing, limit: usize) -> bool {
+    let batch_header = frame.head.last_chunk::<256>().filter(|_| frame.head[176] == OP_SEND);
+    batch_header.is_some_and(|header| {
+        header[48..52] != 1_u32.to_le_bytes() && frame.len() - frame.head.len() + 256 > limit
+    })
 }
 
-impl Flight {
+impl Sending {
+    fn of(request: &Request) -> Option<Sending> {
+        let Request::Send { stream, topic, to, record } = request else { return None };
+        let to = match to {
+            SendTo::Partition(partition) => Some((stream.clone(), topic.clone(), *partition)),
+            SendTo::Balanced => None,
+        };
+        let parts: Vec<Bytes> = [record.blob()].into_iter().chain(record.more()).cloned().collect();
+        Some(Sending { to, copy: parts.concat(), parts })
+    }
+
     fn assert_unchanged(&self) {
-        let Some(Sending { parts, copy, .. }) = &self.sends else { return };
-        let mut rest = &copy[..];
-        let is_same = parts.iter().all(|part| {
+        let mut rest = &self.copy[..];
+        let is_same = self.parts.iter().all(|part| {
             let (now, behind) = rest.split_at(part.len());
             rest = behind;
             now == part

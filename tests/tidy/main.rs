@@ -108,7 +108,7 @@ fn every_file_says_briefly_what_it_is() {
 
 #[test]
 fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
-    const PURE: [&str; 18] = [
+    const PURE: [&str; 19] = [
         "src/batch.rs",
         "src/time.rs",
         "src/iggy_wire/",
@@ -117,6 +117,7 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "src/fanout/",
         "src/commit/",
         "src/statefile/",
+        "src/shard/client/",
         "src/shard/pipeline",
         "src/shard/rebuild",
         "src/shard/event.rs",

@@ -63,12 +63,16 @@ fn unusable(subject: &str, error: &ConnError) -> Finding {
             "the same choice of TLS on both sides, and a certificate that is trusted",
             "change what is named here, on the server or in the cluster's tls table",
         ),
+        _ if error.is_unknown_protocol() => (
+            "a server of version 0.9.x or 0.10.x",
+            "run such a server, or a release of Tidegate that speaks the server's protocol",
+        ),
         ConnError::Login { .. } => (
             "a login that is accepted",
             "correct username and password, or token, or the user on the server",
         ),
         ConnError::UntestedServer { .. } => (
-            "version 0.9.x",
+            "version 0.9.x or 0.10.x",
             "run such a server, or set allow_untested_server = true after reading its release \
              notes",
         ),

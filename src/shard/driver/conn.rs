@@ -1,23 +1,20 @@
-//! A connection to Iggy: its requests in flight and their deadlines.
+//! A connection to an Iggy cluster: the host of a [`Client`] on real sockets.
 //!
-//! One task runs the login ([`super::login`]) and then the reader, writer and watchdog
-//! ([`super::traffic`]). The rest of the thread holds a [`Conn`], which only changes state and
-//! wakes that task. Every connection ends the same way: the socket is reset and closed, every
-//! outstanding request fails as [`Failure::Lost`], and [`Event::ConnDown`] comes last.
-//!
-//! Deadlines measure silence. The server answers reads and pings in order, so a byte of any reply
-//! restarts their timers, until a later request has been answered; from then on only their own
-//! bytes count. For a send, only its own bytes ever count. A read that times out triggers a ping;
-//! a send that times out ends the connection. So does a read whose reply stops halfway: no other
-//! reply can arrive, and its buffer must be freed before the request returns its reservation.
+//! The client decides, and this module performs its outputs. Each socket has a task, which opens it
+//! ([`super::login`]) and then reads and writes ([`super::traffic`]). One more task is the timer.
+//! The rest of the thread holds a [`Conn`], which only changes state and wakes those tasks.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use ring::rand::{SecureRandom, SystemRandom};
 
 use super::dial::ConnTask;
 use super::frames::Frame;
@@ -26,412 +23,215 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::{login, traffic};
 use crate::config::ClusterPlan;
-use crate::iggy_wire::encode::Outgoing;
+use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::session::Session;
-use crate::iggy_wire::{Reply, Request, WireError};
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Ticket};
+pub use crate::shard::client::IDLE_PING;
+use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
+use crate::shard::event::{ConnError, ConnId, Ticket};
+use crate::time::Millis;
 
-/// An idle connection is pinged after this long.
-pub const IDLE_PING: Duration = Duration::from_secs(5);
-/// The frame size limit for replies to the driver's own pings.
-const PING_LIMIT: u32 = 4096;
-/// How long the watchdog sleeps when there is nothing to watch.
+/// How long the timer sleeps when nothing is due.
 const FAR: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
 pub struct Dial {
-    /// The connection slot.
+    /// Slot.
     pub conn: ConnId,
     /// Where and how to log in.
     pub cluster: Arc<ClusterPlan>,
     /// The node to reach; `None`: the configured addresses in order.
     pub node: Option<Arc<str>>,
-    /// The queue that receives the connection's events.
+    /// Where events go.
     pub events: Rc<EventQueue>,
-    /// Resolves host names.
+    /// For host names.
     pub resolver: Rc<Resolver>,
 }
 
-/// A connection, from its dial to its [`Event::ConnDown`].
+/// A connection, from its dial to its [`ConnDown`](crate::shard::event::Event::ConnDown).
 pub struct Conn {
     shared: Rc<Shared>,
 }
 
-/// State of a connection, shared by its task and its [`Conn`]; one thread.
+/// State of a connection, shared by its tasks and its [`Conn`]; one thread.
 pub(super) struct Shared {
     pub(super) dial: Dial,
-    pub(super) task: ConnTask<ConnError>,
-    state: RefCell<State>,
+    client: RefCell<Client>,
+    sockets: RefCell<BTreeMap<SocketId, Rc<Socket>>>,
+    /// The client's time 0.
+    start: Instant,
+    /// When the timer wakes by itself, and how to wake it earlier.
+    alarm_at: Cell<Millis>,
+    timer: RefCell<Option<Waker>>,
+    strays: Cell<u64>,
+    log: RefCell<LogLimit>,
 }
 
-#[derive(Default)]
-struct State {
-    /// Present while logged in.
-    session: Option<Session>,
-    unsent: VecDeque<Frame>,
-    /// The outstanding requests by number, which is the order of submission.
-    flights: BTreeMap<u64, Flight>,
-    pinging: bool,
-    heard_at: Option<Instant>,
-    /// The next check of the deadlines.
-    watch_at: Option<Instant>,
-    strays: u64,
-    stray_log: LogLimit,
+/// What a socket's task shares with the rest of its connection.
+pub(super) struct Socket {
+    pub id: SocketId,
+    pub task: ConnTask<ConnError>,
+    pub unsent: RefCell<VecDeque<Frame>>,
 }
 
-/// A request without a reply.
-struct Flight {
-    kind: Kind,
-    reply_limit: u32,
-    timeout: Duration,
-    stage: Stage,
-    /// Whether a later read or ping was answered first, which shows that this request is not queued
-    /// behind others.
-    overtaken: bool,
-    /// Its reply was announced, and a buffer of that size is being filled.
-    arriving: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Ping,
-    Read(Ticket),
-    Send(Ticket),
-}
-
-/// A request's stage, and the time of its last progress.
-#[derive(Clone, Copy)]
-enum Stage {
-    /// Waiting for the writer; the requests ahead of it have deadlines.
-    Queued,
-    Writing(Instant),
-    Waiting(Instant),
-}
-
-/// The result of one check of the deadlines.
-#[derive(Default)]
-struct Overdue {
-    events: Vec<Event>,
-    ping: Option<Duration>,
-    cause: Option<ConnError>,
+impl Dial {
+    /// A client that has begun to dial.
+    pub(super) fn client(&self, memory: Memory) -> Client {
+        let (conn, cluster, node) = (self.conn, self.cluster.clone(), self.node.clone());
+        let entropy = Box::new(|bytes: &mut [u8]| {
+            SystemRandom::new().fill(bytes).expect("the kernel has random bytes");
+        });
+        Client::new(ClientOptions { conn, cluster, node, memory, entropy })
+    }
 }
 
 impl Conn {
     /// Dials, in a task of its own.
     pub fn open(dial: Dial) -> Conn {
-        let shared = Rc::new(Shared { dial, task: ConnTask::new(), state: RefCell::default() });
-        monoio::spawn(run(shared.clone()));
+        Conn::reopen(dial, Memory::default())
+    }
+
+    /// The same, with what earlier connections to the cluster have left.
+    pub(super) fn reopen(dial: Dial, memory: Memory) -> Conn {
+        let shared = Rc::new(Shared {
+            client: RefCell::new(dial.client(memory)),
+            dial,
+            sockets: RefCell::default(),
+            start: Instant::now(),
+            alarm_at: Cell::default(),
+            timer: RefCell::default(),
+            strays: Cell::default(),
+            log: RefCell::default(),
+        });
+        shared.drive(|_, _| ());
+        monoio::spawn(run_timer(shared.clone()));
         Conn { shared }
     }
 
     /// See [`crate::shard::event::Command::Request`].
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
-        let kind = match request {
-            Request::Send { .. } => Kind::Send(ticket),
-            _ => Kind::Read(ticket),
-        };
-        self.shared.enqueue(request, Flight::new(kind, reply_limit, timeout));
+        let call = (ticket, request);
+        self.shared.drive(|client, now| client.request(now, call, reply_limit, timeout));
     }
 
     /// Sends a query, one at a time. [`Conn::take_query_reply`] has the body once it is answered.
     pub(super) fn query(&self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
-        let flight = Flight::new(Kind::Read(ticket), limit, timeout);
-        self.shared.enqueue_with(flight, |session| session.query(query));
+        self.shared.drive(|client, _| client.query((ticket, query), limit, timeout));
     }
 
     pub(super) fn take_query_reply(&self) -> Option<Bytes> {
-        self.shared.state.borrow_mut().session.as_mut()?.take_query_reply()
+        self.shared.client.borrow_mut().take_query_reply()
     }
 
     /// See [`crate::shard::event::Command::Close`].
     pub fn close(&self) {
-        self.shared.task.fail(ConnError::Closed);
+        self.shared.drive(Client::close);
     }
 
-    /// The number of unsolicited replies so far.
+    /// Replies nobody had asked for, so far.
     pub fn strays(&self) -> u64 {
-        self.shared.state.borrow().strays
+        self.shared.strays.get()
     }
-}
-
-async fn run(shared: Rc<Shared>) {
-    let cause = match login::establish(&shared).await {
-        Ok(login::Established { stream, intake, session, server_version, place }) => {
-            let now = Instant::now();
-            {
-                let mut state = shared.state.borrow_mut();
-                state.session = Some(session);
-                state.heard_at = Some(now);
-                state.watch_at = Some(now + IDLE_PING);
-            }
-            let conn = shared.dial.conn;
-            shared.dial.events.push(Event::ConnUp { conn, server_version, place });
-            traffic::run(&shared, stream, intake).await;
-            shared.task.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
-        }
-        Err(cause) => cause,
-    };
-    shared.report_end(cause);
 }
 
 impl Shared {
-    fn enqueue(&self, request: &Request, flight: Flight) {
-        self.enqueue_with(flight, |session| session.request(request));
+    /// Calls the client, and performs the outputs that follow.
+    pub(super) fn drive<T>(self: &Rc<Self>, call: impl FnOnce(&mut Client, Millis) -> T) -> T {
+        let mut client = self.client.borrow_mut();
+        let result = call(&mut client, self.now());
+        while let Some(output) = client.poll_output() {
+            self.perform(output);
+        }
+        if self.is_alarm_late(&client)
+            && let Some(timer) = self.timer.take()
+        {
+            timer.wake();
+        }
+        result
     }
 
-    fn enqueue_with(
-        &self,
-        flight: Flight,
-        encode: impl FnOnce(&mut Session) -> Result<(u64, Outgoing), WireError>,
-    ) {
-        let mut guard = self.state.borrow_mut();
-        let state = &mut *guard;
-        let session = match &mut state.session {
-            Some(session) if !self.task.is_ending() => session,
-            _ => return self.dial.events.extend(flight.failed(Failure::Lost)),
-        };
-        match encode(session) {
-            Ok((number, bytes)) => {
-                state.flights.insert(number, flight);
-                state.unsent.push_back(Frame { number, bytes });
-                drop(guard);
-                self.task.wake();
+    /// Rounded up, so that a deadline counted from here is never early.
+    fn now(&self) -> Millis {
+        Millis(0) + (self.start.elapsed() + Duration::from_micros(999))
+    }
+
+    fn is_alarm_late(&self, client: &Client) -> bool {
+        client.has_ended() || client.poll_timeout().is_some_and(|at| at < self.alarm_at.get())
+    }
+
+    fn perform(self: &Rc<Self>, output: Output) {
+        let cluster = &self.dial.cluster.key;
+        match output {
+            Output::Open { socket: id, address } => {
+                let socket = Socket { id, task: ConnTask::new(), unsent: RefCell::default() };
+                let socket = Rc::new(socket);
+                self.sockets.borrow_mut().insert(id, socket.clone());
+                monoio::spawn(run_socket(self.clone(), socket, address));
             }
-            Err(error) => {
-                drop(guard);
-                let why = format!("request cannot be encoded: {error}");
-                self.dial.events.extend(flight.failed(Failure::Malformed(why.clone())));
-                self.task.fail(ConnError::Protocol(why));
+            Output::Write { socket, number, frame } => {
+                if let Some(socket) = self.sockets.borrow().get(&socket) {
+                    socket.unsent.borrow_mut().push_back(Frame { number, bytes: frame });
+                    socket.task.wake();
+                }
             }
-        }
-    }
-
-    /// Hands frames to the writer.
-    pub(super) fn take_unsent(&self, take: impl FnOnce(&mut VecDeque<Frame>)) {
-        take(&mut self.state.borrow_mut().unsent);
-    }
-
-    /// Whether a frame waits to be written.
-    pub(super) fn has_unsent(&self) -> bool {
-        !self.state.borrow().unsent.is_empty()
-    }
-
-    /// Records write progress for these requests.
-    pub(super) fn writing(&self, numbers: impl Iterator<Item = u64>, now: Instant) {
-        let mut state = self.state.borrow_mut();
-        for number in numbers {
-            state.move_to(number, Stage::Writing(now), now);
-        }
-    }
-
-    /// Records that this request is completely written.
-    pub(super) fn written(&self, number: u64, now: Instant) {
-        self.state.borrow_mut().move_to(number, Stage::Waiting(now), now);
-    }
-
-    /// Records that reply bytes arrived, for request `number` if it is known.
-    pub(super) fn heard(&self, number: Option<u64>, now: Instant) {
-        let mut state = self.state.borrow_mut();
-        state.heard_at = Some(now);
-        if let Some(flight) = number.and_then(|number| state.flights.get_mut(&number)) {
-            flight.stage = Stage::Waiting(now);
-        }
-    }
-
-    /// Runs `f` on the session of a connection that is up.
-    pub(super) fn with_session<T>(&self, f: impl FnOnce(&mut Session) -> T) -> Option<T> {
-        self.state.borrow_mut().session.as_mut().map(f)
-    }
-
-    /// Checks the announced `size` of the reply to `number`. False ends the connection.
-    pub(super) fn admits(&self, number: u64, size: u32) -> bool {
-        let mut state = self.state.borrow_mut();
-        let Some(flight) = state.flights.get_mut(&number) else { return true };
-        let limit = flight.reply_limit;
-        if size <= limit {
-            flight.arriving = true;
-            return true;
-        }
-        let flight = state.flights.remove(&number);
-        drop(state);
-        self.dial
-            .events
-            .extend(flight.and_then(|flight| flight.failed(Failure::TooLarge { size })));
-        self.task.fail(ConnError::TooLarge { size, limit });
-        false
-    }
-
-    /// Completes request `number`.
-    pub(super) fn answered(&self, number: u64, result: Result<Reply, Failure>) {
-        let mut state = self.state.borrow_mut();
-        let Some(flight) = state.flights.remove(&number) else { return };
-        if flight.kind.is_in_order() {
-            state.overtake(number);
-        }
-        match flight.kind {
-            Kind::Ping => state.pinging = false,
-            Kind::Read(ticket) | Kind::Send(ticket) => {
-                self.dial.events.push(Event::Replied { ticket, result });
+            Output::Reset { socket } => {
+                if let Some(socket) = self.sockets.borrow().get(&socket) {
+                    socket.task.fail(ConnError::Closed);
+                }
+            }
+            Output::Event(event) => self.dial.events.push(event),
+            Output::Stray { size } => {
+                let total = self.strays.get() + 1;
+                self.strays.set(total);
+                if let Some(left_out) = self.log.borrow_mut().allow(Instant::now()) {
+                    tracing::warn!(
+                        %cluster, size, total, left_out,
+                        "a reply to no outstanding request was ignored"
+                    );
+                }
+            }
+            Output::NodeUnreachable(error) => {
+                if let Some(left_out) = self.log.borrow_mut().allow(Instant::now()) {
+                    tracing::warn!(
+                        %cluster, %error, left_out,
+                        advice = "start the node, or list every node in addresses",
+                        "the primary of a partition cannot be reached"
+                    );
+                }
             }
         }
-    }
-
-    /// Counts a reply that is unsolicited or no longer awaited.
-    pub(super) fn stray(&self, size: usize, now: Instant) {
-        let mut state = self.state.borrow_mut();
-        state.strays += 1;
-        if let Some(left_out) = state.stray_log.allow(now) {
-            tracing::warn!(
-                cluster = %self.dial.cluster.key, size, total = state.strays, left_out,
-                "a reply to no outstanding request was ignored"
-            );
-        }
-    }
-
-    /// The next check of the deadlines.
-    pub(super) fn watch_at(&self) -> Instant {
-        self.state.borrow().watch_at.unwrap_or_else(|| Instant::now() + FAR)
-    }
-
-    /// Fails the overdue requests and schedules the next check.
-    pub(super) fn handle_timeout(&self, now: Instant) {
-        if self.task.is_ending() {
-            self.state.borrow_mut().watch_at = None;
-            return;
-        }
-        let overdue = self.state.borrow_mut().overdue(now, self.dial.cluster.request_timeout);
-        self.dial.events.extend(overdue.events);
-        if let Some(timeout) = overdue.ping {
-            self.state.borrow_mut().pinging = true;
-            self.enqueue(&Request::Ping, Flight::new(Kind::Ping, PING_LIMIT, timeout));
-        }
-        if let Some(cause) = overdue.cause {
-            self.task.fail(cause);
-        }
-    }
-
-    /// Fails the outstanding requests in order, then reports the end of the connection.
-    fn report_end(&self, cause: ConnError) {
-        let mut state = self.state.borrow_mut();
-        state.session = None;
-        state.unsent = VecDeque::new();
-        self.task.set_cause(cause.clone());
-        let flights = std::mem::take(&mut state.flights);
-        drop(state);
-        for flight in flights.into_values() {
-            self.dial.events.extend(flight.failed(Failure::Lost));
-        }
-        self.dial.events.push(Event::ConnDown { conn: self.dial.conn, cause });
     }
 }
 
-impl Kind {
-    /// Whether the server answers this kind of request in order. A send is answered only once it is
-    /// stored.
-    fn is_in_order(self) -> bool {
-        matches!(self, Kind::Ping | Kind::Read(_))
-    }
+async fn run_socket(shared: Rc<Shared>, socket: Rc<Socket>, address: Arc<str>) {
+    let id = socket.id;
+    let cause = match login::open(&shared, &socket, &address).await {
+        Ok((stream, place, intake)) => {
+            shared.drive(|client, now| client.handle_opened(now, id, place));
+            traffic::run(&shared, &socket, stream, intake).await;
+            socket.task.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
+        }
+        Err(cause) => cause,
+    };
+    shared.sockets.borrow_mut().remove(&id);
+    drop(socket);
+    shared.drive(|client, now| client.handle_closed(now, id, cause));
 }
 
-impl Flight {
-    fn new(kind: Kind, reply_limit: u32, timeout: Duration) -> Flight {
-        Flight {
-            kind,
-            reply_limit,
-            timeout,
-            stage: Stage::Queued,
-            overtaken: false,
-            arriving: false,
-        }
-    }
-
-    fn failed(self, failure: Failure) -> Option<Event> {
-        match self.kind {
-            Kind::Ping => None,
-            Kind::Read(ticket) | Kind::Send(ticket) => {
-                Some(Event::Replied { ticket, result: Err(failure) })
+async fn run_timer(shared: Rc<Shared>) {
+    while !shared.client.borrow().has_ended() {
+        let at = shared.client.borrow().poll_timeout().unwrap_or(shared.now() + FAR);
+        shared.alarm_at.set(at);
+        let deadline = shared.start + Duration::from_millis(at.0);
+        let mut sleep = pin!(monoio::time::sleep_until(deadline.into()));
+        let has_rung = poll_fn(|cx| {
+            if shared.is_alarm_late(&shared.client.borrow()) {
+                return Poll::Ready(false);
             }
+            shared.timer.replace(Some(cx.waker().clone()));
+            sleep.as_mut().poll(cx).map(|()| true)
+        });
+        if has_rung.await {
+            shared.drive(Client::handle_timeout);
         }
-    }
-
-    /// The request's deadline. `heard` is when the last byte of any reply arrived.
-    fn deadline(&self, heard: Option<Instant>) -> Option<Instant> {
-        let moved = match self.stage {
-            Stage::Queued => return None,
-            Stage::Writing(since) | Stage::Waiting(since) => since,
-        };
-        let heard = heard.filter(|_| self.kind.is_in_order() && !self.overtaken);
-        Some(heard.map_or(moved, |heard| heard.max(moved)) + self.timeout)
-    }
-}
-
-impl State {
-    fn move_to(&mut self, number: u64, stage: Stage, now: Instant) {
-        if let Some(flight) = self.flights.get_mut(&number) {
-            flight.stage = stage;
-            let deadline = now + flight.timeout;
-            if self.watch_at.is_none_or(|at| deadline < at) {
-                self.watch_at = Some(deadline);
-            }
-        }
-    }
-
-    /// Earlier requests that are still unanswered get their timeout once more, counted from their
-    /// own bytes alone: traffic for other requests must not hide a reply that never comes.
-    fn overtake(&mut self, number: u64) {
-        let Some(heard) = self.heard_at else { return };
-        for flight in self.flights.range_mut(..number).map(|(_, flight)| flight) {
-            if flight.kind.is_in_order() && !flight.overtaken {
-                flight.overtaken = true;
-                flight.stage = Stage::Waiting(heard);
-            }
-        }
-    }
-
-    fn overdue(&mut self, now: Instant, ping_timeout: Duration) -> Overdue {
-        let mut found = Overdue::default();
-        let heard = self.heard_at;
-        let is_due = |flight: &Flight| flight.deadline(heard).is_some_and(|at| at <= now);
-        let due: Vec<u64> =
-            self.flights.iter().filter(|(_, f)| is_due(f)).map(|(number, _)| *number).collect();
-        for number in due {
-            let arriving =
-                |flight: &&Flight| flight.arriving && matches!(flight.kind, Kind::Read(_));
-            if let Some(flight) = self.flights.get(&number).filter(arriving) {
-                // The request ends with the connection, once its buffer is released.
-                found.cause.get_or_insert(ConnError::Silent(flight.timeout));
-                continue;
-            }
-            let Some(flight) = self.flights.remove(&number) else { continue };
-            let timeout = flight.timeout;
-            if matches!(
-                (flight.kind, flight.stage),
-                (Kind::Ping | Kind::Send(_), _) | (_, Stage::Writing(_))
-            ) {
-                found.cause.get_or_insert(ConnError::Silent(timeout));
-            } else {
-                found.ping = Some(timeout);
-            }
-            if let Some(session) = &mut self.session {
-                session.forget(number);
-            }
-            found.events.extend(flight.failed(Failure::TimedOut));
-        }
-        let idle_at = self.heard_at.map_or(now + FAR, |heard| heard + IDLE_PING);
-        if self.flights.is_empty() && found.ping.is_none() && idle_at <= now {
-            found.ping = Some(ping_timeout);
-        }
-        if self.pinging || found.cause.is_some() {
-            found.ping = None;
-        }
-        let deadlines = self.flights.values().filter_map(|flight| flight.deadline(heard));
-        let look_again = if self.flights.is_empty() && found.ping.is_none() && idle_at > now {
-            idle_at
-        } else {
-            now + IDLE_PING
-        };
-        self.watch_at = deadlines.chain([look_again]).min();
-        found
     }
 }

@@ -42,7 +42,7 @@ impl Connector<'_> {
         let mut is_first = true;
         loop {
             let outcome = self.try_name(address, &access, &log_in).await;
-            let is_refused = outcome.as_ref().is_err_and(is_refusal);
+            let is_refused = outcome.as_ref().is_err_and(may_be_cured);
             if !(is_refused && std::mem::take(&mut is_first)) {
                 return outcome;
             }
@@ -205,14 +205,14 @@ impl Connector<'_> {
 }
 
 /// Keeps the more telling error: a permanent refusal, or else the newest.
-pub(super) fn keep_error(kept: &mut ConnError, newest: ConnError) {
-    if !is_refusal(kept) && !matches!(kept, ConnError::UntestedServer { .. }) {
+fn keep_error(kept: &mut ConnError, newest: ConnError) {
+    if !kept.is_refusal() {
         *kept = newest;
     }
 }
 
 /// Whether other credentials or authorities could cure the error.
-fn is_refusal(error: &ConnError) -> bool {
+fn may_be_cured(error: &ConnError) -> bool {
     matches!(error, ConnError::Login { .. }) || error.is_tls()
 }
 

@@ -6,6 +6,7 @@
 //! event is handled in the next turn.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +14,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::conn::{Conn, Dial};
-use super::login;
 use super::queue::EventQueue;
 use crate::config::ClusterPlan;
-use crate::iggy_wire::session::{Delivery, Outgoing, Session};
-use crate::iggy_wire::{Reply, Request};
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::iggy_wire::Request;
+use crate::iggy_wire::frame::HeaderBytes;
+use crate::iggy_wire::session::Outgoing;
+use crate::shard::client::{Body, Client, Memory, Output, SocketId, handshake_header};
+use crate::shard::event::{ConnError, Place, Ticket};
+use crate::time::Millis;
 
 /// A broker that belongs to one thread.
 pub trait Broker {
@@ -44,15 +47,17 @@ pub(super) enum Peer {
     InProcess(InProcessConn),
 }
 
-/// A connection to a broker in this thread.
+/// A connection to a broker in this thread. Its client's time stands still.
 pub(super) struct InProcessConn {
-    conn: ConnId,
+    cluster: Arc<ClusterPlan>,
     events: Rc<EventQueue>,
     broker: Shared,
-    connection: u64,
-    /// Present while it is up.
-    session: RefCell<Option<Session>>,
+    client: RefCell<Client>,
+    /// The broker's id of each open socket.
+    connections: RefCell<BTreeMap<SocketId, u64>>,
 }
+
+const NOW: Millis = Millis(0);
 
 impl Peer {
     /// See [`Conn::request`].
@@ -67,108 +72,90 @@ impl Peer {
     pub fn close(&self) {
         match self {
             Peer::Socket(conn) => conn.close(),
-            Peer::InProcess(conn) => conn.end(ConnError::Closed),
+            Peer::InProcess(conn) => conn.drive(Client::close),
         }
     }
 }
 
 impl InProcessConn {
-    /// Logs in: [`Event::ConnUp`] or [`Event::ConnDown`] is in the queue when this returns.
-    pub fn open(dial: &Dial, broker: Shared) -> InProcessConn {
-        let connection = broker.borrow_mut().connect();
-        let (conn, events) = (dial.conn, dial.events.clone());
-        let opened =
-            InProcessConn { conn, events, broker, connection, session: RefCell::new(None) };
-        let cluster = &dial.cluster;
-        let address = dial.node.as_deref().or(cluster.addresses.first().map(String::as_str));
-        let address: Arc<str> = address.unwrap_or_default().into();
-        match opened.log_in(cluster, &address) {
-            Ok((session, server_version)) => {
-                opened.session.replace(Some(session));
-                let place = Place { address, peer: "inside".into() };
-                opened.events.push(Event::ConnUp { conn, server_version, place });
-            }
-            Err(cause) => {
-                opened.broker.borrow_mut().disconnect(connection);
-                opened.events.push(Event::ConnDown { conn, cause });
-            }
-        }
+    /// Logs in: `ConnUp` or `ConnDown` is in the queue when this returns.
+    pub fn open(dial: &Dial, memory: Memory, broker: Shared) -> InProcessConn {
+        let (cluster, events) = (dial.cluster.clone(), dial.events.clone());
+        let (client, connections) = (RefCell::new(dial.client(memory)), RefCell::default());
+        let opened = InProcessConn { cluster, events, broker, client, connections };
+        opened.drive(|_, _| ());
         opened
     }
 
-    fn log_in(&self, cluster: &ClusterPlan, address: &str) -> Result<(Session, String), ConnError> {
-        let refused = |why: String| ConnError::Login { address: address.to_owned(), why };
-        let mut session = login::session(&cluster.credentials);
-        let login = session.login().map_err(|error| refused(error.to_string()))?;
-        let delivery = self.exchange(&mut session, &login, u32::MAX)?;
-        let outcome = login::outcome(delivery, cluster, address);
-        let other = || ConnError::Protocol("another reply than that to the login".into());
-        Ok((session, outcome.ok_or_else(other)??))
-    }
-
     fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32) {
-        let mut guard = self.session.borrow_mut();
-        let Some(session) = guard.as_mut() else {
-            return self.replied(ticket, Err(Failure::Lost));
-        };
-        let outcome = match session.request(request) {
-            Ok((_, outgoing)) => self.exchange(session, &outgoing, reply_limit),
-            Err(error) => Err(ConnError::Protocol(format!("request cannot be encoded: {error}"))),
-        };
-        drop(guard);
-        let cause = match outcome {
-            Ok(Delivery::Reply { result, .. }) => {
-                let result = result.map_err(|error| Failure::Refused(error.code));
-                return self.replied(ticket, result);
+        let timeout = self.cluster.request_timeout;
+        self.drive(|client, now| client.request(now, (ticket, request), reply_limit, timeout));
+    }
+
+    /// Calls the client, and performs outputs until it has none.
+    fn drive(&self, call: impl FnOnce(&mut Client, Millis)) {
+        let client = &mut *self.client.borrow_mut();
+        call(client, NOW);
+        while let Some(output) = client.poll_output() {
+            let (socket, outcome) = match output {
+                Output::Open { socket, address } => (socket, self.log_in(client, socket, address)),
+                Output::Write { socket, frame, .. } => (socket, self.write(client, socket, frame)),
+                Output::Reset { socket } => (socket, Err(ConnError::Closed)),
+                Output::Event(event) => {
+                    self.events.push(event);
+                    continue;
+                }
+                Output::Stray { .. } | Output::NodeUnreachable(_) => continue,
+            };
+            if let Err(cause) = outcome
+                && let Some(connection) = self.connections.borrow_mut().remove(&socket)
+            {
+                self.broker.borrow_mut().disconnect(connection);
+                client.handle_closed(NOW, socket, cause);
             }
-            Ok(Delivery::Evicted { reason }) => ConnError::Evicted(reason),
-            Ok(_) => ConnError::Protocol("a reply to another request".into()),
-            Err(cause) => cause,
-        };
-        let failure = match &cause {
-            ConnError::TooLarge { size, .. } => Failure::TooLarge { size: *size },
-            ConnError::Protocol(why) => Failure::Malformed(why.clone()),
-            _ => Failure::Lost,
-        };
-        self.replied(ticket, Err(failure));
-        self.end(cause);
-    }
-
-    /// Sends one frame and decodes the reply.
-    fn exchange(
-        &self,
-        session: &mut Session,
-        request: &Outgoing,
-        limit: u32,
-    ) -> Result<Delivery, ConnError> {
-        let protocol = |error: &dyn std::fmt::Display| ConnError::Protocol(error.to_string());
-        let reply = self.broker.borrow_mut().exchange(self.connection, request);
-        let reply = reply.ok_or_else(|| protocol(&"the broker did not answer"))?;
-        let (header, body) = reply.split_first().ok_or_else(|| protocol(&"an empty reply"))?;
-        let header = header.first_chunk().ok_or_else(|| protocol(&"half a header"))?;
-        let incoming = session.on_header(header).map_err(|error| protocol(&error))?;
-        let size = u32::try_from(incoming.frame_len()).unwrap_or(u32::MAX);
-        if size > limit {
-            return Err(ConnError::TooLarge { size, limit });
-        }
-        let body = match body {
-            [whole] => whole.clone(),
-            pieces => Bytes::from(pieces.concat()),
-        };
-        session.on_reply(&incoming, body).map_err(|error| protocol(&error))
-    }
-
-    fn replied(&self, ticket: Ticket, result: Result<Reply, Failure>) {
-        self.events.push(Event::Replied { ticket, result });
-    }
-
-    /// Reports the end, once.
-    fn end(&self, cause: ConnError) {
-        if self.session.take().is_some() {
-            self.broker.borrow_mut().disconnect(self.connection);
-            self.events.push(Event::ConnDown { conn: self.conn, cause });
         }
     }
+
+    fn log_in(&self, client: &mut Client, socket: SocketId, address: Arc<str>) -> Outcome {
+        self.connections.borrow_mut().insert(socket, self.broker.borrow_mut().connect());
+        let login = client.handshake(socket, &self.cluster.credentials)?;
+        let (header, body) = self.exchange(socket, login)?;
+        if !client.handle_handshake(socket, handshake_header(&address, &header)?.0, body)? {
+            return Err(violation("another reply than that to the login"));
+        }
+        client.handle_opened(NOW, socket, Place { address, peer: "inside".into() });
+        Ok(())
+    }
+
+    fn write(&self, client: &mut Client, socket: SocketId, frame: Outgoing) -> Outcome {
+        let (header, body) = self.exchange(socket, frame)?;
+        match client.handle_header(NOW, socket, &header) {
+            Body::Read(_) => client.handle_body(NOW, socket, body),
+            Body::Discard(_) => return Err(violation("a reply to another request")),
+            Body::None => {}
+        }
+        Ok(())
+    }
+
+    /// Sends one frame and returns the reply.
+    fn exchange(&self, socket: SocketId, frame: Outgoing) -> Outcome<(HeaderBytes, Bytes)> {
+        let connection = *self.connections.borrow().get(&socket).ok_or(ConnError::Closed)?;
+        let reply = self.broker.borrow_mut().exchange(connection, &frame);
+        let reply = reply.ok_or_else(|| violation("the broker did not answer"))?;
+        let (header, body) = reply.split_first().ok_or_else(|| violation("an empty reply"))?;
+        let header = *header.first_chunk().ok_or_else(|| violation("half a header"))?;
+        Ok(match body {
+            [whole] => (header, whole.clone()),
+            pieces => (header, Bytes::from(pieces.concat())),
+        })
+    }
+}
+
+/// An error closes the socket.
+type Outcome<T = ()> = Result<T, ConnError>;
+
+fn violation(why: &str) -> ConnError {
+    ConnError::Protocol(why.to_owned())
 }
 
 #[cfg(test)]
@@ -177,8 +164,10 @@ mod tests {
     use super::super::runtime::{IoDriver, Runtimes};
     use super::*;
     use crate::config::Credentials;
+    use crate::iggy_wire::Reply;
     use crate::iggy_wire::frame::OP_REGISTER;
     use crate::loopback::{Inside, Tally};
+    use crate::shard::event::{ConnId, Event, Failure};
 
     /// Logs in whom it likes and answers nothing else.
     struct Mute(Inside);
@@ -226,7 +215,11 @@ mod tests {
             let resolver = resolver.expect("a resolver");
             let dial =
                 Dial { conn: ConnId(3), cluster: Arc::new(plan), node: None, events, resolver };
-            let conn = InProcessConn::open(&dial, Rc::new(RefCell::new(Box::new(broker))));
+            let conn = InProcessConn::open(
+                &dial,
+                Memory::default(),
+                Rc::new(RefCell::new(Box::new(broker))),
+            );
             let mut seen = || {
                 let mut events = Vec::new();
                 dial.events.take_into(&mut events, usize::MAX);
@@ -252,8 +245,8 @@ mod tests {
             };
             let refused = Event::Replied { ticket: Ticket(2), result: Err(Failure::Refused(1012)) };
             assert_eq!(format!("{again:?}"), format!("{refused:?}"));
-            conn.end(ConnError::Closed);
-            conn.end(ConnError::Closed);
+            conn.drive(Client::close);
+            conn.drive(Client::close);
             conn.request(Ticket(3), &create, 4096);
             let end = seen();
             let [
@@ -273,7 +266,7 @@ mod tests {
             let [Event::ConnDown { cause: ConnError::Login { .. }, .. }] = &end[..] else {
                 panic!("{end:?}")
             };
-            conn.end(ConnError::Closed);
+            conn.drive(Client::close);
             assert!(seen().is_empty(), "it has ended already");
         });
     }

@@ -17,6 +17,7 @@ use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
+use crate::shard::client::Memory;
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
 
@@ -31,6 +32,7 @@ pub struct Link {
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
     conn: Option<Conn>,
+    memory: Memory,
     /// The current or last peer.
     place: Option<Place>,
     /// The node to dial; `None`: whichever configured address answers first.
@@ -57,6 +59,7 @@ impl Link {
             resolver,
             events: Rc::default(),
             conn: None,
+            memory: Memory::default(),
             place: None,
             node: node.clone(),
             home: node,
@@ -153,19 +156,44 @@ impl Link {
 
     /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
-        let Some(conn) = self.conn.take() else { return };
-        conn.close();
-        while !matches!(self.events.next().await, Event::ConnDown { .. }) {}
+        if let Some(conn) = self.conn.take()
+            && self.end(conn).await == ConnError::Closed
+        {
+            return;
+        }
+        if self.memory.sessions() > 0 {
+            // A lost connection has left its session, which a new one binds and logs out.
+            self.end(self.open()).await;
+        }
     }
 
-    async fn connect(&mut self) -> Result<(), RequestError> {
-        self.conn = Some(Conn::open(Dial {
+    /// Whether a session stays on the server if the process ends without [`Link::close`].
+    pub(crate) fn needs_logout(&self) -> bool {
+        self.memory.needs_logout()
+    }
+
+    async fn end(&self, conn: Conn) -> ConnError {
+        conn.close();
+        loop {
+            if let Event::ConnDown { cause, .. } = self.events.next().await {
+                return cause;
+            }
+        }
+    }
+
+    fn open(&self) -> Conn {
+        let dial = Dial {
             conn: CONN,
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             events: self.events.clone(),
             resolver: self.resolver.clone(),
-        }));
+        };
+        Conn::reopen(dial, self.memory.clone())
+    }
+
+    async fn connect(&mut self) -> Result<(), RequestError> {
+        self.conn = Some(self.open());
         loop {
             match self.events.next().await {
                 Event::ConnUp { place, .. } => {

@@ -34,6 +34,7 @@ use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::client::Memory;
 use crate::shard::event::{
     Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, Wake,
 };
@@ -221,6 +222,8 @@ struct Shard<D, Out> {
     inside: Option<MakeBroker>,
     brokers: HashMap<Arc<str>, in_process::Shared>,
     conns: HashMap<ConnId, Peer>,
+    /// By cluster.
+    memories: HashMap<Arc<str>, Memory>,
     pg_conns: HashMap<PgConnId, PgConn>,
     saving: Rc<Cell<u32>>,
     spills: Spills,
@@ -277,6 +280,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             inside: start.inside,
             brokers: HashMap::new(),
             conns: HashMap::new(),
+            memories: HashMap::new(),
             pg_conns: HashMap::new(),
             saving: Rc::default(),
             spills,
@@ -383,12 +387,13 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             events: self.events.clone(),
             resolver: self.resolver.clone(),
         };
+        let memory = self.memories.entry(cluster.clone()).or_default().clone();
         let peer = match &self.inside {
-            None => Peer::Socket(Conn::open(dial)),
+            None => Peer::Socket(Conn::reopen(dial, memory)),
             Some(make) => {
                 let broker = self.brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
-                Peer::InProcess(InProcessConn::open(&dial, broker.clone()))
+                Peer::InProcess(InProcessConn::open(&dial, memory, broker.clone()))
             }
         };
         let previous = self.conns.insert(conn, peer);
@@ -471,6 +476,11 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
     /// connections and saves to end.
     async fn end(mut self) {
         self.publish(self.clock.now());
+        // Lost connections have left sessions, which new ones bind and log out.
+        let left = self.memories.iter().flat_map(|(key, it)| vec![key.clone(); it.sessions()]);
+        for (cluster, conn) in left.collect::<Vec<_>>().iter().zip((0..=u32::MAX).rev()) {
+            self.connect(ConnId(conn), cluster, None);
+        }
         self.conns.values().for_each(Peer::close);
         self.pg_conns.values().for_each(PgConn::close);
         let deadline = Instant::now() + STOP_GRACE;

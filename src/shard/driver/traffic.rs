@@ -1,114 +1,87 @@
-//! The reader and the writer of an established Iggy connection ([`duplex`]).
+//! The reader and the writer of an open socket to Iggy ([`duplex`]).
 //!
-//! The reader takes a header, compares the announced length with the request's reply limit, and
-//! reads the body into one buffer of exactly that size ([`Intake`]). The body of an unexpected
-//! reply is discarded in small pieces.
+//! The reader shows each header to the client, which compares the announced length with the
+//! request's reply limit. The body is read into one buffer of exactly that size ([`Intake`]). The
+//! body of an unexpected reply is discarded in small pieces.
 
 use std::io;
-use std::time::Instant;
+use std::rc::Rc;
 
-use bytes::Bytes;
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
 
-use super::conn::Shared;
+use super::conn::{Shared, Socket};
 use super::duplex;
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
 use super::stream::Stream;
-use crate::iggy_wire::frame::HeaderBytes;
-use crate::iggy_wire::session::{Delivery, Incoming, Outgoing};
-use crate::shard::event::{ConnError, Failure};
+use crate::iggy_wire::session::Outgoing;
+use crate::shard::client::Body;
+use crate::shard::event::ConnError;
 
-/// Runs the connection to its end and closes the socket.
-pub(super) async fn run(shared: &Shared, stream: Stream, intake: Intake) {
+/// Runs the socket to its end and closes it.
+pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, intake: Intake) {
     stream
         .run(
-            &shared.task,
-            async |reading| read_all(shared, reading, intake).await,
-            async |writing| write_all(shared, writing).await,
-            duplex::watch(|| shared.watch_at(), |now| shared.handle_timeout(now)),
+            &socket.task,
+            async |reading| read_all(shared, socket, reading, intake).await,
+            async |writing| write_all(shared, socket, writing).await,
+            std::future::pending(),
         )
         .await;
 }
 
-async fn read_all(shared: &Shared, stream: &mut impl AsyncReadRent, mut intake: Intake) {
-    let lost = |error: io::Error| ConnError::Lost(error.to_string());
-    while !shared.task.is_ending() {
-        let outcome = match intake.header(stream).await {
-            Ok(header) => read_one(shared, stream, &mut intake, &header).await,
-            Err(error) => Err(lost(error)),
-        };
-        if let Err(cause) = outcome {
-            shared.task.fail(cause);
+async fn read_all(
+    shared: &Rc<Shared>,
+    socket: &Socket,
+    stream: &mut impl AsyncReadRent,
+    mut intake: Intake,
+) {
+    while !socket.task.is_ending() {
+        if let Err(error) = read_one(shared, socket, stream, &mut intake).await {
+            socket.task.fail(ConnError::Lost(error.to_string()));
         }
     }
 }
 
-/// Reads the body that follows `header`. An error ends the connection.
 async fn read_one(
-    shared: &Shared,
+    shared: &Rc<Shared>,
+    socket: &Socket,
     stream: &mut impl AsyncReadRent,
     intake: &mut Intake,
-    header: &HeaderBytes,
-) -> Result<(), ConnError> {
-    let incoming = shared
-        .with_session(|session| session.on_header(header))
-        .ok_or(ConnError::Closed)?
-        .map_err(|error| ConnError::Protocol(error.to_string()))?;
-    shared.heard(incoming.number, Instant::now());
-    if let Some(number) = incoming.number {
-        let size = u32::try_from(incoming.frame_len()).unwrap_or(u32::MAX);
-        if !shared.admits(number, size) {
-            return Ok(());
+) -> io::Result<()> {
+    let (id, header) = (socket.id, intake.header(stream).await?);
+    let progress = |_| shared.drive(|client, now| client.handle_progress(now, id));
+    match shared.drive(|client, now| client.handle_header(now, id, &header)) {
+        Body::Read(len) => {
+            let body = intake.body(stream, len, progress).await?;
+            shared.drive(|client, now| client.handle_body(now, id, body.into()));
         }
-    }
-    let lost = |error: io::Error| ConnError::Lost(error.to_string());
-    let heard = |_| shared.heard(incoming.number, Instant::now());
-    let body = if incoming.number.is_some() {
-        intake.body(stream, incoming.body_len, heard).await.map_err(lost)?
-    } else {
-        intake.discard(stream, incoming.body_len, heard).await.map_err(lost)?;
-        Vec::new()
-    };
-    deliver(shared, &incoming, Bytes::from(body))
-}
-
-fn deliver(shared: &Shared, incoming: &Incoming, body: Bytes) -> Result<(), ConnError> {
-    let delivery =
-        shared.with_session(|session| session.on_reply(incoming, body)).ok_or(ConnError::Closed)?;
-    match delivery {
-        Ok(Delivery::Reply { number, result }) => {
-            shared.answered(number, result.map_err(|error| Failure::Refused(error.code)));
-        }
-        Ok(Delivery::Evicted { reason }) => return Err(ConnError::Evicted(reason)),
-        Ok(Delivery::Stray { .. } | Delivery::LoggedIn { .. } | Delivery::LoginRefused { .. }) => {
-            shared.stray(incoming.frame_len(), Instant::now());
-        }
-        Err(malformed) => {
-            let why = malformed.to_string();
-            shared.answered(malformed.number, Err(Failure::Malformed(why.clone())));
-            return Err(ConnError::Protocol(why));
-        }
+        Body::Discard(len) => intake.discard(stream, len, progress).await?,
+        Body::None => {}
     }
     Ok(())
 }
 
-async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
+async fn write_all(shared: &Rc<Shared>, socket: &Socket, stream: &mut impl AsyncWriteRent) {
+    let Socket { id, task, unsent } = socket;
     let mut batch = WriteBatch::default();
-    while !shared.task.is_ending() {
-        shared.take_unsent(|queue| batch.fill_from(queue));
+    while !task.is_ending() {
+        batch.fill_from(&mut unsent.borrow_mut());
         if batch.is_empty() {
             batch = WriteBatch::default();
-            duplex::until(|| shared.has_unsent() || shared.task.is_ending()).await;
+            duplex::until(|| !unsent.borrow().is_empty() || task.is_ending()).await;
             continue;
         }
-        shared.writing(batch.numbers(), Instant::now());
+        shared.drive(|client, now| {
+            batch.numbers().for_each(|number| client.handle_written(now, *id, number, false));
+        });
         let (written, back) = write_some(stream, batch).await;
         batch = back;
-        let now = Instant::now();
         match written {
-            Ok(bytes) => batch.advance(bytes, |number| shared.written(number, now)),
-            Err(error) => shared.task.fail(ConnError::Lost(error.to_string())),
+            Ok(bytes) => shared.drive(|client, now| {
+                batch.advance(bytes, |number| client.handle_written(now, *id, number, true));
+            }),
+            Err(error) => task.fail(ConnError::Lost(error.to_string())),
         }
     }
 }

@@ -100,6 +100,8 @@ pub(super) struct Parts {
     outstanding: u32,
     /// One of them is a send. The writer forgets an abandoned send, but I2 covers that too.
     is_sending: bool,
+    /// How many messages the latest [`Parts::poll`] asked for.
+    queried: u32,
 }
 
 impl Parts {
@@ -130,6 +132,7 @@ impl Parts {
             round: 0,
             outstanding: 0,
             is_sending: false,
+            queried: 0,
             id,
             plan,
             topic,
@@ -186,7 +189,15 @@ impl Parts {
 
     /// Polls the partition on the side that `purpose` belongs to.
     pub fn poll(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, from: PollFrom, count: u32) {
+        self.queried = count;
         self.poll_within(ctx, purpose, from, count, self.buffers.query_limit());
+    }
+
+    /// Whether the reply to [`Parts::poll`] lacks messages that the partition has. A server of 0.10
+    /// cuts a reply at its limit, where one of 0.9 exceeds the limit.
+    pub fn is_cut(&self, polled: &Polled) -> Flow<bool> {
+        let has_more = |last: &Record| last.next_offset() <= polled.current_offset;
+        Ok(polled.count < self.queried && records_of(polled)?.last().is_some_and(has_more))
     }
 
     /// The same with a reply limit that the caller has reserved.

@@ -178,6 +178,7 @@ impl Resume {
                 let end = search.end;
                 self.start_copy(parts, ctx, start, end)
             }
+            (_, Ok(Reply::Polled(it)), Step::Comparing(_)) if parts.is_cut(it)? => self.narrow(),
             (
                 Purpose::CompareDownstream | Purpose::CompareUpstream | Purpose::CompareSaved,
                 Ok(Reply::Polled(polled)),
@@ -456,6 +457,12 @@ impl Resume {
         }
         parts.ledger.start(start, end, (upstream, self.created_at));
         self.finish(end)
+    }
+
+    /// The messages to compare do not fit one reply, so the next attempt compares only the last.
+    fn narrow(&mut self) -> Flow {
+        self.has_large_message = true;
+        Err(Transition::Restart)
     }
 
     fn compare(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {

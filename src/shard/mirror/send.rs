@@ -37,7 +37,9 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     let to =
         if parts.is_balanced() { SendTo::Balanced } else { SendTo::Partition(parts.partition) };
     let name = &parts.topic.downstream;
-    let (now, overhead) = (ctx.now.mono, send_frame_len(&name.stream, &name.topic, to, 0));
+    // On 0.10 the client names a partition in a balanced send too.
+    let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
+    let now = ctx.now.mono;
     let limits = SendLimits {
         bytes: ctx.send_limit.poll(now) - overhead,
         merged: parts.plan.max_batch_bytes as usize,

@@ -23,6 +23,7 @@ mod start;
 mod state;
 mod stop;
 mod tls;
+mod versions;
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use iggy_binary_protocol::batch::decode_batch_slice;
-use tidegate::iggy_wire::decode::{Expect, decode, decode_login};
+use tidegate::iggy_wire::decode::{Expect, decode, decode_all_0_10, decode_login};
 use tidegate::iggy_wire::frame::{HEADER_LEN, RequestHeader, ServerHeader};
 use tidegate::iggy_wire::record::{self, Message, build_record};
 use tidegate::iggy_wire::run::{Limits, SMALL_RECORD};
@@ -40,6 +40,10 @@ pub fn frames(data: &[u8]) {
     let ServerHeader::Reply(header) = header else { return };
     let body = Bytes::copy_from_slice(data.get(HEADER_LEN..).unwrap_or_default());
     let _ = decode_login(&header, body.clone());
+    for polled in decode_all_0_10(&EXPECTATIONS, &header, &body) {
+        assert!(polled.records.len() <= body.len());
+        let _ = polled.scan(Verify::Full);
+    }
     for expect in EXPECTATIONS {
         // As the session does: only the operation that was asked for is looked at.
         let decoded = decode(expect, &header, body.clone());

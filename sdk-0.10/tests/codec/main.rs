@@ -1,0 +1,4 @@
+//! Tidegate's codec for protocol 0.12.2 against the SDK's encoders and the byte vectors in its
+//! crates. The files of the codec are compiled here as they are, without the rest of Tidegate.
+
+mod iggy_wire;

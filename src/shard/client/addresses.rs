@@ -1,0 +1,119 @@
+//! The address at which each replica of a 0.10 cluster is reached.
+//!
+//! A node's advertised address may be unreachable, as behind NAT, and a server does not say which
+//! replica it is. Each replica therefore has a list of candidates, which rotates when the first
+//! cannot be reached or denies being the primary. Trying is safe: only a node of this cluster can
+//! bind the session, and only the primary serves a partition.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::same_address;
+use crate::iggy_wire::v010::Replica;
+use crate::shard::cluster::nodes::address_of;
+use crate::shard::event::Place;
+use crate::time::Millis;
+
+/// How long an address is not dialled after a failure.
+const REDIAL_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Addresses {
+    /// The advertised address of each replica, if it can be dialled from here.
+    advertised: BTreeMap<u8, Option<Arc<str>>>,
+    candidates: BTreeMap<u8, VecDeque<Arc<str>>>,
+    /// Addresses whose dial has failed, and when the next may begin.
+    down: BTreeMap<Arc<str>, Millis>,
+}
+
+impl Addresses {
+    /// Takes the roster that the server at `home` returned.
+    pub fn handle_roster(&mut self, roster: &[Replica], home: &Place) {
+        let advertised = roster.iter().map(|it| (it.id, address_of(&it.node, home))).collect();
+        if advertised != self.advertised {
+            *self = Addresses { advertised, ..Addresses::default() };
+        }
+    }
+
+    /// The first candidate for `replica` that has not failed lately.
+    pub fn find(
+        &mut self,
+        now: Millis,
+        replica: u8,
+        configured: &[String],
+        home: &Place,
+    ) -> Option<Arc<str>> {
+        let list = self.candidates.entry(replica);
+        let list = list.or_insert_with(|| candidates(&self.advertised, replica, configured, home));
+        let is_due = |address: &Arc<str>| self.down.get(address).is_none_or(|at| *at <= now);
+        let skipped = list.iter().position(is_due)?;
+        list.rotate_left(skipped);
+        list.front().cloned()
+    }
+
+    /// The node at `address` is not `replica`, or does not know yet that it is the primary.
+    pub fn handle_denial(&mut self, replica: u8, address: &Arc<str>) {
+        let list = self.candidates.get_mut(&replica);
+        if let Some(list) = list.filter(|list| list.front() == Some(address)) {
+            list.rotate_left(1);
+        }
+    }
+
+    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>) {
+        self.down.insert(address, now + REDIAL_AFTER);
+    }
+}
+
+/// Where the operator has listed every node, the advertised address is the last resort, unless it
+/// is listed too. With a roster of one, the node is the one that is connected.
+fn candidates(
+    advertised: &BTreeMap<u8, Option<Arc<str>>>,
+    replica: u8,
+    configured: &[String],
+    home: &Place,
+) -> VecDeque<Arc<str>> {
+    if advertised.len() == 1 {
+        return [home.address.clone()].into();
+    }
+    let own = advertised.get(&replica).and_then(Option::as_deref);
+    let is_own = |address: &str| own.is_some_and(|own| same_address(own, address));
+    let is_advertised = |address: &str| {
+        advertised.values().flatten().any(|advertised| same_address(advertised, address))
+    };
+    let listed = configured.iter().map(String::as_str).chain([&*home.address]);
+    let (same, others): (Vec<_>, Vec<_>) = listed.partition(|address| is_own(address));
+    let is_first = !same.is_empty() || configured.len() < advertised.len();
+    let is_first = is_first || own.is_some_and(|own| home.is(own));
+    let others = others.into_iter().filter(|address| !is_advertised(address));
+    let mut list = VecDeque::new();
+    for address in own.filter(|_| is_first).into_iter().chain(others).chain(own) {
+        let address = if home.is(address) { home.address.clone() } else { address.into() };
+        if !list.contains(&address) {
+            list.push_back(address);
+        }
+    }
+    list
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn order(advertised: &[&str], configured: &[&str]) -> Vec<String> {
+        let advertised = (7..).zip(advertised).map(|(id, it)| (id, Some((*it).into()))).collect();
+        let home = Place { address: configured[0].into(), peer: "10.0.0.1:1".into() };
+        let configured: Vec<String> = configured.iter().map(|it| (*it).to_owned()).collect();
+        candidates(&advertised, 7, &configured, &home).iter().map(|it| it.to_string()).collect()
+    }
+
+    #[test]
+    fn configured_addresses_come_first_where_they_name_every_node() {
+        assert_eq!(order(&["a:1", "b:1"], &["b:1", "a:1"]), ["a:1"]);
+        assert_eq!(order(&["a:1", "b:1"], &["x:1", "y:1"]), ["x:1", "y:1", "a:1"]);
+        assert_eq!(order(&["a:1", "b:1"], &["x:1"]), ["a:1", "x:1"]);
+        assert_eq!(order(&["a:1"], &["x:1", "y:1"]), ["x:1"], "a roster of one");
+        assert_eq!(order(&["10.0.0.1:1", "b:1"], &["x:1", "y:1"]), ["x:1", "y:1"], "one socket");
+        assert_eq!(order(&[], &["x:1", "y:1"]), ["x:1", "y:1"], "no roster");
+    }
+}

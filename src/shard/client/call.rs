@@ -1,0 +1,193 @@
+//! One request to a 0.10 cluster over all its attempts, and what each answer means for it.
+//!
+//! | answer | next |
+//! |---|---|
+//! | 57 to a write | the outcome is unknown: the identical frame again |
+//! | 89 to a send or a poll | ask for the route, and again at the primary |
+//! | 88 | again, with a new number |
+//! | 58, 90, 11001, any other 89 | reported as 58, unless the outcome is unknown: then again |
+//! | 85 | reported as 57 |
+//! | 30, 40, 14001 | reported as 40 |
+//!
+//! Attempts end with the request's timeout. Only a committed result settles an unknown outcome.
+//! After any other end, the caller sees 57.
+
+use std::time::Duration;
+
+use super::login::Login;
+use super::routes::{Partition, Primary};
+use super::socket::{Answer, Flight, Owner};
+use crate::batch::TopicName;
+use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::encode::{Outgoing, command_code};
+use crate::iggy_wire::frame::HEADER_LEN;
+use crate::iggy_wire::v010::{self, Context, PollLimits, Stamps};
+use crate::iggy_wire::{Reply, Request, SendTo, ServerError, WireError};
+use crate::shard::event::{Failure, Ticket};
+use crate::time::Millis;
+
+/// The pause before a retry doubles from the first to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) enum Next {
+    Retry,
+    Report(Result<Reply, Failure>),
+}
+
+pub(super) struct Call {
+    request: Request,
+    reply_limit: u32,
+    timeout: Duration,
+    /// Of a send or a poll. A balanced send has partition 0 until its partition is chosen.
+    pub partition: Option<Partition>,
+    /// Where the latest attempt went.
+    pub primary: Option<Primary>,
+    /// No attempt begins before the first time or after the second.
+    pub retry_at: Millis,
+    pub give_up_at: Millis,
+    retries: u32,
+    /// Those of the latest attempt. Every attempt has the context of the first.
+    stamps: Option<Stamps>,
+    /// The latest frame of a write.
+    frame: Option<Outgoing>,
+    /// An attempt may have been executed.
+    is_unknown: bool,
+}
+
+impl Call {
+    pub fn new(now: Millis, request: Request, reply_limit: u32, timeout: Duration) -> Call {
+        let partition = match &request {
+            Request::Poll { stream, topic, partition: id, .. }
+            | Request::Send { stream, topic, to: SendTo::Partition(id), .. } => {
+                Some((stream, topic, *id))
+            }
+            Request::Send { stream, topic, to: SendTo::Balanced, .. } => Some((stream, topic, 0)),
+            _ => None,
+        };
+        let partition = partition.map(|(stream, topic, id)| Partition {
+            id,
+            topic: TopicName { stream: stream.clone(), topic: topic.clone() },
+        });
+        Call {
+            request,
+            reply_limit,
+            timeout,
+            partition,
+            primary: None,
+            retry_at: now,
+            give_up_at: now + timeout,
+            retries: 0,
+            stamps: None,
+            frame: None,
+            is_unknown: false,
+        }
+    }
+
+    pub fn is_send(&self) -> bool {
+        matches!(self.request, Request::Send { .. })
+    }
+
+    pub fn is_balanced(&self) -> bool {
+        matches!(self.request, Request::Send { to: SendTo::Balanced, .. })
+    }
+
+    pub fn is_metadata_change(&self) -> bool {
+        !self.is_read() && !self.is_send()
+    }
+
+    fn is_read(&self) -> bool {
+        command_code(&self.request) != 0
+    }
+
+    /// Gives a balanced send its partition.
+    pub fn choose(&mut self, id: u32) {
+        if let (Request::Send { to, .. }, Some(partition)) =
+            (&mut self.request, &mut self.partition)
+        {
+            (*to, partition.id) = (SendTo::Partition(id), id);
+        }
+    }
+
+    /// The next attempt: its number, its frame and its flight.
+    pub fn attempt(
+        &mut self,
+        ticket: Ticket,
+        login: &mut Login,
+    ) -> Result<(u64, Outgoing, Flight), WireError> {
+        let (stamps, frame) = match self.stamps.zip(self.frame.take()) {
+            Some(identical) if self.is_unknown => identical,
+            _ => self.encode(login)?,
+        };
+        (self.stamps, self.frame) = (Some(stamps), (!self.is_read()).then(|| frame.clone()));
+        let expect = Expect::of(&self.request);
+        let flight = Flight::new(Owner::Call(ticket), expect, self.reply_limit, self.timeout);
+        Ok((stamps.envelope.number, frame, flight.with_resend(self.frame.clone())))
+    }
+
+    fn encode(&self, login: &mut Login) -> Result<(Stamps, Outgoing), WireError> {
+        let routed = self.primary.as_ref().map_or(Context::default(), |primary| primary.context);
+        let stamps = Stamps {
+            envelope: login.next(self.is_read()),
+            stamp: if self.is_metadata_change() { login.stamp() } else { 0 },
+            context: self.stamps.map_or(routed, |earlier| earlier.context),
+        };
+        let max_bytes = self.reply_limit.saturating_sub(HEADER_LEN as u32);
+        let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };
+        Ok((stamps, v010::encode(&self.request, stamps, limits)?))
+    }
+
+    /// Decodes the reply to the latest attempt.
+    pub fn handle_answer(
+        &mut self,
+        answer: Answer,
+    ) -> Result<Result<Reply, ServerError>, WireError> {
+        let stamps = self.stamps.expect("a call that is answered was sent");
+        let mark = answer.mark.filter(|_| !self.is_read());
+        mark.map_or(Ok(()), |mark| stamps.verify(mark, &answer.header))?;
+        let expect = Expect::of(&self.request);
+        let result = v010::decode(expect, stamps.context, &answer.header, answer.body)?;
+        let is_final =
+            |error: &ServerError| error.code == ServerError::LIFECYCLE_BUSY || !error.is_passing();
+        let is_committed = mark.is_some() && result.as_ref().err().is_none_or(is_final);
+        self.is_unknown = (self.is_unknown || answer.is_repeated) && !is_committed;
+        Ok(result)
+    }
+
+    /// What follows a refusal of the call, or of the query for its route.
+    pub fn handle_refusal(&mut self, now: Millis, error: ServerError) -> Next {
+        let report = |code| Next::Report(Err(Failure::Refused(code)));
+        let is_moved = error.code == ServerError::NOT_PRIMARY && self.partition.is_some();
+        let is_unsure = error.is_unknown_outcome() || error.code == ServerError::SHARD_SILENT;
+        self.is_unknown |= !self.is_read() && (is_unsure || error.code == ServerError::TOO_OLD);
+        if error.is_unauthenticated() {
+            return report(ServerError::UNAUTHENTICATED);
+        }
+        if !error.is_passing() {
+            return report(error.code);
+        }
+        if !self.is_unknown && !is_moved && error.code != ServerError::LIFECYCLE_BUSY {
+            return report(ServerError::NOT_ACCEPTED);
+        }
+        self.pause(now);
+        if is_moved && self.retries == 1 {
+            self.retry_at = now;
+        }
+        Next::Retry
+    }
+
+    pub fn pause(&mut self, now: Millis) {
+        let pause = (FIRST_PAUSE * (1 << self.retries.min(8))).min(LONGEST_PAUSE);
+        (self.retry_at, self.retries) = (now + pause, self.retries + 1);
+    }
+
+    /// What the caller is told when the call ends with `result`.
+    pub fn into_result(self, result: Result<Reply, Failure>) -> Result<Reply, Failure> {
+        match result {
+            Ok(_) | Err(Failure::Refused(_)) if self.is_unknown => {
+                Err(Failure::Refused(ServerError::UNKNOWN_OUTCOME))
+            }
+            result => result,
+        }
+    }
+}

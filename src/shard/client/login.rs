@@ -1,0 +1,272 @@
+//! A client's identity, its request numbers, and the handshake that finds the dialect.
+//!
+//! A session of 0.9 is its socket. A session of 0.10 outlives sockets: the client chooses an id and
+//! a secret, logs in once, and binds every further socket with them.
+//!
+//! Reads are numbered with the top bit set, and writes without. Both count up from a random start,
+//! so that a reply meant for another client is recognised as a stray.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use zeroize::Zeroizing;
+
+use crate::config;
+use crate::iggy_wire::decode::decode_login;
+use crate::iggy_wire::dialect::{Dialect, Protocol};
+use crate::iggy_wire::encode::{Credentials, Envelope, Outgoing, encode_login};
+use crate::iggy_wire::error::{eviction_is_final, eviction_words};
+use crate::iggy_wire::frame::{EvictionHeader, ReplyHeader};
+use crate::iggy_wire::v010::{self, BindSecret, Stamps};
+use crate::iggy_wire::{ServerError, WireError};
+use crate::shard::event::ConnError;
+
+const READ_BIT: u64 = 1 << 63;
+/// The eviction of a login whose protocol the server does not speak.
+const OTHER_PROTOCOL: u8 = 14;
+/// The evictions that say that a client id has no session and cannot get one.
+const ID_IS_SPENT: [u8; 3] = [1, 7, 12];
+
+/// Fills a buffer with random bytes that nobody can predict.
+pub(crate) type Entropy = Box<dyn FnMut(&mut [u8])>;
+
+/// What the clients of one cluster on one thread leave to their successors. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Memory(Rc<RefCell<Remembered>>);
+
+#[derive(Default)]
+struct Remembered {
+    /// The dialect to try first.
+    dialect: Dialect,
+    /// Sessions that were not logged out. Each client takes one and leaves at most one.
+    sessions: Vec<Identity>,
+}
+
+#[derive(Clone)]
+struct Identity {
+    client: u128,
+    secret: Zeroizing<BindSecret>,
+    /// That of the login, which is repeated if its reply is lost.
+    stamp: u128,
+    /// 0 until a login has been answered.
+    session: u64,
+    /// A login was written, so the server may have a session.
+    is_sent: bool,
+    /// The newest metadata operation that this client has seen committed.
+    watermark: u64,
+    next_write: u64,
+    next_read: u64,
+}
+
+/// What the answer to a handshake means.
+pub(super) enum Verdict {
+    /// With the server's version.
+    Accepted(String),
+    /// Another handshake may succeed at the same server.
+    Repeat,
+    Refused(ConnError),
+}
+
+pub(super) struct Login {
+    memory: Memory,
+    entropy: Entropy,
+    dialect: Dialect,
+    identity: Identity,
+}
+
+impl Memory {
+    /// Whether the cluster's sessions outlive their sockets.
+    pub fn needs_logout(&self) -> bool {
+        self.0.borrow().dialect == Dialect::V010
+    }
+
+    /// How many sessions wait for a client. One that is closed at once logs its session out.
+    pub fn sessions(&self) -> usize {
+        self.0.borrow().sessions.len()
+    }
+}
+
+impl Identity {
+    fn new(entropy: &mut Entropy) -> Identity {
+        let start = (u64::from_le_bytes(random(entropy)) >> 3).max(1 << 32);
+        Identity {
+            // An id below 2^64 could be taken for a server's own.
+            client: u128::from_le_bytes(random(entropy)) | 1 << 127,
+            secret: Zeroizing::new(random(entropy)),
+            stamp: u128::from_le_bytes(random(entropy)) | 1,
+            session: 0,
+            is_sent: false,
+            watermark: 0,
+            next_write: start,
+            next_read: READ_BIT | start,
+        }
+    }
+}
+
+impl Login {
+    pub fn new(memory: Memory, mut entropy: Entropy) -> Login {
+        let (dialect, left) = {
+            let mut remembered = memory.0.borrow_mut();
+            (remembered.dialect, remembered.sessions.pop())
+        };
+        let identity = left.unwrap_or_else(|| Identity::new(&mut entropy));
+        Login { memory, entropy, dialect, identity }
+    }
+
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
+    /// Whether the server may hold a session that closing the sockets does not end.
+    pub fn may_have_session(&self) -> bool {
+        self.dialect == Dialect::V010 && self.identity.is_sent
+    }
+
+    /// Numbers a request.
+    pub fn next(&mut self, is_read: bool) -> Envelope {
+        let Identity { client, session, next_read, next_write, .. } = &mut self.identity;
+        let next = if is_read { next_read } else { next_write };
+        Envelope { client: *client, session: *session, number: std::mem::replace(next, *next + 1) }
+    }
+
+    /// For a logout or a metadata change of 0.10.
+    pub fn stamp(&mut self) -> u128 {
+        u128::from_le_bytes(random(&mut self.entropy)) | 1
+    }
+
+    /// The first frame on a socket: a login, whose number is 0, or a bind.
+    pub fn handshake(
+        &mut self,
+        credentials: &config::Credentials,
+    ) -> Result<(u64, Outgoing), WireError> {
+        let credentials = match credentials {
+            config::Credentials::Password { username, password } => {
+                Credentials::Password { username: username.clone(), password: password.clone() }
+            }
+            config::Credentials::Token(token) => Credentials::Token(token.clone()),
+        };
+        if self.dialect == Dialect::V09 {
+            self.renew();
+            return Ok((0, encode_login(&credentials, self.identity.client)?));
+        }
+        if self.identity.session != 0 {
+            let envelope = self.next(true);
+            let bind = v010::encode_bind(&self.identity.secret, self.identity.watermark, envelope)?;
+            return Ok((envelope.number, bind));
+        }
+        let Identity { client, secret, stamp, .. } = &self.identity;
+        let envelope = Envelope { client: *client, session: 0, number: 0 };
+        let stamps = Stamps { stamp: *stamp, ..envelope.into() };
+        let login = v010::encode_login(&credentials, secret, stamps)?;
+        self.identity.is_sent = true;
+        Ok((0, login))
+    }
+
+    /// A handshake got no answer. A cluster that was replaced never answers a bind, because it
+    /// waits for the watermark, and neither does a server of 0.9.
+    pub fn handle_silence(&mut self) {
+        if self.identity.session != 0 {
+            self.renew();
+        }
+    }
+
+    /// Takes the reply to a login or a metadata change.
+    pub fn observe(&mut self, reply: &ReplyHeader) {
+        self.identity.watermark = self.identity.watermark.max(reply.commit);
+    }
+
+    pub fn handle_login(
+        &mut self,
+        header: &ReplyHeader,
+        body: Bytes,
+        address: &str,
+    ) -> Result<Verdict, WireError> {
+        let address = address.to_owned();
+        Ok(match decode_login(header, body)? {
+            Ok(login) => {
+                self.identity.session = login.session;
+                self.observe(header);
+                Verdict::Accepted(login.server_version)
+            }
+            Err(Some(error)) if error.is_unknown_outcome() || error.is_not_accepted() => {
+                let why = format!("login not possible now: {error}");
+                Verdict::Refused(ConnError::Dial { address, why })
+            }
+            Err(error) => {
+                self.renew();
+                let why = error.map_or_else(|| "empty reply".into(), |error| error.to_string());
+                Verdict::Refused(ConnError::Login { address, why })
+            }
+        })
+    }
+
+    pub fn handle_bind(
+        &mut self,
+        (header, body): (&ReplyHeader, &[u8]),
+        address: &str,
+        may_log_in: bool,
+    ) -> Result<Verdict, WireError> {
+        let error = match header.status {
+            0 => match v010::reply::bound(body)? {
+                (session, version) if session == self.identity.session => {
+                    return Ok(Verdict::Accepted(version));
+                }
+                _ => ServerError { code: ServerError::OTHER_SESSION },
+            },
+            code => ServerError { code },
+        };
+        if may_log_in {
+            self.renew();
+            return Ok(Verdict::Repeat);
+        }
+        let why = match error.is_unauthenticated() {
+            true => "it does not know the session, so it may belong to another cluster".to_owned(),
+            false => format!("it refused the session: {error}"),
+        };
+        Ok(Verdict::Refused(ConnError::Dial { address: address.to_owned(), why }))
+    }
+
+    /// The server has answered a handshake with an eviction.
+    pub fn handle_eviction(&mut self, eviction: &EvictionHeader, address: &str) -> Verdict {
+        let EvictionHeader { reason, oldest_protocol, newest_protocol, .. } = *eviction;
+        let is_spent = self.dialect == Dialect::V010 && ID_IS_SPENT.contains(&reason);
+        if !is_spent && !eviction_is_final(reason) {
+            return Verdict::Refused(ConnError::Evicted(reason));
+        }
+        self.renew();
+        if is_spent {
+            return Verdict::Repeat;
+        }
+        if reason != OTHER_PROTOCOL {
+            let (address, why) = (address.to_owned(), eviction_words(reason).to_owned());
+            return Verdict::Refused(ConnError::Login { address, why });
+        }
+        let (oldest, newest) = (Protocol(oldest_protocol), Protocol(newest_protocol));
+        let Some(other) = Dialect::within(oldest, newest).filter(|it| *it != self.dialect) else {
+            return Verdict::Refused(ConnError::unknown_protocol(address, oldest, newest));
+        };
+        self.dialect = other;
+        *self.memory.0.borrow_mut() = Remembered { dialect: other, sessions: Vec::new() };
+        Verdict::Repeat
+    }
+
+    /// Forgets the session. The next handshake logs in under a new id.
+    pub fn renew(&mut self) {
+        self.identity = Identity::new(&mut self.entropy);
+    }
+
+    /// The client has ended. A session that is left goes to the next client, which binds it.
+    pub fn leave(&mut self) {
+        let mut remembered = self.memory.0.borrow_mut();
+        if self.may_have_session() && remembered.dialect == self.dialect {
+            remembered.sessions.push(self.identity.clone());
+        }
+    }
+}
+
+fn random<const N: usize>(entropy: &mut Entropy) -> [u8; N] {
+    let mut bytes = [0; N];
+    entropy(&mut bytes);
+    bytes
+}

@@ -1,0 +1,483 @@
+//! The client behind a connection slot: a state machine that hides the dialect of an Iggy cluster.
+//!
+//! ```text
+//! Dialling ─▶ Up ─┬─ closed, on 0.10 ─▶ LoggingOut ─┬─▶ Closing ─▶ Ended
+//!                 └─ any other end ─────────────────┘
+//! ```
+//!
+//! A host performs its [`Output`]s and reports what the sockets do. The hosts are the driver, the
+//! in-process transport and the simulator. On 0.9 the client is one socket. On 0.10 it is one
+//! session with a socket to each node that it needs, and [`calls`] routes and repeats requests.
+//!
+//! The loss of any socket ends the client, in both dialects: a server that has restarted may have
+//! lost messages, so feeds must resume before they go on. Every end looks the same. The sockets are
+//! reset and closed, every outstanding request fails as [`Failure::Lost`], and [`Event::ConnDown`]
+//! comes last. A session that could not be logged out waits in [`Memory`] for the next client.
+
+mod addresses;
+mod call;
+mod calls;
+mod dial;
+mod login;
+mod pool;
+mod routes;
+mod socket;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::call::Call;
+use self::calls::Calls;
+use self::login::Login;
+pub(crate) use self::login::{Entropy, Memory};
+use self::pool::{Notice, Pool};
+use self::socket::{Answer, Flight, Owner};
+use crate::config::{ClusterPlan, Credentials};
+use crate::iggy_wire::decode::{Expect, decode};
+use crate::iggy_wire::dialect::Dialect;
+use crate::iggy_wire::encode::{Outgoing, command_code, encode};
+use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
+use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::session::{MAX_OUTSTANDING, MalformedReply};
+use crate::iggy_wire::v010::{self, Stamps};
+use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
+use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::time::Millis;
+
+/// An idle socket is pinged after this long.
+pub const IDLE_PING: Duration = Duration::from_secs(5);
+/// The longest that a close waits for its logout.
+const LOGOUT_WAIT: Duration = Duration::from_secs(1);
+/// The largest reply frame to a request of the client's own.
+const SMALL_REPLY: u32 = 64 * 1024;
+
+/// A socket of one client. Ids are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SocketId(u64);
+
+/// What the client asks of its host.
+#[derive(Debug)]
+pub(crate) enum Output {
+    /// Connect to `host:port` within `connect_timeout`, exchange [`Client::handshake`] for
+    /// [`Client::handle_handshake`], and report [`Client::handle_opened`]. Whether that succeeds or
+    /// not, the socket ends with one [`Client::handle_closed`].
+    Open {
+        socket: SocketId,
+        address: Arc<str>,
+    },
+    /// Write a frame after the earlier ones → [`Client::handle_written`].
+    Write {
+        socket: SocketId,
+        number: u64,
+        frame: Outgoing,
+    },
+    /// Reset the socket, unless it is closed, and drop what is not written.
+    Reset {
+        socket: SocketId,
+    },
+    Event(Event),
+    /// For the log: a reply to no outstanding request is ignored.
+    Stray {
+        size: u32,
+    },
+    /// For the log: a partition's primary cannot be reached at one of its addresses.
+    NodeUnreachable(ConnError),
+}
+
+/// What to do with the bytes that follow a header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Body {
+    /// Read them → [`Client::handle_body`].
+    Read(usize),
+    Discard(usize),
+    /// The socket is being reset.
+    None,
+}
+
+/// What a client is made of.
+pub(crate) struct ClientOptions {
+    pub conn: ConnId,
+    pub cluster: Arc<ClusterPlan>,
+    /// The node to log in at; `None`: the configured addresses in order.
+    pub node: Option<Arc<str>>,
+    pub memory: Memory,
+    pub entropy: Entropy,
+}
+
+/// The socket that the client logged in on.
+#[derive(Clone, Debug)]
+struct Home {
+    socket: SocketId,
+    place: Place,
+}
+
+enum Phase {
+    Dialling,
+    /// Speaking 0.9, where a request is one frame on the one socket.
+    Direct(SocketId),
+    /// Speaking 0.10.
+    Routed(Box<Calls>),
+    LoggingOut {
+        cause: ConnError,
+        until: Millis,
+    },
+    /// Waiting for the host to close the sockets, and so to free the buffers (I3).
+    Closing(ConnError),
+    Ended,
+}
+
+pub(crate) struct Client {
+    conn: ConnId,
+    phase: Phase,
+    pool: Pool,
+    query_reply: Option<Bytes>,
+}
+
+impl Client {
+    /// Begins to dial.
+    pub fn new(options: ClientOptions) -> Client {
+        let ClientOptions { conn, cluster, node, memory, entropy } = options;
+        let configured = || cluster.addresses.iter().map(|it| it.as_str().into()).collect();
+        let mut addresses: VecDeque<_> = node.map_or_else(configured, |node| [node].into());
+        let first = addresses.pop_front().unwrap_or_default();
+        let mut pool = Pool::new(cluster, Login::new(memory, entropy));
+        pool.dial(first, addresses, true);
+        Client { conn, phase: Phase::Dialling, pool, query_reply: None }
+    }
+
+    /// Certain once the client is up.
+    #[cfg(test)]
+    pub fn dialect(&self) -> Dialect {
+        self.pool.login.dialect()
+    }
+
+    pub fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Ended)
+    }
+
+    /// See [`crate::shard::event::Command::Request`].
+    pub fn request(
+        &mut self,
+        now: Millis,
+        (ticket, request): (Ticket, &Request),
+        reply_limit: u32,
+        timeout: Duration,
+    ) {
+        let sent = match &mut self.phase {
+            Phase::Direct(socket) => has_room(self.pool.in_flight(*socket)).and_then(|()| {
+                let envelope = self.pool.login.next(command_code(request) != 0);
+                let expect = Expect::of(request);
+                let flight = Flight::new(Owner::Call(ticket), expect, reply_limit, timeout);
+                self.pool.send(*socket, envelope.number, encode(request, envelope)?, flight);
+                Ok(())
+            }),
+            // Every node leads to the primary, so the caller need not look for another one.
+            Phase::Routed(calls) if matches!(request, Request::Primary { .. }) => {
+                return self.pool.reply(ticket, Ok(Reply::Primary(node_at(&calls.home().place))));
+            }
+            Phase::Routed(calls) => has_room(calls.len()).map(|()| {
+                calls.push(ticket, Call::new(now, request.clone(), reply_limit, timeout))
+            }),
+            _ => return self.pool.reply(ticket, Err(Failure::Lost)),
+        };
+        if let Err(error) = sent {
+            let why = unencodable(&error);
+            self.pool.reply(ticket, Err(Failure::Malformed(why.clone())));
+            self.end(now, ConnError::Protocol(why));
+        }
+        self.advance(now);
+    }
+
+    /// Sends a query to the home node, one at a time. It is answered like a ping, and
+    /// [`Client::take_query_reply`] has the body then.
+    pub fn query(&mut self, (ticket, query): (Ticket, &Query), limit: u32, timeout: Duration) {
+        let socket = match &self.phase {
+            Phase::Direct(socket) => *socket,
+            Phase::Routed(calls) => calls.home().socket,
+            _ => return self.pool.reply(ticket, Err(Failure::Lost)),
+        };
+        let envelope = self.pool.login.next(true);
+        let flight = Flight::new(Owner::Query(ticket), Expect::Ping, limit, timeout);
+        self.pool.send(socket, envelope.number, query.encode(envelope), flight);
+    }
+
+    pub fn take_query_reply(&mut self) -> Option<Bytes> {
+        self.query_reply.take()
+    }
+
+    /// See [`crate::shard::event::Command::Close`].
+    pub fn close(&mut self, now: Millis) {
+        if !matches!(self.phase, Phase::LoggingOut { .. }) {
+            self.end(now, ConnError::Closed);
+            self.advance(now);
+        }
+    }
+
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.pool.outputs.pop_front()
+    }
+
+    /// When [`Client::handle_timeout`] is due. Any other call may change it.
+    pub fn poll_timeout(&self) -> Option<Millis> {
+        let own = match &self.phase {
+            Phase::Routed(calls) => calls.poll_timeout(),
+            Phase::LoggingOut { until, .. } => Some(*until),
+            _ => None,
+        };
+        own.into_iter().chain(self.pool.poll_timeout()).min()
+    }
+
+    pub fn handle_timeout(&mut self, now: Millis) {
+        if matches!(self.phase, Phase::LoggingOut { until, .. } if until <= now) {
+            self.end(now, ConnError::Closed);
+        }
+        self.pool.handle_timeout(now);
+        self.advance(now);
+    }
+
+    /// The first frame for a stream that has just been connected. A name may have several socket
+    /// addresses, so one socket may see several handshakes.
+    pub fn handshake(
+        &mut self,
+        socket: SocketId,
+        credentials: &Credentials,
+    ) -> Result<Outgoing, ConnError> {
+        self.pool.handshake(socket, credentials)
+    }
+
+    /// Takes a frame that follows the handshake; see [`handshake_header`]. `true`: the server has
+    /// accepted it. `false`: the frame answers something else. After an error the stream is closed.
+    pub fn handle_handshake(
+        &mut self,
+        socket: SocketId,
+        header: ServerHeader,
+        body: Bytes,
+    ) -> Result<bool, ConnError> {
+        self.pool.handle_handshake(socket, header, body)
+    }
+
+    pub fn handle_opened(&mut self, now: Millis, socket: SocketId, place: Place) {
+        self.pool.handle_opened(now, socket, place);
+        self.advance(now);
+    }
+
+    /// The frame with this number is at the socket, or with `is_whole` all of it is written.
+    pub fn handle_written(&mut self, now: Millis, socket: SocketId, number: u64, is_whole: bool) {
+        self.pool.handle_written(now, socket, number, is_whole);
+    }
+
+    pub fn handle_header(&mut self, now: Millis, socket: SocketId, header: &HeaderBytes) -> Body {
+        let body = self.pool.handle_header(now, socket, header);
+        if body == Body::None {
+            self.advance(now);
+        }
+        body
+    }
+
+    /// Some bytes of a body have arrived.
+    pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
+        self.pool.handle_progress(now, socket);
+    }
+
+    pub fn handle_body(&mut self, now: Millis, socket: SocketId, body: Bytes) {
+        self.pool.handle_body(socket, body);
+        self.advance(now);
+    }
+
+    /// The socket is closed, or could not be opened. After a reset, `cause` is ignored.
+    pub fn handle_closed(&mut self, now: Millis, socket: SocketId, cause: ConnError) {
+        self.pool.handle_closed(socket, cause);
+        self.advance(now);
+    }
+
+    /// Does everything that follows from a change.
+    fn advance(&mut self, now: Millis) {
+        loop {
+            let outcome = match (self.pool.notices.pop_front(), &mut self.phase) {
+                (Some(notice), _) => self.handle_notice(now, notice),
+                (None, Phase::Routed(calls)) => match calls.dispatch(now, &mut self.pool) {
+                    Ok(()) if self.pool.notices.is_empty() => return,
+                    outcome => outcome,
+                },
+                (None, _) => return self.report_end(),
+            };
+            if let Err(cause) = outcome {
+                self.end(now, cause);
+            }
+        }
+    }
+
+    /// An error ends the client.
+    fn handle_notice(&mut self, now: Millis, notice: Notice) -> Result<(), ConnError> {
+        let pool = &mut self.pool;
+        match (notice, &mut self.phase) {
+            (Notice::Bound { socket, place, server_version }, Phase::Dialling) => {
+                let home = Home { socket, place: place.clone() };
+                self.phase = match pool.login.dialect() {
+                    Dialect::V09 => Phase::Direct(socket),
+                    Dialect::V010 => Phase::Routed(Box::new(Calls::new(home))),
+                };
+                let up = Event::ConnUp { conn: self.conn, server_version, place };
+                pool.outputs.push_back(Output::Event(up));
+            }
+            (Notice::Bound { socket, .. }, Phase::LoggingOut { .. }) => {
+                return log_out(pool, socket);
+            }
+            (Notice::DialFailed { address, error }, Phase::Routed(calls)) => {
+                calls.handle_dial_failure(now, address, error, pool);
+            }
+            (Notice::DialFailed { error, .. } | Notice::Broken(error), _) => return Err(error),
+            (Notice::Answered(Answer { owner: Owner::Query(ticket), header, body, .. }), _) => {
+                self.query_reply = Some(body);
+                let is_done = header.status == 0;
+                pool.reply(
+                    ticket,
+                    if is_done { Ok(Reply::Done) } else { Err(Failure::Refused(header.status)) },
+                );
+            }
+            (Notice::Failed(Owner::Query(ticket), failure), _) => pool.reply(ticket, Err(failure)),
+            (Notice::Answered(answer), Phase::Routed(calls)) => {
+                return calls.handle_answer(now, answer, pool);
+            }
+            (Notice::Answered(answer), Phase::Direct(_)) => return deliver(pool, answer),
+            (Notice::Answered(Answer { owner: Owner::Logout, header, .. }), _) => {
+                if header.status == 0 || (ServerError { code: header.status }).is_unauthenticated()
+                {
+                    pool.login.renew();
+                }
+                return Err(ConnError::Closed);
+            }
+            (Notice::Failed(owner, failure), Phase::Routed(calls)) => {
+                calls.handle_failure(now, owner, failure, pool);
+            }
+            (Notice::Failed(Owner::Call(ticket), failure), Phase::Direct(_)) => {
+                pool.reply(ticket, Err(failure));
+            }
+            // The client is ending, and its end fails the call.
+            (Notice::Failed(Owner::Call(ticket), _), _) => drop(pool.lost.insert(ticket)),
+            (Notice::Bound { .. } | Notice::Answered(_) | Notice::Failed(..), _) => {}
+        }
+        Ok(())
+    }
+
+    /// Moves one phase towards the end. The first cause is kept.
+    fn end(&mut self, now: Millis, cause: ConnError) {
+        let is_dialling = match std::mem::replace(&mut self.phase, Phase::Ended) {
+            Phase::Ended => return,
+            Phase::LoggingOut { cause, .. } | Phase::Closing(cause) => {
+                return self.close_sockets(cause);
+            }
+            Phase::Routed(calls) => {
+                self.pool.lost.extend(calls.into_tickets());
+                false
+            }
+            Phase::Direct(_) => false,
+            Phase::Dialling => cause == ConnError::Closed,
+        };
+        // After a fault the server is not likely to answer, and the slot is dialled again.
+        let can_log_out = !cause.is_fault() || matches!(cause, ConnError::UntestedServer { .. });
+        if !can_log_out || !self.pool.login.may_have_session() {
+            return self.close_sockets(cause);
+        }
+        self.phase = Phase::LoggingOut { cause, until: now + LOGOUT_WAIT };
+        if is_dialling {
+            return;
+        }
+        match self.pool.keep_idle_socket() {
+            Some(socket) => log_out(&mut self.pool, socket).unwrap_or_else(|it| self.end(now, it)),
+            None => {
+                let address = self.pool.accepted_by.clone().unwrap_or_default();
+                self.pool.dial(address, VecDeque::new(), false);
+            }
+        }
+    }
+
+    fn close_sockets(&mut self, cause: ConnError) {
+        self.pool.reset_all_but(None);
+        self.phase = Phase::Closing(cause);
+    }
+
+    /// Once the sockets are closed, fails the outstanding requests and reports the end.
+    fn report_end(&mut self) {
+        let Phase::Closing(cause) = &self.phase else { return };
+        if !self.pool.is_closed() {
+            return;
+        }
+        let down = Event::ConnDown { conn: self.conn, cause: cause.clone() };
+        for ticket in std::mem::take(&mut self.pool.lost) {
+            self.pool.reply(ticket, Err(Failure::Lost));
+        }
+        self.pool.outputs.push_back(Output::Event(down));
+        self.pool.login.leave();
+        self.phase = Phase::Ended;
+    }
+}
+
+/// Reads the header of a frame that follows a handshake at `address`, and the length of its body.
+pub(crate) fn handshake_header(
+    address: &str,
+    header: &HeaderBytes,
+) -> Result<(ServerHeader, usize), ConnError> {
+    let violation = |why: String| ConnError::Protocol(format!("{address}: {why}"));
+    match ServerHeader::of(header).map_err(|error| violation(error.to_string()))? {
+        ServerHeader::Reply(reply) if reply.size > SMALL_REPLY => {
+            Err(violation(format!("login reply of {} bytes", reply.size)))
+        }
+        header @ ServerHeader::Reply(reply) => Ok((header, reply.size as usize - HEADER_LEN)),
+        eviction => Ok((eviction, 0)),
+    }
+}
+
+/// Decodes a reply of 0.9 and reports it.
+fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnError> {
+    let Owner::Call(ticket) = answer.owner else { return Ok(()) };
+    match decode(answer.expect, &answer.header, answer.body) {
+        Ok(result) => pool.reply(ticket, result.map_err(|error| Failure::Refused(error.code))),
+        Err(error) => {
+            let why = malformed(answer.expect, answer.header.request, error);
+            pool.reply(ticket, Err(Failure::Malformed(why.clone())));
+            return Err(ConnError::Protocol(why));
+        }
+    }
+    Ok(())
+}
+
+/// An error means that there is no session to end.
+fn log_out(pool: &mut Pool, socket: SocketId) -> Result<(), ConnError> {
+    if !pool.login.may_have_session() {
+        return Err(ConnError::Closed);
+    }
+    let envelope = pool.login.next(false);
+    let frame = v010::encode_logout(Stamps { stamp: pool.login.stamp(), ..envelope.into() });
+    let flight = Flight::new(Owner::Logout, Expect::LoggedOut, SMALL_REPLY, LOGOUT_WAIT);
+    pool.send(socket, envelope.number, frame.map_err(|_| ConnError::Closed)?, flight);
+    Ok(())
+}
+
+fn has_room(outstanding: usize) -> Result<(), WireError> {
+    if outstanding >= MAX_OUTSTANDING {
+        let (what, seen) = ("requests without a reply", outstanding.to_string());
+        return Err(WireError::Invalid { what, seen, expected: "at most 1024 at once" });
+    }
+    Ok(())
+}
+
+fn unencodable(error: &WireError) -> String {
+    format!("request cannot be encoded: {error}")
+}
+
+fn malformed(expect: Expect, number: u64, error: WireError) -> String {
+    MalformedReply { number, what: expect.name(), error }.to_string()
+}
+
+/// A roster entry that leads to `place`.
+fn node_at(place: &Place) -> Node {
+    let (ip, port) = place.peer.rsplit_once(':').unwrap_or_default();
+    let (ip, tcp_port) = (ip.to_owned(), port.parse().unwrap_or(0));
+    Node { name: place.address.to_string(), ip, tcp_port, leader: false, healthy: true }
+}

@@ -1,0 +1,318 @@
+//! The sockets of one client, from their dials to their ends.
+//!
+//! The pool turns what the host reports about sockets into [`Notice`]s for the layers above, and
+//! collects the [`Output`]s of all layers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::dial::{Dial, Handshake};
+use super::login::{Login, Verdict};
+use super::socket::{Announced, Answer, Flight, Owner, Socket};
+use super::{Body, Output, SMALL_REPLY, SocketId};
+use crate::config::{ClusterPlan, Credentials};
+use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::encode::{Outgoing, encode};
+use crate::iggy_wire::frame::{
+    HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ServerHeader,
+};
+use crate::iggy_wire::v010::Mark;
+use crate::iggy_wire::{Reply, Request};
+use crate::shard::event::{ConnError, Event, Failure, Place, Ticket};
+use crate::time::Millis;
+
+pub(super) enum Notice {
+    /// A socket has passed its handshake.
+    Bound {
+        socket: SocketId,
+        place: Place,
+        server_version: String,
+    },
+    /// `address` is the last one that was tried.
+    DialFailed {
+        address: Arc<str>,
+        error: ConnError,
+    },
+    Answered(Answer),
+    Failed(Owner, Failure),
+    /// A socket that had passed its handshake is gone.
+    Broken(ConnError),
+}
+
+/// Whether a socket leads to an address.
+pub(super) enum Reach {
+    Up(SocketId),
+    Dialling,
+    Down,
+}
+
+pub(super) struct Pool {
+    pub cluster: Arc<ClusterPlan>,
+    pub login: Login,
+    pub outputs: VecDeque<Output>,
+    pub notices: VecDeque<Notice>,
+    /// The calls that were in flight on sockets that are gone.
+    pub lost: BTreeSet<Ticket>,
+    /// The address that accepted a login or a bind last.
+    pub accepted_by: Option<Arc<str>>,
+    sockets: BTreeMap<SocketId, Socket>,
+    /// By the id of the socket that is being opened.
+    dials: BTreeMap<SocketId, Dial>,
+    /// Sockets that were reset and that the host has not closed yet.
+    closing: BTreeSet<SocketId>,
+    last_id: u64,
+}
+
+impl Pool {
+    pub fn new(cluster: Arc<ClusterPlan>, login: Login) -> Pool {
+        Pool {
+            cluster,
+            login,
+            outputs: VecDeque::new(),
+            notices: VecDeque::new(),
+            lost: BTreeSet::new(),
+            accepted_by: None,
+            sockets: BTreeMap::new(),
+            dials: BTreeMap::new(),
+            closing: BTreeSet::new(),
+            last_id: 0,
+        }
+    }
+
+    /// Ends in [`Notice::Bound`] or [`Notice::DialFailed`].
+    pub fn dial(&mut self, first: Arc<str>, others: VecDeque<Arc<str>>, may_log_in: bool) {
+        self.open(Dial::new(first, others, may_log_in));
+    }
+
+    pub fn reach(&self, address: &str) -> Reach {
+        if self.dials.values().any(|dial| *dial.address == *address) {
+            return Reach::Dialling;
+        }
+        let mut sockets = self.sockets.iter();
+        let found = sockets.find(|(_, socket)| *socket.address == *address);
+        found.map_or(Reach::Down, |(id, _)| Reach::Up(*id))
+    }
+
+    pub fn in_flight(&self, socket: SocketId) -> usize {
+        self.sockets.get(&socket).map_or(0, Socket::in_flight)
+    }
+
+    pub fn send(&mut self, socket: SocketId, number: u64, frame: Outgoing, flight: Flight) {
+        if let Some(open) = self.sockets.get_mut(&socket) {
+            open.push(number, flight);
+            self.outputs.push_back(Output::Write { socket, number, frame });
+        }
+    }
+
+    /// Sends a read without a body, which is the same in both dialects.
+    pub fn send_read(&mut self, socket: SocketId, read: &Request, owner: Owner, time: Duration) {
+        let envelope = self.login.next(true);
+        let frame = encode(read, envelope).expect("a header alone is a valid frame");
+        let flight = Flight::new(owner, Expect::of(read), SMALL_REPLY, time);
+        self.send(socket, envelope.number, frame, flight);
+    }
+
+    pub fn reply(&mut self, ticket: Ticket, result: Result<Reply, Failure>) {
+        self.outputs.push_back(Output::Event(Event::Replied { ticket, result }));
+    }
+
+    /// Resets all sockets but one that can carry a logout, which is returned. A socket with
+    /// requests in flight cannot: only its reset keeps a send from being written later.
+    pub fn keep_idle_socket(&mut self) -> Option<SocketId> {
+        let kept = self.sockets.iter().find(|(_, socket)| !socket.is_busy()).map(|(id, _)| *id);
+        self.reset_all_but(kept);
+        kept
+    }
+
+    /// Resets the sockets and gives up the dials.
+    pub fn reset_all_but(&mut self, kept: Option<SocketId>) {
+        let ids: Vec<SocketId> = self.sockets.keys().chain(self.dials.keys()).copied().collect();
+        ids.into_iter().filter(|id| Some(*id) != kept).for_each(|id| self.reset(id));
+    }
+
+    /// Whether the host has closed every socket.
+    pub fn is_closed(&self) -> bool {
+        self.sockets.is_empty() && self.dials.is_empty() && self.closing.is_empty()
+    }
+
+    pub fn handshake(
+        &mut self,
+        socket: SocketId,
+        credentials: &Credentials,
+    ) -> Result<Outgoing, ConnError> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnError::Closed)?;
+        let (number, frame) = self.login.handshake(credentials).map_err(|error| {
+            ConnError::Login { address: dial.address.to_string(), why: error.to_string() }
+        })?;
+        dial.handshake = Handshake::Sent(number);
+        Ok(frame)
+    }
+
+    pub fn handle_handshake(
+        &mut self,
+        socket: SocketId,
+        header: ServerHeader,
+        body: Bytes,
+    ) -> Result<bool, ConnError> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnError::Closed)?;
+        let Handshake::Sent(number) = dial.handshake else { return Err(ConnError::Closed) };
+        let (address, login) = (&*dial.address, &mut self.login);
+        let verdict = match header {
+            ServerHeader::Eviction(it) if dial.may_log_in => {
+                Ok(login.handle_eviction(&it, address))
+            }
+            ServerHeader::Eviction(it) => Ok(Verdict::Refused(ConnError::Evicted(it.reason))),
+            ServerHeader::Reply(reply) => match (reply.request, reply.operation) {
+                (seen, _) if seen != number => return Ok(false),
+                (0, OP_REGISTER) => login.handle_login(&reply, body, address),
+                (1.., OP_NON_REPLICATED) => {
+                    login.handle_bind((&reply, &body), address, dial.may_log_in)
+                }
+                _ => return Ok(false),
+            },
+        };
+        dial.handshake = Handshake::None;
+        let address = address.to_owned();
+        let malformed = |why| format!("{address}: the reply to the login is malformed: {why}");
+        match verdict.map_err(|error| ConnError::Protocol(malformed(error)))? {
+            Verdict::Accepted(seen) => {
+                self.accepted_by = Some(dial.address.clone());
+                let is_allowed = self.cluster.allow_untested_server || !dial.may_log_in;
+                if !is_allowed && !login.dialect().is_tested(&seen) {
+                    return Err(ConnError::UntestedServer { address, seen });
+                }
+                dial.handshake = Handshake::Accepted(seen);
+                Ok(true)
+            }
+            Verdict::Repeat => {
+                dial.handshake = Handshake::Repeat;
+                Err(ConnError::Dial { address, why: "every login was turned away".into() })
+            }
+            Verdict::Refused(error) => Err(error),
+        }
+    }
+
+    pub fn handle_opened(&mut self, now: Millis, socket: SocketId, place: Place) {
+        let Some(dial) = self.dials.remove(&socket) else { return };
+        let Handshake::Accepted(server_version) = dial.handshake else {
+            unreachable!("a socket is open only after its handshake");
+        };
+        self.sockets.insert(socket, Socket::new(now, dial.address, self.login.dialect()));
+        self.notices.push_back(Notice::Bound { socket, place, server_version });
+    }
+
+    pub fn handle_written(&mut self, now: Millis, socket: SocketId, number: u64, is_whole: bool) {
+        if let Some(open) = self.sockets.get_mut(&socket) {
+            open.handle_written(now, number, is_whole);
+        }
+    }
+
+    pub fn handle_header(&mut self, now: Millis, socket: SocketId, header: &HeaderBytes) -> Body {
+        let Some(open) = self.sockets.get_mut(&socket) else { return Body::None };
+        let reply = match ServerHeader::of(header) {
+            Ok(ServerHeader::Reply(reply)) => reply,
+            Ok(ServerHeader::Eviction(eviction)) => {
+                self.fail(socket, ConnError::Evicted(eviction.reason));
+                return Body::None;
+            }
+            Err(error) => {
+                self.fail(socket, ConnError::Protocol(error.to_string()));
+                return Body::None;
+            }
+        };
+        let (size, len) = (reply.size, reply.size as usize - HEADER_LEN);
+        match open.handle_header(now, reply, Mark::of(header)) {
+            Announced::Reply => return Body::Read(len),
+            Announced::Stray => {
+                self.outputs.push_back(Output::Stray { size });
+                return Body::Discard(len);
+            }
+            Announced::TooLarge { owner, limit } => {
+                self.notices.push_back(Notice::Failed(owner, Failure::TooLarge { size }));
+                self.fail(socket, ConnError::TooLarge { size, limit });
+            }
+        }
+        Body::None
+    }
+
+    pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
+        if let Some(open) = self.sockets.get_mut(&socket) {
+            open.handle_progress(now);
+        }
+    }
+
+    pub fn handle_body(&mut self, socket: SocketId, body: Bytes) {
+        let answer = self.sockets.get_mut(&socket).and_then(|open| open.handle_body(body));
+        self.notices.extend(answer.map(Notice::Answered));
+    }
+
+    pub fn handle_closed(&mut self, socket: SocketId, cause: ConnError) {
+        if let Some(mut dial) = self.dials.remove(&socket) {
+            let is_unanswered = matches!(dial.handshake, Handshake::Sent(_));
+            if dial.may_log_in && is_unanswered && cause.is_dial_failure() {
+                self.login.handle_silence();
+            }
+            match dial.handle_failure(cause) {
+                Ok(()) => self.open(dial),
+                Err(error) => {
+                    self.notices.push_back(Notice::DialFailed { address: dial.address, error })
+                }
+            }
+        } else if self.sockets.contains_key(&socket) {
+            self.fail(socket, cause);
+        }
+        self.closing.remove(&socket);
+    }
+
+    pub fn poll_timeout(&self) -> Option<Millis> {
+        self.sockets.values().map(|socket| socket.watch_at).min()
+    }
+
+    pub fn handle_timeout(&mut self, now: Millis) {
+        let is_due = |(_, socket): &(_, &Socket)| socket.watch_at <= now;
+        let due: Vec<SocketId> = self.sockets.iter().filter(is_due).map(|(id, _)| *id).collect();
+        due.into_iter().for_each(|socket| self.watch(now, socket));
+    }
+
+    fn watch(&mut self, now: Millis, socket: SocketId) {
+        let Some(open) = self.sockets.get_mut(&socket) else { return };
+        let overdue = open.handle_timeout(now, self.cluster.request_timeout);
+        let timed_out = |owner| Notice::Failed(owner, Failure::TimedOut);
+        self.notices.extend(overdue.timed_out.into_iter().map(timed_out));
+        if let Some(cause) = overdue.cause {
+            return self.fail(socket, cause);
+        }
+        let write = |(number, frame)| Output::Write { socket, number, frame };
+        self.outputs.extend(overdue.resend.into_iter().map(write));
+        if let Some(timeout) = overdue.ping {
+            self.send_read(socket, &Request::Ping, Owner::Ping, timeout);
+        }
+    }
+
+    fn fail(&mut self, socket: SocketId, error: ConnError) {
+        self.reset(socket);
+        self.notices.push_back(Notice::Broken(error));
+    }
+
+    fn reset(&mut self, socket: SocketId) {
+        let owners = self.sockets.remove(&socket).into_iter().flat_map(Socket::into_owners);
+        let ticket = |owner| match owner {
+            Owner::Call(ticket) | Owner::Query(ticket) => Some(ticket),
+            _ => None,
+        };
+        self.lost.extend(owners.filter_map(ticket));
+        self.dials.remove(&socket);
+        self.closing.insert(socket);
+        self.outputs.push_back(Output::Reset { socket });
+    }
+
+    fn open(&mut self, dial: Dial) {
+        self.last_id += 1;
+        let socket = SocketId(self.last_id);
+        self.outputs.push_back(Output::Open { socket, address: dial.address.clone() });
+        self.dials.insert(socket, dial);
+    }
+}

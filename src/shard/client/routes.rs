@@ -1,0 +1,207 @@
+//! The primary and the incarnation of each partition of a 0.10 cluster, and the socket to it.
+//!
+//! A route is asked for once, and again after a refusal. Any node answers, perhaps with an old
+//! view, so a cached route never goes back. The nodes are asked in turn: the one that refused, and
+//! the one that the client logged in at, its home.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::addresses::Addresses;
+use super::pool::{Pool, Reach};
+use super::socket::{Flight, Owner};
+use super::{Home, SMALL_REPLY, SocketId};
+use crate::batch::TopicName;
+use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::v010::{self, Context, Replica, Route};
+use crate::iggy_wire::{Request, WireError};
+use crate::time::Millis;
+
+/// The most routes that are cached. Beyond that, they are all asked for again.
+const MOST_ROUTES: usize = 1 << 17;
+/// How long a topic's partition count is used for balanced sends.
+const COUNT_LIFETIME: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Partition {
+    pub id: u32,
+    pub topic: TopicName,
+}
+
+/// The socket that leads to a partition's primary.
+#[derive(Clone, Debug)]
+pub(super) struct Primary {
+    pub socket: SocketId,
+    pub address: Arc<str>,
+    pub context: Context,
+}
+
+pub(super) enum Located {
+    At(Primary),
+    /// A query or a dial is under way.
+    Pending,
+    /// No address of the primary can be reached.
+    Unreachable,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Freshness {
+    #[default]
+    Stale,
+    Asked,
+    Fresh,
+}
+
+#[derive(Default)]
+struct Entry {
+    route: Option<Route>,
+    freshness: Freshness,
+    answered_at: Millis,
+    /// The node that has denied being the primary since the latest answer.
+    denied_by: Option<Primary>,
+    /// The latest query went to a node that had denied it.
+    asked_denier: bool,
+    /// At partition 0: how many balanced sends the topic has had.
+    turns: u32,
+}
+
+pub(super) struct Routes {
+    pub home: Home,
+    entries: BTreeMap<Partition, Entry>,
+    addresses: Addresses,
+    roster: Freshness,
+}
+
+impl Routes {
+    pub fn new(home: Home) -> Routes {
+        let (entries, addresses, roster) = Default::default();
+        Routes { home, entries, addresses, roster }
+    }
+
+    /// Starts whatever is missing to reach the primary.
+    pub fn locate(
+        &mut self,
+        now: Millis,
+        partition: &Partition,
+        pool: &mut Pool,
+    ) -> Result<Located, WireError> {
+        if self.roster == Freshness::Stale {
+            self.roster = Freshness::Asked;
+            let timeout = pool.cluster.request_timeout;
+            pool.send_read(self.home.socket, &Request::ClusterMetadata, Owner::Roster, timeout);
+        }
+        let route = self.route(partition, pool)?.filter(|_| self.roster == Freshness::Fresh);
+        let Some(route) = route else { return Ok(Located::Pending) };
+        let configured = &pool.cluster.addresses;
+        let Some(address) = self.addresses.find(now, route.primary, configured, &self.home.place)
+        else {
+            self.roster = Freshness::Stale;
+            return Ok(Located::Unreachable);
+        };
+        Ok(match pool.reach(&address) {
+            Reach::Up(socket) => Located::At(Primary { socket, address, context: route.context() }),
+            Reach::Dialling => Located::Pending,
+            Reach::Down => {
+                pool.dial(address, VecDeque::new(), false);
+                Located::Pending
+            }
+        })
+    }
+
+    /// The partition for the next balanced send. `first` is the topic's partition 0.
+    pub fn balance(
+        &mut self,
+        now: Millis,
+        first: &Partition,
+        pool: &mut Pool,
+    ) -> Result<Option<u32>, WireError> {
+        if self.entries.get(first).is_some_and(|it| it.answered_at + COUNT_LIFETIME < now) {
+            self.doubt(first, None);
+        }
+        let route = self.route(first, pool)?;
+        Ok(route.zip(self.entries.get_mut(first)).map(|(route, entry)| {
+            let turn = entry.turns;
+            entry.turns = turn.wrapping_add(1);
+            turn % route.partitions.max(1)
+        }))
+    }
+
+    /// The route, unless it is being asked for.
+    fn route(
+        &mut self,
+        partition: &Partition,
+        pool: &mut Pool,
+    ) -> Result<Option<Route>, WireError> {
+        match self.entries.get(partition) {
+            Some(Entry { freshness: Freshness::Fresh, route, .. }) => return Ok(*route),
+            Some(Entry { freshness: Freshness::Asked, .. }) => return Ok(None),
+            None if self.entries.len() >= MOST_ROUTES => {
+                self.entries.retain(|_, entry| entry.freshness == Freshness::Asked);
+            }
+            _ => {}
+        }
+        let (TopicName { stream, topic }, envelope) = (&partition.topic, pool.login.next(true));
+        let frame = v010::encode_route((stream, topic), partition.id, envelope)?;
+        let entry = self.entries.entry(partition.clone()).or_default();
+        let denier = entry.denied_by.as_ref().filter(|_| !entry.asked_denier).map(|it| it.socket);
+        (entry.freshness, entry.asked_denier) = (Freshness::Asked, denier.is_some());
+        let (owner, timeout) = (Owner::Route(partition.clone()), pool.cluster.request_timeout);
+        let flight = Flight::new(owner, Expect::Primary, SMALL_REPLY, timeout);
+        pool.send(denier.unwrap_or(self.home.socket), envelope.number, frame, flight);
+        Ok(None)
+    }
+
+    /// The route is asked for again before its next use.
+    pub fn doubt(&mut self, partition: &Partition, denied_by: Option<Primary>) {
+        let Some(entry) = self.entries.get_mut(partition) else { return };
+        if entry.freshness == Freshness::Fresh {
+            (entry.freshness, entry.denied_by) = (Freshness::Stale, denied_by);
+        }
+    }
+
+    /// The caller has been told that the partition is gone, so any incarnation may follow.
+    pub fn forget(&mut self, partition: &Partition) {
+        self.entries.remove(partition);
+    }
+
+    /// Takes the answer to a query, or `None` if it failed. Returns whether the partition is
+    /// another one than before.
+    pub fn handle_route(&mut self, now: Millis, partition: &Partition, new: Option<Route>) -> bool {
+        let entry = self.entries.entry(partition.clone()).or_default();
+        let denier = entry.denied_by.take();
+        let Some(new) = new else {
+            entry.freshness = Freshness::Stale;
+            return false;
+        };
+        let old = entry.route.unwrap_or(new);
+        let is_newer = (new.incarnation, new.view) >= (old.incarnation, old.view);
+        let route = if is_newer { new } else { old };
+        (entry.route, entry.freshness, entry.answered_at) = (Some(route), Freshness::Fresh, now);
+        if let Some(denier) = denier.filter(|_| route.primary == old.primary) {
+            self.addresses.handle_denial(route.primary, &denier.address);
+            // A node may have joined the cluster or changed its address.
+            self.doubt_roster();
+        }
+        route.incarnation != old.incarnation
+    }
+
+    /// Takes the roster, or `None` if the query failed. The known addresses then serve until one
+    /// of them fails.
+    pub fn handle_roster(&mut self, roster: Option<&[Replica]>) {
+        self.roster = Freshness::Fresh;
+        if let Some(roster) = roster {
+            self.addresses.handle_roster(roster, &self.home.place);
+        }
+    }
+
+    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>) {
+        self.addresses.handle_dial_failure(now, address);
+    }
+
+    fn doubt_roster(&mut self) {
+        if self.roster == Freshness::Fresh {
+            self.roster = Freshness::Stale;
+        }
+    }
+}

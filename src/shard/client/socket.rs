@@ -1,0 +1,284 @@
+//! The requests in flight on one socket, and their deadlines.
+//!
+//! Deadlines measure silence. Replies share the socket, so a byte of any reply restarts the timers
+//! of reads and pings, until a later request has been answered; from then on only their own bytes
+//! count. For a send, only its own bytes ever count. A read that times out triggers a ping; a send
+//! that times out ends the socket. So does a read whose reply stops halfway: no other reply can
+//! arrive, and its buffer must be freed before the request returns its reservation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::IDLE_PING;
+use super::routes::Partition;
+use crate::iggy_wire::decode::Expect;
+use crate::iggy_wire::dialect::Dialect;
+use crate::iggy_wire::encode::Outgoing;
+use crate::iggy_wire::frame::ReplyHeader;
+use crate::iggy_wire::v010::Mark;
+use crate::shard::event::{ConnError, Ticket};
+use crate::time::Millis;
+
+/// Who waits for a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    Ping,
+    Logout,
+    Call(Ticket),
+    Query(Ticket),
+    Route(Partition),
+    Roster,
+}
+
+/// A request without a reply.
+pub(super) struct Flight {
+    owner: Owner,
+    expect: Expect,
+    reply_limit: u32,
+    timeout: Duration,
+    stage: Stage,
+    /// A later read or ping was answered before this one: it is not queued behind others.
+    overtaken: bool,
+    /// Its reply was announced, and a buffer of that size is being filled.
+    arriving: bool,
+    /// The frame to write once more after silence.
+    resend: Option<Outgoing>,
+    is_repeated: bool,
+}
+
+/// How far a request is, and since when nothing has moved.
+#[derive(Clone, Copy)]
+enum Stage {
+    /// Waiting for the writer; the requests ahead of it have deadlines.
+    Queued,
+    Writing(Millis),
+    Waiting(Millis),
+}
+
+/// A whole reply, not decoded yet.
+pub(super) struct Answer {
+    pub owner: Owner,
+    pub expect: Expect,
+    pub header: ReplyHeader,
+    pub mark: Option<Mark>,
+    pub body: Bytes,
+    /// The request was written twice, and this may answer either.
+    pub is_repeated: bool,
+}
+
+/// What a reply header announces.
+pub(super) enum Announced {
+    Reply,
+    /// No request waits for it.
+    Stray,
+    TooLarge {
+        owner: Owner,
+        limit: u32,
+    },
+}
+
+/// The result of one check of the deadlines.
+#[derive(Default)]
+pub(super) struct Overdue {
+    pub timed_out: Vec<Owner>,
+    pub resend: Vec<(u64, Outgoing)>,
+    /// The timeout of the ping to send.
+    pub ping: Option<Duration>,
+    pub cause: Option<ConnError>,
+}
+
+pub(super) struct Socket {
+    pub address: Arc<str>,
+    dialect: Dialect,
+    /// By number, which is the order of asking.
+    flights: BTreeMap<u64, Flight>,
+    /// The header of the reply whose body is being read.
+    incoming: Option<(ReplyHeader, Option<Mark>)>,
+    pinging: bool,
+    heard_at: Millis,
+    wrote_at: Millis,
+    /// The next check of the deadlines.
+    pub watch_at: Millis,
+}
+
+impl Flight {
+    pub fn new(owner: Owner, expect: Expect, limit: u32, timeout: Duration) -> Flight {
+        Flight {
+            owner,
+            expect,
+            reply_limit: limit,
+            timeout,
+            stage: Stage::Queued,
+            overtaken: false,
+            arriving: false,
+            resend: None,
+            is_repeated: false,
+        }
+    }
+
+    /// The first timeout repeats `frame`. Only for a server that executes a number at most once.
+    pub fn with_resend(self, frame: Option<Outgoing>) -> Flight {
+        Flight { resend: frame, ..self }
+    }
+
+    /// The server answers a send when it is stored, whatever else it answers meanwhile.
+    fn is_send(&self) -> bool {
+        matches!(self.expect, Expect::Sent { .. })
+    }
+
+    /// `heard`: when a byte of any reply arrived last.
+    fn deadline(&self, heard: Millis) -> Option<Millis> {
+        let (Stage::Writing(moved) | Stage::Waiting(moved)) = self.stage else { return None };
+        let is_queued = !self.is_send() && !self.overtaken;
+        Some(if is_queued { heard.max(moved) } else { moved } + self.timeout)
+    }
+}
+
+impl Socket {
+    pub fn new(now: Millis, address: Arc<str>, dialect: Dialect) -> Socket {
+        Socket {
+            address,
+            dialect,
+            flights: BTreeMap::new(),
+            incoming: None,
+            pinging: false,
+            heard_at: now,
+            wrote_at: now,
+            watch_at: now + IDLE_PING,
+        }
+    }
+
+    pub fn in_flight(&self) -> usize {
+        self.flights.len()
+    }
+
+    /// Whether anything but a ping is in flight.
+    pub fn is_busy(&self) -> bool {
+        self.flights.len() > usize::from(self.pinging)
+    }
+
+    pub fn into_owners(self) -> impl Iterator<Item = Owner> {
+        self.flights.into_values().map(|flight| flight.owner)
+    }
+
+    pub fn push(&mut self, number: u64, flight: Flight) {
+        self.pinging |= flight.owner == Owner::Ping;
+        self.flights.insert(number, flight);
+    }
+
+    /// Bytes of this request have moved, and with `is_whole` all of them.
+    pub fn handle_written(&mut self, now: Millis, number: u64, is_whole: bool) {
+        self.wrote_at = now;
+        let Some(flight) = self.flights.get_mut(&number) else { return };
+        flight.stage = if is_whole { Stage::Waiting(now) } else { Stage::Writing(now) };
+        self.watch_at = self.watch_at.min(now + flight.timeout);
+    }
+
+    /// A reply belongs to a request when its number and its kind of operation fit.
+    pub fn handle_header(
+        &mut self,
+        now: Millis,
+        reply: ReplyHeader,
+        mark: Option<Mark>,
+    ) -> Announced {
+        (self.heard_at, self.incoming) = (now, None);
+        let flight = self.flights.get_mut(&reply.request);
+        let Some(flight) = flight.filter(|flight| flight.expect.answers(reply.operation)) else {
+            return Announced::Stray;
+        };
+        if reply.size > flight.reply_limit {
+            let (owner, limit) = (flight.owner.clone(), flight.reply_limit);
+            self.flights.remove(&reply.request);
+            return Announced::TooLarge { owner, limit };
+        }
+        (flight.arriving, flight.stage) = (true, Stage::Waiting(now));
+        self.incoming = Some((reply, mark));
+        Announced::Reply
+    }
+
+    /// Bytes of a body have arrived.
+    pub fn handle_progress(&mut self, now: Millis) {
+        self.heard_at = now;
+        let number = self.incoming.as_ref().map(|(reply, _)| reply.request);
+        if let Some(flight) = number.and_then(|number| self.flights.get_mut(&number)) {
+            flight.stage = Stage::Waiting(now);
+        }
+    }
+
+    /// The body of the announced reply.
+    pub fn handle_body(&mut self, body: Bytes) -> Option<Answer> {
+        let (header, mark) = self.incoming.take()?;
+        let flight = self.flights.remove(&header.request)?;
+        if !flight.is_send() {
+            self.overtake(header.request);
+        }
+        let Flight { owner, expect, is_repeated, .. } = flight;
+        self.pinging &= owner != Owner::Ping;
+        Some(Answer { owner, expect, header, mark, body, is_repeated })
+    }
+
+    /// Earlier requests that are still unanswered get their timeout once more, counted from their
+    /// own bytes alone: traffic for other requests must not hide a reply that never comes.
+    fn overtake(&mut self, number: u64) {
+        for (_, flight) in self.flights.range_mut(..number) {
+            if !flight.is_send() && !flight.overtaken {
+                (flight.overtaken, flight.stage) = (true, Stage::Waiting(self.heard_at));
+            }
+        }
+    }
+
+    /// Takes the overdue requests out and schedules the next check.
+    pub fn handle_timeout(&mut self, now: Millis, ping_timeout: Duration) -> Overdue {
+        let (mut found, heard) = (Overdue::default(), self.heard_at);
+        self.flights.retain(|number, flight| {
+            flight.deadline(heard).is_none_or(|at| at > now) || found.keeps(*number, flight)
+        });
+        let idle_at = self.idle_at();
+        if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
+            found.ping = Some(ping_timeout);
+        }
+        if self.pinging || found.cause.is_some() {
+            found.ping = None;
+        }
+        let deadlines = self.flights.values().filter_map(|flight| flight.deadline(heard));
+        let look_again = idle_at.filter(|at| *at > now).unwrap_or(now + IDLE_PING);
+        self.watch_at = deadlines.fold(look_again, Millis::min);
+        found
+    }
+
+    /// When a ping is due. On 0.10 the session's lease needs a frame, whatever is in flight.
+    fn idle_at(&self) -> Option<Millis> {
+        match self.dialect {
+            Dialect::V09 => self.flights.is_empty().then(|| self.heard_at + IDLE_PING),
+            Dialect::V010 => Some(self.wrote_at + IDLE_PING),
+        }
+    }
+}
+
+impl Overdue {
+    /// Takes note of an overdue request. Returns whether it stays in flight.
+    fn keeps(&mut self, number: u64, flight: &mut Flight) -> bool {
+        let silent = ConnError::Silent(flight.timeout);
+        let is_stuck = matches!(flight.stage, Stage::Writing(_));
+        if flight.arriving && !flight.is_send() && flight.owner != Owner::Ping {
+            // Ends with the socket, when its buffer is gone.
+            self.cause.get_or_insert(silent);
+            return true;
+        }
+        if let Some(frame) = flight.resend.take().filter(|_| !is_stuck && !flight.arriving) {
+            (flight.stage, flight.is_repeated) = (Stage::Queued, true);
+            self.resend.push((number, frame));
+            return true;
+        }
+        if is_stuck || flight.is_send() || flight.owner == Owner::Ping {
+            self.cause.get_or_insert(silent);
+        } else {
+            self.ping = Some(flight.timeout);
+        }
+        self.timed_out.push(flight.owner.clone());
+        false
+    }
+}
