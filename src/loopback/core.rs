@@ -296,7 +296,9 @@ impl Core {
     pub fn take_topic(&mut self, stream: &str, topic: &str) -> Option<Topic> {
         self.v0_10.wake_all();
         let topics = &mut self.streams.named_mut(stream)?.topics;
-        topics.remove(topics.id_of(topic)?)
+        let taken = topics.remove(topics.id_of(topic)?);
+        self.drop_stale_grants();
+        taken
     }
 
     /// Puts a topic back as it was; false when there is no such stream.

@@ -74,6 +74,7 @@ impl Core {
             [Operation::DeleteStream, Operation::DeleteTopic, Operation::DeletePartitions];
         if deletes.iter().any(|&operation| operation as u8 == call.head.operation) {
             self.v0_10.wake_all();
+            self.drop_stale_grants();
         }
         Answer::Committed { operation: reply_operation(call.head.operation), body: vec![body] }
     }

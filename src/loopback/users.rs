@@ -80,7 +80,25 @@ impl Core {
         let user = UserResponse { id, created_at: 0, status: 1, username, options };
         let granted = self.grants.get(&id).map(|grants| grants.0.clone());
         let permissions = granted.unwrap_or_else(|| Some(global_permissions(true)));
-        is_own.then(|| UserDetailsResponse { user, permissions }.to_bytes())
+        let row = user.encoded_size();
+        let reply = UserDetailsResponse { user, permissions }.to_bytes();
+        // On 0.10 the user's row ends with an empty block of derived options.
+        let derived: &[u8] = if self.speaks_0_10() { &[0; 4] } else { &[] };
+        is_own.then(|| [&reply[..row], derived, &reply[row..]].concat().into())
+    }
+
+    /// On 0.10, drops the grants on deleted streams and topics, whose ids will be used again.
+    pub(super) fn drop_stale_grants(&mut self) {
+        if !self.speaks_0_10() {
+            return;
+        }
+        for permissions in self.grants.values_mut().filter_map(|grants| grants.0.as_mut()) {
+            permissions.streams.retain_mut(|granted| {
+                let Some(stream) = self.streams.get(granted.stream_id) else { return false };
+                granted.topics.retain(|topic| stream.topics.get(topic.topic_id).is_some());
+                true
+            });
+        }
     }
 
     /// The refusal of a request for which the user lacks a grant. That of a metadata operation is

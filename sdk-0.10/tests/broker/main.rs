@@ -129,6 +129,8 @@ async fn a_login_needs_the_password_and_a_logout_ends_it() {
     client.login_user("iggy", "iggy").await.expect("a session");
     client.ping().await.expect("a pong");
     assert_eq!(client.get_stats().await.expect("numbers").iggy_server_version, "0.10.0");
+    let user = client.get_user(&id("iggy")).await.expect("a reply").expect("the user");
+    assert!(user.permissions.is_some_and(|granted| granted.global.manage_streams));
     let forever = PersonalAccessTokenExpiry::NeverExpire;
     let token = client.create_personal_access_token("mirror", forever).await.expect("a token");
     client.logout_user().await.expect("an end");

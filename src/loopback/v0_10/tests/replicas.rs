@@ -2,6 +2,8 @@
 
 use iggy_binary_protocol::{WireOptions, codes, encode_user_headers};
 
+use super::super::{DEFERRED_POLL, FETCH};
+use super::reads::{MIB, deferred, fetch};
 use super::*;
 use crate::loopback::core::Delivery;
 use crate::loopback::options::TEXT;
@@ -60,6 +62,33 @@ fn offsets_of_groups_and_external_groups_are_kept_apart() {
         assert_eq!(reply.expect("a reply").number(256 + 12), offset);
     }
     assert_eq!(cluster.send(client, 1, 0, 2), Err(85), "a store displaces the reply to a send");
+}
+
+#[test]
+fn grants_are_checked_before_a_retry_is_answered_and_end_with_their_topic() {
+    let mut cluster = Cluster::new();
+    let client = cluster.client(1);
+    let statuses = |cluster: &mut Cluster| {
+        let reads = [(DEFERRED_POLL, deferred(0, 0, 1, MIB)), (FETCH, fetch(client, &[0], 0, MIB))];
+        let [poll, fetch] = reads
+            .map(|(code, body)| cluster.ask(client, code, 2, &body).expect("a reply").status());
+        [
+            poll,
+            fetch,
+            cluster.route(client, 0).status(),
+            cluster.send(client, 1, 0, 1).err().unwrap_or(0),
+        ]
+    };
+    for (grants, expected) in [
+        (&["read_topic s/t", "send_messages s/t"][..], [0; 4]),
+        (&[], [41; 4]),
+        (&["read_topic s/t"], [0, 0, 0, 41]),
+    ] {
+        cluster.core.set_user("iggy", "iggy", grants).expect("known names");
+        assert_eq!(statuses(&mut cluster), expected, "{grants:?}");
+    }
+    cluster.create_topic();
+    assert_eq!(statuses(&mut cluster), [41; 4]);
 }
 
 #[test]
