@@ -108,7 +108,7 @@ reasons! {
         "raise message_bus.max_message_size on the destination, or the limit of a proxy before \
          it, to the size that the detail names or more, and the message is retried; or skip it \
          with a gap record: `tidegate state rebuild --config <config> --source <source> --topic \
-         <topic> --partition <partition> --accept-tail <position+1>`, then `tidegate run \
+         <topic> --partition <partition> --accept-tail <position+1> --yes`, then `tidegate run \
          --config <config>`";
     /// A state file cannot be saved for lack of space.
     DISK_FULL = Degraded "disk_full", "free space in state_dir; resumes by itself";

@@ -4,12 +4,12 @@ use iggy_binary_protocol::WireIdentifier;
 use iggy_binary_protocol::requests::partitions::DeletePartitionsRequest;
 use serde_json::Value;
 use tidegate::batch::TopicName;
-use tidegate::loopback::{Fault, Scope, Times};
+use tidegate::loopback::{Fault, Message, Scope, Times};
 
 use super::saved_stops::copy;
 use super::{Rig, each, limit, loopbacks, ready, text, write};
 use crate::support::{
-    Advice, Client, Config, Daemon, Loopbacks, Pair, Workload, eventually, unique,
+    Advice, Client, Config, Daemon, Loopbacks, Pair, Proxy, Workload, eventually, unique, when,
 };
 
 const DELETE_PARTITIONS: u8 = 137;
@@ -221,6 +221,45 @@ fn advice_forgets_a_partition_that_was_removed_upstream() {
     rig.ends_at(&mut daemon, 0, 30);
     assert_eq!(rig.down_end(1), 20);
     daemon.stop();
+}
+
+#[test]
+fn advice_skips_a_message_above_the_frame_limit() {
+    let Some(brokers) = loopbacks("advice_skips_a_message") else { return };
+    let rig = rig(&brokers, 1);
+    let mut daemon = copy(&rig, 20);
+    // Above the largest message of the workload.
+    brokers.down.limit_frames(96 << 10);
+    let payload = vec![0; 128 << 10].into();
+    rig.pair.up.append(&rig.topic, 0, &[Message { payload, ..rig.workload.message(0, 20, 0) }]);
+    rig.write(0, 21..30);
+    let advice = Advice::of(&rig.source_reason(&mut daemon, "message_too_large")).choose("skip");
+    let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.ends_at(&mut daemon, 0, 29);
+    ready(&mut daemon);
+    daemon.stop();
+}
+
+#[test]
+fn advice_ends_a_copy_onto_itself() {
+    let Some(brokers) = loopbacks("advice_ends_a_copy_onto_itself") else { return };
+    let mut rig = rig(&brokers, 1);
+    rig.write(0, 0..10);
+    let proxy = Proxy::start(&rig.pair.up.address());
+    let one_server = Config::between(rig.pair.up.address(), proxy.address());
+    rig.config = one_server.clone().topic(&rig.topic);
+    let mut daemon = rig.start();
+    let advice = Advice::of(&rig.source_reason(&mut daemon, "onto_itself"));
+    // The new name is the operator's choice, so the advice has no step for it.
+    assert!(advice.contains("to_topic"));
+    let renamed = TopicName::new(&rig.topic.stream, "copy");
+    let config = one_server.topic_to(&rig.topic, &renamed).text(&rig.home);
+    std::fs::write(rig.home.config_file(), config).expect("a configuration file");
+    let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    ready(&mut daemon);
+    eventually(limit(), "the copy", || when(rig.pair.up.end(&renamed, 0) == 10));
+    daemon.stop();
+    assert_eq!(rig.up_end(0), 10);
 }
 
 #[test]

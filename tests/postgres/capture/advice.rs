@@ -219,6 +219,17 @@ fn held_rows_are_abandoned_or_dropped() {
 }
 
 #[test]
+fn a_topic_that_is_not_durable() {
+    let stage = Stage::new(ORDERS, &format!("{BOUND}require_durable = \"refuse\""));
+    let Some(control) = stage.switches("a_topic_that_is_not_durable") else { return };
+    let options = [("durability", "replicated")];
+    control.create_topic_with(&stage.stream, "orders", 1, &options).expect("a topic");
+    let daemon = stage.streaming();
+    insert(&stage.pg, 1..=1);
+    stage.delivers(&mut stage.recover(daemon, "not_durable", "warn"), &[1, 9]);
+}
+
+#[test]
 fn an_unreadable_state_file() {
     let stage = Stage::new(ORDERS, BOUND).after_one();
     for file in stage.home.state_dir().read_dir().expect("a directory").flatten() {
