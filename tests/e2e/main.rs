@@ -8,6 +8,7 @@ mod demo;
 mod fault;
 mod file;
 mod grants;
+mod guides;
 mod harness;
 mod http;
 mod mirror;

@@ -266,7 +266,7 @@ impl Daemon {
     }
 
     /// Starts a complete command line.
-    pub(super) fn spawn(command: Command, home: &Home) -> Daemon {
+    pub fn spawn(command: Command, home: &Home) -> Daemon {
         let process = Process::spawn(command).expect("the binary");
         Daemon { process, admin: home.admin() }
     }

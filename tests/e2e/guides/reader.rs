@@ -1,0 +1,199 @@
+//! Does with each block what a reader does, on servers and in a directory of the test's own.
+//!
+//! | block | action |
+//! |---|---|
+//! | `toml` | saved under the name in its first line, or else appended to the last file |
+//! | `sql` | run by psql as the superuser, in the database of the last `\connect` |
+//! | `sh` | run by bash, and must succeed; a last line `tidegate run …` keeps running |
+//! | `text` | the output of the `sh` block before it, which is repeated until it prints this |
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::page::Page;
+use super::places::Places;
+use crate::support::stage::limit;
+use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually};
+
+/// All that a block finds in its `PATH`, beside `tidegate`.
+const PROGRAMS: [&str; 9] =
+    ["bash", "cat", "chmod", "curl", "cut", "install", "jq", "openssl", "script"];
+
+pub struct Reader {
+    daemon: Option<Daemon>,
+    /// `east` is upstream, and `west` the destination.
+    pub brokers: Loopbacks,
+    postgres: Option<Postgres>,
+    database: String,
+    pub home: Home,
+    places: Places,
+    config: PathBuf,
+    _ports: [Port; 2],
+}
+
+impl Reader {
+    /// `None` on real servers, because the guides use fixed names.
+    pub fn new(test: &str, postgres: Option<Postgres>) -> Option<Reader> {
+        let (brokers, home) = (Loopbacks::start(test)?, Home::new());
+        let (webhooks, closed) = (Port::hold(), Port::hold());
+        let mut addresses = vec![
+            ("10.0.0.1:8090", brokers.pair.up.address()),
+            ("10.1.0.1:8090", brokers.pair.down.address()),
+            ("127.0.0.1:8090", brokers.pair.down.address()),
+            ("127.0.0.1:8099", home.admin().to_string()),
+            ("127.0.0.1:8100", webhooks.address().to_string()),
+        ];
+        addresses.extend(postgres.as_ref().map(|it| ("localhost:5432", it.address())));
+        let root = home.path().to_owned();
+        let places = Places { addresses: addresses.into_iter().collect(), root: root.clone() };
+        fs::write(root.join(".curlrc"), places.curlrc(&closed.address().to_string()))
+            .expect("a file");
+        // The guides create it.
+        fs::remove_dir(home.state_dir()).expect("an empty directory");
+        fs::create_dir(root.join("bin")).expect("a directory");
+        symlink(env!("CARGO_BIN_EXE_tidegate"), root.join("bin/tidegate")).expect("a link");
+        for name in PROGRAMS {
+            symlink(installed(name), root.join("bin").join(name)).expect("a link");
+        }
+        let (database, config) = ("postgres".to_owned(), home.config_file());
+        let _ports = [webhooks, closed];
+        Some(Reader { daemon: None, brokers, postgres, database, home, places, config, _ports })
+    }
+
+    /// Follows the next `count` blocks, which must be in this section. Returns the last output.
+    #[track_caller]
+    pub fn follow(&mut self, page: &mut Page, heading: &str, count: usize) -> String {
+        let mut output = String::new();
+        for _ in 0..count {
+            let block = page.take(heading);
+            let text = self.places.localize(&block.text);
+            let text = text.unwrap_or_else(|it| panic!("{it:?} could leave the test: {block:#?}"));
+            output = match (block.language.as_str(), page.take_output()) {
+                ("toml", None) => self.save(&text),
+                ("sql", None) => self.sql(&text),
+                ("sh", None) => self.shell(&text),
+                ("sh", Some(shown)) => self.shell_until(&text, &shown),
+                _ => panic!("cannot run {block:#?}"),
+            };
+        }
+        output
+    }
+
+    /// Returns the whole file.
+    fn save(&mut self, text: &str) -> String {
+        let mut whole = String::new();
+        match text.lines().next().and_then(|line| line.strip_prefix("# ")) {
+            Some(name) => self.config = self.home.path().join(name),
+            None => whole = fs::read_to_string(&self.config).expect("an earlier block"),
+        }
+        whole.push_str(text);
+        let config = toml::Value::Table(whole.parse().expect("TOML"));
+        assert_eq!(self.places.foreign_in("", &config), None, "not the test's address");
+        fs::write(&self.config, &whole).expect("a configuration file");
+        whole
+    }
+
+    /// Returns a line per row, with `|` between the values.
+    #[track_caller]
+    pub fn sql(&mut self, text: &str) -> String {
+        let database = self.database.clone();
+        for command in text.split('\\').skip(1).filter_map(|rest| rest.lines().next()) {
+            let name = command.strip_prefix("connect ");
+            let name = name.filter(|name| name.chars().all(char::is_alphanumeric));
+            name.expect("only `\\connect NAME`").clone_into(&mut self.database);
+        }
+        let rows = self.postgres().sql_in(&database, text).into_iter();
+        rows.map(|row| row.into_iter().flatten().collect::<Vec<_>>().join("|") + "\n").collect()
+    }
+
+    pub fn postgres(&self) -> &Postgres {
+        self.postgres.as_ref().expect("a database")
+    }
+
+    /// Runs localized commands, and returns their standard output.
+    #[track_caller]
+    pub fn shell(&mut self, text: &str) -> String {
+        let (before, last) = text.trim_end().rsplit_once('\n').unwrap_or(("", text));
+        let starts = last.starts_with("tidegate run ");
+        let output = self.try_shell(if starts { before } else { text });
+        let output = output.unwrap_or_else(|said| panic!("{text}failed: {said}"));
+        if starts {
+            assert!(self.daemon.is_none(), "a daemon runs already");
+            let mut command = self.program("bash");
+            command.args(["-c", &format!(". ./first.env; exec {last}")]);
+            self.daemon = Some(Daemon::spawn(command, &self.home));
+            self.source("a start", |_| true);
+        }
+        output
+    }
+
+    #[track_caller]
+    fn shell_until(&self, text: &str, shown: &str) -> String {
+        let begun = Instant::now();
+        loop {
+            match self.try_shell(text) {
+                Ok(output) if output == shown => return output,
+                other => assert!(begun.elapsed() < limit(), "{text}gave {other:?}, not {shown:?}"),
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// The daemon occupies the first terminal, and each terminal has its own variables.
+    fn try_shell(&self, text: &str) -> Result<String, String> {
+        let terminal = if self.daemon.is_some() { "second.env" } else { "first.env" };
+        let restore = format!("[ ! -e {terminal} ] || . ./{terminal}");
+        let script = format!("{restore}\nset -aeuo pipefail\n{text}\nexport -p >{terminal}");
+        fs::write(self.home.path().join("block.sh"), script).expect("a file");
+        // These commands ask at a terminal, which `script` provides.
+        let questions = ["state rebuild", "state reset"].map(|it| text.matches(it).count());
+        let answers = "y\n".repeat(questions.iter().sum());
+        let (program, arguments): (_, &[&str]) = match answers.is_empty() {
+            true => ("bash", &["block.sh"]),
+            false => ("script", &["-qec", "bash block.sh", "/dev/null"]),
+        };
+        let mut command = self.program(program);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("a shell");
+        let mut keyboard = child.stdin.take().expect("piped");
+        keyboard.write_all(answers.as_bytes()).expect("a pipe");
+        let output = child.wait_with_output().expect("a shell");
+        let [out, err] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
+        if output.status.success() { Ok(out.into_owned()) } else { Err(format!("{out}{err}")) }
+    }
+
+    /// Inherits no variable, so no proxy and no `PGHOST` either.
+    fn program(&self, name: &str) -> Command {
+        let (root, bin) = (self.home.path(), self.home.path().join("bin"));
+        let mut command = Command::new(bin.join(name));
+        command.env_clear().env("HOME", root).env("SHELL", bin.join("bash")).env("PATH", bin);
+        command.current_dir(root);
+        command
+    }
+
+    /// Waits until the first source's status meets the condition, and returns it.
+    #[track_caller]
+    pub fn source(&mut self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let daemon = self.daemon.as_mut().expect("a daemon");
+        eventually(limit(), what, || {
+            daemon.assert_running();
+            daemon.status().map(|status| status["sources"][0].clone()).filter(&holds)
+        })
+    }
+
+    pub fn stop(&mut self) {
+        self.daemon.take().expect("a daemon").stop();
+    }
+}
+
+fn installed(name: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|it| it.is_file());
+    found.unwrap_or_else(|| panic!("{name} is missing: run scripts/test, which installs it"))
+}
