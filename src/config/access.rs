@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use rustls::pki_types::ServerName;
 
+use super::clusters::same_address;
 use super::connection_string::{self, TlsWishes};
-use super::plan::Credentials;
+use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Section, short, words};
 use super::secret::{self, Secrets, credential_problem};
 use crate::secret::Secret;
@@ -52,9 +53,17 @@ pub(crate) struct LoginPlan {
 /// The keys of the credentials, as written.
 #[derive(Clone, Debug)]
 enum Written {
-    Password { username: Secret, password: Secret },
+    Password {
+        username: Secret,
+        password: Secret,
+    },
     Token(Secret),
-    ConnectionString(Secret),
+    /// With the server that it named at the start.
+    ConnectionString {
+        string: Secret,
+        address: String,
+        tls: TlsWishes,
+    },
 }
 
 impl AccessPlan {
@@ -90,18 +99,24 @@ impl TlsPlan {
 
 impl LoginPlan {
     /// `None` if no key of the cluster's credentials refers to a file.
-    pub(super) fn of(cluster: &Section<'_>, first: &Credentials) -> Option<LoginPlan> {
+    pub(super) fn of(
+        cluster: &Section<'_>,
+        plan: &ClusterPlan,
+        tls: TlsWishes,
+    ) -> Option<LoginPlan> {
         let written = |key| cluster.value(key)?.get_ref().as_str();
         let keys = ["connection_string", "token", "username", "password"].map(written);
         keys.iter().flatten().find(|text| text.contains("${file:"))?;
         let written = match keys.map(|text| text.map(Secret::from)) {
-            [Some(string), ..] => Written::ConnectionString(string),
+            [Some(string), ..] => {
+                Written::ConnectionString { string, address: plan.addresses.first()?.clone(), tls }
+            }
             [_, Some(token), ..] => Written::Token(token),
             [_, _, username, password] => {
                 Written::Password { username: username?, password: password? }
             }
         };
-        Some(LoginPlan { first: first.clone(), written })
+        Some(LoginPlan { first: plan.credentials.clone(), written })
     }
 
     /// The credentials as they are now. An error shows nothing of them.
@@ -116,10 +131,15 @@ impl LoginPlan {
                 password: checked("password", password)?,
             },
             Written::Token(token) => Credentials::Token(checked("token", token)?),
-            Written::ConnectionString(written) => {
-                let parsed =
-                    connection_string::parse(expanded(written.expose(), secrets)?.expose());
-                parsed.map_err(|said| format!("connection_string: {}", said.seen))?.credentials
+            Written::ConnectionString { string, address, tls } => {
+                let now = connection_string::parse(expanded(string.expose(), secrets)?.expose());
+                let now = now.map_err(|said| format!("connection_string: {}", said.seen))?;
+                // These credentials must not go to the old server, or without their TLS.
+                if !same_address(&now.address, address) || now.tls != *tls {
+                    let why = "its address or TLS options have changed; restart the daemon";
+                    return Err(format!("connection_string: {why}"));
+                }
+                now.credentials
             }
         })
     }
@@ -135,6 +155,13 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
     let conflict = |seen: String, advice: &str| {
         cluster.fail("connection_string", words(seen, "one setting", advice));
     };
+    if cluster.value("tls").is_some_and(|value| value.get_ref().is_bool()) {
+        let advice = "write tls = {} for TLS with the system's authorities, or remove the key for \
+                      plain TCP";
+        let expected = format!("a table, [{}]", cluster.path_of("tls"));
+        cluster.fail("tls", words("a boolean", expected, advice));
+        return None;
+    }
     let Some(table) = cluster.table("tls") else {
         return string.plan().map_err(|seen| conflict(seen.into(), "add tls=true")).ok()?;
     };

@@ -163,7 +163,7 @@ fn read_cluster(
     } else {
         (read_addresses(section), read_credentials(section), TlsWishes::default())
     };
-    let tls = has_tls.then(|| access::read_tls(section, wishes)).flatten();
+    let tls = has_tls.then(|| access::read_tls(section, wishes.clone())).flatten();
     let connect_timeout = section.interval("connect_timeout");
     let request_timeout = section.interval("request_timeout");
     let settle = section.interval("settle");
@@ -182,7 +182,7 @@ fn read_cluster(
         settle,
         allow_untested_server: allow_untested_server.unwrap_or(false),
     };
-    let login = LoginPlan::of(section, &plan.credentials);
+    let login = LoginPlan::of(section, &plan, wishes);
     named.then_some((plan, AccessPlan { tls, login }))
 }
 

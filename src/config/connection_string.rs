@@ -35,7 +35,7 @@ pub(super) struct ConnectionString {
 }
 
 /// The options `tls`, `tls_domain` and `tls_ca_file`, where they are given.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TlsWishes {
     pub enabled: Option<bool>,
     pub domain: Option<String>,

@@ -29,6 +29,10 @@ pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
         for (_, error) in &answers.addresses {
             match error {
                 None => usable = true,
+                // Unlike an outage, this lasts, and it blocks whatever that node comes to lead.
+                Some(error) if error.is_tls() && answers.is_reached() => {
+                    findings.push(Finding { class: Class::Warning, ..unusable(&subject, error) });
+                }
                 Some(error) if usable || (is_passed_over(error) && answers.is_reached()) => {
                     let seen = format!("{error}; another address of the cluster answers");
                     findings.push(Finding::note(subject.clone(), seen));

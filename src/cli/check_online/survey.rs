@@ -13,6 +13,7 @@ use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo,
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::setup::RowMoves;
+use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{ConnError, Failure, RequestError};
@@ -40,6 +41,7 @@ pub(super) struct Survey {
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     /// Each address with its connection error, if any, in the order in which a daemon tries them.
+    /// The advertised addresses with which TLS fails follow.
     pub addresses: Vec<(String, Option<ConnError>)>,
     /// Names and addresses of its nodes.
     pub nodes: BTreeSet<(String, String, u16)>,
@@ -96,7 +98,8 @@ impl Survey {
         let mut asked = Vec::new();
         for (key, questions) in questions(plan, &saved.mirrors) {
             let Some(cluster) = plan.clusters.get(&key) else { continue };
-            let asking = ask_cluster(cluster.clone(), resolver.clone(), questions);
+            let has_tls = plan.access.get(&key).is_some_and(|access| access.tls.is_some());
+            let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);
             asked.push((key, monoio::spawn(asking)));
         }
         let mut databases = Vec::new();
@@ -172,6 +175,7 @@ fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<st
 
 async fn ask_cluster(
     cluster: Arc<ClusterPlan>,
+    has_tls: bool,
     resolver: Rc<Resolver>,
     questions: Questions,
 ) -> Answers {
@@ -206,10 +210,46 @@ async fn ask_cluster(
     if let Some(mut link) = usable {
         if let Err(why) = answers.fill(&mut link, questions).await {
             answers.broken_off = Some(why);
+        } else if has_tls {
+            answers.addresses.extend(untrusted_nodes(&mut link, &cluster, &resolver).await);
         }
         link.close().await;
     }
     answers
+}
+
+/// The advertised nodes with which TLS fails. A daemon dials them too, often by an IP address that
+/// the certificate lacks.
+async fn untrusted_nodes(
+    link: &mut Link,
+    cluster: &Arc<ClusterPlan>,
+    resolver: &Rc<Resolver>,
+) -> Vec<(String, Option<ConnError>)> {
+    let roster = match link.ask(&Request::ClusterMetadata).await {
+        Ok(Reply::Cluster(roster)) if roster.len() > 1 => roster,
+        _ => return Vec::new(),
+    };
+    let advertised = roster.iter().filter_map(|node| address_of(node, link.place()?));
+    let mut advertised: BTreeSet<Arc<str>> = advertised.collect();
+    advertised.retain(|address| !cluster.addresses.iter().any(|known| **known == **address));
+    let dial = |address: Arc<str>| {
+        let mut link = Link::to(cluster.clone(), resolver.clone(), Some(address.clone()));
+        monoio::spawn(async move {
+            let answer = link.ask(&Request::Ping).await;
+            link.close().await;
+            (address, answer)
+        })
+    };
+    let dials: Vec<_> = advertised.into_iter().map(dial).collect();
+    let mut untrusted = Vec::new();
+    for dial in dials {
+        if let (address, Err(RequestError::Unreachable(error))) = dial.await
+            && error.is_tls()
+        {
+            untrusted.push((address.to_string(), Some(error)));
+        }
+    }
+    untrusted
 }
 
 impl Answers {

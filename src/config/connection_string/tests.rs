@@ -98,7 +98,9 @@ fn the_table_and_the_string_make_one_setting() {
     for (options, table, seen) in [
         ("?tls=false", "tls = {}", "tls=false next to"),
         ("?tls_domain=d", "tls.domain = 'e'", "tls_domain next to"),
-        ("", "tls = true", "write it as a table"),
+        ("", "tls = true", "write tls = {}"),
+        ("", "tls = false", "remove the key for plain TCP"),
+        ("", "tls = 'on'", "write it as a table"),
         ("", "tls.domain = 'h:1'", "without a port"),
         ("", "tls.ca_file = ''", "an empty value"),
         ("", "tls.cafile = '/ca'", "did you mean \"ca_file\""),
@@ -128,6 +130,18 @@ fn what_is_in_a_file_can_be_read_again() {
     let plan = TlsPlan { ca_file: Some("${file:/f}".into()), ..TlsPlan::default() };
     assert!(matches!(plan.authorities(&Always("/ca")), Ok(Authorities::File(_))));
     assert!(matches!(plan.authorities(&Always("-----BEGIN X")), Ok(Authorities::Pem(_))));
+}
+
+#[test]
+fn credentials_for_another_server_or_for_tls_are_not_taken_over() {
+    let config = read("connection_string = '${file:/f}'", "iggy://u:old@h:1").unwrap();
+    let plan = config.access["c"].login.as_ref().unwrap();
+    for string in ["iggy://u:hunter2@other:1", "iggy://u:hunter2@h:1?tls=true"] {
+        let why = plan.read(&Always(string)).unwrap_err();
+        assert!(why.contains("restart the daemon") && !why.contains(PASSWORD), "{why}");
+    }
+    let same = plan.read(&Always("iggy+tcp://u:new@H:1?nodelay=true"));
+    assert!(same.unwrap().is(&login("u", "new")));
 }
 
 #[test]

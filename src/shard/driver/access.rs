@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust};
+use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust, read_named};
 use crate::config::access::{AccessPlan, Authorities, TlsPlan};
 use crate::config::{ClusterPlan, Credentials, SystemSecrets};
 use crate::shard::event::TlsFault;
@@ -103,18 +103,7 @@ impl Tls {
     /// Reads the authorities, if there are any to check; that blocks. [`Tls::begin`] reports a
     /// failure.
     pub fn read(plan: &TlsPlan) -> Tls {
-        let setup = |why| TlsError { fault: TlsFault::Setup, why };
-        let trust = plan.authorities(&SystemSecrets).map_err(setup).and_then(|authorities| {
-            let roots = match &authorities {
-                Authorities::System => Roots::Host,
-                Authorities::File(path) => Roots::File(path),
-                Authorities::Pem(text) => Roots::Pem(text),
-            };
-            let check =
-                if plan.insecure_skip_verify { Check::Nothing } else { Check::ChainAndName };
-            Trust::new(&TlsOptions { check, roots, client: None, protocol: None }, None)
-        });
-        Tls { trust, domain: plan.domain.clone() }
+        Tls { trust: read_trust(plan), domain: plan.domain.clone() }
     }
 
     /// A session with the node at `host:port`.
@@ -122,5 +111,60 @@ impl Tls {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = self.domain.as_deref().unwrap_or(host.trim_matches(['[', ']']));
         self.trust.as_ref().map_err(TlsError::clone)?.begin(name)
+    }
+}
+
+fn read_trust(plan: &TlsPlan) -> Result<Trust, TlsError> {
+    let trust = |check, roots: Roots<'_>| {
+        Trust::new(&TlsOptions { check, roots, client: None, protocol: None }, None)
+    };
+    if plan.insecure_skip_verify {
+        return trust(Check::Nothing, Roots::Host);
+    }
+    // A reference may lead to a secret by mistake, so errors show the key as it is written.
+    let name = plan.ca_file.as_deref().unwrap_or_default();
+    let setup = |why| TlsError { fault: TlsFault::Setup, why };
+    let pem = match plan.authorities(&SystemSecrets).map_err(setup)? {
+        Authorities::System => return trust(Check::ChainAndName, Roots::Host),
+        Authorities::File(path) if path.as_os_str() == name => read_named(&path, name)?,
+        Authorities::File(path) => read_named(&path, &format!("the path in {name}"))?,
+        Authorities::Pem(text) => text.into_bytes(),
+    };
+    let name = if name.contains("-----BEGIN ") { "ca_file" } else { name };
+    trust(Check::ChainAndName, Roots::Pem(&pem, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn trust_in(ca_file: String) -> Result<Trust, String> {
+        let plan = TlsPlan { ca_file: Some(ca_file), ..TlsPlan::default() };
+        read_trust(&plan).map_err(|error| error.why)
+    }
+
+    #[test]
+    fn an_error_shows_nothing_of_what_a_reference_leads_to() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let reference = format!("${{file:{}}}", file.path().display());
+        for (content, said) in [
+            ("hunter2", format!("the path in {reference}: No such file")),
+            ("-----BEGIN KEY hunter2", format!("{reference} holds damaged PEM text")),
+        ] {
+            fs::write(file.path(), content).unwrap();
+            let why = trust_in(reference.clone()).err().unwrap();
+            assert!(why.starts_with(&said) && !why.contains("hunter2"), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_file_from_windows_is_read_and_an_endless_one_is_not() {
+        let pem = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap().cert.pem();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), format!("\u{feff}{}", pem.replace('\n', "\r\n"))).unwrap();
+        assert!(trust_in(file.path().display().to_string()).unwrap() == trust_in(pem).unwrap());
+        assert!(trust_in("/dev/zero".into()).err().unwrap().contains("is larger than"));
     }
 }

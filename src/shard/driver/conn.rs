@@ -191,9 +191,12 @@ impl Shared {
             }
             Output::NodeUnreachable(error) => {
                 if let Some(left_out) = self.log.borrow_mut().allow(Instant::now()) {
+                    let advice = match error.is_tls() {
+                        true => "change what the error names",
+                        false => "start the node, or list every node in addresses",
+                    };
                     tracing::warn!(
-                        %cluster, %error, left_out,
-                        advice = "start the node, or list every node in addresses",
+                        %cluster, %error, left_out, advice,
                         "the primary of a partition cannot be reached"
                     );
                 }

@@ -4,18 +4,19 @@
 //! The socket addresses of one name share the remaining time equally, so that an address that drops
 //! packets does not hide the others. After a refused handshake or login the cluster's files are
 //! read again ([`super::access`]). If they have changed, the address gets a second try at once, so
-//! a rotation that is complete on both sides causes no error.
+//! a rotation that is complete on both sides causes no error. An address that gives
+//! no answer is probed ([`super::probe`]), for half of `connect_timeout` more at most.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::access::{Access, Tls};
+use super::access::Access;
 use super::dial::{Attempt, ConnTask};
+use super::probe::Probe;
 use super::resolve::Resolver;
 use super::socket::{SocketOptions, Target};
 use super::stream::{HandshakeError, Stream};
 use super::tls::TlsError;
-use crate::config::access::TlsPlan;
 use crate::config::{ClusterPlan, Credentials};
 use crate::shard::event::{ConnError, Place, TlsFault};
 
@@ -29,6 +30,19 @@ pub(super) struct Connector<'a> {
 
 /// A stream, where it leads, and what its login returned.
 pub(super) type Opened<T> = (Stream, Place, T);
+
+/// Why a socket address gave no stream.
+struct Failed {
+    error: ConnError,
+    /// The port behaved as one does that differs from the cluster in its use of TLS.
+    is_unanswered: bool,
+}
+
+impl From<ConnError> for Failed {
+    fn from(error: ConnError) -> Failed {
+        Failed { error, is_unanswered: false }
+    }
+}
 
 impl Connector<'_> {
     /// `log_in` gets the current credentials, which replace those of the plan. It reports a refusal
@@ -68,17 +82,26 @@ impl Connector<'_> {
             lookup.timeout().map_or(unresolved, |why| unreachable(address, why))
         })?;
         let mut last = unreachable(address, "the name has no address".into());
+        let mut unanswered = None;
         for (index, to) in found.iter().enumerate() {
             let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
             let attempt = Attempt::new(self.task);
             let open = self.try_socket(&attempt, address, *to, access, log_in);
             match attempt.within(limit.saturating_sub(started.elapsed()) / left, open).await {
                 Ok(opened) => return Ok(opened),
-                Err(error) => keep_error(&mut last, error),
+                Err(Failed { error, is_unanswered }) => {
+                    keep_error(&mut last, error);
+                    unanswered = unanswered.or(is_unanswered.then_some(*to));
+                }
             }
             if self.task.is_ending() {
-                break;
+                return Err(last);
             }
+        }
+        if let Some(to) = unanswered.filter(|_| access.is_configured)
+            && let Some(mismatch) = self.find_mismatch(address, to, access).await
+        {
+            keep_error(&mut last, mismatch);
         }
         Err(last)
     }
@@ -90,7 +113,7 @@ impl Connector<'_> {
         to: SocketAddr,
         access: &Access,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
-    ) -> Result<Opened<T>, ConnError> {
+    ) -> Result<Opened<T>, Failed> {
         let or_timeout = |error| attempt.timeout().map_or(error, |why| unreachable(address, why));
         let session = access.tls.as_ref().map(|tls| tls.begin(address)).transpose();
         let session = session.map_err(|error| self.refused(address, &error))?;
@@ -105,30 +128,19 @@ impl Connector<'_> {
                 let outcome = stream.shake_hands(session).await;
                 outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;
             }
-            log_in(&mut stream, &access.credentials).await.map_err(or_timeout)
+            log_in(&mut stream, &access.credentials).await.map_err(or_timeout).map_err(|error| {
+                let is_unanswered = access.tls.is_none() && matches!(error, ConnError::Lost(_));
+                Failed { error, is_unanswered }
+            })
         };
         match exchange.await {
             Ok(login) => {
                 let place = Place { address: address.into(), peer: to.to_string().as_str().into() };
                 Ok((stream, place, login))
             }
-            Err(error) => {
+            Err(failed) => {
                 stream.close(self.task);
-                let is_suspect = access.is_configured
-                    && access.tls.is_none()
-                    && matches!(error, ConnError::Lost(_));
-                if is_suspect
-                    && !self.task.is_ending()
-                    && self.expects_tls(attempt, address, to).await
-                {
-                    let key = &self.cluster.key;
-                    let why = format!(
-                        "the port expects TLS, and this connection is plain; add \
-                         [clusters.{key}.tls], or tls=true in connection_string"
-                    );
-                    return Err(ConnError::tls(address, &why));
-                }
-                Err(error)
+                Err(failed)
             }
         }
     }
@@ -138,44 +150,48 @@ impl Connector<'_> {
         address: &str,
         error: HandshakeError,
         timeout: Option<String>,
-    ) -> ConnError {
-        let key = &self.cluster.key;
-        let advice = format!("enable TLS on the server, or turn it off in [clusters.{key}]");
-        match error {
+    ) -> Failed {
+        let is_unanswered = matches!(error, HandshakeError::Unanswered(_));
+        let error = match error {
             HandshakeError::Refused(error) => self.refused(address, &error),
-            HandshakeError::NotTls => {
-                ConnError::tls(address, &format!("the port is plain, without TLS; {advice}"))
-            }
-            // A server that hangs, or a proxy without one, looks the same.
+            HandshakeError::NotTls => self.plain_port(address),
             HandshakeError::Unanswered(error) => {
                 let seen = timeout.unwrap_or_else(|| error.to_string());
-                let why = format!(
-                    "no answer to the TLS handshake ({seen}), as from a plain port; if the port \
-                     is plain, {advice}"
-                );
-                unreachable(address, why)
+                unreachable(address, format!("no answer to the TLS handshake ({seen})"))
             }
             HandshakeError::Lost(error) => {
                 unreachable(address, timeout.unwrap_or_else(|| format!("TLS handshake: {error}")))
             }
-        }
+        };
+        Failed { error, is_unanswered }
     }
 
-    /// Iggy's TLS port closes a plain connection without a word, as a server that stops does. A
-    /// second connection, which carries no credentials, tells the two apart.
-    async fn expects_tls(
+    /// The error for a port that answers in the protocol that the cluster is not set to.
+    async fn find_mismatch(
         &self,
-        attempt: &Attempt<'_, ConnError>,
         address: &str,
         to: SocketAddr,
-    ) -> bool {
-        let unchecked = TlsPlan { insecure_skip_verify: true, ..TlsPlan::default() };
-        let Ok(session) = Tls::read(&unchecked).begin(address) else { return false };
-        let socket = attempt.connect(&Target::Tcp(to), &SocketOptions::default()).await;
-        let Ok(mut stream) = socket.map(Stream::new) else { return false };
-        let answer = stream.probe(session).await;
-        stream.close(self.task);
-        answer.unwrap_or(false)
+        access: &Access,
+    ) -> Option<ConnError> {
+        let probe = Probe { task: self.task, to, limit: self.cluster.connect_timeout / 2 };
+        if access.tls.is_some() {
+            return probe.finds_plain().await.then(|| self.plain_port(address));
+        }
+        let why = format!(
+            "the port expects TLS, and this connection is plain; add [clusters.{}.tls], or \
+             tls=true in connection_string",
+            self.cluster.key
+        );
+        probe.finds_tls(address).await.then(|| ConnError::tls(address, &why))
+    }
+
+    fn plain_port(&self, address: &str) -> ConnError {
+        let why = format!(
+            "the port is plain, without TLS; enable TLS on the server, or remove \
+             [clusters.{}.tls] and tls=true in connection_string",
+            self.cluster.key
+        );
+        ConnError::tls(address, &why)
     }
 
     /// Names the fault and the key that corrects it.

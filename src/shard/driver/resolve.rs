@@ -6,7 +6,9 @@
 //! dead name server delays no other cluster. Beyond [`THREADS`] lookups, names are queued, and a
 //! queued name without waiters is skipped.
 //!
-//! The same threads read the files of a cluster again ([`super::access`]), which can block too.
+//! The resolver also holds each cluster's TLS settings and current credentials ([`super::access`]),
+//! because the released `ClusterPlan` and `Dial` cannot gain fields. Its threads read their files
+//! again, which can block too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -124,7 +126,8 @@ impl ResolverThread {
         Ok(ResolverThread { accesses: Arc::new(Accesses::read(plans)), ..Self::start()? })
     }
 
-    /// Uses the system's resolver. Connections to Iggy that use it are plain.
+    /// Uses the system's resolver. Connections to Iggy that use it are plain, so the program itself
+    /// calls `for_clusters`.
     pub fn start() -> io::Result<ResolverThread> {
         let look_up = |name: &str| name.to_socket_addrs().map(Iterator::collect);
         Ok(ResolverThread::with(move |name| look_up(name).map_err(|error| error.to_string())))

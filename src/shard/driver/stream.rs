@@ -93,17 +93,6 @@ impl Stream {
         }
     }
 
-    /// Sends the first message of `session` and nothing more, and tells whether the server answers
-    /// in TLS. A plain server sees the stream end within a header, and closes it.
-    pub(super) async fn probe(&mut self, mut session: Session) -> io::Result<bool> {
-        let mut hello = Vec::new();
-        session.take_output(&mut hello);
-        self.socket.write_all(hello).await.0?;
-        self.socket.shutdown().await?;
-        let (read, answer) = self.socket.read(Vec::with_capacity(2)).await;
-        read.map(|_| matches!(answer[..], [ALERT | HANDSHAKE, 3]))
-    }
-
     /// Runs `reader` and `writer` to their ends, then closes the socket ([`duplex::run`]).
     pub(super) async fn run<E: Clone>(
         self,
@@ -131,8 +120,8 @@ impl Stream {
 }
 
 /// The first byte of a TLS record of each kind that can answer a client.
-const ALERT: u8 = 21;
-const HANDSHAKE: u8 = 22;
+pub(super) const ALERT: u8 = 21;
+pub(super) const HANDSHAKE: u8 = 22;
 
 impl Encrypted {
     fn new(session: Rc<RefCell<Session>>) -> Box<Encrypted> {

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use tidegate::loopback::{Control, Fault, Message, Scope};
+use tidegate::loopback::{Control, Fault, Message, Restart, Scope, ServerVersion};
 
 use super::{Rig, each, limit, loopbacks, text};
-use crate::support::{Authority, Daemon, eventually, when};
+use crate::support::{Authority, Daemon, Loopbacks, eventually, when};
 
 const HOST: &str = "127.0.0.1";
 
@@ -144,12 +144,71 @@ fn a_new_password_and_a_new_authority_need_no_restart() {
 }
 
 #[test]
+fn every_socket_to_a_cluster_of_0_10_follows_a_rotation() {
+    let Some(brokers) = Loopbacks::with_nodes("tls", 3) else { return };
+    let rig = Rig::new(&brokers.pair, 3);
+    brokers.down.set_server_version(ServerVersion::V0_10);
+    brokers.down.nodes(|nodes| nodes.spread_primaries(3));
+    let rotate = |password: &str| {
+        brokers.down.set_user("relay", password, &["manage_streams"]).expect("a known grant");
+        let authorities: String = brokers.nodes.iter().map(|node| serve(node, HOST)).collect();
+        (put(&rig, "password", password), put(&rig, "down.pem", &authorities))
+    };
+    let (password, ca_file) = rotate("first");
+    let string = format!("iggy://relay:${{file:{}}}@ADDRESS", password.display());
+    configure(&rig, "USUAL", &format!("connection_string = '{string}'\ntls.ca_file = {ca_file:?}"));
+    rig.write_all(0..20);
+    let mut daemon = start(&rig);
+    rig.copied(&mut daemon);
+    rotate("second");
+    for node in &brokers.nodes {
+        node.restart(Restart::default()).expect("the node's port");
+    }
+    rig.write_all(20..40);
+    rig.copied(&mut daemon);
+    daemon.says("in files have changed");
+    daemon.stop();
+    rig.assert_exact();
+}
+
+#[test]
+fn a_certificate_that_lacks_an_advertised_address_is_named_before_and_after_the_start() {
+    each(&[ServerVersion::V0_9, ServerVersion::V0_10], |version| {
+        let Some(brokers) = Loopbacks::with_nodes("tls", 3) else { return };
+        let rig = Rig::new(&brokers.pair, 1);
+        brokers.down.set_server_version(*version);
+        brokers.down.nodes(|nodes| nodes.set_primary(Some(1)));
+        let authorities: String = brokers.nodes.iter().map(|it| serve(it, "localhost")).collect();
+        let keys = format!(
+            "connection_string = 'iggy://iggy:iggy@localhost:{}'\ntls.ca_file = {:?}",
+            brokers.down.address().port(),
+            put(&rig, "down.pem", &authorities),
+        );
+        configure(&rig, "USUAL", &keys);
+        let (_, said) = check(&rig);
+        let primary = brokers.nodes[1].address().to_string();
+        let names_both = |line: &str| line.contains(&primary) && line.contains("set domain");
+        assert!(said.lines().any(names_both), "{said}");
+        rig.write(0, 0..10);
+        let daemon = start(&rig);
+        daemon.says("set domain");
+        daemon.kill();
+
+        configure(&rig, "USUAL", &format!("{keys}\ntls.domain = 'localhost'"));
+        let (code, said) = check(&rig);
+        assert!(code == 0 && !said.contains("set domain"), "{said}");
+        rig.copied(&mut start(&rig));
+        rig.assert_exact();
+    });
+}
+
+#[test]
 fn each_fault_names_its_cause_and_its_key() {
     const FAILED: &str = "cluster_tls_failed";
     // The name in the server's certificate, the cluster's keys, the reason, words of the detail.
     let cases = [
         (Some(HOST), "", FAILED, ["expects TLS", "add [clusters.down.tls]"]),
-        (None, "tls.ca_file = OTHER", "destination_unreachable", ["plain port", "[clusters.down]"]),
+        (None, "tls.ca_file = OTHER", FAILED, ["is plain", "remove [clusters.down.tls]"]),
         (Some(HOST), "tls.ca_file = OTHER", FAILED, ["trusted authority", "set ca_file"]),
         (Some("a.test"), "tls.ca_file = OWN", FAILED, ["another name", "set domain"]),
         (Some(HOST), "tls.ca_file = '/nonexistent'", FAILED, ["/nonexistent", "correct ca_file"]),

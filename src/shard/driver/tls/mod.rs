@@ -10,7 +10,7 @@
 mod certificate;
 
 use std::fs;
-use std::io::{self, BufRead, IoSlice, Write};
+use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,6 +29,9 @@ use rustls::{
 use self::certificate::OldVersion;
 use crate::pg_wire::end_point;
 use crate::shard::event::TlsFault;
+
+/// The largest file of certificates or keys, in bytes.
+const FILE_LIMIT: u64 = 16 << 20;
 
 /// Certificates of the host, read once per process.
 static HOST_ROOTS: OnceLock<Result<Vec<CertificateDer<'static>>, String>> = OnceLock::new();
@@ -51,8 +54,8 @@ pub enum Roots<'a> {
     Host,
     /// The roots in this file.
     File(&'a Path),
-    /// Those in this text.
-    Pem(&'a str),
+    /// The roots in this PEM text, and its name in errors.
+    Pem(&'a [u8], &'a str),
 }
 
 /// What a [`Trust`] is made from.
@@ -202,7 +205,7 @@ impl Session {
     }
 
     /// The session as a stream over a blocking socket, for tools; it shakes hands when first used.
-    pub fn over<'a, S: io::Read + Write>(
+    pub fn over<'a, S: Read + Write>(
         &'a mut self,
         socket: &'a mut S,
     ) -> rustls::Stream<'a, ClientConnection, S> {
@@ -275,7 +278,7 @@ impl Verifier {
                 roots.add_parsable_certificates(host.iter().cloned());
             }
             (_, Roots::File(path)) => pinned = certificates(path)?,
-            (_, Roots::Pem(text)) => pinned = certificates_in(text.as_bytes(), "the text")?,
+            (_, Roots::Pem(pem, name)) => pinned = certificates_in(pem, name)?,
         }
         // A certificate that is not a valid root is still pinned.
         roots.add_parsable_certificates(pinned.iter().cloned());
@@ -400,16 +403,31 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 }
 
 fn certificates_in(pem: &[u8], name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    // Behind a byte order mark the parser would skip the first certificate.
+    let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(setup(format!("{name} holds no certificate in PEM form"))),
-        Err(error) => Err(setup(format!("{name}: {error}"))),
+        // The parser's error quotes the text, which may be a key.
+        Err(_) => Err(setup(format!(
+            "{name} holds damaged PEM text: expected base64 between a BEGIN line and an END line"
+        ))),
     }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|error| setup(format!("{}: {error}", path.display())))
+    read_named(path, &path.display().to_string())
+}
+
+/// Reads a PEM file, which errors call `name`.
+pub(super) fn read_named(path: &Path, name: &str) -> Result<Vec<u8>, TlsError> {
+    let mut bytes = Vec::new();
+    match fs::File::open(path).and_then(|file| file.take(FILE_LIMIT + 1).read_to_end(&mut bytes)) {
+        Ok(len) if len as u64 <= FILE_LIMIT => Ok(bytes),
+        Ok(_) => Err(setup(format!("{name} is larger than {FILE_LIMIT} bytes"))),
+        Err(error) => Err(setup(format!("{name}: {error}"))),
+    }
 }
 
 fn setup(why: String) -> TlsError {
