@@ -287,6 +287,14 @@ impl Core {
         Some(&mut self.partition_mut(target)?.log)
     }
 
+    /// Sets the `message_expiry` that a topic reports, in microseconds. It removes nothing.
+    pub fn set_message_expiry(&mut self, stream: &str, topic: &str, micros: u64) {
+        let stream = self.streams.named_mut(stream);
+        if let Some(topic) = stream.and_then(|stream| stream.topics.named_mut(topic)) {
+            topic.options.set_message_expiry(micros);
+        }
+    }
+
     /// Removes a topic; false when there is none.
     pub fn forget_topic(&mut self, stream: &str, topic: &str) -> bool {
         self.take_topic(stream, topic).is_some()

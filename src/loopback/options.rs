@@ -166,6 +166,10 @@ impl TopicOptions {
         self.number("message_expiry").filter(|&expiry| expiry != 0).unwrap_or(u64::MAX)
     }
 
+    pub(super) fn set_message_expiry(&mut self, micros: u64) {
+        self.explicit.insert("message_expiry", Bytes::copy_from_slice(&micros.to_le_bytes()));
+    }
+
     /// Bytes, `u64::MAX` unlimited.
     pub fn max_size(&self) -> u64 {
         self.number("max_topic_size").filter(|&size| size != 0).unwrap_or(u64::MAX)

@@ -5,6 +5,7 @@ mod operator;
 mod oracle;
 mod policy;
 
+use crate::loopback::Crash;
 use crate::shard::snapshot::CaptureSnapshot;
 use crate::status::{Condition, Status};
 
@@ -115,6 +116,13 @@ impl Captures {
         let shown = shown(world, daemon);
         shown.iter().for_each(|capture| breakers(world, capture));
         self.operator.act(world, daemon, &shown);
+    }
+
+    /// The destination crashes, and every partition of the captures skips offsets.
+    pub fn crash(&mut self, world: &mut World, crash: Crash) {
+        for Capture { policy, expected } in &mut self.all {
+            expected.crash(policy, world, crash);
+        }
     }
 
     /// The daemon is to be started again with `--accept-gap`.

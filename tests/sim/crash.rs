@@ -22,11 +22,21 @@ const AROUND_HOLES: [Fault; 10] = [
     Fault::DestinationRetention,
 ];
 
+/// Whether the servers of this seed skip offsets.
+pub fn skips_offsets(seed: u64) -> bool {
+    seed % 13 == 7
+}
+
 impl Sim {
-    /// The next fault. Some seeds draw most of theirs from [`AROUND_HOLES`].
+    /// The next fault. Some seeds draw most of theirs from [`AROUND_HOLES`]. The others skip no
+    /// offsets, so the seeds that once found a bug keep their stories.
     pub fn any_fault(&mut self) -> Fault {
-        let is_near = self.crashes_often && self.rng.u8(0..4) > 0;
-        let faults = if is_near { &AROUND_HOLES[..] } else { Fault::ALL };
+        let mut faults = Fault::ALL.to_vec();
+        if !self.crashes_often {
+            faults.retain(|it| !matches!(it, Fault::UpstreamSkips | Fault::DestinationSkips));
+        } else if self.rng.u8(0..4) > 0 {
+            faults = AROUND_HOLES.to_vec();
+        }
         faults[self.rng.usize(0..faults.len())]
     }
 
@@ -78,9 +88,14 @@ impl Sim {
         // What is old enough for retention is on disk, and so is the message behind it.
         let kept = u64::from(!self.lines[line].expired.is_empty());
         let mut crash = self.any_crash(messages.saturating_sub(kept));
-        crash.keeps_current &= crash.lose_tail < messages;
+        // A topic with retention explains an empty partition that reports its old end.
+        let number = self.lines[line].topic;
+        let has_retention = self.lines.iter().any(|it| it.topic == number && it.has_expiry);
+        crash.keeps_current &= crash.lose_tail < messages || !has_retention;
         self.forget_late(WEST);
         self.cut(WEST);
+        let of_captures = self.any_crash(u64::MAX);
+        self.captures.crash(&mut self.world, of_captures);
         let log = self.world.clusters[WEST].log(place, partition)?;
         log.crash(crash);
         if crash.lose_tail > 0 {

@@ -346,6 +346,8 @@ impl Sim {
         let first = log.earliest();
         gone.retain(|found| found.offset < first);
         self.lines[line].expired.extend(gone);
+        self.lines[line].has_expiry = true;
+        self.world.clusters[WEST].core.set_message_expiry(place.0, place.1, 1);
         self.world.story.tell(|| format!("{}/{partition} begins at {first} there", topic.name));
         (first > before).then_some(Reach::Partition(topic.name, partition))
     }

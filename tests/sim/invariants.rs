@@ -75,11 +75,9 @@ pub fn check_send(
     (stream, topic, partition): (&str, &str, u32),
     first: u64,
 ) {
-    let Some(end) =
-        world.clusters[WEST].log((stream, topic), partition).map(|log| log.stored_end())
-    else {
-        return;
-    };
+    let Some(log) = world.clusters[WEST].log((stream, topic), partition) else { return };
+    // Retention never empties a destination here.
+    let end = if log.messages() == 0 { 0 } else { log.stored_end() };
     let name = TopicName::new(stream, topic);
     let entry = world.disk.entry(source, shard, &name, partition);
     let replaced_at = world.replaced.get(&name).copied().unwrap_or_default();

@@ -24,7 +24,8 @@ pub fn is_at_rest(
         let name = &topics[line.topic].name;
         let place = (&*name.stream, &*name.topic);
         let [up, down] = [EAST, WEST].map(|side| {
-            world.clusters[side].log(place, line.partition).map(|log| log.stored_end())
+            let log = world.clusters[side].log(place, line.partition)?;
+            Some(if side == WEST && log.messages() == 0 { 0 } else { log.stored_end() })
         });
         let end = up.unwrap_or(0);
         find(feeds, topics, line).is_some_and(|feed| {

@@ -9,6 +9,7 @@ use crate::shard::snapshot::FeedSnapshot;
 use crate::sim::agenda::Due;
 use crate::sim::capture::Captures;
 use crate::sim::coverage::{Coverage, Met, Reach, State};
+use crate::sim::crash::skips_offsets;
 use crate::sim::daemon::{Daemon, Shard};
 use crate::sim::faults::{self, Fault};
 use crate::sim::file::Logs;
@@ -119,7 +120,7 @@ impl Sim {
             lines,
             captures,
             figures,
-            crashes_often: seed % 13 == 6,
+            crashes_often: skips_offsets(seed),
             scenario,
             generator,
             senders,

@@ -27,6 +27,8 @@ pub struct Line {
     pub excuses: BTreeSet<&'static str>,
     /// What the destination's retention took.
     pub expired: Vec<Found>,
+    /// The destination topic was given a `message_expiry`.
+    pub has_expiry: bool,
     /// Somebody else wrote to the destination.
     is_shared: bool,
     /// Upstream may show later messages than those that a resume wants to compare.
@@ -50,6 +52,7 @@ impl Line {
             repeats: 0,
             excuses: BTreeSet::new(),
             expired: Vec::new(),
+            has_expiry: false,
             is_shared: false,
             is_blurred: false,
         }

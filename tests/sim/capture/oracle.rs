@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::ingest::postgres_cdc::ids::cdc_id;
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
+use crate::loopback::Crash;
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::CaptureSnapshot;
 use crate::statefile::CaptureState;
@@ -45,6 +46,8 @@ pub struct Expected {
     readings: BTreeMap<(&'static str, u32), Reading>,
     /// The abandoned ranges, as saved.
     gaps: Vec<(u64, u64)>,
+    /// How often a partition has lost its last rows.
+    lost_tails: u64,
 }
 
 impl Expected {
@@ -92,6 +95,19 @@ impl Expected {
     pub fn forget_behind(&mut self, fork: u64) {
         let gone = self.rows.iter_mut().filter(|row| row.end_lsn > fork);
         gone.for_each(|row| row.is_excused = true);
+    }
+
+    /// The destination crashes. Rows that it loses count as arrived, because none is sent again.
+    pub fn crash(&mut self, policy: &Policy, world: &mut World, crash: Crash) {
+        self.read(policy, world);
+        for topic in policy.topics() {
+            for partition in 0..policy.partitions {
+                if let Some(log) = world.clusters[WEST].log((&policy.slot, topic), partition) {
+                    self.lost_tails += u64::from(crash.lose_tail.min(log.messages()) > 0);
+                    log.crash(crash);
+                }
+            }
+        }
     }
 
     /// I1: confirmed to the database ≤ on disk ≤ acked by every destination.
@@ -190,6 +206,8 @@ impl Expected {
         let lost = self.rows.iter().filter(|row| row.copies == 0 && !row.is_excused);
         let lost: Vec<(u64, u64)> = lost.map(|row| (row.final_lsn, row.ordinal)).collect();
         assert!(lost.is_empty(), "{} lacks {lost:x?}", policy.slot);
+        let reported = shown.outlet.lost_tails;
+        assert!(reported <= self.lost_tails, "{} reports {reported} lost tails", policy.slot);
         let distinct = self.rows.iter().filter(|row| row.copies > 0 && !row.is_excused).count();
         let copies: u64 = self.rows.iter().map(|row| u64::from(row.copies)).sum();
         let counted = shown.counters.messages;
