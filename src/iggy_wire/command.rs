@@ -2,11 +2,16 @@
 //! server reuses numeric ids at once after a delete.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::error::WireError;
 use super::record::Relay;
+use crate::time::UnixMicros;
+
+/// The segment size of a topic that does not report one.
+const LARGEST_SEGMENT: u64 = 1 << 30;
 
 /// Where a poll starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -253,6 +258,25 @@ impl TopicInfo {
     /// Whether every partition ends at offset 0, as after the topic's creation or a purge.
     pub(crate) fn is_unwritten(&self) -> bool {
         !self.partitions.is_empty() && self.partitions.iter().all(|row| row.end() == 0)
+    }
+
+    /// Whether retention can have removed a message of this age. A size limit is shared by the
+    /// partitions, and removes one segment at a time, which may be larger than `segment_size`.
+    pub(crate) fn may_have_removed(&self, age: Duration) -> bool {
+        let is_set = |limit: u64| limit != 0 && limit != u64::MAX;
+        let segment = self.options.iter().find(|option| option.key == "segment_size");
+        let segment = segment.and_then(|it| it.value.parse().ok()).unwrap_or(LARGEST_SEGMENT);
+        let share = self.max_size / u64::from(self.partitions_count.max(1));
+        let is_full = self.size.saturating_add(segment.saturating_mul(2)) >= share;
+        (is_set(self.message_expiry) && age >= Duration::from_micros(self.message_expiry))
+            || (is_set(self.max_size) && is_full)
+    }
+
+    /// Whether retention can have removed any message so far. The topic's age comes from two
+    /// clocks, so it is taken to be a minute more.
+    pub(crate) fn may_have_removed_any(&self, now: UnixMicros) -> bool {
+        let age = Duration::from_micros(now.0.saturating_sub(self.created_at));
+        self.may_have_removed(age + Duration::from_secs(60))
     }
 
     /// The row of a partition.

@@ -8,18 +8,14 @@
 //!    └▶ there: intact        └▶ older: lost              └▶ lost, unless retention can explain it
 //! ```
 
-use std::time::Duration;
-
 use crate::batch::TopicName;
 use crate::fanout::Failure;
 use crate::fanout::queues::Jump;
-use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, TopicInfo, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, Verify, record};
 use crate::time::Millis;
 
 /// A check is given up after this many requests without a usable answer (I5).
 const MAX_FAILURES: u32 = 10;
-/// The segment size of a topic that does not report one.
-const LARGEST_SEGMENT: u64 = 1 << 30;
 
 /// The check of one jump.
 #[derive(Debug)]
@@ -68,7 +64,7 @@ impl TailCheck {
         let polled = match (self.step, reply) {
             (Step::LastAcked | Step::First, Ok(Reply::Polled(polled))) => polled,
             (Step::Retention, Ok(Reply::Topic(Some(info)))) => {
-                return match has_retention_run(&info, now.since(self.jump.acked_at)) {
+                return match info.may_have_removed(now.since(self.jump.acked_at)) {
                     true => Verdict::Unknown("retention may have removed them".to_owned()),
                     false => Verdict::Lost,
                 };
@@ -108,15 +104,4 @@ impl TailCheck {
 
 fn first_offset(polled: &Polled) -> Option<u64> {
     record::scan(&polled.records, Verify::FramingOnly).ok()?.first().map(Record::first_offset)
-}
-
-/// Whether retention can have removed a message of this age. A size limit is shared by the
-/// partitions, and removes one segment at a time, which may be larger than `segment_size`.
-fn has_retention_run(info: &TopicInfo, age: Duration) -> bool {
-    let is_set = |limit: u64| limit != 0 && limit != u64::MAX;
-    let segment = info.options.iter().find(|option| option.key == "segment_size");
-    let segment = segment.and_then(|option| option.value.parse().ok()).unwrap_or(LARGEST_SEGMENT);
-    let share = info.max_size / u64::from(info.partitions_count.max(1));
-    (is_set(info.message_expiry) && age >= Duration::from_micros(info.message_expiry))
-        || (is_set(info.max_size) && info.size.saturating_add(segment.saturating_mul(2)) >= share)
 }

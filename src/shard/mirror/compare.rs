@@ -131,6 +131,15 @@ impl Comparison {
                 (self.map, self.hole) = (parts.ledger.map().clone(), None);
                 self.start(parts, ctx, self.tail.end)
             }
+            (Some(Hole::First { to } | Hole::Possible { to }), Some(_), Verdict::Equal(_))
+                if parts.ledger.has_copies() =>
+            {
+                parts.ledger.error(format!(
+                    "the destination crashed and has no message below offset {to}: retention is \
+                     assumed to have removed them, and they are not sent again"
+                ));
+                verdict
+            }
             _ => verdict,
         }
     }

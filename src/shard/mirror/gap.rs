@@ -102,6 +102,12 @@ impl GapDetector {
         let (cursor, end) = (parts.reader.cursor(), end_of_empty_reply(polled));
         let is_all_read = parts.history.messages() <= cursor.saturating_sub(self.earliest);
         match self.query {
+            Query::Earliest if first == Some(found) && has_lost_everything(parts, found) => {
+                return Ok(Some(format!(
+                    "the log begins at offset {found} as after a crash, and retention cannot have \
+                     removed the messages that were read below {cursor}"
+                )));
+            }
             Query::Earliest => self.handle_earliest(parts, ctx, found, (first, end))?,
             Query::Oldest(offset) if first == Some(offset) => {
                 let saved = parts.ledger.entry().last.map(|it| (it.offset, it.fingerprint));
@@ -170,7 +176,7 @@ impl GapDetector {
         Ok(())
     }
 
-    fn expired(&mut self, parts: &Parts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
+    fn expired(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
         let cursor = parts.reader.cursor();
         if self.seen_at.replace(cursor) != Some(cursor) {
             ctx.conns.close(parts.up, ctx.out);
@@ -178,6 +184,12 @@ impl GapDetector {
         }
         self.seen_at = None;
         if cursor == 0 && is_first_after_crash(earliest) {
+            if parts.history.has_retention {
+                parts.ledger.error(format!(
+                    "the upstream log begins at offset {earliest}, as an unused one does after a \
+                     crash; retention is assumed to have removed nothing"
+                ));
+            }
             self.skip = Some(Skip::Hole(earliest));
             return Ok(());
         }
@@ -207,4 +219,14 @@ impl GapDetector {
         parts.seek(None);
         Err(Transition::Save)
     }
+}
+
+/// Whether a log that begins at `earliest` has lost all copied messages in a crash. A partition
+/// that keeps nothing has never been stopped in order, so its reservations are all regular.
+fn has_lost_everything(parts: &Parts, earliest: u64) -> bool {
+    let has_read = parts.reader.last_read().is_some() || parts.ledger.entry().last.is_some();
+    has_read
+        && earliest > parts.reader.cursor()
+        && is_first_after_crash(earliest)
+        && !parts.history.has_retention
 }

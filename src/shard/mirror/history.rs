@@ -41,6 +41,8 @@ pub(super) struct History {
     created_at: u64,
     /// The partition's message count at the latest lookup.
     messages: u64,
+    /// By the same lookup, retention can have removed messages.
+    pub has_retention: bool,
     /// Since when the log is shorter than what was copied.
     short_since: Option<Millis>,
     /// Since when the topic is older than one that was seen before.
@@ -58,6 +60,7 @@ impl History {
             is_verified: false,
             created_at: spec.upstream_created_at,
             messages: 0,
+            has_retention: true,
             short_since: None,
             older_since: None,
         }
@@ -98,7 +101,9 @@ impl History {
         ledger: &Ledger,
         info: Option<&TopicInfo>,
     ) -> Flow<Option<u64>> {
-        let Some(seen) = info.map(|info| info.created_at) else { return Ok(None) };
+        let Some(info) = info else { return Ok(None) };
+        let seen = info.created_at;
+        self.has_retention = info.may_have_removed_any(ctx.now.wall);
         if ledger.started().is_some_and(|entry| entry.is_reversed(seen)) {
             return fail(reason::REVERSED, reversed(&self.topic));
         }

@@ -13,7 +13,7 @@
 //! Until then the open question is saved as a repeat record of that one message, next to a position
 //! that maps to offset 0. The record is removed if nothing was repeated.
 
-use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat};
+use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::Batch;
 use crate::ingest::history::fingerprint;
@@ -92,6 +92,17 @@ impl Ledger {
     /// The destination offset that belongs to the position.
     pub fn known_end(&self) -> Option<u64> {
         self.map.downstream(self.entry.position)
+    }
+
+    /// The destination offset at which the copy began.
+    pub fn first_copy(&self) -> Option<u64> {
+        self.map.pieces().first().filter(|_| self.is_started).map(target)
+    }
+
+    /// Whether the destination should hold any copy, retention aside.
+    pub fn has_copies(&self) -> bool {
+        let range = self.first_copy().zip(self.known_end());
+        range.is_some_and(|(first, end)| self.map.count(first, end) > 0)
     }
 
     /// The message right before the position, if it was copied. After a gap it was not.

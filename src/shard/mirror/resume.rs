@@ -52,6 +52,8 @@ pub(super) struct Resume {
     created_at: u64,
     /// The destination partition's message count at the latest lookup.
     messages: u64,
+    /// By the same lookup, retention can have removed messages of the destination.
+    has_retention: bool,
     absent_since: Option<Millis>,
     /// Since when the destination ends below what it acked, and at which offset.
     short_end: Option<(Millis, u64)>,
@@ -264,6 +266,7 @@ impl Resume {
         let row = info.partitions.iter().find(|row| row.id == parts.partition);
         self.purge.handle_lookup(info);
         self.messages = row.map_or(0, |row| row.messages_count);
+        self.has_retention = info.may_have_removed_any(ctx.now.wall);
         self.identified(parts, ctx)
     }
 
@@ -333,8 +336,8 @@ impl Resume {
         highest: Option<Shown>,
     ) -> Flow {
         let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts));
-        let expected =
-            Expected { end: known, is_current: self.has_finished, messages: self.messages };
+        let Resume { has_finished: is_current, messages, has_retention, .. } = *self;
+        let expected = Expected { end: known, is_current, messages, has_retention };
         let mut search = TailSearch::new(polled, expected)?;
         let end = search.end();
         if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {

@@ -3,6 +3,8 @@
 //! After a crash a server may report an end whose messages it has lost, so the last message that is
 //! stored decides. Its next append then skips offsets. A feed saves each hole before it sends
 //! again, so only the last record can follow a hole that is not in the map.
+//!
+//! A partition without older messages has lost them, unless its topic's retention explains that.
 
 use super::parts::{Flow, Parts, hold, records_of};
 use crate::iggy_wire::{PollFrom, Polled, Record};
@@ -39,6 +41,8 @@ pub(super) struct Expected {
     pub is_current: bool,
     /// The partition's message count.
     pub messages: u64,
+    /// Retention can have removed messages.
+    pub has_retention: bool,
 }
 
 #[derive(Debug)]
@@ -57,7 +61,7 @@ impl TailSearch {
     pub fn new(polled: &Polled, expected: Expected) -> Flow<TailSearch> {
         let records = records_of(polled)?;
         let end = end_of_last_poll(polled, &records);
-        let limit = if records.is_empty() && expected.messages > 0 { end } else { 0 };
+        let limit = if records.is_empty() { end } else { 0 };
         let search = LastBelow::new(limit, expected.end.unwrap_or(0));
         let found = records.last().map(Record::base_offset);
         Ok(TailSearch { expected, end, base: None, search, found })
@@ -94,8 +98,17 @@ impl TailSearch {
             parts.poll(ctx, Purpose::Tail, PollFrom::Offset(offset), 1);
             return None;
         }
+        let has_retention = self.expected.has_retention;
+        let is_empty = self.found.is_none() && self.expected.messages == 0;
+        if is_empty && !has_retention && parts.ledger.first_copy().is_some_and(|it| it != self.end)
+        {
+            return Some(Tail { end: 0, hole: None });
+        }
         let hole = self.base.and_then(|to| match self.search.end() {
             Some(from) => (from < to).then_some(Hole::Between { from, to }),
+            None if self.expected.is_current && !has_retention && parts.ledger.has_copies() => {
+                Some(Hole::Between { from: 0, to })
+            }
             // Retention has removed the sole message.
             None if to == 1 && parts.ledger.sole_message().is_some() => None,
             None if self.expected.is_current || (known == 0 && is_first_after_crash(to)) => {

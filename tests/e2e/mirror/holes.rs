@@ -168,3 +168,24 @@ fn an_upstream_hole_that_hides_copied_messages_is_another_history() {
         assert_eq!((report.lost, report.duplicates, report.foreign), (0, 0, lost), "{report}");
     });
 }
+
+#[test]
+fn the_copy_of_an_upstream_that_lost_everything_goes_on_after_a_rebuild() {
+    let Some(brokers) = loopbacks("everything lost upstream") else { return };
+    let rig = Rig::new(&brokers.pair, 1).with_short_waits();
+    rig.write(0, 0..30);
+    let mut daemon = rig.start();
+    rig.in_step(&mut daemon);
+    daemon.stop();
+    let crash = Crash { lose_tail: 30, skip: 65_537 - 30, keeps_current: false };
+    brokers.up.crash(crash).expect("a restart");
+    rig.write(0, 30..40);
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "history_changed");
+    daemon.stop();
+    rig.state(&["rebuild", "--topic", &rig.topic.to_string(), "--accept-tail", "auto"]);
+    let daemon = rig.start();
+    eventually(limit(), "the new messages", || when(rig.copies() >= 40));
+    daemon.stop();
+    assert_eq!(rig.copies(), 40);
+}

@@ -9,6 +9,7 @@ mod fairness;
 mod frame_limit;
 mod gaps;
 mod history;
+mod holes;
 mod idle;
 mod merge;
 mod nodes;

@@ -249,6 +249,7 @@ fn retention(rng: &mut fastrand::Rng, w: &mut World, partitions: u32) -> String 
         from = from.min(feed.durable_position.saturating_add_signed(feed.delta));
     }
     let core = if upstream { &mut w.up.core } else { &mut w.down.core };
+    core.set_message_expiry("orders", "events", 1);
     let log = core.log("orders", "events", partition).unwrap();
     log.retain_from(from);
     format!("retention from {from} of {partition}, upstream {upstream}")

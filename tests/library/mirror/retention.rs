@@ -17,6 +17,7 @@ enum Break {
 
 fn retain(w: &mut World, upstream: bool, from: u64) {
     let core = if upstream { &mut w.up.core } else { &mut w.down.core };
+    core.set_message_expiry("orders", "events", 1);
     core.log("orders", "events", 0).unwrap().retain_from(from);
 }
 

@@ -96,10 +96,12 @@ fn agreed(refusal: &Refusal, identity: &Identity, saved: Option<&FeedState>) -> 
             Some((end, position))
         }
         Refusal::Nowhere { end, tail, nearest: Some(near), .. } => {
-            let (next, there) = (near.offset + 1, end - tail + near.index as u64 + 1);
-            let has_hole = own.is_some_and(|saved| saved.map().downstream(next) > Some(there));
+            let (next, map) = (near.offset + 1, own.map(FeedState::map).unwrap_or_default());
+            // The tail may span offsets that the destination has skipped.
+            let there = map.nth(map.count(0, end).saturating_sub(tail) + near.index as u64 + 1);
+            let lacks_copies = map.downstream(next) > Some(there);
             let skips_none = next.saturating_sub(near.len) <= known?;
-            Some((end, (skips_none && !has_hole).then_some(next).or(reversed)?))
+            Some((end, (skips_none && !lacks_copies).then_some(next).or(reversed)?))
         }
         Refusal::Nowhere { end, first, .. } => {
             Some((end, reversed.or(lost_from(end)).or(known.filter(|known| *known <= first))?))
@@ -417,4 +419,34 @@ fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> Option<String> {
         ),
         (None, None) => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::OffsetMap;
+    use crate::shard::rebuild::matching::Stretch;
+
+    #[test]
+    fn missing_copies_are_not_accepted_when_the_tail_spans_skipped_offsets() {
+        let name = TopicName::new("orders", "events");
+        let mut saved = FeedState::fresh(name.clone(), name.clone(), 0);
+        let mut map = OffsetMap::starting(0, 0);
+        map.push_hole(20, 1000);
+        (saved.deltas, saved.position) = (map.pieces().to_vec(), 24);
+        let identity = Identity {
+            upstream: name.clone(),
+            downstream: name,
+            partition: 0,
+            upstream_created_at: saved.upstream_created_at,
+            downstream_created_at: saved.downstream_created_at,
+        };
+        // The tail begins at destination offset 8, so the match ends at 13.
+        for (offset, accepted) in [(13, Some((1004, 14))), (15, None)] {
+            let nearest = Some(Stretch { index: 5, offset, len: 6 });
+            let refusal =
+                Refusal::Nowhere { end: 1004, tail: 16, first: 0, upstream_end: 30, nearest };
+            assert_eq!(agreed(&refusal, &identity, Some(&saved)), accepted);
+        }
+    }
 }
