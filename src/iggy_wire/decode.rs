@@ -180,7 +180,7 @@ pub fn decode(
 #[doc(hidden)]
 pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Bytes) -> Vec<Polled> {
     use super::v010::{self, reply};
-    let _ = (reply::bound(body), reply::route(body));
+    let _ = (reply::bound(body), reply::route(body), super::grants::Grants::decode(body));
     for expect in expectations {
         let _ = v010::decode(*expect, v010::Context::default(), header, body.clone());
     }

@@ -69,7 +69,11 @@ fn records() -> Vec<Vec<u8>> {
     let mut messages: Vec<Message<'_>> = (0_u64..).zip(payloads).map(message).collect();
     messages.retain(|message| !message.payload.is_empty());
     let built = build_record(&messages).expect("a record");
-    records.push([built.stored(0, 0, 5), built.stored(0, 2, 6)].concat());
+    let plain = [built.stored(0, 0, 5), built.stored(0, 2, 6)].concat();
+    // The same with a producer section of server 0.10. The target corrects the checksum.
+    let mut produced = plain.clone();
+    (produced[52], produced[56], produced[64], produced[68]) = (1, 9, 3, 7);
+    records.extend([plain, produced]);
     records
 }
 

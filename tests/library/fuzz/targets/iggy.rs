@@ -221,6 +221,9 @@ fn seal(records: &[Record], data: &[u8]) -> Vec<u8> {
         let end = at + record.len();
         let (header, mut frames) = out[at..end].split_at_mut(256);
         let mut sum = [&header[..40], &header[48..52]].concat();
+        if header[52] == 1 {
+            sum.extend([&[1], &header[56..66], &header[68..72]].concat());
+        }
         while !frames.is_empty() {
             let length = |from: usize, frame: &[u8]| {
                 u32::from_le_bytes(frame[from..from + 4].try_into().expect("four bytes")) as usize
