@@ -36,6 +36,10 @@ impl Addresses {
         }
     }
 
+    pub fn replicas(&self) -> impl Iterator<Item = u8> {
+        self.advertised.keys().copied()
+    }
+
     /// The first candidate for `replica` that has not failed lately.
     pub fn find(
         &mut self,

@@ -85,7 +85,7 @@ pub(crate) enum Output {
     Stray {
         size: u32,
     },
-    /// For the log: a partition's primary cannot be reached at one of its addresses.
+    /// For the log: a node cannot be reached at one of its addresses.
     NodeUnreachable(ConnError),
 }
 

@@ -96,6 +96,11 @@ impl Pool {
         found.map_or(Reach::Down, |(id, _)| Reach::Up(*id))
     }
 
+    /// Each open socket in turn, beginning with the oldest.
+    pub fn socket_in_turn(&self, turn: usize) -> Option<SocketId> {
+        self.sockets.keys().nth(turn % self.sockets.len().max(1)).copied()
+    }
+
     pub fn in_flight(&self, socket: SocketId) -> usize {
         self.sockets.get(&socket).map_or(0, Socket::in_flight)
     }
@@ -122,7 +127,8 @@ impl Pool {
     /// Resets all sockets but one that can carry a logout, which is returned. A socket with
     /// requests in flight cannot: only its reset keeps a send from being written later.
     pub fn keep_idle_socket(&mut self) -> Option<SocketId> {
-        let kept = self.sockets.iter().find(|(_, socket)| !socket.is_busy()).map(|(id, _)| *id);
+        let is_idle = |socket: &Socket| !socket.is_busy() && !socket.is_writing;
+        let kept = self.sockets.iter().find(|(_, socket)| is_idle(socket)).map(|(id, _)| *id);
         self.reset_all_but(kept);
         kept
     }

@@ -1,8 +1,9 @@
 //! The primary and the incarnation of each partition of a 0.10 cluster, and the socket to it.
 //!
 //! A route is asked for once, and again after a refusal. Any node answers, perhaps with an old
-//! view, so a cached route never goes back. The nodes are asked in turn: the one that refused, and
-//! the one that the client logged in at, its home.
+//! view, so a cached route never goes back. The first query goes to the node that the client logged
+//! in at, its home. Later ones go to the node that refused and to the others in turn, because a
+//! node that is cut off from its cluster keeps its old view.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -62,6 +63,8 @@ struct Entry {
     denied_by: Option<Primary>,
     /// The latest query went to a node that had denied it.
     asked_denier: bool,
+    /// How often the route was doubted since it last changed.
+    doubts: usize,
     /// At partition 0: how many balanced sends the topic has had.
     turns: u32,
 }
@@ -71,12 +74,14 @@ pub(super) struct Routes {
     entries: BTreeMap<Partition, Entry>,
     addresses: Addresses,
     roster: Freshness,
+    /// Requests wait only for the first roster.
+    has_roster: bool,
 }
 
 impl Routes {
     pub fn new(home: Home) -> Routes {
         let (entries, addresses, roster) = Default::default();
-        Routes { home, entries, addresses, roster }
+        Routes { home, entries, addresses, roster, has_roster: false }
     }
 
     /// Starts whatever is missing to reach the primary.
@@ -91,12 +96,12 @@ impl Routes {
             let timeout = pool.cluster.request_timeout;
             pool.send_read(self.home.socket, &Request::ClusterMetadata, Owner::Roster, timeout);
         }
-        let route = self.route(partition, pool)?.filter(|_| self.roster == Freshness::Fresh);
+        let route = self.route(now, partition, pool)?.filter(|_| self.has_roster);
         let Some(route) = route else { return Ok(Located::Pending) };
         let configured = &pool.cluster.addresses;
         let Some(address) = self.addresses.find(now, route.primary, configured, &self.home.place)
         else {
-            self.roster = Freshness::Stale;
+            self.doubt_roster();
             return Ok(Located::Unreachable);
         };
         Ok(match pool.reach(&address) {
@@ -116,10 +121,13 @@ impl Routes {
         first: &Partition,
         pool: &mut Pool,
     ) -> Result<Option<u32>, WireError> {
-        if self.entries.get(first).is_some_and(|it| it.answered_at + COUNT_LIFETIME < now) {
-            self.doubt(first, None);
+        if let Some(entry) = self.entries.get_mut(first)
+            && entry.freshness == Freshness::Fresh
+            && entry.answered_at + COUNT_LIFETIME < now
+        {
+            (entry.freshness, entry.doubts) = (Freshness::Stale, 0);
         }
-        let route = self.route(first, pool)?;
+        let route = self.route(now, first, pool)?;
         Ok(route.zip(self.entries.get_mut(first)).map(|(route, entry)| {
             let turn = entry.turns;
             entry.turns = turn.wrapping_add(1);
@@ -130,6 +138,7 @@ impl Routes {
     /// The route, unless it is being asked for.
     fn route(
         &mut self,
+        now: Millis,
         partition: &Partition,
         pool: &mut Pool,
     ) -> Result<Option<Route>, WireError> {
@@ -146,10 +155,28 @@ impl Routes {
         let entry = self.entries.entry(partition.clone()).or_default();
         let denier = entry.denied_by.as_ref().filter(|_| !entry.asked_denier).map(|it| it.socket);
         (entry.freshness, entry.asked_denier) = (Freshness::Asked, denier.is_some());
+        let (doubts, is_denied) = (entry.doubts, entry.denied_by.is_some());
+        let primary = entry.route.map(|route| route.primary);
+        if let Some(primary) = primary.filter(|_| doubts > 1) {
+            self.dial_another_node(now, primary, doubts, pool);
+        }
+        // Deniers take every second turn, so halving lets each socket have one.
+        let turn = if is_denied { doubts / 2 } else { doubts };
+        let socket = denier.or_else(|| pool.socket_in_turn(turn)).unwrap_or(self.home.socket);
         let (owner, timeout) = (Owner::Route(partition.clone()), pool.cluster.request_timeout);
         let flight = Flight::new(owner, Expect::Primary, SMALL_REPLY, timeout);
-        pool.send(denier.unwrap_or(self.home.socket), envelope.number, frame, flight);
+        pool.send(socket, envelope.number, frame, flight);
         Ok(None)
+    }
+
+    /// Connects to a replica other than `primary`, so that a later query can go there.
+    fn dial_another_node(&mut self, now: Millis, primary: u8, turn: usize, pool: &mut Pool) {
+        let others: Vec<u8> = self.addresses.replicas().filter(|id| *id != primary).collect();
+        let Some(&replica) = others.get(turn % others.len().max(1)) else { return };
+        let address = self.addresses.find(now, replica, &pool.cluster.addresses, &self.home.place);
+        if let Some(address) = address.filter(|it| matches!(pool.reach(it), Reach::Down)) {
+            pool.dial(address, VecDeque::new(), false);
+        }
     }
 
     /// The route is asked for again before its next use.
@@ -157,6 +184,7 @@ impl Routes {
         let Some(entry) = self.entries.get_mut(partition) else { return };
         if entry.freshness == Freshness::Fresh {
             (entry.freshness, entry.denied_by) = (Freshness::Stale, denied_by);
+            entry.doubts += 1;
         }
     }
 
@@ -171,12 +199,15 @@ impl Routes {
         let entry = self.entries.entry(partition.clone()).or_default();
         let denier = entry.denied_by.take();
         let Some(new) = new else {
-            entry.freshness = Freshness::Stale;
+            (entry.freshness, entry.doubts) = (Freshness::Stale, entry.doubts + 1);
             return false;
         };
         let old = entry.route.unwrap_or(new);
         let is_newer = (new.incarnation, new.view) >= (old.incarnation, old.view);
         let route = if is_newer { new } else { old };
+        if entry.route.is_none() || route.view != old.view {
+            entry.doubts = 0;
+        }
         (entry.route, entry.freshness, entry.answered_at) = (Some(route), Freshness::Fresh, now);
         if let Some(denier) = denier.filter(|_| route.primary == old.primary) {
             self.addresses.handle_denial(route.primary, &denier.address);
@@ -189,7 +220,7 @@ impl Routes {
     /// Takes the roster, or `None` if the query failed. The known addresses then serve until one
     /// of them fails.
     pub fn handle_roster(&mut self, roster: Option<&[Replica]>) {
-        self.roster = Freshness::Fresh;
+        (self.roster, self.has_roster) = (Freshness::Fresh, true);
         if let Some(roster) = roster {
             self.addresses.handle_roster(roster, &self.home.place);
         }

@@ -100,6 +100,8 @@ pub(super) struct Socket {
     pinging: bool,
     heard_at: Millis,
     wrote_at: Millis,
+    /// A frame is written in part. It may be the repeat of a request that has ended since.
+    pub is_writing: bool,
     /// The next check of the deadlines.
     pub watch_at: Millis,
 }
@@ -147,6 +149,7 @@ impl Socket {
             pinging: false,
             heard_at: now,
             wrote_at: now,
+            is_writing: false,
             watch_at: now + IDLE_PING,
         }
     }
@@ -171,7 +174,7 @@ impl Socket {
 
     /// Bytes of this request have moved, and with `is_whole` all of them.
     pub fn handle_written(&mut self, now: Millis, number: u64, is_whole: bool) {
-        self.wrote_at = now;
+        (self.wrote_at, self.is_writing) = (now, !is_whole);
         let Some(flight) = self.flights.get_mut(&number) else { return };
         flight.stage = if is_whole { Stage::Waiting(now) } else { Stage::Writing(now) };
         self.watch_at = self.watch_at.min(now + flight.timeout);
@@ -236,6 +239,12 @@ impl Socket {
         self.flights.retain(|number, flight| {
             flight.deadline(heard).is_none_or(|at| at > now) || found.keeps(*number, flight)
         });
+        // A frame without a request has no deadline, and neither have those queued behind it.
+        let is_timed = |flight: &Flight| matches!(flight.stage, Stage::Writing(_));
+        let is_stuck = self.is_writing && heard.max(self.wrote_at) + ping_timeout <= now;
+        if is_stuck && !self.flights.values().any(is_timed) {
+            found.cause.get_or_insert(ConnError::Silent(ping_timeout));
+        }
         let idle_at = self.idle_at();
         if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
             found.ping = Some(ping_timeout);

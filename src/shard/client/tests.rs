@@ -123,6 +123,43 @@ fn an_unreachable_primary_holds_only_its_own_partitions() {
 }
 
 #[test]
+fn requests_to_other_primaries_do_not_wait_for_those_to_an_unreachable_one() {
+    let mut rig = Rig::new().ready();
+    assert_eq!(rig.send(2), Ok(0));
+    rig.listeners.remove(NODES[1]);
+    // Each of them makes the client ask for the roster again, which takes long.
+    rig.fault(Fault::Slow(Duration::from_secs(1)), Scope::others(), 1000);
+    (0..20).for_each(|_| _ = rig.start(&poll(1), LIMIT));
+    rig.pass(Duration::from_millis(1500));
+    let began = rig.now;
+    assert_eq!(rig.send(2), Ok(1));
+    assert!(rig.now - began < Duration::from_millis(10), "{:?}", rig.now - began);
+}
+
+#[test]
+fn a_home_node_that_keeps_an_old_view_does_not_hide_the_primary() {
+    // The old primary is the home node itself, or one that is gone.
+    for partition in [0, 1] {
+        let mut rig = Rig::new().ready();
+        rig.listeners.remove(NODES[1]);
+        rig.core.nodes().move_primary(partition, 2);
+        rig.core.nodes().set_named(0, Some(partition as usize));
+        assert_eq!(rig.send(partition), Ok(0), "partition {partition}");
+    }
+}
+
+#[test]
+fn a_repeat_that_is_stuck_after_its_request_has_ended_ends_the_socket() {
+    let mut rig = Rig::new().ready();
+    rig.fault(Fault::Slow(TIMEOUT + Duration::from_secs(1)), Scope::sends(), 1);
+    rig.start(&send(SendTo::Partition(0), 10), LIMIT);
+    rig.pass(Duration::from_secs(9));
+    rig.is_clogged = true;
+    assert_eq!(rig.confirmed(), Ok(0));
+    assert_eq!((rig.send(0), rig.down()), (Err(Failure::Lost), ConnError::Silent(TIMEOUT)));
+}
+
+#[test]
 fn an_unknown_outcome_is_settled_by_the_identical_frame() {
     for fault in [reject(57, true), reject(57, false), Fault::DropReply, Fault::DropRequest] {
         let mut rig = Rig::new().ready();

@@ -197,7 +197,7 @@ impl Shared {
                     };
                     tracing::warn!(
                         %cluster, %error, left_out, advice,
-                        "the primary of a partition cannot be reached"
+                        "a node of the cluster cannot be reached"
                     );
                 }
             }

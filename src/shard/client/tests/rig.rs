@@ -40,6 +40,8 @@ pub struct Rig {
     pub written: Vec<Vec<u8>>,
     /// Changes each reply on its way.
     pub tamper: Box<dyn FnMut(&mut Vec<u8>)>,
+    /// Frames are begun and never finished, as when the peer has stopped reading.
+    pub is_clogged: bool,
     pub events: VecDeque<Event>,
     client: Option<Client>,
     memory: Memory,
@@ -48,6 +50,7 @@ pub struct Rig {
     /// Replies by their time of arrival and their order, each with its transport.
     arriving: BTreeMap<(Millis, u64), (u64, Vec<u8>)>,
     counter: u64,
+    has_room: bool,
 }
 
 impl Rig {
@@ -74,6 +77,7 @@ impl Rig {
             now: Millis(1),
             written: Vec::new(),
             tamper: Box::new(|_| ()),
+            is_clogged: false,
             events: VecDeque::new(),
             client: None,
             memory: Memory::default(),
@@ -81,6 +85,7 @@ impl Rig {
             sockets: BTreeMap::new(),
             arriving: BTreeMap::new(),
             counter: 0,
+            has_room: true,
         }
     }
 
@@ -228,6 +233,12 @@ impl Rig {
                 match self.client().handshake(socket, &credentials) {
                     Ok(frame) => drop(self.submit(socket, &frame)),
                     Err(cause) => self.end(socket, cause),
+                }
+            }
+            Output::Write { socket, number, .. } if self.is_clogged => {
+                // Later frames wait behind the first.
+                if std::mem::take(&mut self.has_room) {
+                    self.client().handle_written(now, socket, number, false);
                 }
             }
             Output::Write { socket, number, frame } => {
