@@ -49,14 +49,14 @@ pub struct Socket {
 }
 
 impl Socket {
-    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.over(&mut self.tcp).write_all(bytes),
             None => self.tcp.write_all(bytes),
         }
     }
 
-    fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
+    pub(super) fn read_exact(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.over(&mut self.tcp).read_exact(bytes),
             None => self.tcp.read_exact(bytes),
@@ -78,6 +78,11 @@ impl Endpoint {
         format!("{}:{}@{}{options}", self.username, self.password, self.address)
     }
 
+    pub(super) fn credentials(&self) -> Credentials {
+        let (username, password) = (self.username.clone(), self.password.clone().into());
+        Credentials::Password { username, password }
+    }
+
     /// The table `[clusters.<key>]` of a daemon's configuration.
     pub(crate) fn config_table(&self, key: &str) -> String {
         let [address, user, password] =
@@ -93,6 +98,15 @@ impl Endpoint {
         }
         table
     }
+}
+
+pub(super) fn dial(endpoint: &Endpoint) -> io::Result<Socket> {
+    let tls = endpoint.tls.as_ref().map(|plan| Tls::read(plan).begin(&endpoint.address));
+    let tls = tls.transpose().map_err(|error| io::Error::other(error.why))?;
+    let socket = Socket { tcp: TcpStream::connect(&endpoint.address)?, tls };
+    socket.tcp.set_nodelay(true)?;
+    socket.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
+    Ok(socket)
 }
 
 /// A send of one message for each of `numbers`, which also give the ids and origin timestamps.
@@ -138,17 +152,9 @@ impl fmt::Debug for Endpoint {
 impl Client {
     /// Connects and logs in.
     pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
-        let tls = endpoint.tls.as_ref().map(|plan| Tls::read(plan).begin(&endpoint.address));
-        let tls = tls.transpose().map_err(|error| io::Error::other(error.why))?;
-        let socket = Socket { tcp: TcpStream::connect(&endpoint.address)?, tls };
-        socket.tcp.set_nodelay(true)?;
-        socket.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
+        let socket = dial(endpoint)?;
         let id = fastrand::u128(1 << 64..);
-        let credentials = Credentials::Password {
-            username: endpoint.username.clone(),
-            password: endpoint.password.clone().into(),
-        };
-        let session = Session::new(id, fastrand::u64(1..1 << 60), credentials);
+        let session = Session::new(id, fastrand::u64(1..1 << 60), endpoint.credentials());
         let mut client = Client { socket, session, id };
         let login = client.session.login().map_err(io::Error::other)?;
         client.write(&login)?;

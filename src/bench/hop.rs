@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, rounded, text_report};
 use super::pace::{Latencies, Pace};
-use super::relay::{RUNS_WORTH, Setting, Shape, Upstream, Who};
+use super::relay::{Brokers, RUNS_WORTH, Setting, Shape, Upstream, Who};
 use super::wait::Waiter;
 use crate::bench::finish;
 use crate::bench::flags;
@@ -63,10 +63,14 @@ pub struct LatencyArgs {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &LatencyArgs) -> Exit {
-    finish(args.json, perform(args))
+    run_with(args, Brokers::default())
 }
 
-fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
+pub(crate) fn run_with(args: &LatencyArgs, brokers: Brokers) -> Exit {
+    finish(args.json, perform(args, brokers))
+}
+
+fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     let shape = Shape { size: args.size, record: 1, partitions: args.partitions };
     let (rate, seconds, partitions) = (args.rate, args.seconds, args.partitions);
     let pace = Pace { rate, seconds, size: args.size, partitions };
@@ -79,12 +83,12 @@ fn perform(args: &LatencyArgs) -> Result<String, BenchError> {
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
-        let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
+        let upstream = Upstream::open_on(brokers, setting.shape.clone(), None, Duration::ZERO)?;
         direct.push(pace.direct(&upstream, &waiter)?);
         mirrored.push(pace.through(Who::Ours, &upstream, &setting, &waiter)?);
     }
     Ok(match args.json {
-        true => json(args, &direct, &mirrored).to_string(),
+        true => json(args, brokers, &direct, &mirrored).to_string(),
         false => text(&direct, &mirrored),
     })
 }
@@ -93,7 +97,12 @@ fn spread(latencies: &[Latencies], percent: f64) -> Spread {
     Spread::of(latencies.iter().map(|latencies| latencies.value_at_percentile(percent) as f64))
 }
 
-fn json(args: &LatencyArgs, direct: &[Latencies], mirrored: &[Latencies]) -> Value {
+fn json(
+    args: &LatencyArgs,
+    brokers: Brokers,
+    direct: &[Latencies],
+    mirrored: &[Latencies],
+) -> Value {
     let side = |latencies: &[Latencies]| {
         let mut side = json!({ "messages": latencies.iter().map(Latencies::len).sum::<u64>() });
         for (name, percent) in PERCENTILES {
@@ -112,7 +121,7 @@ fn json(args: &LatencyArgs, direct: &[Latencies], mirrored: &[Latencies]) -> Val
         json!({ "direct": direct, "mirrored": mirrored, "added": added, "rate": args.rate });
     let settings = json!({
         "partitions": args.partitions, "size": args.size, "shards": args.shards,
-        "seconds": args.seconds,
+        "seconds": args.seconds, "server_version": brokers.server_version.to_string(),
     });
     json_report(report, args.runs as usize, super::machine(settings))
 }

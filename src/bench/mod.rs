@@ -19,6 +19,7 @@ mod poll;
 pub mod postgres;
 pub mod process;
 mod procfs;
+mod producer;
 pub mod relay;
 pub mod route;
 mod rows;
@@ -30,10 +31,11 @@ pub(crate) mod wait;
 pub(crate) mod webhooks;
 mod workload;
 
-use clap::{Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use serde_json::Value;
 
 use self::error::BenchError;
+use self::relay::{Brokers, RelayOptions};
 use crate::cli::{Exit, report};
 
 /// Subcommands of `tidegate bench`.
@@ -76,12 +78,39 @@ impl BenchCommand {
 
 /// Runs the chosen benchmark.
 pub fn run(command: &BenchCommand) -> Exit {
+    run_with(command, RelayOptions::default())
+}
+
+/// Adds the arguments that the released structs cannot hold.
+pub(crate) fn add_options(bench: clap::Command) -> clap::Command {
+    // `augment_args` would replace the descriptions of the subcommands.
+    let arguments = |with: fn(clap::Command) -> clap::Command| -> Vec<_> {
+        with(clap::Command::new("")).get_arguments().cloned().collect()
+    };
+    bench
+        .mut_subcommand("relay", |it| it.args(arguments(RelayOptions::augment_args)))
+        .mut_subcommand("idle", |it| it.args(arguments(Brokers::augment_args)))
+        .mut_subcommand("latency", |it| it.args(arguments(Brokers::augment_args)))
+}
+
+/// The values of those arguments.
+pub(crate) fn options(bench: &ArgMatches) -> Result<RelayOptions, clap::Error> {
+    Ok(match bench.subcommand() {
+        Some(("relay", matches)) => RelayOptions::from_arg_matches(matches)?,
+        Some(("idle" | "latency", matches)) => {
+            RelayOptions { brokers: Brokers::from_arg_matches(matches)?, ..RelayOptions::default() }
+        }
+        _ => RelayOptions::default(),
+    })
+}
+
+pub(crate) fn run_with(command: &BenchCommand, options: RelayOptions) -> Exit {
     match command {
         BenchCommand::Capture(args) => capture::run(args),
-        BenchCommand::Relay(args) => relay::run(args),
-        BenchCommand::Latency(args) => hop::run(args),
+        BenchCommand::Relay(args) => relay::run_with(args, options),
+        BenchCommand::Latency(args) => hop::run_with(args, options.brokers),
         BenchCommand::Commit(args) => saves::run(args),
-        BenchCommand::Idle(args) => relay::idle::run(args),
+        BenchCommand::Idle(args) => relay::idle::run_with(args, options.brokers),
         BenchCommand::Strain(args) => relay::strain::run(args),
         BenchCommand::Copy(args) => relay::run_copy(args),
         BenchCommand::Route(args) => route::run(args),

@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use super::client::{Client, Endpoint, send_request};
+use super::client::{Endpoint, send_request};
 use super::drain::now;
 use super::error::BenchError;
 use super::joined;
+use super::producer::Producer;
 use super::relay::{Destination, Setting, Side, Upstream, Who};
 use super::wait::Waiter;
+use crate::loopback::ServerVersion;
 
 /// Microseconds of every counted message.
 pub type Latencies = Histogram<u64>;
@@ -54,12 +56,12 @@ impl Pace {
         // One message through every partition shows that the copier is running.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);
-        let endpoint = upstream.endpoint();
-        let sent = first.produce(&endpoint, stream, topic)?;
+        let server = (&upstream.endpoint(), upstream.brokers.server_version);
+        let sent = first.produce(server, stream, topic)?;
         side.until(waiter, "the first messages", || Ok(destination.acked()?.messages >= sent))?;
         std::thread::sleep(SETTLE);
         destination.watch();
-        let sent = sent + self.produce(&endpoint, stream, topic)?;
+        let sent = sent + self.produce(server, stream, topic)?;
         side.until(waiter, "the last message", || Ok(destination.acked()?.messages >= sent))?;
         let latencies = self.counted(&destination)?;
         side.stop()?;
@@ -70,7 +72,8 @@ impl Pace {
     pub fn direct(&self, upstream: &Upstream, waiter: &Waiter) -> Result<Latencies, BenchError> {
         let mut destination = upstream.destination()?;
         destination.watch();
-        let sent = self.produce(&destination.endpoint(), upstream.stream(), destination.topic())?;
+        let server = (&destination.endpoint(), upstream.brokers.server_version);
+        let sent = self.produce(server, upstream.stream(), destination.topic())?;
         // The broker counts an ack only after writing it.
         waiter.until("the last message", || Ok(destination.acked()?.messages >= sent))?;
         self.counted(&destination)
@@ -87,7 +90,12 @@ impl Pace {
         (self.rate / self.partitions).max(1).saturating_mul(seconds)
     }
 
-    fn produce(&self, to: &Endpoint, stream: &str, topic: &str) -> Result<u64, BenchError> {
+    fn produce(
+        &self,
+        to: (&Endpoint, ServerVersion),
+        stream: &str,
+        topic: &str,
+    ) -> Result<u64, BenchError> {
         // A common start time, from which each producer has its own offset.
         let begin = (Instant::now() + Duration::from_millis(50), now() + 50_000);
         let sent = std::thread::scope(|scope| {
@@ -103,13 +111,14 @@ impl Pace {
 
     fn produce_one(
         &self,
-        to: &Endpoint,
+        (endpoint, version): (&Endpoint, ServerVersion),
         stream: &str,
         topic: &str,
         partition: u32,
         (begin, begin_wall): (Instant, u64),
     ) -> io::Result<u64> {
-        let mut client = Client::connect(to)?;
+        let to = (stream, topic, partition);
+        let mut producer = Producer::connect(endpoint, version, to)?;
         let payload = vec![7; self.size as usize];
         let every = 1_000_000 / u64::from((self.rate / self.partitions).max(1));
         let shift = every * u64::from(partition) / u64::from(self.partitions);
@@ -124,8 +133,8 @@ impl Pace {
                 std::thread::sleep(at.saturating_duration_since(Instant::now()));
                 continue;
             }
-            let (to, timestamp) = ((stream, topic, partition), |number| begin_wall + due(number));
-            client.expect(&send_request(to, sent..sent + behind, timestamp, &payload)?)?;
+            let timestamp = |number| begin_wall + due(number);
+            producer.send(&send_request(to, sent..sent + behind, timestamp, &payload)?)?;
             sent += behind;
         }
         Ok(sent)

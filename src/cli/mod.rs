@@ -28,10 +28,9 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 pub use exit::Exit;
 
 use crate::bench::SourceBench;
-use crate::bench::relay::{self, MoreRelayArgs, RelayArgs};
 pub use crate::compat::paths::cli::*;
 use crate::config::{self, Config, LogFormat};
-use crate::demo::{DemoCommand, routing};
+use crate::demo::{DemoCommand, Versions, routing};
 
 /// Moves messages into Apache Iggy from other Iggy clusters, Postgres, webhooks and files.
 #[derive(Debug, Parser)]
@@ -86,13 +85,12 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn command_line() -> clap::Command {
     Arguments::command()
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
-        .mut_subcommand("bench", |bench| {
-            SourceBench::augment_subcommands(bench)
-                .mut_subcommand("relay", MoreRelayArgs::augment_args)
-        })
+        .mut_subcommand("bench", SourceBench::augment_subcommands)
+        .mut_subcommand("bench", bench::add_options)
         .mut_subcommand("loopback", loopback::MoreLoopbackArgs::augment_args)
         .mut_subcommand("demo", |demo| {
-            DemoCommand::augment_subcommands(demo).args_conflicts_with_subcommands(true)
+            DemoCommand::augment_subcommands(Versions::augment_args(demo))
+                .args_conflicts_with_subcommands(true)
         })
 }
 
@@ -105,11 +103,10 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
             let command = SourceBench::from_arg_matches(bench)?;
             with_logs(level, command.json(), || command.run())
         }
-        Some(("bench", bench)) if bench.subcommand_name() == Some("relay") => {
-            let matches = bench.subcommand_matches("relay").unwrap_or(bench);
-            let args = RelayArgs::from_arg_matches(matches)?;
-            let more = MoreRelayArgs::from_arg_matches(matches)?;
-            with_logs(level, args.json, || relay::run_with(&args, &more))
+        Some(("bench", matches)) => {
+            let command = bench::BenchCommand::from_arg_matches(matches)?;
+            let options = bench::options(matches)?;
+            with_logs(level, command.json(), || bench::run_with(&command, options))
         }
         Some(("loopback", matches)) => {
             let args = loopback::LoopbackArgs::from_arg_matches(matches)?;
@@ -123,6 +120,11 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         Some(("demo", demo)) if demo.subcommand().is_some() => {
             let DemoCommand::Routing(args) = DemoCommand::from_arg_matches(demo)?;
             with_logs(level, args.json, || routing::run(&args))
+        }
+        Some(("demo", matches)) => {
+            let args = demo::DemoArgs::from_arg_matches(matches)?;
+            let versions = Versions::from_arg_matches(matches)?;
+            with_logs(level, args.json, || demo::run_between(&args, versions))
         }
         _ => dispatch(Arguments::from_arg_matches(matches)?, route::payload_argument(matches)),
     })
@@ -235,7 +237,10 @@ mod tests {
             "bench idle --topics 3 --partitions 2 --seconds 1 --runs 1 --json",
             "bench file --lines 10 --size 100 --runs 1 --json",
             "bench http --requests 10 --size 100 --connections 2,1 --runs 1 --json",
+            "bench relay --server-version 0.10 --baseline-version 0.9",
+            "bench idle --server-version 0.10",
             "demo",
+            "demo --from 0.9 --to 0.10",
             "demo routing --webhooks 100 --json --log-level info",
             "demo --json --keep --messages 10 --partitions 2",
             "route explain --config f --source s --table t --row {}",
@@ -272,6 +277,8 @@ mod tests {
             "bench relay --up h:1",
             "bench relay --up h:1 --down h:port",
             "bench latency --seconds 100",
+            "bench relay --baseline-version 0.9 --peer sdk",
+            "demo --to 0.11",
             "demo --messages 0",
             "demo --keep routing",
             "demo --partitions 0",

@@ -31,7 +31,7 @@ use crate::bench::wait::Waiter;
 use crate::bench::{joined, progress};
 use crate::cli::Exit;
 use crate::cli::report;
-use crate::loopback::{Control, Fault, Scope, Times};
+use crate::loopback::{Control, Fault, Scope, ServerVersion, Times};
 
 /// The limit on all waits together, for up to three million messages.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -73,6 +73,18 @@ pub struct DemoArgs {
     pub partitions: u32,
 }
 
+// The arguments that the released `DemoArgs` cannot hold. A doc comment here would replace the
+// description of `demo`.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct Versions {
+    /// The Iggy release whose protocol the upstream broker speaks
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
+    from: ServerVersion,
+    /// The same for the destination
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
+    to: ServerVersion,
+}
+
 // The subcommands of `tidegate demo`, which the released `DemoArgs` cannot hold. A doc comment here
 // would replace the description of `demo`.
 #[derive(Debug, Subcommand)]
@@ -83,20 +95,27 @@ pub(crate) enum DemoCommand {
 
 /// Runs the demonstration; [`Exit::Ok`] only if nothing was lost, duplicated or reordered.
 pub fn run(args: &DemoArgs) -> Exit {
-    match perform(args) {
+    run_between(args, Versions::default())
+}
+
+pub(crate) fn run_between(args: &DemoArgs, versions: Versions) -> Exit {
+    match perform(args, versions) {
         Ok(true) => Exit::Ok,
         Ok(false) => Exit::Findings,
         Err(error) => report::fail(args.json, Exit::Findings, &error.to_string()),
     }
 }
 
-fn perform(args: &DemoArgs) -> Result<bool, BenchError> {
+fn perform(args: &DemoArgs, versions: Versions) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
     let waiter = Waiter::for_demo(limit)?;
-    let testbed = Testbed::build(args.messages, args.partitions)?;
+    let testbed = Testbed::build(args.messages, args.partitions, versions)?;
     let (messages, partitions) = (args.messages, args.partitions);
-    let line =
-        format!("two brokers in this process, topic {STREAM}/{TOPIC} with {partitions} partitions");
+    let Versions { from, to } = versions;
+    let line = format!(
+        "two brokers in this process, Iggy {from} to {to}, topic {STREAM}/{TOPIC} with \
+         {partitions} partitions"
+    );
     progress(args.json, line);
     let begun = Instant::now();
     let backlog = testbed.write_backlog(&waiter)?;

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
+use super::Versions;
 use super::compare::{Report, Seen, compare};
 use super::workload::Workload;
 use crate::bench::client::Endpoint;
@@ -50,12 +51,16 @@ pub struct Testbed {
 
 impl Testbed {
     /// Starts the brokers and creates the upstream topic; the mirror creates the other one.
-    pub fn build(messages: u64, partitions: u32) -> Result<Testbed, BenchError> {
-        let broker = || {
-            Server::start(ServerOptions::default())
+    pub fn build(
+        messages: u64,
+        partitions: u32,
+        versions: Versions,
+    ) -> Result<Testbed, BenchError> {
+        let broker = |version| {
+            Server::start(ServerOptions::default()).map(|broker| broker.with_version(version))
                 .map_err(BenchError::machine("cannot start a broker"))
         };
-        let (upstream, downstream) = (broker()?, broker()?);
+        let (upstream, downstream) = (broker(versions.from)?, broker(versions.to)?);
         upstream.control().create_topic(STREAM, TOPIC, partitions);
         let dir = Scratch::create("demo")
             .map_err(BenchError::machine("cannot make a temporary directory"))?;
@@ -222,7 +227,7 @@ mod tests {
 
     #[test]
     fn the_configuration_is_one_the_mirror_accepts() {
-        let testbed = Testbed::build(10, 3).expect("a testbed");
+        let testbed = Testbed::build(10, 3, Versions::default()).expect("a testbed");
         let text = testbed.config();
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         assert_eq!(plan.sources.len(), 1);
@@ -235,7 +240,7 @@ mod tests {
 
     #[test]
     fn backlog_and_live_writer_write_every_message_once() {
-        let testbed = Testbed::build(1_003, 4).expect("a testbed");
+        let testbed = Testbed::build(1_003, 4, Versions::default()).expect("a testbed");
         let waiter = Waiter::for_demo(Duration::from_secs(60)).expect("a waiter");
         let backlog = testbed.write_backlog(&waiter).expect("a backlog");
         assert_eq!(backlog, [251, 251, 251, 250].map(backlog_of).iter().sum::<u64>());

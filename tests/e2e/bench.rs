@@ -320,6 +320,23 @@ fn a_mirror_and_the_copying_peer_are_measured_and_the_report_is_the_documented_o
 }
 
 #[test]
+fn the_newer_protocol_is_compared_with_the_older_and_with_no_peer_that_lacks_it() {
+    let dir = scratch();
+    let small = "relay --size 100 --record 100 --messages 20000 --runs 1 --server-version 0.10";
+    let both = report(&dir, &format!("{small} --baseline-version 0.9 --latency 1"));
+    let named = ["server_version", "peer", "peer_server_version"].map(|it| &both["machine"][it]);
+    assert_eq!(named, ["0.10", "baseline", "0.9"]);
+    assert!(number(&both["ratio"]["cpu_per_gb"]) > 0.0, "{both:#}");
+    assert!(number(&both["ours"]["p50_us"]) > 0.0, "{both:#}");
+    assert_eq!(report(&dir, &format!("{small} --latency 0"))["machine"]["peer"], "none");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let refused = command.arg("bench").args(small.split(' ')).args(["--peer", "sdk"]).output();
+    let refused = refused.expect("the binary");
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("the peer sdk speaks only 0.9"));
+}
+
+#[test]
 fn a_run_may_be_as_long_as_one_says_and_stand_alone() {
     let dir = scratch();
     let alone = "relay --size 100 --record 50 --duration 1 --runs 1 --latency 0 --peer none";

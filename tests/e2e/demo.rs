@@ -63,6 +63,24 @@ fn the_demonstration_loses_duplicates_and_reorders_nothing() {
 }
 
 #[test]
+fn the_demonstration_is_exact_between_releases_in_both_directions() {
+    for (from, to) in [("0.9", "0.10"), ("0.10", "0.9")] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let arguments = ["--from", from, "--to", to, "--messages", "20000", "--partitions", "3"];
+        let (ended, output) = end(demo(directory.path(), &arguments, &[]));
+        assert!(ended.status.success(), "{}: {output}", ended.status);
+        for line in [
+            &format!("Iggy {from} to {to}"),
+            "compared   20,000 messages",
+            "lost 0, duplicated 0, reordered 0",
+            "kills      2, of which 2 with unacked sends",
+        ] {
+            assert!(output.contains(line), "{line}: {output}");
+        }
+    }
+}
+
+#[test]
 fn a_kept_demonstration_answers_until_it_is_told_to_stop() {
     let directory = tempfile::tempdir().expect("a directory");
     let process = demo(directory.path(), &["--keep", "--messages", "2000"], &[]);

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Args;
 
 use super::certificate::Certificate;
 use crate::bench::client::{Client, Endpoint, send_request};
@@ -13,7 +14,7 @@ use crate::bench::error::BenchError;
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::{Reply, Request};
 use crate::loopback::{
-    Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, Times,
+    Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, ServerVersion, Times,
 };
 
 /// The memory limit for a topic of small records in this process.
@@ -30,8 +31,17 @@ pub struct Shape {
     pub partitions: u32,
 }
 
+/// The kind of the built-in brokers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct Brokers {
+    /// The Iggy release whose protocol the built-in brokers speak
+    #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
+    pub server_version: ServerVersion,
+}
+
 /// The upstream topic, filled.
 pub struct Upstream {
+    pub(crate) brokers: Brokers,
     stream: String,
     shape: Shape,
     /// The number of topics of that shape. Only an in-process broker can have several.
@@ -80,6 +90,15 @@ impl Upstream {
         real: Option<(Endpoint, Endpoint)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
+        Upstream::open_on(Brokers::default(), shape, real, round_trip)
+    }
+
+    pub(crate) fn open_on(
+        brokers: Brokers,
+        shape: Shape,
+        real: Option<(Endpoint, Endpoint)>,
+        round_trip: Duration,
+    ) -> Result<Upstream, BenchError> {
         let stream = format!("tidegate-bench-{:08x}", fastrand::u32(..));
         let end = match real {
             Some((up, down)) => {
@@ -87,27 +106,30 @@ impl Upstream {
                 End::Real { up, down }
             }
             None => {
-                let broker = start(round_trip, false)?;
+                let broker = start(brokers, round_trip, false)?;
                 broker.control().create_topic(&stream, Upstream::TOPIC, shape.partitions);
                 End::Loopback(broker)
             }
         };
         let records = vec![0; shape.partitions as usize];
-        Ok(Upstream { stream, shape, topics: 1, records, end, round_trip, certificate: None })
+        Ok(Upstream { brokers, stream, shape, topics: 1, records, end, round_trip, certificate: None })
     }
 
     /// A broker in this process with several topics.
     pub fn open_topics(shape: Shape, topics: u32) -> Result<Upstream, BenchError> {
-        let partitions = shape.partitions;
-        let mut upstream = Upstream::open(shape, None, Duration::ZERO)?;
-        upstream.topics = topics;
-        if let End::Loopback(broker) = &upstream.end {
+        Ok(Upstream::open(shape, None, Duration::ZERO)?.with_topics(topics))
+    }
+
+    /// Adds topics of the same shape to a broker in this process, until it has this many.
+    pub(super) fn with_topics(mut self, topics: u32) -> Upstream {
+        self.topics = topics;
+        if let End::Loopback(broker) = &self.end {
             for number in 1..topics {
                 let topic = numbered(Upstream::TOPIC, number);
-                broker.control().create_topic(&upstream.stream, &topic, partitions);
+                broker.control().create_topic(&self.stream, &topic, self.shape.partitions);
             }
         }
-        Ok(upstream)
+        self
     }
 
     /// Makes the loopback brokers of both ends serve TLS, if `is_wanted`.
@@ -202,7 +224,7 @@ impl Upstream {
                 DestinationEnd::Real { endpoint, client: Box::new(client), stream }
             }
             End::Loopback(_) => {
-                let broker = start(self.round_trip, true)?;
+                let broker = start(self.brokers, self.round_trip, true)?;
                 let installed = self.certificate.iter().try_for_each(|it| it.install(&broker));
                 installed.map_err(BenchError::machine("a certificate"))?;
                 for number in 0..self.topics {
@@ -319,9 +341,10 @@ impl Destination {
 }
 
 /// Starts a broker. With `discard`, it checks messages and does not store them.
-fn start(round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
+fn start(brokers: Brokers, round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
+    let broker = broker.with_version(brokers.server_version);
     if !round_trip.is_zero() {
         broker.control().fault(Fault::Slow(round_trip), Scope::any(), Times::UntilCleared);
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{RUNS_WORTH, Who};
+use super::RUNS_WORTH;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::pace::Latencies;
 use crate::cli::report;
@@ -49,6 +49,13 @@ impl Run {
     }
 }
 
+/// The place of a side in the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Column {
+    Ours,
+    Peer,
+}
+
 /// The runs of one side.
 #[derive(Default)]
 struct Runs {
@@ -69,17 +76,17 @@ impl Figures {
         Figures { size, peer, ours: Runs::default(), theirs: Runs::default() }
     }
 
-    pub fn add(&mut self, who: Who, run: Run) {
-        self.side(who).runs.push(run);
+    pub fn add(&mut self, column: Column, run: Run) {
+        self.side(column).runs.push(run);
     }
 
     /// Sets a side's latencies at a steady rate.
-    pub fn latencies(&mut self, who: Who, latencies: Latencies) {
-        self.side(who).latencies = Some(latencies);
+    pub fn latencies(&mut self, column: Column, latencies: Latencies) {
+        self.side(column).latencies = Some(latencies);
     }
 
-    fn side(&mut self, who: Who) -> &mut Runs {
-        if who == Who::Ours { &mut self.ours } else { &mut self.theirs }
+    fn side(&mut self, column: Column) -> &mut Runs {
+        if column == Column::Ours { &mut self.ours } else { &mut self.theirs }
     }
 
     /// Rate and CPU time of tidegate relative to the peer.
@@ -198,8 +205,8 @@ mod tests {
     fn medians_and_ratios_are_those_of_the_runs() {
         let mut figures = Figures::new(1_000, Some("copy"));
         for (elapsed, cpu) in [(900, 600), (450, 500), (1_800, 700)] {
-            figures.add(Who::Ours, run(elapsed, cpu));
-            figures.add(Who::Copy, run(elapsed / 2, cpu / 2));
+            figures.add(Column::Ours, run(elapsed, cpu));
+            figures.add(Column::Peer, run(elapsed / 2, cpu / 2));
         }
         let json = figures.json(&json!("m"));
         assert_eq!(json["ours"]["messages_per_second"], 1_000_000.0);
@@ -216,7 +223,7 @@ mod tests {
     #[test]
     fn without_a_peer_there_is_no_ratio() {
         let mut figures = Figures::new(100, None);
-        (0..7).for_each(|_| figures.add(Who::Ours, run(900, 600)));
+        (0..7).for_each(|_| figures.add(Column::Ours, run(900, 600)));
         let json = figures.json(&json!("m"));
         assert_eq!((&json["peer"], &json["ratio"]), (&Value::Null, &Value::Null));
         assert_eq!(json.get("note"), None, "seven are enough");

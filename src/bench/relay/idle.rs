@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::brokers::Upstream;
 use super::side::{Side, Who};
-use super::{RUNS_WORTH, Setting, Shape};
+use super::{Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
 use crate::bench::flags;
@@ -53,14 +53,18 @@ pub struct IdleArgs {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &IdleArgs) -> Exit {
-    finish(args.json, perform(args))
+    run_with(args, Brokers::default())
 }
 
-fn perform(args: &IdleArgs) -> Result<String, BenchError> {
+pub(crate) fn run_with(args: &IdleArgs, brokers: Brokers) -> Exit {
+    finish(args.json, perform(args, brokers))
+}
+
+fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
     let waiter = Waiter::for_bench(WAIT)?;
     let (mut cpu, mut memory) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
-        let (share, peak) = measure(args, &waiter)?;
+        let (share, peak) = measure(args, brokers, &waiter)?;
         cpu.push(share * 100.0);
         memory.push(peak as f64 / MIB);
     }
@@ -76,16 +80,19 @@ fn perform(args: &IdleArgs) -> Result<String, BenchError> {
         json!({ "topics": args.topics, "partitions": args.partitions, "seconds": args.seconds });
     cpu.add_to(&mut report, "cpu_percent");
     memory.add_to(&mut report, "peak_memory_mib");
-    Ok(json_report(report, runs, machine(json!({ "shards": args.shards }))).to_string())
+    let version = brokers.server_version.to_string();
+    let machine = machine(json!({ "shards": args.shards, "server_version": version }));
+    Ok(json_report(report, runs, machine).to_string())
 }
 
 /// One run: the share of a core, and peak memory in bytes.
-fn measure(args: &IdleArgs, waiter: &Waiter) -> Result<(f64, u64), BenchError> {
+fn measure(args: &IdleArgs, brokers: Brokers, waiter: &Waiter) -> Result<(f64, u64), BenchError> {
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
     let feeds = args.topics.saturating_mul(args.partitions);
     let budget = Shape { partitions: feeds, ..shape.clone() };
     let setting = Setting { shape: budget, shards: args.shards, ..Setting::usual() };
-    let mut upstream = Upstream::open_topics(shape, args.topics)?;
+    let mut upstream =
+        Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics);
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     let mut destination = upstream.destination()?;
     let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;

@@ -20,10 +20,11 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
+pub(crate) use self::brokers::Brokers;
 pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
-use self::figures::{Figures, Run};
+use self::figures::{Column, Figures, Run};
 pub use self::side::{Side, Who};
 use super::client::Endpoint;
 use super::error::BenchError;
@@ -31,7 +32,8 @@ use super::pace::{self, Pace};
 use super::wait::Waiter;
 use crate::bench::flags;
 use crate::bench::{finish, name_of, progress};
-use crate::cli::Exit;
+use crate::cli::{Exit, report};
+use crate::loopback::ServerVersion;
 
 /// A result from fewer runs is not reliable enough to quote.
 pub const RUNS_WORTH: u32 = 7;
@@ -116,13 +118,64 @@ pub struct RelayArgs {
     pub json: bool,
 }
 
-// Further arguments of `tidegate bench relay`, since the released `RelayArgs` cannot grow. A doc
-// comment here would replace the description of `relay`.
-#[derive(Debug, Default, Args)]
-pub(crate) struct MoreRelayArgs {
+/// The arguments of `tidegate bench relay` that the released [`RelayArgs`] cannot hold.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct RelayOptions {
+    #[command(flatten)]
+    pub brokers: Brokers,
+    /// Compare with tidegate itself between built-in brokers of this release
+    #[arg(long, value_name = "VERSION", value_enum, conflicts_with_all = ["peer", "up"])]
+    pub baseline_version: Option<ServerVersion>,
     /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
     #[arg(long)]
-    tls: bool,
+    pub tls: bool,
+}
+
+/// One side of the comparison.
+#[derive(Clone, Copy)]
+struct Copier {
+    who: Who,
+    column: Column,
+    brokers: Brokers,
+}
+
+impl RelayOptions {
+    /// The other side, or why these arguments do not go together.
+    fn peer(self, args: &RelayArgs) -> Result<Option<Copier>, String> {
+        let peer = |who, brokers| Ok(Some(Copier { who, column: Column::Peer, brokers }));
+        let version = self.brokers.server_version;
+        let is_newer = version != ServerVersion::V0_9;
+        if let Some(server_version) = self.baseline_version {
+            return peer(Who::Ours, Brokers { server_version });
+        }
+        let instead = "--baseline-version 0.9 compares with tidegate on 0.9";
+        match args.peer {
+            _ if is_newer && args.up.is_some() => Err(format!(
+                "--server-version {version} is for the built-in brokers; --up and --down expect \
+                 servers of release 0.9"
+            )),
+            Peer::None => Ok(None),
+            // This peer is the default, so its absence is no error.
+            Peer::Copy if is_newer => {
+                progress(args.json, format!("skipped: the peer copy speaks only 0.9; {instead}"));
+                Ok(None)
+            }
+            Peer::Sdk if is_newer => {
+                Err(format!("the peer sdk speaks only 0.9, not {version}; {instead}"))
+            }
+            Peer::Copy => peer(Who::Copy, self.brokers),
+            Peer::Sdk => peer(Who::Sdk, self.brokers),
+        }
+    }
+}
+
+impl Copier {
+    fn name(self) -> &'static str {
+        match (self.who, self.column) {
+            (Who::Ours, Column::Peer) => "baseline",
+            (who, _) => who.name(),
+        }
+    }
 }
 
 /// `--verify`.
@@ -186,34 +239,43 @@ impl Setting {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &RelayArgs) -> Exit {
-    run_with(args, &MoreRelayArgs::default())
+    run_with(args, RelayOptions::default())
 }
 
-pub(crate) fn run_with(args: &RelayArgs, more: &MoreRelayArgs) -> Exit {
-    finish(args.json, perform(args, more))
+pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
+    match options.peer(args) {
+        Ok(peer) => {
+            let ours = Copier { who: Who::Ours, column: Column::Ours, brokers: options.brokers };
+            finish(args.json, perform(args, options.tls, ours, peer))
+        }
+        Err(why) => report::fail(args.json, Exit::Usage, &why),
+    }
 }
 
-fn perform(args: &RelayArgs, more: &MoreRelayArgs) -> Result<String, BenchError> {
-    let bench = Bench::prepare(args, more)?;
-    let machine = machine(args, &bench);
+fn perform(args: &RelayArgs, tls: bool, ours: Copier, peer: Option<Copier>) -> Result<String, BenchError> {
+    let bench = Bench::prepare(args, tls)?;
+    let machine = machine(args, &bench, ours, peer);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
-    let mut sides: Vec<Who> = std::iter::once(Who::Ours).chain(bench.peer).collect();
-    let mut figures = Figures::new(args.size, bench.peer.map(Who::name));
-    let mut upstream = bench.upstream()?;
+    let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
+    let mut figures = Figures::new(args.size, peer.map(Copier::name));
+    let mut upstream = bench.upstream(ours.brokers)?;
+    let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
+    let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
     for turn in 0..args.runs {
-        for &who in &sides {
-            let run = bench.measure(who, &mut upstream)?;
-            progress(args.json, format!("run {} {}", turn + 1, run.line(who.name(), args.size)));
-            figures.add(who, run);
+        for side in &sides {
+            let other = other.as_mut().filter(|other| other.brokers == side.brokers);
+            let run = bench.measure(side.who, other.unwrap_or(&mut upstream))?;
+            progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), args.size)));
+            figures.add(side.column, run);
         }
         // The sides take turns at going first.
         sides.reverse();
     }
     if args.latency > 0 && upstream.is_loopback() {
-        drop(upstream);
+        drop((upstream, other));
         progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
-        for who in std::iter::once(Who::Ours).chain(bench.peer.filter(|who| *who != Who::Copy)) {
-            figures.latencies(who, bench.latencies(who, args.latency)?);
+        for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != Who::Copy)) {
+            figures.latencies(side.column, bench.latencies(side, args.latency)?);
         }
     }
     Ok(match args.json {
@@ -225,7 +287,6 @@ fn perform(args: &RelayArgs, more: &MoreRelayArgs) -> Result<String, BenchError>
 /// The settings shared by all runs.
 struct Bench {
     setting: Setting,
-    peer: Option<Who>,
     real: Option<(Endpoint, Endpoint)>,
     round_trip: Duration,
     tls: bool,
@@ -235,7 +296,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn prepare(args: &RelayArgs, more: &MoreRelayArgs) -> Result<Bench, BenchError> {
+    fn prepare(args: &RelayArgs, tls: bool) -> Result<Bench, BenchError> {
         let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
         let usual = (USUAL_BYTES / u64::from(args.size.max(1))).min(USUAL_MESSAGES);
         let messages = match args.duration {
@@ -245,7 +306,7 @@ impl Bench {
         let limit = Duration::from_secs(WAIT + messages / SLOWEST + args.duration.unwrap_or(0));
         let real = |server: &Option<Endpoint>| {
             let server = server.clone()?;
-            Some(Endpoint { tls: server.tls.or(more.tls.then(Default::default)), ..server })
+            Some(Endpoint { tls: server.tls.or(tls.then(Default::default)), ..server })
         };
         Ok(Bench {
             setting: Setting {
@@ -255,13 +316,8 @@ impl Bench {
                 max_batch_bytes: args.max_batch_bytes,
                 ..Setting::usual()
             },
-            peer: match args.peer {
-                Peer::Sdk => Some(Who::Sdk),
-                Peer::Copy => Some(Who::Copy),
-                Peer::None => None,
-            },
             real: real(&args.up).zip(real(&args.down)),
-            tls: more.tls,
+            tls,
             round_trip: Duration::from_millis(args.round_trip),
             messages,
             duration: args.duration.map(Duration::from_secs),
@@ -269,10 +325,9 @@ impl Bench {
         })
     }
 
-    fn upstream(&self) -> Result<Upstream, BenchError> {
+    fn upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
         let shape = self.setting.shape.clone();
-        let mut upstream =
-            Upstream::open(shape, self.real.clone(), self.round_trip)?.with_tls(self.tls)?;
+        let mut upstream = Upstream::open_on(brokers, shape, self.real.clone(), self.round_trip)?.with_tls(self.tls)?;
         upstream.fill(self.messages)?;
         Ok(upstream)
     }
@@ -326,16 +381,17 @@ impl Bench {
     }
 
     /// Measures latency at a steady rate.
-    fn latencies(&self, who: Who, seconds: u64) -> Result<pace::Latencies, BenchError> {
-        let upstream = Upstream::open(self.setting.shape.clone(), None, self.round_trip)?
-            .with_tls(self.tls)?;
+    fn latencies(&self, side: Copier, seconds: u64) -> Result<pace::Latencies, BenchError> {
+        let shape = self.setting.shape.clone();
+        let upstream = Upstream::open_on(side.brokers, shape, None, self.round_trip)?.with_tls(self.tls)?;
         let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
-        pace.through(who, &upstream, &self.setting, &self.waiter)
+        pace.through(side.who, &upstream, &self.setting, &self.waiter)
     }
 }
 
-fn machine(args: &RelayArgs, bench: &Bench) -> Value {
+fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) -> Value {
+    let version = |side: Copier| side.brokers.server_version.to_string();
     super::machine(json!({
         "size": args.size,
         "record": args.record,
@@ -349,7 +405,9 @@ fn machine(args: &RelayArgs, bench: &Bench) -> Value {
         "round_trip_ms": args.round_trip,
         "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
-        "peer": bench.peer.map_or("none", Who::name),
+        "server_version": version(ours),
+        "peer": peer.map_or("none", Copier::name),
+        "peer_server_version": peer.map(version),
         "latency_seconds": args.latency,
     }))
 }
