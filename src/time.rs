@@ -24,6 +24,9 @@ pub struct Now {
 }
 
 impl Millis {
+    /// Later than any other time.
+    pub(crate) const NEVER: Millis = Millis(u64::MAX);
+
     /// Time since `earlier`, zero if `earlier` lies ahead.
     pub fn since(self, earlier: Millis) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))

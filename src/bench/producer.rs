@@ -47,7 +47,7 @@ impl Producer {
             Producer::V09(client) => client.expect(request).map(drop),
             Producer::V010(socket, stamps) => {
                 stamps.envelope.number += 1;
-                let [wait, timeout] = Default::default();
+                let (wait, timeout) = Default::default();
                 let frame =
                     v010::encode(request, *stamps, PollLimits { wait, timeout, max_bytes: 0 });
                 exchange(socket, &frame.map_err(io::Error::other)?).map(drop)

@@ -86,7 +86,7 @@ fn command_line() -> clap::Command {
     Arguments::command()
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
         .mut_subcommand("bench", SourceBench::augment_subcommands)
-        .mut_subcommand("bench", bench::add_options)
+        .mut_subcommand("bench", crate::bench::add_options)
         .mut_subcommand("loopback", loopback::MoreLoopbackArgs::augment_args)
         .mut_subcommand("demo", |demo| {
             DemoCommand::augment_subcommands(Versions::augment_args(demo))
@@ -105,8 +105,8 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         }
         Some(("bench", matches)) => {
             let command = bench::BenchCommand::from_arg_matches(matches)?;
-            let options = bench::options(matches)?;
-            with_logs(level, command.json(), || bench::run_with(&command, options))
+            let options = crate::bench::options(matches)?;
+            with_logs(level, command.json(), || crate::bench::run_with(&command, options))
         }
         Some(("loopback", matches)) => {
             let args = loopback::LoopbackArgs::from_arg_matches(matches)?;
@@ -124,7 +124,7 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         Some(("demo", matches)) => {
             let args = demo::DemoArgs::from_arg_matches(matches)?;
             let versions = Versions::from_arg_matches(matches)?;
-            with_logs(level, args.json, || demo::run_between(&args, versions))
+            with_logs(level, args.json, || crate::demo::run_between(&args, versions))
         }
         _ => dispatch(Arguments::from_arg_matches(matches)?, route::payload_argument(matches)),
     })

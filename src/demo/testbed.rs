@@ -57,7 +57,8 @@ impl Testbed {
         versions: Versions,
     ) -> Result<Testbed, BenchError> {
         let broker = |version| {
-            Server::start(ServerOptions::default()).map(|broker| broker.with_version(version))
+            Server::start(ServerOptions::default())
+                .map(|broker| broker.with_version(version))
                 .map_err(BenchError::machine("cannot start a broker"))
         };
         let (upstream, downstream) = (broker(versions.from)?, broker(versions.to)?);

@@ -4,6 +4,9 @@
 //! poll. After a reconnect, an empty reply or a stall it polls from one message earlier, which must
 //! equal the last one read and so proves the history. It never accepts a jump by itself: only
 //! further polls can show a gap or a hole.
+//!
+//! A server that limits replies by bytes is asked for all that fits the reservation. Otherwise the
+//! count follows from the size of earlier messages, and a reply that is too large is lost.
 
 use std::time::Duration;
 
@@ -82,6 +85,8 @@ pub struct Reader {
     ahead: bool,
     prove: bool,
     asked: Option<PollRequest>,
+    /// The server cuts a reply at its reservation.
+    limits_bytes: bool,
     per_message: u64,
     count: u32,
     /// The last reply brought nothing.
@@ -114,6 +119,7 @@ impl Reader {
             ahead: false,
             prove: false,
             asked: None,
+            limits_bytes: false,
             per_message: SIZE_GUESS,
             count: 1,
             was_empty: false,
@@ -154,6 +160,11 @@ impl Reader {
         self.prove = self.last.is_some();
         self.wake();
         self.next_at = self.back_off_until;
+    }
+
+    /// Whether the server of the next poll limits replies by bytes.
+    pub(crate) fn set_limits_bytes(&mut self, limits_bytes: bool) {
+        self.limits_bytes = limits_bytes;
     }
 
     /// The next offset to read.
@@ -244,6 +255,15 @@ impl Reader {
         self.next_at = at;
     }
 
+    /// No poll is due until [`Reader::nudge`], a seek or a new connection.
+    pub(crate) fn park(&mut self) {
+        self.next_at = Millis::NEVER;
+    }
+
+    pub(crate) fn is_parked(&self) -> bool {
+        self.next_at == Millis::NEVER
+    }
+
     /// The next poll, for a reply of about `target` bytes, if one is due and none is in flight.
     pub fn ask(&self, now: Millis, target: u64) -> Option<PollRequest> {
         if self.asked.is_some() || now < self.next_at {
@@ -253,13 +273,16 @@ impl Reader {
         let lead = u64::from(prove);
         let fits = (target / self.per_message.max(1)).clamp(1, u64::from(COUNT_MOST));
         let count = self.wanted().min(fits) + lead;
+        let (from, reserve) = (PollFrom::Offset(self.cursor - lead), self.reserve_for(count));
+        if self.limits_bytes && self.reserve_for(1 + lead) <= target {
+            return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
+        }
+        Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
+    }
+
+    fn reserve_for(&self, count: u64) -> u64 {
         let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
-        let reserve = expected.saturating_add(expected / 2).max(RESERVE_LEAST);
-        Some(PollRequest {
-            from: PollFrom::Offset(self.cursor - lead),
-            count: u32::try_from(count).unwrap_or(u32::MAX),
-            reserve,
-        })
+        expected.saturating_add(expected / 2).max(RESERVE_LEAST)
     }
 
     /// The known upstream backlog that the next poll would fetch if it had room, in bytes.
@@ -276,6 +299,8 @@ impl Reader {
     /// estimate.
     pub fn too_large(&mut self, size: u64) {
         let count = self.asked.take().map_or(1, |ask| u64::from(ask.count));
+        // Only a single message exceeds a limit in bytes.
+        let count = if self.limits_bytes { 1 } else { count };
         self.per_message = (size / count.max(1)).max(self.per_message.saturating_mul(2));
         self.count = (self.count / 2).max(1);
     }
@@ -392,13 +417,14 @@ impl Reader {
         self.learn(count, size);
         // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
-        let cut = count >= ask.count && self.end > until;
+        let cut = (count >= ask.count || self.limits_bytes) && self.end > until;
         let probing = self.is_probing();
         let run = if cut { run.and_then(|run| drop_cut_record(run, probing)) } else { run };
         let Some(run) = run else {
             if self.end > self.cursor {
                 // The reply held only the overlap message or a partial record, so request more.
-                self.count = self.count.max(2).saturating_mul(GROWTH).min(COUNT_MOST);
+                let growth = if self.limits_bytes { COUNT_MOST } else { GROWTH };
+                self.count = self.count.max(2).saturating_mul(growth).min(COUNT_MOST);
                 self.wake();
                 return Outcome::Idle;
             }
@@ -410,8 +436,9 @@ impl Reader {
         self.last = run.last().map(|last| fingerprint(&last));
         self.ahead = false;
         self.found(now, count);
-        if count >= ask.count {
-            self.count = self.count.saturating_mul(GROWTH).min(COUNT_MOST);
+        if count >= ask.count || cut {
+            let base = if self.limits_bytes { self.count.max(count) } else { self.count };
+            self.count = base.saturating_mul(GROWTH).min(COUNT_MOST);
         }
         Outcome::Records(Box::new(run))
     }

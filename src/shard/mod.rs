@@ -18,5 +18,6 @@ pub mod pipeline;
 pub mod rebuild;
 pub(crate) mod routed;
 pub mod snapshot;
+pub(crate) mod wait;
 
 pub use crate::compat::paths::shard::*;

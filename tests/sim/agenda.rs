@@ -8,6 +8,7 @@ use crate::config::RoutedPlan;
 use crate::shard::event::Event;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::routed::RoutedSpec;
+use crate::shard::wait::ConnEvent;
 use crate::time::{Millis, Now, UnixMicros};
 
 use crate::sim::{cluster, disk, postgres, wire};
@@ -30,6 +31,8 @@ pub enum Due {
     News(Owner, Event),
     /// A routed source reaches this shard.
     AddRouted(u16, NewSource),
+    /// An event of a connection reaches this shard.
+    Conn(u16, ConnEvent),
     /// An event for a mirror feed reaches this shard.
     Mirror(u16, FeedId, MirrorEvent),
     /// On a connection of the running daemon.
@@ -60,7 +63,12 @@ impl Due {
     fn is_of_the_daemon(&self) -> bool {
         matches!(
             self,
-            Due::News(..) | Due::AddRouted(..) | Due::Mirror(..) | Due::Wire(_) | Due::Disk(_)
+            Due::News(..)
+                | Due::AddRouted(..)
+                | Due::Conn(..)
+                | Due::Mirror(..)
+                | Due::Wire(_)
+                | Due::Disk(_)
         )
     }
 }

@@ -2,23 +2,29 @@
 
 use std::sync::Arc;
 
-use crate::iggy_wire::session::{Credentials, Session};
-use crate::iggy_wire::{MessageView, Relay, Reply, Request, Verify, record};
-use crate::loopback::LateSend;
+use bytes::Bytes;
+
+use crate::iggy_wire::decode::outcome;
+use crate::iggy_wire::encode::{Credentials, Envelope, Outgoing, encode, encode_login};
+use crate::iggy_wire::frame::{HEADER_LEN, ServerHeader};
+use crate::iggy_wire::v010::{self, PollLimits, Stamps};
+use crate::iggy_wire::{MessageView, Relay, Request, Verify, record};
 use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
-use crate::loopback::frame::RequestHead;
 use crate::loopback::log::{Log, VerifiedBatch};
+use crate::loopback::{LateSend, ServerVersion};
 
 /// Inside a cluster.
 #[derive(Debug)]
 pub enum Due {
     /// A send of a connection that is gone is appended now.
     Late { cluster: usize, late: LateSend },
+    /// The held sends are committed.
+    Release { cluster: usize },
 }
 
 impl Due {
     pub fn is_at(&self, place: usize) -> bool {
-        let Due::Late { cluster, .. } = self;
+        let (Due::Late { cluster, .. } | Due::Release { cluster }) = self;
         *cluster == place
     }
 }
@@ -42,6 +48,7 @@ pub struct Cluster {
     pub routes: bool,
     /// A send of several messages in more bytes than this ends its connection.
     pub send_limit: usize,
+    administrators: u128,
 }
 
 /// A message as a reader finds it.
@@ -76,6 +83,7 @@ impl Cluster {
             latency: 1,
             routes: false,
             send_limit: usize::MAX,
+            administrators: 0,
         }
     }
 
@@ -132,42 +140,44 @@ impl Cluster {
     }
 
     /// Requests of an administrator, on a connection of their own, answered at once.
-    pub fn administer(&mut self, now: u64, requests: &[Request]) -> Vec<Result<Reply, u32>> {
+    pub fn administer(&mut self, now: u64, requests: &[Request]) {
         let faults = std::mem::take(self.core.faults());
         let node = self.core.nodes().primary().unwrap_or(0);
         let transport = self.core.connect_to(node, "administrator".into());
-        let mut session = Session::new(77 << 70, 77, credentials());
-        let login = session.login().expect("a login");
-        self.exchange(transport, &mut session, &login, now);
-        let mut answers = Vec::new();
-        for request in requests {
-            let (_, outgoing) = session.request(request).expect("a request");
-            answers.push(self.exchange(transport, &mut session, &outgoing, now));
+        let version = self.core.server_version();
+        let mut exchange = |frame: Outgoing| {
+            let effects = self.core.handle(transport, inbound(&frame), now);
+            let Some(Effect::Reply(frame, Delivery::Now)) = effects.into_iter().next() else {
+                panic!("an administrator meets a fault");
+            };
+            let bytes = Bytes::from(frame.to_vec());
+            let header = ServerHeader::of(bytes.first_chunk().expect("a header"));
+            let Ok(ServerHeader::Reply(header)) = header else { panic!("{header:?}") };
+            outcome(&header, bytes.slice(HEADER_LEN..)).expect("a reply").ok()
+        };
+        // A session of 0.10 cannot be opened twice.
+        self.administrators += 1;
+        let mut envelope = Envelope { client: self.administrators << 70, session: 0, number: 0 };
+        let stamps = |envelope: Envelope| Stamps { stamp: 1, ..envelope.into() };
+        let login = match version {
+            ServerVersion::V0_9 => encode_login(&credentials(), envelope.client),
+            _ => v010::encode_login(&credentials(), &[7; 32], stamps(envelope)),
+        };
+        let login = exchange(login.expect("a frame")).expect("a login");
+        envelope.session = v010::reply::bound(&login).expect("a session").0;
+        for request in requests.iter().chain([&Request::Logout]) {
+            envelope.number += 1;
+            let (wait, timeout, max_bytes) = Default::default();
+            let frame = match version {
+                ServerVersion::V0_9 => encode(request, envelope),
+                _ => {
+                    v010::encode(request, stamps(envelope), PollLimits { wait, timeout, max_bytes })
+                }
+            };
+            exchange(frame.expect("a frame"));
         }
         self.core.disconnect(transport);
         *self.core.faults() = faults;
-        answers.into_iter().map(|answer| answer.expect("an answer")).collect()
-    }
-
-    fn exchange(
-        &mut self,
-        transport: u64,
-        session: &mut Session,
-        outgoing: &crate::iggy_wire::session::Outgoing,
-        now: u64,
-    ) -> Option<Result<Reply, u32>> {
-        use crate::iggy_wire::session::Delivery as Means;
-        let effects = self.core.handle(transport, inbound(outgoing), now);
-        let Some(Effect::Reply(frame, Delivery::Now)) = effects.into_iter().next() else {
-            panic!("an administrator meets a fault");
-        };
-        let bytes = frame.to_vec();
-        let header: [u8; 256] = bytes[..256].try_into().expect("a header");
-        let incoming = session.on_header(&header).expect("a header");
-        match session.on_reply(&incoming, bytes[256..].to_vec().into()).expect("a reply") {
-            Means::Reply { result, .. } => Some(result.map_err(|error| error.code)),
-            _ => None,
-        }
     }
 }
 
@@ -176,11 +186,11 @@ pub fn credentials() -> Credentials {
 }
 
 /// A request as the broker's front would hand it in.
-pub fn inbound(outgoing: &crate::iggy_wire::session::Outgoing) -> Inbound {
+pub fn inbound(outgoing: &Outgoing) -> Inbound {
     let mut parts = outgoing.parts();
     let first = parts.next().expect("a header");
     let header: [u8; 256] = first[..256].try_into().expect("a header");
     let mut body = first[256..].to_vec();
     parts.for_each(|part| body.extend_from_slice(part));
-    Inbound::decode(RequestHead::read(&header), body)
+    Inbound::read(&header, body)
 }

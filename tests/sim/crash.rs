@@ -32,6 +32,9 @@ impl Sim {
     /// offsets, so the seeds that once found a bug keep their stories.
     pub fn any_fault(&mut self) -> Fault {
         let mut faults = Fault::ALL.to_vec();
+        if !self.is_newer(EAST) && !self.is_newer(WEST) {
+            faults.retain(|it| !(Fault::PrimaryMoves..=Fault::SendsHeld).contains(it));
+        }
         if !self.crashes_often {
             faults.retain(|it| !matches!(it, Fault::UpstreamSkips | Fault::DestinationSkips));
         } else if self.rng.u8(0..4) > 0 {

@@ -129,6 +129,11 @@ impl Daemon {
             Due::AddRouted(shard, source) => {
                 self.shards[usize::from(shard)].add_routed(world, source);
             }
+            Due::Conn(shard, event) => {
+                let shard = &mut self.shards[usize::from(shard)];
+                shard.pipeline.handle_conn(world.agenda.clock(), event);
+                shard.wake = 0;
+            }
             Due::Mirror(shard, feed, event) => {
                 let shard = &mut self.shards[usize::from(shard)];
                 shard.pipeline.handle_mirror(feed, event);
@@ -178,8 +183,13 @@ impl Daemon {
             }
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));
+            let (waits, number) = (shard.pipeline.take_wait_commands(), u16::try_from(number));
+            let number = number.expect("few shards");
             for command in out {
-                self.perform(world, u16::try_from(number).expect("few shards"), command);
+                self.perform(world, number, command);
+            }
+            for (conn, command) in waits {
+                self.wires.wait(world, (number, conn), command);
             }
         }
         turns

@@ -70,6 +70,9 @@ faults! {
     LeaderMoves,
     NodeLags,
     NodeMisnames,
+    PrimaryMoves,
+    SessionsExpire,
+    SendsHeld,
     SyncFails,
     FileFails,
     DiskFull,
@@ -171,7 +174,7 @@ pub fn reach_of(cluster: usize, applied: &AppliedFault) -> Reach {
     }
 }
 
-fn users_of(cluster: usize) -> Reach {
+pub fn users_of(cluster: usize) -> Reach {
     if cluster == EAST { Reach::Mirrors } else { Reach::All }
 }
 
@@ -237,6 +240,9 @@ impl Sim {
             Fault::NodeAway | Fault::LeaderMoves | Fault::NodeLags | Fault::NodeMisnames => {
                 self.unsettle_nodes(fault).then_some(Reach::All)
             }
+            Fault::PrimaryMoves => self.move_primary(),
+            Fault::SessionsExpire => self.expire_sessions(),
+            Fault::SendsHeld => self.hold_sends(),
             Fault::SyncFails => {
                 self.file_fails("sync");
                 None
@@ -306,6 +312,7 @@ impl Sim {
 
     /// A crash also ends what was still on its way in.
     pub fn forget_late(&mut self, cluster: usize) {
+        self.release_sends(cluster);
         let is_there = |due: &Due| matches!(due, Due::Cluster(due) if due.is_at(cluster));
         self.world.agenda.forget(is_there);
     }

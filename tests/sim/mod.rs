@@ -22,6 +22,7 @@ mod file;
 mod file_system;
 mod invariants;
 mod memory;
+mod newer;
 mod oracle;
 mod poll;
 mod postgres;

@@ -104,7 +104,7 @@ impl Sim {
         let table = poll::Table::of(seed);
         sources.extend(table.iter().map(|it| &*it.config));
         let scenario = Scenario::new(&mut rng, sources);
-        let mut clusters = scenario.clusters(&mut rng);
+        let mut clusters = scenario.clusters(&mut rng, seed);
         if seed % 9 == 4 {
             clusters[crate::sim::scenario::WEST].send_limit = 20_000;
         }
@@ -251,7 +251,8 @@ impl Sim {
 
     /// Lets the next thing happen unless that is later than `end`.
     fn step(&mut self, end: u64) -> bool {
-        let wake = self.daemon.as_ref().map_or(u64::MAX, Daemon::wake);
+        let later = self.answer_later();
+        let wake = self.daemon.as_ref().map_or(u64::MAX, Daemon::wake).min(later);
         let next = self.world.agenda.next_at().unwrap_or(u64::MAX).min(wake);
         if next > end {
             self.world.pass_to(end);

@@ -8,7 +8,9 @@ use crate::batch::TopicName;
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
 use crate::config::{Config, SecretError, Secrets};
 use crate::iggy_wire::Request;
+use crate::loopback::ServerVersion;
 
+use crate::sim::REGRESSIONS;
 use crate::sim::agenda::EPOCH;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{GRACE, MOST_PARTITIONS, SETTLE};
@@ -99,9 +101,20 @@ impl Scenario {
     }
 
     /// The clusters, with the topics upstream.
-    pub fn clusters(&self, rng: &mut fastrand::Rng) -> Vec<Cluster> {
+    pub fn clusters(&self, rng: &mut fastrand::Rng, seed: u64) -> Vec<Cluster> {
         let mut east = Cluster::new("east", &["10.1.0.1:1"]);
         let mut west = Cluster::new("west", &NODES[..self.nodes]);
+        // The two lowest bits choose the releases. The regressions were found on 0.9.
+        let bits = if REGRESSIONS.contains(&seed) { 0 } else { seed };
+        for (cluster, bit) in [(&mut east, 1), (&mut west, 2)] {
+            if bits & bit != 0 {
+                cluster.core.set_server_version(ServerVersion::V0_10);
+                let behaviour = cluster.core.behaviour();
+                (behaviour.omit_empty_sections, behaviour.answer_cancelled) =
+                    (rng.bool(), rng.bool());
+                behaviour.parked_per_session = [0, 1, 64, 64, 64][rng.usize(0..5)];
+            }
+        }
         east.latency = [0, 1, 1, 30][rng.usize(0..4)];
         west.latency = [0, 1, 1, 30][rng.usize(0..4)];
         west.routes = rng.bool();

@@ -17,9 +17,9 @@ use crate::shard::client::{
     Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
 };
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::sim::agenda::{Due as Agendum, Owner};
 use crate::sim::cluster::{self, Cluster, inbound};
-use crate::sim::faults::{Fault, reach_of};
 use crate::sim::world::World;
 use crate::time::Millis;
 
@@ -144,6 +144,34 @@ impl Wires {
         });
     }
 
+    /// Starts or cancels a wait of a shard.
+    pub fn wait(&mut self, world: &mut World, (shard, conn): (u16, ConnId), command: WaitCommand) {
+        match (self.find(Owner::Shard(shard), conn), command) {
+            (Some(number), command) => {
+                self.drive(world, number, |link, world| link.client.wait(now(world), command));
+            }
+            (None, WaitCommand::Start(wait)) => {
+                let lost = ConnEvent::Waited(wait.id, Err(Failure::Lost));
+                world.agenda.later(0, Agendum::Conn(shard, lost));
+            }
+            (None, WaitCommand::Cancel(_)) => {}
+        }
+    }
+
+    /// Takes what a cluster does on its transports without a request. A mute one loses it.
+    pub fn deliver(&mut self, world: &mut World, cluster: usize, effects: Vec<(u64, Effect)>) {
+        for (transport, effect) in effects {
+            let mut links = self.links.values().filter(|link| link.cluster == cluster);
+            let found = links.find_map(|link| {
+                let (socket, _) = link.connected().find(|(_, it)| it.transport == transport)?;
+                Some((link.number, socket))
+            });
+            if let Some((number, socket)) = found.filter(|_| !world.clusters[cluster].mute) {
+                self.drive(world, number, |link, world| link.apply(world, socket, vec![effect]));
+            }
+        }
+    }
+
     pub fn happen(&mut self, world: &mut World, due: Due) {
         match due {
             Due::Frame { link, socket, frame } => {
@@ -235,6 +263,11 @@ impl Link {
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }
+            Output::ConnEvent(event) => {
+                if let Owner::Shard(shard) = self.owner {
+                    world.agenda.later(0, Agendum::Conn(shard, event));
+                }
+            }
             Output::Stray { .. } | Output::NodeUnreachable(_) => {}
         }
     }
@@ -261,21 +294,22 @@ impl Link {
 
     fn submit(&mut self, world: &mut World, socket: SocketId, outgoing: &Outgoing) {
         let Some(Some(Socket { transport, .. })) = self.sockets.get(&socket) else { return };
-        let (link, cluster, wall) = (self.number, self.cluster, world.agenda.wall());
-        let Cluster { core, mute, latency, send_limit, .. } = &mut world.clusters[cluster];
-        if exceeds(outgoing, *send_limit) {
+        let Cluster { mute, send_limit, .. } = world.clusters[self.cluster];
+        if exceeds(outgoing, send_limit) {
             return self.end(world, socket, ConnError::Lost("frame too large".into()));
         }
-        if *mute {
-            return;
+        if !mute {
+            let frame = inbound(outgoing);
+            let effects =
+                world.at_core(self.cluster, |core, now| core.handle(*transport, frame, now));
+            self.apply(world, socket, effects);
         }
-        let latency = *latency;
-        let before = core.faults().newest().map_or(0, |(before, _)| before + 1);
+    }
+
+    fn apply(&mut self, world: &mut World, socket: SocketId, effects: Vec<Effect>) {
+        let (link, cluster) = (self.number, self.cluster);
+        let latency = world.clusters[cluster].latency;
         let arrives = |frame| Agendum::Wire(Due::Frame { link, socket, frame });
-        let effects = core.handle(*transport, inbound(outgoing), wall);
-        if let Some((_, applied)) = core.faults().newest().filter(|(at, _)| *at >= before) {
-            world.struck.push((Fault::of(cluster, applied), reach_of(cluster, applied)));
-        }
         for effect in effects {
             match effect {
                 Effect::Reply(frame, How::Now | How::Trickle(..)) => {
@@ -304,7 +338,10 @@ impl Link {
         let body = Bytes::from(head.split_off(256));
         let header: HeaderBytes = head.try_into().expect("a header");
         if socket.is_open {
-            if let Body::Read(_) = self.client.handle_header(now(world), id, &header) {
+            let wanted = self.client.handle_header(now(world), id, &header);
+            if let Body::Read(read) | Body::Start { read, .. } = wanted {
+                let mut body = body;
+                body.truncate(read);
                 self.client.handle_body(now(world), id, body);
             }
             return;

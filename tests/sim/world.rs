@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::{SourceKey, TopicName};
+use crate::loopback::core::Core;
 use crate::shard::admin_command::Answer;
 use crate::statefile::control::ControlState;
 use crate::statefile::model_disk::Direct;
@@ -12,7 +13,7 @@ use crate::sim::blame::Blame;
 use crate::sim::cluster::{self, Cluster};
 use crate::sim::coverage::Reach;
 use crate::sim::disk::Disk;
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, reach_of};
 use crate::sim::poll::Table;
 use crate::sim::postgres::Postgres;
 use crate::sim::story::Story;
@@ -79,6 +80,17 @@ impl World {
         self.clusters.iter().position(|cluster| *cluster.key == *key).expect("a cluster")
     }
 
+    /// Calls a cluster's core at the current time, and notes a fault that it applies.
+    pub fn at_core<T>(&mut self, cluster: usize, call: impl FnOnce(&mut Core, u64) -> T) -> T {
+        let core = &mut self.clusters[cluster].core;
+        let before = core.faults().newest().map_or(0, |(before, _)| before + 1);
+        let result = call(core, self.agenda.wall());
+        if let Some((_, applied)) = core.faults().newest().filter(|(at, _)| *at >= before) {
+            self.struck.push((Fault::of(cluster, applied), reach_of(cluster, applied)));
+        }
+        result
+    }
+
     pub fn pass_to(&mut self, at: u64) {
         self.agenda.pass_to(at);
         self.story.pass_to(self.agenda.now());
@@ -91,8 +103,16 @@ impl World {
                 let now = self.agenda.wall();
                 self.clusters[cluster].core.late_append(late, now);
             }
+            Due::Cluster(cluster::Due::Release { cluster }) => {
+                self.clusters[cluster].core.behaviour().hold_commits = false;
+            }
             Due::Postgres(due) => self.postgres.happen(&mut self.agenda, due),
-            Due::News(..) | Due::AddRouted(..) | Due::Mirror(..) | Due::Wire(_) | Due::Disk(_) => {
+            Due::News(..)
+            | Due::AddRouted(..)
+            | Due::Conn(..)
+            | Due::Mirror(..)
+            | Due::Wire(_)
+            | Due::Disk(_) => {
                 unreachable!("it ended with the daemon")
             }
         }

@@ -12,9 +12,11 @@ use tidegate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use tidegate::iggy_wire::{Reply, Request, ServerError};
 
 /// Silence for this long is a failed test.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 /// Between two tries to log in.
 const LOGIN_PAUSE: Duration = Duration::from_millis(100);
+/// The eviction of a login in another protocol than the server's.
+const OTHER_PROTOCOL: u8 = 14;
 
 /// A logged-in connection.
 pub struct Client {
@@ -22,6 +24,8 @@ pub struct Client {
     session: Session,
     id: u128,
     number: u64,
+    /// The address of a server of release 0.10, for which the socket is of no use.
+    newer: Option<String>,
 }
 
 impl Client {
@@ -46,11 +50,12 @@ impl Client {
         let credentials =
             Credentials::Password { username: "iggy".to_owned(), password: "iggy".into() };
         let session = Session::new(id, start, credentials);
-        let mut client = Client { socket, session, id, number: 0 };
+        let mut client = Client { socket, session, id, number: 0, newer: None };
         let login = client.session.login().map_err(io::Error::other)?;
         client.write(&login)?;
         match client.read()? {
             Delivery::LoggedIn { session, .. } => client.number = session.max(start),
+            Delivery::Evicted { reason: OTHER_PROTOCOL } => client.newer = Some(address.into()),
             busy @ Delivery::LoginRefused { transient: true, .. } => return Ok(Err(busy)),
             other => return Err(io::Error::other(format!("login: {other:?}"))),
         }
@@ -59,6 +64,9 @@ impl Client {
 
     /// One request and its answer.
     pub fn ask(&mut self, request: &Request) -> io::Result<Result<Reply, ServerError>> {
+        if let Some(address) = &self.newer {
+            return super::newer::ask(address, request);
+        }
         let (number, outgoing) = self.session.request(request).map_err(io::Error::other)?;
         self.write(&outgoing)?;
         loop {
@@ -80,6 +88,9 @@ impl Client {
         body: &impl WireEncode,
     ) -> io::Result<Result<Bytes, ServerError>> {
         let body = body.to_bytes();
+        if let Some(address) = &self.newer {
+            return super::newer::operate(address, operation, &body);
+        }
         let size = u32::try_from(HEADER_LEN + body.len()).map_err(io::Error::other)?;
         let number = self.number + 1;
         let header = RequestHeader {

@@ -9,7 +9,7 @@ use iggy_binary_protocol::{WireEncode, WireIdentifier};
 use tidegate::batch::TopicName;
 use tidegate::iggy_wire::record::{self, build_record};
 use tidegate::iggy_wire::{PollFrom, Reply, Request, SendTo, ServerError, TopicInfo, Verify};
-use tidegate::loopback::{Control, Message, Server, ServerOptions, StoredMessage};
+use tidegate::loopback::{Control, Message, Server, ServerOptions, ServerVersion, StoredMessage};
 
 use super::client::Client;
 use super::{Seen, skipped};
@@ -80,12 +80,34 @@ pub struct Loopbacks {
     pub nodes: Vec<Control>,
 }
 
+/// The releases that the built-in brokers stand in for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Versions {
+    pub up: ServerVersion,
+    pub down: ServerVersion,
+}
+
+impl Versions {
+    /// As `TIDEGATE_TEST_DIALECTS` names them.
+    pub fn chosen() -> Versions {
+        let text = std::env::var("TIDEGATE_TEST_DIALECTS").ok().filter(|text| !text.is_empty());
+        let Some(text) = text else { return Versions::default() };
+        let version = |name| <ServerVersion as clap::ValueEnum>::from_str(name, false).ok();
+        let both = text.split_once(',').and_then(|(up, down)| version(up).zip(version(down)));
+        let (up, down) = both.expect("TIDEGATE_TEST_DIALECTS names two releases, as in 0.10,0.9");
+        Versions { up, down }
+    }
+}
+
 impl Pair {
     /// Real servers where the environment names them, else built-in brokers.
     pub fn start() -> Pair {
         match real_servers() {
             Some((up, down)) => Pair { up: Arc::new(Real(up)), down: Arc::new(Real(down)) },
-            None => Pair { up: Arc::new(Loopback::start()), down: Arc::new(Loopback::start()) },
+            None => {
+                let Versions { up, down } = Versions::chosen();
+                Pair { up: Arc::new(Loopback::start(up)), down: Arc::new(Loopback::start(down)) }
+            }
         }
     }
 }
@@ -99,6 +121,11 @@ impl Loopbacks {
 
     /// The same with a destination of several nodes, the first of which leads.
     pub fn with_nodes(test: &str, count: usize) -> Option<Loopbacks> {
+        Loopbacks::of(test, Versions::chosen(), count)
+    }
+
+    /// The same for a test about certain releases, whichever the environment names.
+    pub fn of(test: &str, versions: Versions, count: usize) -> Option<Loopbacks> {
         if real_servers().is_some() {
             skipped(test, "it needs fault switches, which real servers do not have");
             return None;
@@ -106,8 +133,9 @@ impl Loopbacks {
         let servers = Server::start_cluster(ServerOptions::default(), count);
         let servers = servers.expect("built-in brokers");
         let nodes: Vec<Control> = servers.iter().map(Server::control).collect();
+        nodes[0].set_server_version(versions.down);
         let down = Loopback { control: nodes[0].clone(), _servers: servers };
-        let up = Loopback::start();
+        let up = Loopback::start(versions.up);
         let (up_control, down_control) = (up.control.clone(), down.control.clone());
         let pair = Pair { up: Arc::new(up), down: Arc::new(down) };
         Some(Loopbacks { pair, up: up_control, down: down_control, nodes })
@@ -126,8 +154,9 @@ struct Loopback {
 }
 
 impl Loopback {
-    fn start() -> Loopback {
+    fn start(version: ServerVersion) -> Loopback {
         let server = Server::start(ServerOptions::default()).expect("a built-in broker");
+        let server = server.with_version(version);
         Loopback { control: server.control(), _servers: vec![server] }
     }
 }

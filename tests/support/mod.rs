@@ -3,7 +3,8 @@
 //!
 //! By default the clusters are brokers in this process. With `TIDEGATE_TEST_IGGY_UP` and
 //! `TIDEGATE_TEST_IGGY_DOWN` (`host:port` each, user and password `iggy`) they are real servers;
-//! tests that need faults are then skipped with a printed reason.
+//! tests that need faults are then skipped with a printed reason. `TIDEGATE_TEST_DIALECTS=0.10,0.9`
+//! sets the releases of the built-in upstream and destination; the default is 0.9 for both.
 #![allow(dead_code, unused_imports)] // each test binary uses its part
 #![allow(clippy::disallowed_methods)] // sockets, files, threads and the clock
 
@@ -13,6 +14,7 @@ mod client;
 mod clock;
 mod cluster;
 mod daemon;
+mod newer;
 pub mod pg_client;
 mod pooler;
 mod port;
@@ -35,7 +37,7 @@ pub use advice::Advice;
 pub use certs::{Authority, Leaf};
 pub use client::Client;
 pub use clock::Clock;
-pub use cluster::{Cluster, Loopbacks, Pair, over_the_wire};
+pub use cluster::{Cluster, Loopbacks, Pair, Versions, over_the_wire};
 pub use daemon::{ADMIN_TOKEN, Config, Daemon, Home};
 pub use pooler::Pooler;
 pub use port::Port;

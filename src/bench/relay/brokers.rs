@@ -112,7 +112,16 @@ impl Upstream {
             }
         };
         let records = vec![0; shape.partitions as usize];
-        Ok(Upstream { brokers, stream, shape, topics: 1, records, end, round_trip, certificate: None })
+        Ok(Upstream {
+            brokers,
+            stream,
+            shape,
+            topics: 1,
+            records,
+            end,
+            round_trip,
+            certificate: None,
+        })
     }
 
     /// A broker in this process with several topics.

@@ -252,7 +252,12 @@ pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
     }
 }
 
-fn perform(args: &RelayArgs, tls: bool, ours: Copier, peer: Option<Copier>) -> Result<String, BenchError> {
+fn perform(
+    args: &RelayArgs,
+    tls: bool,
+    ours: Copier,
+    peer: Option<Copier>,
+) -> Result<String, BenchError> {
     let bench = Bench::prepare(args, tls)?;
     let machine = machine(args, &bench, ours, peer);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
@@ -327,7 +332,8 @@ impl Bench {
 
     fn upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
         let shape = self.setting.shape.clone();
-        let mut upstream = Upstream::open_on(brokers, shape, self.real.clone(), self.round_trip)?.with_tls(self.tls)?;
+        let mut upstream = Upstream::open_on(brokers, shape, self.real.clone(), self.round_trip)?
+            .with_tls(self.tls)?;
         upstream.fill(self.messages)?;
         Ok(upstream)
     }
@@ -383,7 +389,8 @@ impl Bench {
     /// Measures latency at a steady rate.
     fn latencies(&self, side: Copier, seconds: u64) -> Result<pace::Latencies, BenchError> {
         let shape = self.setting.shape.clone();
-        let upstream = Upstream::open_on(side.brokers, shape, None, self.round_trip)?.with_tls(self.tls)?;
+        let upstream =
+            Upstream::open_on(side.brokers, shape, None, self.round_trip)?.with_tls(self.tls)?;
         let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
         pace.through(side.who, &upstream, &self.setting, &self.waiter)

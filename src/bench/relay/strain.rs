@@ -132,14 +132,13 @@ fn turns(
         let bench = Bench {
             tls: false,
             setting,
-            peer: None,
             real: None,
             round_trip: if args.strain == Strain::Far { ROUND_TRIP } else { Duration::ZERO },
             messages: args.messages,
             duration: None,
             waiter: waiter.clone(),
         };
-        bench.upstream().map(|upstream| (bench, upstream, Vec::new()))
+        bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))
     };
     let (mut easy, mut strained) = (easy.map(filled).transpose()?, filled(strained)?);
     let mut sides: Vec<_> = easy.iter_mut().chain([&mut strained]).collect();

@@ -1,7 +1,6 @@
 //! Protocol 0.12.2 of server 0.10, as far as it differs from that of 0.9.
 //!
 //! Requests and replies keep their types. [`header`], [`request`] and [`reply`] have the layouts.
-#![allow(dead_code, reason = "no caller waits for several partitions yet")]
 
 mod header;
 pub(crate) mod reply;

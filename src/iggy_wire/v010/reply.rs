@@ -51,6 +51,7 @@ pub(crate) struct Replica {
 
 /// One partition's part of the reply to a fetch.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(dead_code, reason = "some fields are only compared with the vectors of the SDK")]
 pub(crate) struct Section {
     /// 0, or an error code and no records.
     pub status: u32,
@@ -107,8 +108,16 @@ pub(crate) fn polled(body: &Bytes) -> Result<(u64, Polled), WireError> {
     Ok((incarnation, Polled { partition, current_offset, count, records }.checked()?))
 }
 
-/// A target of the fetch may have no section.
-pub(crate) fn sections(body: &Bytes) -> Result<Vec<Section>, WireError> {
+/// A section without its records, and their length.
+pub(crate) type TableEntry = (Section, u32);
+
+/// The most bytes of the table that begins the reply to a fetch of so many targets.
+pub(crate) fn section_table_len(targets: u32) -> u32 {
+    targets.saturating_mul(56).saturating_add(4)
+}
+
+/// The table that begins the reply to a fetch, and the bytes after it.
+pub(crate) fn section_table(body: &[u8]) -> Result<(Vec<TableEntry>, &[u8]), WireError> {
     let mut rest = Reader::new(body);
     let table = counted(&mut rest, "section count", |rest| {
         let partition = rest.u32("section partition")?;
@@ -120,6 +129,13 @@ pub(crate) fn sections(body: &Bytes) -> Result<Vec<Section>, WireError> {
         let next_offset = rest.u64("section next offset")?;
         Ok((Section { status, incarnation, next_offset, polled }, rest.u32("section length")?))
     })?;
+    Ok((table, rest.rest()))
+}
+
+/// A target of the fetch may have no section.
+pub(crate) fn sections(body: &Bytes) -> Result<Vec<Section>, WireError> {
+    let (table, records) = section_table(body)?;
+    let mut rest = Reader::new(records);
     let mut sections = Vec::with_capacity(table.len());
     for (section, length) in table {
         if section.status != 0 && length != 0 {

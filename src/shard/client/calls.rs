@@ -11,11 +11,13 @@ use super::call::{Call, Next};
 use super::pool::Pool;
 use super::routes::{Located, Partition, Routes};
 use super::socket::{Answer, Owner};
+use super::waits::Waits;
 use super::{Home, Output, malformed, unencodable};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{Reply, ServerError, WireError};
 use crate::shard::event::{ConnError, Failure, Ticket};
+use crate::shard::wait::WaitCommand;
 use crate::time::Millis;
 
 const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED };
@@ -32,14 +34,15 @@ pub(super) struct Calls {
     waiting: Vec<Ticket>,
     /// The send that each partition is busy with.
     writers: BTreeMap<Partition, Ticket>,
+    waits: Waits,
     /// When a waiting call is due.
     wake_at: Option<Millis>,
 }
 
 impl Calls {
     pub fn new(home: Home) -> Calls {
-        let (calls, waiting, writers, wake_at) = Default::default();
-        Calls { routes: Routes::new(home), calls, waiting, writers, wake_at }
+        let (calls, waiting, writers, waits, wake_at) = Default::default();
+        Calls { routes: Routes::new(home), calls, waiting, writers, waits, wake_at }
     }
 
     pub fn home(&self) -> &Home {
@@ -54,8 +57,23 @@ impl Calls {
         self.wake_at
     }
 
-    pub fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        self.calls.into_keys()
+    /// The client ends, and with it all calls and waits.
+    pub fn abandon(self, pool: &mut Pool) {
+        pool.lost.extend(self.calls.into_keys());
+        self.waits.into_ids().for_each(|id| pool.waited(id, Err(Failure::Lost)));
+    }
+
+    pub fn wait(&mut self, now: Millis, command: WaitCommand, pool: &mut Pool) {
+        match command {
+            WaitCommand::Cancel(id) => _ = self.waits.cancel(id, pool),
+            WaitCommand::Start(wait) => {
+                let id = wait.id;
+                if let Err(error) = self.waits.start(now, wait, &mut self.routes, pool) {
+                    self.waits.cancel(id, pool);
+                    pool.waited(id, Err(Failure::Malformed(unencodable(&error))));
+                }
+            }
+        }
     }
 
     /// [`Calls::dispatch`] follows this, as it follows every other change.
@@ -146,6 +164,9 @@ impl Calls {
         answer: Answer,
         pool: &mut Pool,
     ) -> Result<Option<ServerError>, WireError> {
+        if let Owner::Wait(id) = answer.owner {
+            return self.waits.handle_answer(id, &answer, &mut self.routes, pool);
+        }
         if let Owner::Call(ticket) = answer.owner {
             let Some(call) = self.calls.get_mut(&ticket) else { return Ok(None) };
             if call.is_metadata_change() {
@@ -196,6 +217,7 @@ impl Calls {
                 let error = if is_passing { NOT_ACCEPTED } else { error };
                 self.refuse_waiting(now, &partition, error, pool);
             }
+            Owner::Wait(id) => self.waits.finish(id, Err(failure), pool),
             Owner::Roster => self.routes.handle_roster(None),
             Owner::Ping | Owner::Logout | Owner::Query(_) => {}
         }

@@ -24,6 +24,7 @@ mod routes;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod waits;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ use crate::iggy_wire::session::{MAX_OUTSTANDING, MalformedReply};
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::wait::{Capabilities, ConnEvent, WaitCommand};
 use crate::time::Millis;
 
 /// An idle socket is pinged after this long.
@@ -81,6 +83,7 @@ pub(crate) enum Output {
         socket: SocketId,
     },
     Event(Event),
+    ConnEvent(ConnEvent),
     /// For the log: a reply to no outstanding request is ignored.
     Stray {
         size: u32,
@@ -94,6 +97,11 @@ pub(crate) enum Output {
 pub(crate) enum Body {
     /// Read them → [`Client::handle_body`].
     Read(usize),
+    /// Read the first ones → [`Client::handle_body`], and discard the others.
+    Start {
+        read: usize,
+        discard: usize,
+    },
     Discard(usize),
     /// The socket is being reset.
     None,
@@ -210,6 +218,15 @@ impl Client {
         self.query_reply.take()
     }
 
+    /// Starts or cancels a wait.
+    pub fn wait(&mut self, now: Millis, command: WaitCommand) {
+        match (&mut self.phase, command) {
+            (Phase::Routed(calls), command) => calls.wait(now, command, &mut self.pool),
+            (_, WaitCommand::Start(wait)) => self.pool.waited(wait.id, Err(Failure::Lost)),
+            (_, WaitCommand::Cancel(_)) => {}
+        }
+    }
+
     /// See [`crate::shard::event::Command::Close`].
     pub fn close(&mut self, now: Millis) {
         if !matches!(self.phase, Phase::LoggingOut { .. }) {
@@ -322,6 +339,10 @@ impl Client {
                     Dialect::V09 => Phase::Direct(socket),
                     Dialect::V010 => Phase::Routed(Box::new(Calls::new(home))),
                 };
+                let [can_wait, limits_bytes, polls_primaries] =
+                    [matches!(self.phase, Phase::Routed(_)); 3];
+                let can = Capabilities { can_wait, limits_bytes, polls_primaries };
+                pool.outputs.push_back(Output::ConnEvent(ConnEvent::Capable(self.conn, can)));
                 let up = Event::ConnUp { conn: self.conn, server_version, place };
                 pool.outputs.push_back(Output::Event(up));
             }
@@ -373,7 +394,7 @@ impl Client {
                 return self.close_sockets(cause);
             }
             Phase::Routed(calls) => {
-                self.pool.lost.extend(calls.into_tickets());
+                calls.abandon(&mut self.pool);
                 false
             }
             Phase::Direct(_) => false,

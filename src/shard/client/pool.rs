@@ -15,13 +15,14 @@ use super::socket::{Announced, Answer, Flight, Owner, Socket};
 use super::{Body, Output, SMALL_REPLY, SocketId};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::decode::Expect;
-use crate::iggy_wire::encode::{Outgoing, encode};
+use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::{
     HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ServerHeader,
 };
-use crate::iggy_wire::v010::Mark;
+use crate::iggy_wire::v010::{self, Mark};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{ConnError, Event, Failure, Place, Ticket};
+use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
 
 pub(super) enum Notice {
@@ -122,6 +123,19 @@ impl Pool {
 
     pub fn reply(&mut self, ticket: Ticket, result: Result<Reply, Failure>) {
         self.outputs.push_back(Output::Event(Event::Replied { ticket, result }));
+    }
+
+    pub fn waited(&mut self, id: WaitId, waited: Waited) {
+        self.outputs.push_back(Output::ConnEvent(ConnEvent::Waited(id, waited)));
+    }
+
+    /// Tells the server to drop a parked read. Its reply, if one comes, is discarded.
+    pub fn cancel(&mut self, socket: SocketId, number: u64) {
+        let Some(open) = self.sockets.get_mut(&socket) else { return };
+        open.cancel(number);
+        let frame = v010::encode_cancel(Envelope { number, ..self.login.next(true) });
+        let frame = frame.expect("a header alone is a valid frame");
+        self.outputs.push_back(Output::Write { socket, number, frame });
     }
 
     /// Resets all sockets but one that can carry a logout, which is returned. A socket with
@@ -232,6 +246,11 @@ impl Pool {
         let (size, len) = (reply.size, reply.size as usize - HEADER_LEN);
         match open.handle_header(now, reply, Mark::of(header)) {
             Announced::Reply => return Body::Read(len),
+            Announced::Start(most) => {
+                let read = len.min(most as usize);
+                return Body::Start { read, discard: len - read };
+            }
+            Announced::Cancelled => return Body::Discard(len),
             Announced::Stray => {
                 self.outputs.push_back(Output::Stray { size });
                 return Body::Discard(len);

@@ -6,7 +6,7 @@
 //! that times out ends the socket. So does a read whose reply stops halfway: no other reply can
 //! arrive, and its buffer must be freed before the request returns its reservation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,11 @@ use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::ReplyHeader;
 use crate::iggy_wire::v010::Mark;
 use crate::shard::event::{ConnError, Ticket};
+use crate::shard::wait::WaitId;
 use crate::time::Millis;
+
+/// How many cancelled reads are remembered, so that their replies are not logged as strays.
+const CANCELLED_MOST: usize = 1024;
 
 /// Who waits for a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +35,7 @@ pub(super) enum Owner {
     Query(Ticket),
     Route(Partition),
     Roster,
+    Wait(WaitId),
 }
 
 /// A request without a reply.
@@ -72,6 +77,9 @@ pub(super) struct Answer {
 /// What a reply header announces.
 pub(super) enum Announced {
     Reply,
+    /// A reply of which only so many bytes of the body are needed.
+    Start(u32),
+    Cancelled,
     /// No request waits for it.
     Stray,
     TooLarge {
@@ -97,6 +105,7 @@ pub(super) struct Socket {
     flights: BTreeMap<u64, Flight>,
     /// The header of the reply whose body is being read.
     incoming: Option<(ReplyHeader, Option<Mark>)>,
+    cancelled: VecDeque<u64>,
     pinging: bool,
     heard_at: Millis,
     wrote_at: Millis,
@@ -119,6 +128,11 @@ impl Flight {
             resend: None,
             is_repeated: false,
         }
+    }
+
+    /// A parked read, of whose body the first `kept` bytes are read. Other replies pass it.
+    pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> Flight {
+        Flight { overtaken: true, ..Flight::new(Owner::Wait(id), Expect::Polled, kept, timeout) }
     }
 
     /// The first timeout repeats `frame`. Only for a server that executes a number at most once.
@@ -146,6 +160,7 @@ impl Socket {
             dialect,
             flights: BTreeMap::new(),
             incoming: None,
+            cancelled: VecDeque::new(),
             pinging: false,
             heard_at: now,
             wrote_at: now,
@@ -158,9 +173,9 @@ impl Socket {
         self.flights.len()
     }
 
-    /// Whether anything but a ping is in flight.
+    /// Whether anything but a ping or a wait is in flight.
     pub fn is_busy(&self) -> bool {
-        self.flights.len() > usize::from(self.pinging)
+        self.flights.values().any(|it| !matches!(it.owner, Owner::Ping | Owner::Wait(_)))
     }
 
     pub fn into_owners(self) -> impl Iterator<Item = Owner> {
@@ -170,6 +185,12 @@ impl Socket {
     pub fn push(&mut self, number: u64, flight: Flight) {
         self.pinging |= flight.owner == Owner::Ping;
         self.flights.insert(number, flight);
+    }
+
+    pub fn cancel(&mut self, number: u64) {
+        self.flights.remove(&number);
+        self.cancelled.truncate(CANCELLED_MOST - 1);
+        self.cancelled.push_front(number);
     }
 
     /// Bytes of this request have moved, and with `is_whole` all of them.
@@ -190,16 +211,18 @@ impl Socket {
         (self.heard_at, self.incoming) = (now, None);
         let flight = self.flights.get_mut(&reply.request);
         let Some(flight) = flight.filter(|flight| flight.expect.answers(reply.operation)) else {
-            return Announced::Stray;
+            let is_cancelled = self.cancelled.contains(&reply.request);
+            return if is_cancelled { Announced::Cancelled } else { Announced::Stray };
         };
-        if reply.size > flight.reply_limit {
+        let is_wait = matches!(flight.owner, Owner::Wait(_));
+        if reply.size > flight.reply_limit && !is_wait {
             let (owner, limit) = (flight.owner.clone(), flight.reply_limit);
             self.flights.remove(&reply.request);
             return Announced::TooLarge { owner, limit };
         }
         (flight.arriving, flight.stage) = (true, Stage::Waiting(now));
         self.incoming = Some((reply, mark));
-        Announced::Reply
+        if is_wait { Announced::Start(flight.reply_limit) } else { Announced::Reply }
     }
 
     /// Bytes of a body have arrived.

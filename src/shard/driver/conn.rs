@@ -28,6 +28,7 @@ use crate::iggy_wire::grants::Query;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
 use crate::shard::event::{ConnError, ConnId, Ticket};
+use crate::shard::wait::WaitCommand;
 use crate::time::Millis;
 
 /// How long the timer sleeps when nothing is due.
@@ -122,6 +123,10 @@ impl Conn {
         self.shared.client.borrow_mut().take_query_reply()
     }
 
+    pub(super) fn wait(&self, command: WaitCommand) {
+        self.shared.drive(|client, now| client.wait(now, command));
+    }
+
     /// See [`crate::shard::event::Command::Close`].
     pub fn close(&self) {
         self.shared.drive(Client::close);
@@ -179,6 +184,7 @@ impl Shared {
                 }
             }
             Output::Event(event) => self.dial.events.push(event),
+            Output::ConnEvent(event) => self.dial.events.push_conn_event(event),
             Output::Stray { size } => {
                 let total = self.strays.get() + 1;
                 self.strays.set(total);

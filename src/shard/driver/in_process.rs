@@ -105,7 +105,9 @@ impl InProcessConn {
                     self.events.push(event);
                     continue;
                 }
-                Output::Stray { .. } | Output::NodeUnreachable(_) => continue,
+                Output::ConnEvent(_) | Output::Stray { .. } | Output::NodeUnreachable(_) => {
+                    continue;
+                }
             };
             if let Err(cause) = outcome
                 && let Some(connection) = self.connections.borrow_mut().remove(&socket)
@@ -131,7 +133,9 @@ impl InProcessConn {
         let (header, body) = self.exchange(socket, frame)?;
         match client.handle_header(NOW, socket, &header) {
             Body::Read(_) => client.handle_body(NOW, socket, body),
-            Body::Discard(_) => return Err(violation("a reply to another request")),
+            Body::Start { .. } | Body::Discard(_) => {
+                return Err(violation("a reply to another request"));
+            }
             Body::None => {}
         }
         Ok(())

@@ -8,11 +8,14 @@ use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
 use crate::shard::event::Event;
+use crate::shard::wait::ConnEvent;
 
 /// Events of one thread, in the order they happened.
 #[derive(Default)]
 pub struct EventQueue {
     events: RefCell<VecDeque<Event>>,
+    /// Present once a reader has asked for them.
+    conn_events: RefCell<Option<Vec<ConnEvent>>>,
     reader: Cell<Option<Waker>>,
 }
 
@@ -21,6 +24,18 @@ impl EventQueue {
     pub fn push(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
         self.wake();
+    }
+
+    pub(super) fn push_conn_event(&self, event: ConnEvent) {
+        if let Some(events) = &mut *self.conn_events.borrow_mut() {
+            events.push(event);
+            self.wake();
+        }
+    }
+
+    /// Until the first call, such events are dropped.
+    pub(super) fn take_conn_events(&self) -> Vec<ConnEvent> {
+        self.conn_events.replace(Some(Vec::new())).unwrap_or_default()
     }
 
     /// Adds several.
@@ -44,7 +59,7 @@ impl EventQueue {
 
     /// True when no event waits.
     pub fn is_empty(&self) -> bool {
-        self.events.borrow().is_empty()
+        self.events.borrow().is_empty() && self.conn_events.borrow().iter().all(Vec::is_empty)
     }
 
     /// Registers the waker of the single reader.

@@ -46,6 +46,7 @@ use crate::shard::routed::RoutedSpec;
 use crate::shard::snapshot::{
     CaptureSnapshot, FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus,
 };
+use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::{Millis, Now};
 
 /// Events of one turn at most.
@@ -88,6 +89,14 @@ pub trait Decide {
     /// See [`Pipeline::handle_mirror`].
     #[doc(hidden)]
     fn handle_mirror(&mut self, _: FeedId, _: MirrorEvent) {}
+    /// See [`Pipeline::handle_conn`].
+    #[doc(hidden)]
+    fn handle_conn(&mut self, _: Now, _: ConnEvent) {}
+    /// See [`Pipeline::take_wait_commands`].
+    #[doc(hidden)]
+    fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
+        Vec::new()
+    }
     /// See [`Pipeline::take_worker_requests`].
     #[doc(hidden)]
     fn take_worker_requests(&mut self) -> Vec<(FeedId, WorkerRequest)> {
@@ -123,6 +132,12 @@ impl Decide for Pipeline {
     }
     fn handle_mirror(&mut self, id: FeedId, event: MirrorEvent) {
         Pipeline::handle_mirror(self, id, event);
+    }
+    fn handle_conn(&mut self, now: Now, event: ConnEvent) {
+        Pipeline::handle_conn(self, now, event);
+    }
+    fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
+        Pipeline::take_wait_commands(self)
     }
     fn take_worker_requests(&mut self) -> Vec<(FeedId, WorkerRequest)> {
         Pipeline::take_worker_requests(self)
@@ -316,9 +331,18 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         self.events.take_into(&mut self.batch, max);
         self.routed.borrow_mut().deliver(now, &mut self.decide, &mut self.commands);
         self.forget_ended();
+        for event in self.events.take_conn_events() {
+            self.decide.handle_conn(now, event);
+        }
         let wake = self.decide.step(now, &mut self.batch, &mut self.commands);
         for command in std::mem::take(&mut self.commands) {
             self.execute(command);
+        }
+        for (conn, command) in self.decide.take_wait_commands() {
+            // A wait starts only on a slot that is up, and only a socket can wait.
+            if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+                conn.wait(command);
+            }
         }
         self.routed.borrow().flush(&mut self.decide);
         self.flush_outbox();

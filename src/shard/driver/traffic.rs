@@ -56,6 +56,11 @@ async fn read_one(
             let body = intake.body(stream, len, progress).await?;
             shared.drive(|client, now| client.handle_body(now, id, body.into()));
         }
+        Body::Start { read, discard } => {
+            let body = intake.body(stream, read, progress).await?;
+            shared.drive(|client, now| client.handle_body(now, id, body.into()));
+            intake.discard(stream, discard, progress).await?;
+        }
         Body::Discard(len) => intake.discard(stream, len, progress).await?,
         Body::None => {}
     }

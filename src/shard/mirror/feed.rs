@@ -98,7 +98,7 @@ impl Feed {
     /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.poller.wait.begin_turn();
-        if std::mem::take(&mut self.is_shown_empty) && self.may_be_purged(ctx.now.mono) {
+        if std::mem::take(&mut self.is_shown_empty) && self.may_be_purged(ctx) {
             self.apply(ctx, Err(Transition::Restart));
         }
         let flow = self.advance(ctx);
@@ -111,10 +111,11 @@ impl Feed {
     }
 
     /// Whether an empty destination contradicts an idle feed. A lookup may trail a recent ack.
-    fn may_be_purged(&self, now: Millis) -> bool {
+    fn may_be_purged(&self, ctx: &Ctx<'_>) -> bool {
         let Parts { ledger, writer, health, .. } = &self.parts;
-        let is_idle = writer.is_empty() && health.since_moved(now) >= RECHECK_AFTER;
-        self.stage == Stage::Copying && is_idle && ledger.known_end() > Some(1)
+        let is_idle = writer.is_empty() && health.since_moved(ctx.now.mono) >= RECHECK_AFTER;
+        let is_shown = !ctx.conns.counters_lag(self.parts.down());
+        self.stage == Stage::Copying && is_idle && is_shown && ledger.known_end() > Some(1)
     }
 
     fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {

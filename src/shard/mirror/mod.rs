@@ -6,7 +6,8 @@
 //!   and [`compare`] as its steps.
 //! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`].
 //!
-//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard.
+//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with
+//! [`waits`] where the server can announce new messages.
 
 mod buffers;
 mod compare;
@@ -29,4 +30,5 @@ mod rtt;
 mod send;
 pub(crate) mod stop;
 mod tail;
+mod waits;
 pub(crate) mod watch;

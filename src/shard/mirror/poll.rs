@@ -129,6 +129,7 @@ impl Poller {
         // During an outage one message is enough to see whether it has ended.
         let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
         let target = u64::from(parts.plan.max_batch_bytes).min(room / 2);
+        parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
         let Some(mut poll) = parts.reader.ask(now, target) else {
             return ctx.wake(Some(parts.reader.next_at()));
         };

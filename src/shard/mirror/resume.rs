@@ -264,7 +264,9 @@ impl Resume {
             return hold(reason::WAITING_DESTINATION, detail);
         }
         let row = info.partitions.iter().find(|row| row.id == parts.partition);
-        self.purge.handle_lookup(info);
+        if !ctx.conns.counters_lag(parts.down()) {
+            self.purge.handle_lookup(info);
+        }
         self.messages = row.map_or(0, |row| row.messages_count);
         self.has_retention = info.may_have_removed_any(ctx.now.wall);
         self.identified(parts, ctx)

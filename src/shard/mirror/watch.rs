@@ -1,7 +1,8 @@
 //! Watches the idle partitions of a topic together, so that they need not be polled one by one.
 //!
-//! One topic lookup tells which partitions have new messages. When many topics of a stream are due,
-//! one listing of the stream tells which topics to look up. These are only hints: every feed still
+//! Where the server can announce new messages, the partitions wait for that ([`Waits`]). Otherwise
+//! one topic lookup tells which partitions have new messages. When many topics of a stream are due,
+//! one listing of the stream tells which topics to look up. These are only hints: such a feed still
 //! polls every [`IDLE_POLL`]. Feeds that do not poll at all, because they stopped or wait for the
 //! destination or the disk, get their lag from a lookup every [`LAG_LOOKUP`].
 
@@ -10,18 +11,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::parts::Parts;
+use super::waits::Waits;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
-use crate::shard::event::{Command, Failure, Wake};
+use crate::shard::event::{Command, ConnId, Failure, Wake};
 use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::feeds::Feeds;
 use crate::shard::pipeline::reserve::{Reserve, Use};
+use crate::shard::wait::{WaitCommand, WaitId, Waited};
 use crate::time::Millis;
 
 /// How often an idle topic is looked up.
-const IDLE_LOOKUP: Duration = Duration::from_millis(50);
-/// How often a watched feed polls by itself.
-const IDLE_POLL: Duration = Duration::from_secs(5);
+pub(super) const IDLE_LOOKUP: Duration = Duration::from_millis(50);
+/// How often a watched feed polls by itself, and how long a wait lasts.
+pub(super) const IDLE_POLL: Duration = Duration::from_secs(5);
 /// How often the end offsets of feeds that do not poll are looked up.
 const LAG_LOOKUP: Duration = Duration::from_secs(1);
 /// A stream with more due topics than this is listed.
@@ -53,11 +56,15 @@ impl Watched<'_> {
     }
 
     /// Caught up, with nothing in flight and nothing expected soon.
-    fn is_quiet(&self) -> bool {
+    pub(super) fn is_quiet(&self) -> bool {
         let Parts { history, reader, writer, .. } = &*self.parts;
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying && history.is_verified && is_idle && writer.is_empty()
+    }
+
+    fn needs_lookups(&self) -> bool {
+        self.parts.reader.is_idle() && !self.parts.reader.is_parked()
     }
 
     /// Neither watched nor polling, so its lag is out of date.
@@ -79,7 +86,7 @@ pub(crate) struct WatchCtx<'a> {
 }
 
 impl WatchCtx<'_> {
-    fn feed(&mut self, id: FeedId) -> Option<Watched<'_>> {
+    pub(super) fn feed(&mut self, id: FeedId) -> Option<Watched<'_>> {
         self.feeds.mirror_mut(id).map(|feed| feed.watched())
     }
 
@@ -106,6 +113,7 @@ pub(crate) fn loan_for(purpose: Purpose) -> Use {
 /// One watch per source and upstream topic, and one listing per source and stream.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
+    waits: Waits,
     topics: BTreeMap<TopicKey, Watch>,
     lists: BTreeMap<StreamKey, List>,
     /// No watch is due before this time.
@@ -142,9 +150,18 @@ struct Due {
 
 impl Watches {
     /// Watches a feed if it is quiet. Returns when it then polls by itself.
-    pub fn watch_if_quiet(&mut self, feed: Watched<'_>) -> Wake {
+    pub fn watch_if_quiet(&mut self, now: Millis, conns: &Conns, feed: Watched<'_>) -> Wake {
         if !feed.is_quiet() {
             return None;
+        }
+        if conns.slot(feed.parts.up).capabilities.can_wait {
+            if feed.parts.reader.reported_end() > feed.parts.reader.cursor() {
+                return None;
+            }
+            if self.waits.join(now, &feed) {
+                feed.parts.reader.park();
+                return Some(Millis::NEVER);
+            }
         }
         let watch = self.topics.entry(feed.key()).or_default();
         if !watch.idle.contains(&feed.parts.id) {
@@ -158,6 +175,7 @@ impl Watches {
 
     /// Forgets a feed that has no request in flight, and the watches that only it needed.
     pub fn remove_feed(&mut self, id: FeedId) {
+        self.waits.remove_feed(id);
         self.topics.retain(|_, watch| {
             watch.idle.retain(|feed| *feed != id);
             watch.is_in_flight || !watch.idle.is_empty()
@@ -168,8 +186,23 @@ impl Watches {
         });
     }
 
-    /// Sends the lookups and listings that are due. Returns when the next ones are.
+    pub fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
+        self.waits.take_commands()
+    }
+
+    pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {
+        self.waits.handle_waited(cx, id, waited);
+    }
+
+    /// Sends the waits, lookups and listings that are due. Returns when the next ones are.
     pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
+        let (waits, lookups) = (self.waits.turn(cx), self.look_up(cx));
+        // A feed that was woken just now needs a step.
+        let woken = (!cx.ready.is_empty()).then_some(cx.now);
+        [waits, lookups, woken].into_iter().flatten().min()
+    }
+
+    fn look_up(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
         if self.next_at.is_some_and(|at| at <= cx.now) {
             let mut due: Vec<_> = self.take_due(cx).into_iter().collect();
             // The reserve may have room for only a few listings, so the streams take turns.
@@ -194,7 +227,7 @@ impl Watches {
         self.next_at = None;
         for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight) {
             if watch.next_at <= cx.now {
-                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.parts.reader.is_idle()));
+                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.needs_lookups()));
                 if watch.idle.is_empty() {
                     continue;
                 }
@@ -369,7 +402,9 @@ fn update_lag(cx: &mut WatchCtx<'_>, key: &TopicKey, info: &TopicInfo) {
             && feed.has_stale_lag(cx.now)
             && let Some(row) = info.partition(*partition)
         {
-            feed.parts.reader.saw_end(row.end());
+            let Parts { up, reader, .. } = &mut *feed.parts;
+            let least = if cx.conns.counters_lag(*up) { reader.reported_end() } else { 0 };
+            reader.saw_end(row.end().max(least));
             feed.parts.track_progress(cx.now, false);
         }
     }

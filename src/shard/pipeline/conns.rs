@@ -16,6 +16,7 @@ use crate::fanout::producer::Token;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, Place, Ticket};
+use crate::shard::wait::Capabilities;
 use crate::time::Millis;
 
 /// The most upstream connections of one source on one shard. There are several because the server
@@ -154,6 +155,8 @@ pub struct Slot {
     names_primaries: bool,
     /// The round trip to its server was seen to be short.
     pub is_near: bool,
+    /// Those of the server at its latest login.
+    pub(crate) capabilities: Capabilities,
 }
 
 /// Whether the server of a slot has listed the nodes of its cluster.
@@ -326,6 +329,13 @@ impl Conns {
         }
     }
 
+    /// Whether a lookup's counters may trail what a poll shows. A node without a copy of a
+    /// partition may never count anything.
+    pub(crate) fn counters_lag(&self, conn: ConnId) -> bool {
+        let is_cluster = self.nodes(conn).is_none_or(Nodes::are_several);
+        self.slot(conn).capabilities.polls_primaries && is_cluster
+    }
+
     /// Whether the server can be asked for a partition's primary.
     pub fn names_primaries(&self, conn: ConnId) -> bool {
         self.slot(conn).names_primaries
@@ -379,6 +389,10 @@ impl Conns {
             out.push(Command::Connect { conn: conn_of(index), cluster, node });
         }
         next
+    }
+
+    pub(super) fn set_capabilities(&mut self, conn: ConnId, capabilities: Capabilities) {
+        self.slots[conn.0 as usize].capabilities = capabilities;
     }
 
     /// A slot came up.
@@ -468,6 +482,7 @@ impl Slot {
             roster: Roster::Unasked,
             names_primaries: true,
             is_near: false,
+            capabilities: Capabilities::default(),
         }
     }
 

@@ -15,9 +15,9 @@ mod fair_queue;
 pub(crate) mod feeds;
 pub mod reserve;
 pub(crate) mod source;
+mod timers;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,10 +25,12 @@ use self::budget::Budget;
 use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::source::Source;
+use self::timers::Timers;
 use super::event::{
-    Command, Event, Failure, FeedSpec, FromControl, SaveError, Ticket, ToControl, Wake,
+    Command, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket, ToControl, Wake,
 };
 use super::snapshot::{FeedSnapshot, RoutedSnapshot};
+use super::wait::{ConnEvent, WaitCommand};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
 pub use crate::compat::paths::shard_pipeline::*;
@@ -41,7 +43,7 @@ use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedSpec};
-use crate::time::{Millis, Now};
+use crate::time::Now;
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +66,7 @@ pub struct Pipeline {
     sources: BTreeMap<SourceKey, Source>,
     /// The feeds that get a turn in this step.
     ready: VecDeque<FeedId>,
-    timers: BinaryHeap<Reverse<(Millis, FeedId)>>,
+    timers: Timers,
     watches: Watches,
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
@@ -86,7 +88,7 @@ impl Pipeline {
             feeds: Feeds::default(),
             sources: BTreeMap::new(),
             ready: VecDeque::new(),
-            timers: BinaryHeap::new(),
+            timers: Timers::default(),
             watches: Watches::default(),
             paused: BTreeSet::new(),
             leaving: BTreeMap::new(),
@@ -102,16 +104,7 @@ impl Pipeline {
         for event in events.drain(..) {
             self.handle_event(now, event, out);
         }
-        while let Some(&Reverse((at, feed))) = self.timers.peek() {
-            if at > now.mono {
-                break;
-            }
-            self.timers.pop();
-            if let Some(scheduled) = self.feeds.scheduled(feed) {
-                scheduled.timer.take_if(|timer| *timer <= at);
-            }
-            self.ready.push_back(feed);
-        }
+        self.timers.handle_timeout(now.mono, &mut self.feeds, &mut self.ready);
         self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready);
         self.take_turns(now, out);
         while let Some(id) = self.removable() {
@@ -123,11 +116,8 @@ impl Pipeline {
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
-        let timer = self.timers.peek().map(|Reverse((at, _))| *at);
-        [watch, saves, dials, timer, starved, self.budget.wait_queue.wake_at()]
-            .into_iter()
-            .flatten()
-            .min()
+        let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
+        [watch, saves, dials, timer, starved, queued].into_iter().flatten().min()
     }
 
     /// Takes a worker's event before a step. The released [`Event`] cannot carry it.
@@ -149,6 +139,21 @@ impl Pipeline {
     pub(crate) fn handle_mirror(&mut self, id: FeedId, event: MirrorEvent) {
         self.feeds.handle_mirror(id, event);
         self.ready.push_back(id);
+    }
+
+    /// The same for an event of a connection.
+    pub(crate) fn handle_conn(&mut self, now: Now, event: ConnEvent) {
+        match event {
+            ConnEvent::Capable(conn, it) => self.conns.set_capabilities(conn, it),
+            ConnEvent::Waited(id, waited) => {
+                self.with_watches(now, &mut Vec::new(), |it, cx| it.handle_waited(cx, id, waited));
+            }
+        }
+    }
+
+    /// The commands for waits that the last step has produced, in order.
+    pub(crate) fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
+        self.watches.take_wait_commands()
     }
 
     /// The messages for workers that the last step has produced, in order.
@@ -354,10 +359,8 @@ impl Pipeline {
     }
 
     fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
-        let interval = match plan.partitions {
-            Partitions::Preserve => plan.state_interval,
-            Partitions::Balanced => Duration::ZERO,
-        };
+        let is_balanced = plan.partitions == Partitions::Balanced;
+        let interval = if is_balanced { Duration::ZERO } else { plan.state_interval };
         self.sources.entry(plan.key.clone()).or_insert_with(|| Source::new(interval, generation))
     }
 
@@ -546,14 +549,10 @@ impl Pipeline {
         if let AnyFeed::Mirror(feed) = &mut scheduled.feed
             && !feed.buffer_wait().is_starved()
         {
-            wake_at = self.watches.watch_if_quiet(feed.watched()).or(wake_at);
+            wake_at =
+                self.watches.watch_if_quiet(now.mono, &self.conns, feed.watched()).or(wake_at);
         }
-        if let Some(at) = wake_at.map(|at| at.max(Millis(now.mono.0 + 1)))
-            && scheduled.timer.is_none_or(|queued| at < queued)
-        {
-            scheduled.timer = Some(at);
-            self.timers.push(Reverse((at, id)));
-        }
+        self.timers.set(now.mono, id, scheduled, wake_at);
     }
 
     fn save(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {

@@ -24,6 +24,7 @@ mod state;
 mod stop;
 mod tls;
 mod versions;
+mod waits;
 
 use std::ops::Range;
 use std::sync::Arc;

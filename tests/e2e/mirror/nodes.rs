@@ -113,6 +113,11 @@ fn a_leader_that_leads_to_another_cluster_makes_nothing_there() {
     rig.write_all(0..100);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
+    if brokers.down.server_version() != tidegate::loopback::ServerVersion::V0_9 {
+        crate::support::skipped(test, "no finding: on 0.10 a foreign node refuses the session");
+        daemon.stop();
+        return rig.assert_exact();
+    }
     let found = eventually(limit(), "a finding", || {
         let source = source(&daemon, "mirror")?;
         let mut findings = source["findings"].as_array()?.clone().into_iter();

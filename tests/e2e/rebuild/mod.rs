@@ -230,6 +230,10 @@ fn the_end_is_read_where_it_is_certain_in_a_cluster_of_several_nodes() {
     let test = "the_end_is_read_where_it_is_certain_in_a_cluster_of_several_nodes";
     for (routes, configured) in [(true, 1), (false, 1), (true, 3), (false, 3)] {
         let Some(brokers) = Loopbacks::with_nodes(test, 3) else { return };
+        if !routes && brokers.down.server_version() != tidegate::loopback::ServerVersion::V0_9 {
+            crate::support::skipped(test, "the vote: on 0.10 only a primary shows the end");
+            continue;
+        }
         let addresses: Vec<String> =
             brokers.nodes.iter().map(|node| node.address().to_string()).collect();
         let rig = Rig::new(&brokers.pair, 1);

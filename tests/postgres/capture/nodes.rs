@@ -115,7 +115,9 @@ fn nothing_is_sent_to_a_node_of_another_cluster() {
     }
     let lines = daemon.lines();
     let told = |line: &String| line.contains("is left alone") && line.contains("as created at");
-    assert!(lines.iter().any(told), "{}", lines.join("\n"));
+    // On 0.10 the route leads to the primary at once, and not past the stranger.
+    let searches = brokers.down.server_version() == tidegate::loopback::ServerVersion::V0_9;
+    assert!(!searches || lines.iter().any(told), "{}", lines.join("\n"));
     stage.wait_confirmed(&mut daemon);
     daemon.stop();
 }

@@ -105,6 +105,10 @@ fn a_black_hole_opens_its_breaker_alone_and_one_probe_closes_it() {
 
 /// Once open, one try after each pause, although four partitions wait.
 fn probes_keep_their_distance(control: &Control) {
+    if control.server_version() != tidegate::loopback::ServerVersion::V0_9 {
+        let why = "on 0.10 a probe without an answer is written twice";
+        return crate::support::skipped("the distance between probes", why);
+    }
     let met: Vec<u64> = sends_met(control).into_iter().map(|(_, _, at)| at).collect();
     // Up to four sends were out when the third failure opened it.
     let probes: Vec<u64> = met.windows(2).map(|pair| pair[1] - pair[0]).rev().take(2).collect();

@@ -1,0 +1,133 @@
+//! The waits at a 0.10 cluster: each is one fetch for every primary of its partitions.
+//!
+//! A fetch serves as a notification. It asks for the fewest bytes that a server allows, and only
+//! the table at the start of its reply is kept, because a first message of any size comes anyway.
+//! The first answer ends the wait, and the other fetches are cancelled.
+
+use std::collections::BTreeMap;
+
+use super::SocketId;
+use super::pool::Pool;
+use super::routes::{Located, Partition, Primary, Routes};
+use super::socket::{Answer, Flight};
+use crate::batch::TopicName;
+use crate::iggy_wire::v010::reply::{section_table, section_table_len};
+use crate::iggy_wire::v010::request::{FetchTarget, MOST_TARGETS};
+use crate::iggy_wire::v010::{self, Context, Fetch, PollLimits, Stamps};
+use crate::iggy_wire::{ServerError, WireError};
+use crate::shard::event::Failure;
+use crate::shard::wait::{Finding, Wait, WaitId, Waited};
+use crate::time::Millis;
+
+/// The byte limit of a whole fetch. It leaves every target room for its own limit.
+const FETCH_BYTES: u32 = 1 << 20;
+/// The status of a section whose first message exceeds the limit.
+const MESSAGE_TOO_LARGE: u32 = 80;
+
+#[derive(Default)]
+pub(super) struct Waits {
+    waits: BTreeMap<WaitId, Fetches>,
+}
+
+struct Fetches {
+    topic: TopicName,
+    /// By request number.
+    in_flight: BTreeMap<u64, Primary>,
+}
+
+impl Waits {
+    pub fn into_ids(self) -> impl Iterator<Item = WaitId> {
+        self.waits.into_keys()
+    }
+
+    /// Uses only the routes that polls have found. A poll finds a missing one, and notices if the
+    /// partition was replaced meanwhile.
+    pub fn start(
+        &mut self,
+        now: Millis,
+        wait: Wait,
+        routes: &mut Routes,
+        pool: &mut Pool,
+    ) -> Result<(), WireError> {
+        let mut by_socket: BTreeMap<SocketId, (Primary, Vec<FetchTarget>)> = BTreeMap::new();
+        let (mut partition, mut unrouted) = (Partition { id: 0, topic: wait.topic }, Vec::new());
+        for (id, offset) in wait.targets {
+            partition.id = id;
+            let Located::At(primary) = routes.locate(now, &partition, pool)? else {
+                unrouted.push((id, Finding::Refused(ServerError::NOT_ACCEPTED)));
+                continue;
+            };
+            let Context { incarnation, metadata_op } = primary.context;
+            let (first, targets) = by_socket.entry(primary.socket).or_insert((primary, Vec::new()));
+            first.context.metadata_op = first.context.metadata_op.max(metadata_op);
+            targets.push(FetchTarget { partition: id, offset, max_bytes: 0, incarnation });
+        }
+        if !unrouted.is_empty() {
+            pool.waited(wait.id, Ok(unrouted));
+            return Ok(());
+        }
+        let fetches = Fetches { topic: partition.topic, in_flight: BTreeMap::new() };
+        let Fetches { topic, in_flight } = self.waits.entry(wait.id).or_insert(fetches);
+        let timeout = wait.duration + pool.cluster.request_timeout;
+        let limits = PollLimits { wait: wait.duration, timeout, max_bytes: FETCH_BYTES };
+        for (primary, targets) in by_socket.into_values() {
+            for targets in targets.chunks(MOST_TARGETS) {
+                let (stream, topic) = (topic.stream.clone(), topic.topic.clone());
+                let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+                let fetch = Fetch { stream, topic, limits, count, targets: targets.to_vec() };
+                let envelope = pool.login.next(true);
+                let context = Context { incarnation: 0, ..primary.context };
+                let frame = v010::encode_fetch(&fetch, Stamps { context, ..envelope.into() })?;
+                let flight = Flight::of_wait(wait.id, section_table_len(count), timeout);
+                pool.send(primary.socket, envelope.number, frame, flight);
+                in_flight.insert(envelope.number, primary.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the wait had not ended yet.
+    pub fn cancel(&mut self, id: WaitId, pool: &mut Pool) -> bool {
+        let Some(fetches) = self.waits.remove(&id) else { return false };
+        for (number, primary) in fetches.in_flight {
+            pool.cancel(primary.socket, number);
+        }
+        true
+    }
+
+    pub fn finish(&mut self, id: WaitId, waited: Waited, pool: &mut Pool) {
+        if self.cancel(id, pool) {
+            pool.waited(id, waited);
+        }
+    }
+
+    /// Ends the wait. Returns the server's refusal of the whole fetch, if it is one.
+    pub fn handle_answer(
+        &mut self,
+        id: WaitId,
+        answer: &Answer,
+        routes: &mut Routes,
+        pool: &mut Pool,
+    ) -> Result<Option<ServerError>, WireError> {
+        let Some(Fetches { topic, in_flight }) = self.waits.get_mut(&id) else { return Ok(None) };
+        let primary = in_flight.remove(&answer.header.request);
+        if let code @ 1.. = answer.header.status {
+            self.finish(id, Err(Failure::Refused(code)), pool);
+            return Ok(Some(ServerError { code }));
+        }
+        let mut findings = Vec::new();
+        for (section, _) in section_table(&answer.body)?.0 {
+            let id = section.polled.partition;
+            if section.status == ServerError::NOT_PRIMARY {
+                routes.doubt(&Partition { id, topic: topic.clone() }, primary.clone());
+            }
+            findings.push(match (section.status, section.polled.count) {
+                (0, 0) => (id, Finding::CurrentOffset(section.polled.current_offset)),
+                (0 | MESSAGE_TOO_LARGE, _) => (id, Finding::Messages),
+                (code, _) => (id, Finding::Refused(code)),
+            });
+        }
+        self.finish(id, Ok(findings), pool);
+        Ok(None)
+    }
+}

@@ -1,0 +1,198 @@
+//! Lets the idle partitions of a topic wait together at a server that can announce new messages.
+//!
+//! The feeds of a topic that share a connection form a group, which has one wait at a time.
+//! A waiting feed does not poll and holds no memory. The answer names the feeds that have to poll,
+//! and the others wait again. A feed that joins replaces the wait. Groups that the server has no
+//! room for, or whose waits keep failing, are left to the lookups of [`super::watch`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::watch::{IDLE_LOOKUP, IDLE_POLL, WatchCtx, Watched};
+use crate::batch::{FeedId, TopicName};
+use crate::ingest::iggy::Reader;
+use crate::shard::event::{ConnId, Failure, Wake};
+use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, Waited};
+use crate::time::Millis;
+
+/// The most groups that wait on one connection. A server parks 64 reads of a session by default,
+/// and cancelled waits may still occupy some.
+const GROUPS_PER_CONNECTION: usize = 60;
+/// A wait costs the server a read for each partition, so a group's waits start this much apart for
+/// each of them. They are never further apart than lookups would be.
+const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
+/// After so many consecutive failures a group does not wait for [`SUSPENSION`].
+const TRIES: u32 = 3;
+const SUSPENSION: Duration = Duration::from_secs(30);
+
+type GroupKey = (ConnId, TopicName);
+
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    groups: BTreeMap<GroupKey, Group>,
+    /// The groups whose wait is to be started or replaced, by the earliest time for it.
+    due: BTreeSet<(Millis, GroupKey)>,
+    in_flight: BTreeMap<WaitId, GroupKey>,
+    /// How many active groups use each connection.
+    load: BTreeMap<ConnId, usize>,
+    last_id: u64,
+    commands: Vec<(ConnId, WaitCommand)>,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    /// The waiting feeds and their cursors, by partition. Two feeds may copy one partition.
+    feeds: BTreeMap<(u32, FeedId), u64>,
+    /// It has a wait in flight or due.
+    is_active: bool,
+    wait: Option<WaitId>,
+    started_at: Millis,
+    /// The earliest start of the next wait.
+    next_at: Millis,
+    /// How many waits were started. Each begins at another partition.
+    started: usize,
+    failures: u32,
+    suspended_until: Millis,
+}
+
+impl Waits {
+    /// Lets a quiet feed wait. Returns false if its group cannot.
+    pub fn join(&mut self, now: Millis, feed: &Watched<'_>) -> bool {
+        let parts = &*feed.parts;
+        let key = (parts.up, parts.topic.upstream.clone());
+        let group = self.groups.entry(key.clone()).or_default();
+        if now < group.suspended_until {
+            return false;
+        }
+        if !group.is_active {
+            let load = self.load.entry(parts.up).or_default();
+            if *load >= GROUPS_PER_CONNECTION {
+                return false;
+            }
+            *load += 1;
+            group.is_active = true;
+        }
+        let cursor = parts.reader.cursor();
+        if group.feeds.insert((parts.partition, parts.id), cursor) != Some(cursor) {
+            self.due.insert((group.next_at, key));
+        }
+        true
+    }
+
+    /// Forgets a feed. A wait in flight still names its partition until it ends.
+    pub fn remove_feed(&mut self, id: FeedId) {
+        self.groups.retain(|_, group| {
+            group.feeds.retain(|(_, feed), _| *feed != id);
+            group.is_active
+        });
+    }
+
+    pub fn take_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
+        std::mem::take(&mut self.commands)
+    }
+
+    /// Starts the waits that are due. Returns when the next one is.
+    pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
+        while self.due.first().is_some_and(|(at, _)| *at <= cx.now) {
+            let (_, key) = self.due.pop_first()?;
+            self.start(cx, key);
+        }
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    fn start(&mut self, cx: &mut WatchCtx<'_>, key: GroupKey) {
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        let conn = key.0;
+        if let Some(id) = group.wait.take() {
+            self.in_flight.remove(&id);
+            self.commands.push((conn, WaitCommand::Cancel(id)));
+        }
+        let is_usable = cx.conns.is_up(conn) && !cx.draining;
+        group.wake_unless(cx, |_, feed| is_usable && feed.is_quiet());
+        if group.feeds.is_empty() {
+            self.load.entry(conn).and_modify(|load| *load -= 1);
+            group.is_active = false;
+            return;
+        }
+        self.last_id += 1;
+        let (id, targets) = (WaitId(self.last_id), group.targets());
+        let pause = PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
+        group.next_at = cx.now + pause.clamp(Duration::from_millis(1), IDLE_LOOKUP);
+        (group.wait, group.started_at) = (Some(id), cx.now);
+        group.started += 1;
+        let wait = Wait { id, topic: key.1.clone(), targets, duration: IDLE_POLL };
+        self.commands.push((conn, WaitCommand::Start(wait)));
+        self.in_flight.insert(id, key);
+    }
+
+    /// Wakes the feeds that have new messages. If the wait failed, all poll to find out why.
+    pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {
+        let Some(key) = self.in_flight.remove(&id) else { return };
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        let (is_answered, is_lost) = (waited.is_ok(), waited == Err(Failure::Lost));
+        let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
+        let is_refused = findings.values().any(|it| matches!(it, Finding::Refused(_)));
+        group.failures =
+            if (is_answered && !is_refused) || is_lost { 0 } else { group.failures + 1 };
+        if group.failures >= TRIES {
+            (group.failures, group.suspended_until) = (0, cx.now + SUSPENSION);
+        }
+        let goes_on = is_answered && cx.now >= group.suspended_until;
+        group.wake_unless(cx, |partition, feed| {
+            let finding = findings.get(&partition);
+            !finding.is_some_and(|it| take_finding(&mut feed.parts.reader, *it)) && goes_on
+        });
+        self.due.remove(&(group.next_at, key.clone()));
+        if !findings.values().any(|it| *it == Finding::Messages) {
+            // A server that does not wait must not be asked without a pause.
+            group.next_at = group.started_at + IDLE_LOOKUP;
+        }
+        group.wait = None;
+        self.due.insert((group.next_at, key));
+    }
+}
+
+impl Group {
+    /// The feeds for which `waits` is false leave, and poll by themselves again.
+    fn wake_unless(
+        &mut self,
+        cx: &mut WatchCtx<'_>,
+        mut waits: impl FnMut(u32, &mut Watched<'_>) -> bool,
+    ) {
+        self.feeds.retain(|&(partition, id), _| {
+            let Some(mut feed) = cx.feed(id) else { return false };
+            if !feed.parts.reader.is_parked() {
+                return false;
+            }
+            let stays = waits(partition, &mut feed);
+            if !stays {
+                feed.parts.reader.nudge();
+                cx.ready.push_back(id);
+            }
+            stays
+        });
+    }
+
+    /// Each partition once. A server may leave out the last ones, so the first one changes.
+    fn targets(&self) -> Vec<(u32, u64)> {
+        let mut targets: Vec<_> = self.feeds.iter().map(|(key, cursor)| (key.0, *cursor)).collect();
+        targets.sort_unstable();
+        targets.dedup_by_key(|(partition, _)| *partition);
+        let first = self.started % targets.len();
+        targets.rotate_left(first);
+        targets
+    }
+}
+
+/// Returns whether the reader has to poll.
+fn take_finding(reader: &mut Reader, finding: Finding) -> bool {
+    match finding {
+        Finding::Messages => {
+            // The feed does not wait again before a poll has read or disproved them.
+            reader.saw_end(reader.cursor().saturating_add(1));
+            true
+        }
+        Finding::CurrentOffset(last) => last != reader.reported_end().saturating_sub(1),
+        Finding::Refused(_) => true,
+    }
+}

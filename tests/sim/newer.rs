@@ -1,0 +1,81 @@
+//! What only a cluster of release 0.10 does: replies that come later, and its own faults.
+
+use crate::loopback::ServerVersion;
+
+use crate::sim::agenda::{Due, EPOCH};
+use crate::sim::cluster;
+use crate::sim::coverage::Reach;
+use crate::sim::faults::{MOST_PARTITIONS, SETTLE, users_of};
+use crate::sim::run::Sim;
+use crate::sim::scenario::WEST;
+
+impl Sim {
+    /// Delivers the replies to parked reads and held sends. Returns when the next ones are due.
+    pub fn answer_later(&mut self) -> u64 {
+        let mut next = u64::MAX;
+        for cluster in 0..self.world.clusters.len() {
+            if !self.is_newer(cluster) {
+                continue;
+            }
+            let effects = self.world.at_core(cluster, |core, now| core.poll_effects(now));
+            if let Some(daemon) = &mut self.daemon {
+                daemon.wires.deliver(&mut self.world, cluster, effects);
+            }
+            let deadline = self.world.clusters[cluster].core.next_deadline();
+            next = next.min(deadline.map_or(next, |at| at.saturating_sub(EPOCH).div_ceil(1000)));
+        }
+        next
+    }
+
+    /// Every session of a cluster ends, while its connections stay open.
+    pub fn expire_sessions(&mut self) -> Option<Reach> {
+        let cluster = self.rng.usize(0..2);
+        let is_newer = self.is_newer(cluster);
+        let core = &mut self.world.clusters[cluster].core;
+        (is_newer && core.expire_sessions() > 0).then(|| users_of(cluster))
+    }
+
+    /// The partitions with one id get another primary than the rest.
+    pub fn move_primary(&mut self) -> Option<Reach> {
+        let count = self.world.clusters[WEST].nodes.len();
+        if count == 1 || !self.is_newer(WEST) {
+            return None;
+        }
+        let nodes = self.world.clusters[WEST].core.nodes();
+        let partition = self.rng.u32(0..MOST_PARTITIONS / 2);
+        let node = (nodes.primary_of(partition)? + self.rng.usize(1..count)) % count;
+        nodes.move_primary(partition, node);
+        Some(Reach::All)
+    }
+
+    /// For less than `settle`, sends are admitted and not committed. Meanwhile their connections or
+    /// sessions may end, so that they are committed behind the client's back.
+    pub fn hold_sends(&mut self) -> Option<Reach> {
+        let is_newer = self.is_newer(WEST);
+        let behaviour = self.world.clusters[WEST].core.behaviour();
+        if !is_newer || std::mem::replace(&mut behaviour.hold_commits, true) {
+            return None;
+        }
+        let release = Due::Cluster(cluster::Due::Release { cluster: WEST });
+        self.world.agenda.later(self.rng.u64(SETTLE / 2..SETTLE), release);
+        let (line, _) = self.any_line();
+        self.write(line, 3);
+        self.run_for(SETTLE / 3);
+        match self.rng.u8(0..3) {
+            0 => _ = self.cut(WEST),
+            1 => _ = self.world.clusters[WEST].core.expire_sessions(),
+            _ => {}
+        }
+        Some(Reach::All)
+    }
+
+    /// Commits the held sends now.
+    pub fn release_sends(&mut self, cluster: usize) {
+        self.world.clusters[cluster].core.behaviour().hold_commits = false;
+        self.answer_later();
+    }
+
+    pub fn is_newer(&self, cluster: usize) -> bool {
+        self.world.clusters[cluster].core.server_version() != ServerVersion::V0_9
+    }
+}
