@@ -191,6 +191,11 @@ impl Client {
             Phase::Routed(calls) => has_room(calls.len()).map(|()| {
                 calls.push(ticket, Call::new(now, request.clone(), reply_limit, timeout))
             }),
+            // The caller still takes the slot for up, and would repeat a failed request at once.
+            Phase::LoggingOut { .. } => {
+                self.pool.lost.insert(ticket);
+                return;
+            }
             _ => return self.pool.reply(ticket, Err(Failure::Lost)),
         };
         if let Err(error) = sent {
