@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use tidegate::loopback::{Control, Fault, Message, Restart, Scope, ServerVersion};
+use tidegate::loopback::{Control, Fault, Message, Scope, ServerVersion};
 
 use super::{Rig, each, limit, loopbacks, text};
 use crate::support::{Authority, Daemon, Loopbacks, eventually, when};
@@ -161,9 +161,9 @@ fn every_socket_to_a_cluster_of_0_10_follows_a_rotation() {
     let mut daemon = start(&rig);
     rig.copied(&mut daemon);
     rotate("second");
-    for node in &brokers.nodes {
-        node.restart(Restart::default()).expect("the node's port");
-    }
+    // A session would outlive the old password.
+    brokers.down.expire_sessions();
+    brokers.nodes.iter().for_each(Control::disconnect_all);
     rig.write_all(20..40);
     rig.copied(&mut daemon);
     daemon.says("in files have changed");
