@@ -241,6 +241,22 @@ fn advice_skips_a_message_above_the_frame_limit() {
 }
 
 #[test]
+fn advice_continues_after_the_purge_of_an_upstream_of_several_nodes() {
+    let Some(mut brokers) = Loopbacks::with_nodes("advice_continues", 3) else { return };
+    std::mem::swap(&mut brokers.pair.up, &mut brokers.pair.down);
+    let rig = rig(&brokers, 1);
+    copy(&rig, 20).stop();
+    rig.pair.up.purge(&rig.topic);
+    let mut daemon = rig.start();
+    let advice = Advice::of(&rig.source_reason(&mut daemon, "upstream_behind")).choose("purged");
+    let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    ready(&mut daemon);
+    rig.write(0, 100..105);
+    rig.ends_at(&mut daemon, 0, 25);
+    daemon.stop();
+}
+
+#[test]
 fn advice_ends_a_copy_onto_itself() {
     let Some(brokers) = loopbacks("advice_ends_a_copy_onto_itself") else { return };
     let mut rig = rig(&brokers, 1);
