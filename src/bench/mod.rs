@@ -40,6 +40,7 @@ use crate::cli::{Exit, report};
 
 /// Subcommands of `tidegate bench`.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "released, and built once")]
 pub enum BenchCommand {
     /// Drain a Postgres replication slot, side by side with pg_recvlogical
     Capture(capture::CaptureArgs),

@@ -47,8 +47,9 @@ pub struct Arguments {
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "released, and built once")]
 pub enum Command {
-    /// Run the configured sources until stopped
+    /// Run the configured mirrors, captures and other sources until stopped
     Run(run::RunArgs),
     /// Run a benchmark; each one starts the servers that it needs
     #[command(subcommand)]

@@ -15,6 +15,7 @@ use crate::loopback::{LateSend, ServerVersion};
 
 /// Inside a cluster.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly all are late sends")]
 pub enum Due {
     /// A send of a connection that is gone is appended now.
     Late { cluster: usize, late: LateSend },

@@ -55,6 +55,7 @@ pub struct Upstream {
     certificate: Option<Certificate>,
 }
 
+#[allow(clippy::large_enum_variant, reason = "one per benchmark")]
 enum End {
     Loopback(Server),
     Real { up: Endpoint, down: Endpoint },

@@ -44,7 +44,7 @@ pub(super) enum Peer {
     /// A server behind a socket.
     Socket(Conn),
     /// A broker in this thread.
-    InProcess(InProcessConn),
+    InProcess(Box<InProcessConn>),
 }
 
 /// A connection to a broker in this thread. Its client's time stands still.

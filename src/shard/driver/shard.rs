@@ -417,7 +417,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             Some(make) => {
                 let broker = self.brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
-                Peer::InProcess(InProcessConn::open(&dial, memory, broker.clone()))
+                Peer::InProcess(InProcessConn::open(&dial, memory, broker.clone()).into())
             }
         };
         let previous = self.conns.insert(conn, peer);

@@ -23,6 +23,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 pub const LIMIT: u32 = 1 << 20;
 pub const NODES: [&str; 3] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"];
 
+/// Changes each reply on its way.
+type Tamper = Box<dyn FnMut(&mut Vec<u8>)>;
+
 struct Socket {
     address: Arc<str>,
     transport: u64,
@@ -38,8 +41,7 @@ pub struct Rig {
     pub now: Millis,
     /// Every frame that was written after a handshake.
     pub written: Vec<Vec<u8>>,
-    /// Changes each reply on its way.
-    pub tamper: Box<dyn FnMut(&mut Vec<u8>)>,
+    pub tamper: Tamper,
     /// Frames are begun and never finished, as when the peer has stopped reading.
     pub is_clogged: bool,
     pub events: VecDeque<Event>,
@@ -235,11 +237,11 @@ impl Rig {
                     Err(cause) => self.end(socket, cause),
                 }
             }
+            // Later frames wait behind the first.
+            Output::Write { .. } if self.is_clogged && !self.has_room => {}
             Output::Write { socket, number, .. } if self.is_clogged => {
-                // Later frames wait behind the first.
-                if std::mem::take(&mut self.has_room) {
-                    self.client().handle_written(now, socket, number, false);
-                }
+                self.has_room = false;
+                self.client().handle_written(now, socket, number, false);
             }
             Output::Write { socket, number, frame } => {
                 self.client().handle_written(now, socket, number, true);
