@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::event::{ConnId, Failure};
+use super::event::{ConnError, ConnId, Failure, Ticket};
 use crate::batch::TopicName;
 
 /// What the server of a connection can do beyond plain requests.
@@ -58,4 +58,6 @@ pub(crate) enum ConnEvent {
     /// Precedes the connection's `ConnUp`.
     Capable(ConnId, Capabilities),
     Waited(WaitId, Waited),
+    /// Precedes the refusal of a send or a poll whose partition's primary cannot be reached.
+    NoPrimary(Ticket, ConnError),
 }

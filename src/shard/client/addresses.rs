@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::config::same_address;
 use crate::iggy_wire::v010::Replica;
 use crate::shard::cluster::nodes::address_of;
-use crate::shard::event::Place;
+use crate::shard::event::{ConnError, Place};
 use crate::time::Millis;
 
 /// How long an address is not dialled after a failure.
@@ -23,8 +23,8 @@ pub(super) struct Addresses {
     /// The advertised address of each replica, if it can be dialled from here.
     advertised: BTreeMap<u8, Option<Arc<str>>>,
     candidates: BTreeMap<u8, VecDeque<Arc<str>>>,
-    /// Addresses whose dial has failed, and when the next may begin.
-    down: BTreeMap<Arc<str>, Millis>,
+    /// Addresses whose dial has failed, when the next may begin, and the error.
+    down: BTreeMap<Arc<str>, (Millis, ConnError)>,
 }
 
 impl Addresses {
@@ -50,7 +50,7 @@ impl Addresses {
     ) -> Option<Arc<str>> {
         let list = self.candidates.entry(replica);
         let list = list.or_insert_with(|| candidates(&self.advertised, replica, configured, home));
-        let is_due = |address: &Arc<str>| self.down.get(address).is_none_or(|at| *at <= now);
+        let is_due = |address: &Arc<str>| self.down.get(address).is_none_or(|(at, _)| *at <= now);
         let skipped = list.iter().position(is_due)?;
         list.rotate_left(skipped);
         list.front().cloned()
@@ -64,8 +64,21 @@ impl Addresses {
         }
     }
 
-    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>) {
-        self.down.insert(address, now + REDIAL_AFTER);
+    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnError) {
+        self.down.insert(address, (now + REDIAL_AFTER, error));
+    }
+
+    /// A candidate for `replica` that has failed and is not connected, the advertised one if it is
+    /// such, with its error.
+    pub fn failure(
+        &self,
+        replica: u8,
+        is_up: impl Fn(&str) -> bool,
+    ) -> Option<(&Arc<str>, &ConnError)> {
+        let advertised = self.advertised.get(&replica).and_then(Option::as_ref);
+        let all = advertised.into_iter().chain(self.candidates.get(&replica)?);
+        all.filter(|address| !is_up(address))
+            .find_map(|address| Some((address, &self.down.get(address)?.1)))
     }
 }
 

@@ -88,6 +88,10 @@ impl Call {
         matches!(self.request, Request::Send { .. })
     }
 
+    pub fn is_unknown(&self) -> bool {
+        self.is_unknown
+    }
+
     pub fn is_balanced(&self) -> bool {
         matches!(self.request, Request::Send { to: SendTo::Balanced, .. })
     }

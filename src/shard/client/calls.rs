@@ -17,7 +17,7 @@ use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{Reply, ServerError, WireError};
 use crate::shard::event::{ConnError, Failure, Ticket};
-use crate::shard::wait::WaitCommand;
+use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 
 const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED };
@@ -60,7 +60,7 @@ impl Calls {
     /// The client ends, and with it all calls and waits.
     pub fn abandon(self, pool: &mut Pool) {
         pool.lost.extend(self.calls.into_keys());
-        self.waits.into_ids().for_each(|id| pool.waited(id, Err(Failure::Lost)));
+        self.waits.abandon(pool);
     }
 
     pub fn wait(&mut self, now: Millis, command: WaitCommand, pool: &mut Pool) {
@@ -112,6 +112,10 @@ impl Calls {
     ) -> Result<bool, WireError> {
         let Some(call) = self.calls.get_mut(&ticket) else { return Ok(false) };
         if now >= call.give_up_at {
+            let partition = call.partition.as_ref().filter(|_| !call.is_unknown());
+            if let Some(cause) = partition.and_then(|it| self.routes.failure(it, pool)) {
+                pool.outputs.push_back(Output::ConnEvent(ConnEvent::NoPrimary(ticket, cause)));
+            }
             self.finish(ticket, Err(Failure::Refused(NOT_ACCEPTED.code)), pool);
             return Ok(false);
         }
@@ -230,7 +234,7 @@ impl Calls {
         error: ConnError,
         pool: &mut Pool,
     ) {
-        self.routes.handle_dial_failure(now, address);
+        self.routes.handle_dial_failure(now, address, error.clone());
         pool.outputs.push_back(Output::NodeUnreachable(error));
     }
 

@@ -222,7 +222,9 @@ impl Login {
         }
         let why = match error.is_unauthenticated() {
             true => "it does not know the session, so it may belong to another cluster".to_owned(),
-            false => format!("it refused the session: {error}"),
+            false => format!(
+                "it refused the session with {error}, so it may lag or belong to another cluster"
+            ),
         };
         Ok(Verdict::Refused(ConnError::Dial { address: address.to_owned(), why }))
     }

@@ -5,10 +5,12 @@ mod rig;
 use std::time::Duration;
 
 use self::rig::{LIMIT, NODES, Rig, TIMEOUT, create_topic, poll, send};
-use crate::iggy_wire::frame::{OP_REGISTER, OP_SEND};
+use crate::batch::TopicName;
+use crate::iggy_wire::frame::{OP_LOGOUT, OP_REGISTER, OP_SEND};
 use crate::iggy_wire::{Reply, Request, SendTo, Verify};
 use crate::loopback::{Fault, Scope, ServerVersion};
 use crate::shard::event::{ConnError, Event, Failure};
+use crate::shard::wait::{Wait, WaitCommand, WaitId};
 use crate::status::reason;
 
 const LOGIN: u32 = 40;
@@ -299,6 +301,20 @@ fn a_close_logs_out_past_a_send_in_flight_and_never_waits_long() {
     assert_eq!((rig.down(), rig.now - closed_at), (ConnError::Closed, super::LOGOUT_WAIT));
     rig.connect().expect("a bind");
     assert_eq!(rig.core.open_sessions(), 1);
+}
+
+#[test]
+fn a_close_cancels_its_waits_before_it_logs_out() {
+    let mut rig = Rig::new().ready();
+    assert_eq!(rig.send(0), Ok(0));
+    let (topic, now) = (TopicName::new("s", "t"), rig.now);
+    let wait = Wait { id: WaitId(1), topic, targets: vec![(0, 1)], duration: TIMEOUT };
+    rig.client().wait(now, WaitCommand::Start(wait));
+    rig.pass(Duration::from_secs(1));
+    rig.close();
+    assert_eq!((rig.down(), rig.core.open_sessions()), (ConnError::Closed, 0));
+    let [.., cancel, logout] = &rig.written[..] else { panic!("too few frames") };
+    assert_eq!((cancel[196], logout[176]), (108, OP_LOGOUT));
 }
 
 #[test]

@@ -36,8 +36,11 @@ struct Fetches {
 }
 
 impl Waits {
-    pub fn into_ids(self) -> impl Iterator<Item = WaitId> {
-        self.waits.into_keys()
+    /// The client ends. Its fetches are cancelled, so that no logout queues behind them.
+    pub fn abandon(mut self, pool: &mut Pool) {
+        while let Some(&id) = self.waits.keys().next() {
+            self.finish(id, Err(Failure::Lost), pool);
+        }
     }
 
     /// Uses only the routes that polls have found. A poll finds a missing one, and notices if the

@@ -339,6 +339,24 @@ impl Feed {
                 ctx.conns.near(conn);
             }
         }
+        if let Some(cause) = ctx.conns.no_primary().filter(|_| purpose != Purpose::Vote) {
+            let (reason, detail) = (parts.miss_primary(conn, cause), cause.to_string());
+            match purpose {
+                Purpose::Poll | Purpose::Earliest => {
+                    poller.handle_failure(parts, ctx, purpose, &Failure::TimedOut)?;
+                    parts.history.is_verified = false;
+                    parts.report(ctx, reason, detail);
+                    return Ok(());
+                }
+                Purpose::Send => parts.writer.put_back(),
+                _ => {}
+            }
+            return hold(reason, detail);
+        }
+        if matches!(reply, Ok(Reply::Polled(_) | Reply::Sent { .. })) && parts.reach_primary(conn) {
+            let is_copying = self.stage == Stage::Copying;
+            parts.report(ctx, if is_copying { reason::RUNNING } else { reason::RESUMING }, "");
+        }
         match (purpose, reply) {
             (Purpose::Send, reply) => send::handle_reply(parts, ctx, reply),
             (Purpose::Poll, Ok(Reply::Polled(polled))) => poller.handle_poll(parts, ctx, polled),

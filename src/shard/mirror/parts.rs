@@ -21,7 +21,7 @@ use crate::ingest::iggy::Reader;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnId, FeedSpec};
+use crate::shard::event::{ConnError, ConnId, FeedSpec};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
@@ -102,6 +102,8 @@ pub(super) struct Parts {
     is_sending: bool,
     /// How many messages the latest [`Parts::poll`] asked for.
     queried: u32,
+    /// The side whose primary cannot be reached, and the reason that says so.
+    no_primary: Option<(Side, Reason)>,
 }
 
 impl Parts {
@@ -133,6 +135,7 @@ impl Parts {
             outstanding: 0,
             is_sending: false,
             queried: 0,
+            no_primary: None,
             id,
             plan,
             topic,
@@ -273,10 +276,34 @@ impl Parts {
         self.health.track(now, position, has_work);
     }
 
-    /// Sets the status. While the destination takes no sends, good news does not replace that.
+    /// The primary behind `conn` cannot be reached. Returns the reason to report.
+    pub fn miss_primary(&mut self, conn: ConnId, cause: &ConnError) -> Reason {
+        let side = self.side_of(conn);
+        let reason = cause.reason(match side {
+            Side::Upstream => reason::UPSTREAM_UNREACHABLE,
+            Side::Downstream => reason::DESTINATION_UNREACHABLE,
+        });
+        self.no_primary = Some((side, reason));
+        reason
+    }
+
+    /// The primary behind `conn` has answered. Returns whether the status still says otherwise.
+    pub fn reach_primary(&mut self, conn: ConnId) -> bool {
+        let reached = self.side_of(conn);
+        let ended = self.no_primary.take_if(|(side, _)| *side == reached);
+        ended.is_some_and(|(_, reason)| self.health.is(reason))
+    }
+
+    fn side_of(&self, conn: ConnId) -> Side {
+        if conn == self.up { Side::Upstream } else { Side::Downstream }
+    }
+
+    /// Sets the status. While the destination takes no sends, or a primary cannot be reached, good
+    /// news does not replace that.
     pub fn report(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
         let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
-        let is_masked = (is_good && self.leader.is_refusing())
+        let lacks_primary = self.no_primary.is_some_and(|(_, reason)| self.health.is(reason));
+        let is_masked = (is_good && (self.leader.is_refusing() || lacks_primary))
             || ((is_good || reason == reason::SETTLING) && self.poison.is_outage);
         if !is_masked {
             self.health.set(reason, detail.into(), ctx.now);

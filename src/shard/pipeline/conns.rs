@@ -4,7 +4,7 @@
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
 //! closed and can be reused for another node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -173,6 +173,10 @@ pub struct Conns {
     slots: Vec<Slot>,
     waiting: HashMap<Ticket, (ConnId, Waiter)>,
     last_ticket: u64,
+    /// Why these requests have not reached their primaries.
+    no_primary: BTreeMap<Ticket, ConnError>,
+    /// The request that was answered last.
+    answered: Option<Ticket>,
 }
 
 impl Conns {
@@ -462,7 +466,20 @@ impl Conns {
 
     /// The slot and the recipient of this reply.
     pub fn answered(&mut self, ticket: Ticket) -> Option<(ConnId, Waiter)> {
+        if let Some(earlier) = self.answered.replace(ticket) {
+            self.no_primary.remove(&earlier);
+        }
         self.waiting.remove(&ticket)
+    }
+
+    pub(super) fn handle_no_primary(&mut self, ticket: Ticket, cause: ConnError) {
+        self.no_primary.insert(ticket, cause);
+    }
+
+    /// Why the request that was answered last has not reached its partition's primary. It was
+    /// certainly not executed.
+    pub(crate) fn no_primary(&self) -> Option<&ConnError> {
+        self.no_primary.get(&self.answered?)
     }
 }
 

@@ -145,6 +145,7 @@ impl Pipeline {
     pub(crate) fn handle_conn(&mut self, now: Now, event: ConnEvent) {
         match event {
             ConnEvent::Capable(conn, it) => self.conns.set_capabilities(conn, it),
+            ConnEvent::NoPrimary(ticket, cause) => self.conns.handle_no_primary(ticket, cause),
             ConnEvent::Waited(id, waited) => {
                 self.with_watches(now, &mut Vec::new(), |it, cx| it.handle_waited(cx, id, waited));
             }

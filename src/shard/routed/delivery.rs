@@ -58,6 +58,11 @@ impl Delivery {
         self.sender.unreachable()
     }
 
+    /// Why the cluster, or the primary of a partition, cannot be reached.
+    pub fn obstacle(&self) -> Option<&ConnError> {
+        self.unreachable().or(self.sender.no_primary())
+    }
+
     /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.
     pub fn send(&mut self, ctx: &mut Ctx<'_>, may_send: bool) {
         self.producer.is_warm(ctx.now.mono);
@@ -73,7 +78,7 @@ impl Delivery {
         token: Token,
         reply: Result<Reply, Failure>,
     ) {
-        if let Some(text) = self.sender.leaders.handle_reply(ctx, conn, token, &reply) {
+        if let Some(text) = self.sender.handle_reply(ctx, conn, token, &reply) {
             self.log(ctx, false, text);
         }
         if sender::is_error(&self.producer, token, &reply) {

@@ -245,7 +245,7 @@ impl RoutedFeed {
     pub fn snapshot(&self, now: Now) -> RoutedSnapshot {
         let Runner { source, delivery, .. } = &self.runner;
         let Delivery { plan, producer, barrier, state, .. } = delivery;
-        let (unreachable, last_error) = (delivery.unreachable(), delivery.last_error());
+        let (unreachable, last_error) = (delivery.obstacle(), delivery.last_error());
         let (policy, input) = (&self.policy, source.input());
         let starved_since = self.runner.memory.starved_since;
         let health = Health {

@@ -22,6 +22,8 @@ pub(super) struct Sender {
     conns: Vec<ConnId>,
     pub leaders: LeaderCache,
     unreachable: Option<ConnError>,
+    /// A request whose partition's primary cannot be reached, and why.
+    no_primary: Option<(Token, ConnError)>,
     /// The reply limit of a poll for one message.
     poll_limit: u64,
 }
@@ -32,12 +34,34 @@ impl Sender {
         let feed = dialer.feed;
         let leaders = LeaderCache::new(dialer, CONNECTIONS);
         let poll_limit = u64::from(max_batch_bytes) + TOPIC_REPLY;
-        Sender { feed, conns, leaders, unreachable: None, poll_limit }
+        Sender { feed, conns, leaders, unreachable: None, no_primary: None, poll_limit }
     }
 
     /// Why no connection is up, if that is known.
     pub fn unreachable(&self) -> Option<&ConnError> {
         self.unreachable.as_ref()
+    }
+
+    /// Why the primary of a partition cannot be reached, if that holds a request.
+    pub fn no_primary(&self) -> Option<&ConnError> {
+        self.no_primary.as_ref().map(|(_, cause)| cause)
+    }
+
+    /// Learns from a reply where its requests should go. Returns a log line if that changes.
+    pub fn handle_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        token: Token,
+        reply: &Result<Reply, Failure>,
+    ) -> Option<String> {
+        if let Some(cause) = ctx.conns.no_primary() {
+            // Every other node would lead to the same primary.
+            self.no_primary = Some((token, cause.clone()));
+            return None;
+        }
+        self.no_primary.take_if(|(held, _)| *held == token);
+        self.leaders.handle_reply(ctx, conn, token, reply)
     }
 
     pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
@@ -49,6 +73,7 @@ impl Sender {
         self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
         let Some(fallback) = self.any_up(ctx) else { return };
         self.unreachable = None;
+        self.no_primary.take_if(|_| producer.is_empty());
         while may_send && let Some(next) = producer.next(ctx.now.mono) {
             let (number, limit) = match next.token {
                 Token::Send(queue) => (queue.number(), RESERVE_LEAST),

@@ -1,9 +1,10 @@
 //! Mirrors between servers of 0.9 and 0.10, in any mix.
 
+use serde_json::Value;
 use tidegate::loopback::{Control, Fault, Producer, Restart, Scope, ServerVersion};
 
-use super::{Rig, THEN, each, loopbacks, ready};
-use crate::support::{Loopbacks, Pair};
+use super::{Rig, THEN, each, limit, loopbacks, ready, source, text};
+use crate::support::{Daemon, Loopbacks, Pair, eventually};
 
 const OLD: ServerVersion = ServerVersion::V0_9;
 const NEW: ServerVersion = ServerVersion::V0_10;
@@ -104,6 +105,65 @@ fn clusters_of_0_10_with_moving_primaries_copy_every_message_once() {
     daemon.stop();
     rig.assert_exact();
     assert_no_sessions([&east.down, &west.down]);
+}
+
+#[test]
+fn status_names_a_primary_that_is_unreachable_or_belongs_to_another_cluster() {
+    let test = "status_names_a_primary";
+    let Some((east, west)) = Loopbacks::with_nodes(test, 2).zip(Loopbacks::with_nodes(test, 2))
+    else {
+        return;
+    };
+    let pair = Pair { up: east.pair.down.clone(), down: west.pair.down.clone() };
+    for side in [&east.down, &west.down] {
+        side.set_server_version(NEW);
+        side.nodes(|nodes| nodes.spread_primaries(2));
+    }
+    let rig = Rig::new(&pair, 2);
+    rig.write_all(0..10);
+    // The destination's second node advertises the address of an upstream node.
+    let advertise = |node: &Control| {
+        west.down.nodes(|nodes| nodes.advertise(1, "127.0.0.1", node.address().port()));
+    };
+    advertise(&east.nodes[0]);
+    west.down.create_topic("s", "load", 2);
+    let load = "[sources.load]\nkind = \"random\"\nto = \"down\"\nstream = \"s\"\n\
+                topic = \"load\"\ninterval = \"100ms\"\nrequire_durable = \"off\"\n";
+    std::fs::write(rig.home.config_file(), rig.config.text(&rig.home) + load).expect("written");
+    let mut daemon = Daemon::start_written(&rig.home, &[]);
+    let names = |shown: Value, node: &Control, cause: &str| {
+        let detail = text(&shown["detail"]);
+        let is_named = detail.starts_with(&format!("{} cannot be reached", node.address()));
+        assert!(is_named && detail.contains(cause) && detail.contains("partition 1"), "{detail}");
+    };
+    names(rig.reason(&mut daemon, 1, "destination_unreachable"), &east.nodes[0], "another cluster");
+    let generator = |daemon: &Daemon, reason: &str| {
+        eventually(limit(), reason, || source(daemon, "load").filter(|it| it["reason"] == reason))
+    };
+    names(generator(&daemon, "destination_unreachable"), &east.nodes[0], "another cluster");
+    rig.ends_at(&mut daemon, 0, 10);
+    advertise(&west.nodes[1]);
+    rig.copied(&mut daemon);
+    generator(&daemon, "");
+
+    for (round, side, reason) in
+        [(1, &east, "upstream_unreachable"), (2, &west, "destination_unreachable")]
+    {
+        side.nodes[1].stop();
+        rig.write_all(round * 10..round * 10 + 10);
+        // The loss of the socket has the same reason, and comes first.
+        let shown = eventually(limit(), reason, || {
+            let feed = daemon.feed(&rig.topic, 1)?;
+            (feed["reason"] == reason && text(&feed["detail"]).contains("primary")).then_some(feed)
+        });
+        names(shown, &side.nodes[1], "refused");
+        rig.ends_at(&mut daemon, 0, round * 10 + 10);
+        side.nodes[1].start().expect("the node's port");
+        rig.copied(&mut daemon);
+        rig.reason(&mut daemon, 1, "");
+    }
+    daemon.stop();
+    rig.assert_exact();
 }
 
 #[test]
