@@ -126,6 +126,7 @@ impl Rig {
         self.check_names(case.named);
         let daemon = Daemon::start_written(&self.home, &[]);
         shows(&daemon, &format!("the user lacks {}", case.named));
+        shows(&daemon, "give the user the grant that the detail names");
         match case.missing.starts_with("manage") {
             true => grant(&self.brokers.down, &[case.missing]),
             false => grant(&self.brokers.down, &[READ, SEND]),
@@ -168,6 +169,25 @@ fn a_routed_source_names_each_missing_grant_and_needs_no_other() {
         rig.wait_for(0, 1);
         daemon.stop();
         rig.check_passes();
+    }
+}
+
+#[test]
+fn a_routed_source_names_a_refused_login_even_while_it_is_idle() {
+    let Some(rig) = Rig::new(Some(1)) else { return };
+    rig.configure(Some("max_count = 1\n"));
+    // The second start has nothing left to send.
+    for _ in 0..2 {
+        rig.brokers.down.set_user("tidegate", "another", &[READ, SEND]).expect("known names");
+        let daemon = Daemon::start_written(&rig.home, &[]);
+        let source_has = |field: &str, value: &str| {
+            eventually(limit(), value, || when(daemon.status()?["sources"][0][field] == value));
+        };
+        source_has("reason", "login_refused");
+        grant(&rig.brokers.down, &[READ, SEND]);
+        source_has("status", "Running");
+        rig.wait_for(0, 1);
+        daemon.stop();
     }
 }
 

@@ -6,6 +6,7 @@ use crate::commit::barrier::Barrier;
 use crate::commit::policy::CommitPolicy;
 use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
+use crate::iggy_wire::grants::LACKING;
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnError;
 use crate::status::reason::{self, Reason};
@@ -63,21 +64,26 @@ impl Health<'_> {
         if let Some(detail) = self.producer.refused_message() {
             return Some((since, reason::MESSAGE_TOO_LARGE, detail));
         }
-        if let Some(cause) = self.unreachable.filter(|_| is_waiting) {
-            let detail = format!("{cause}; {topic} is waited for");
-            let reason = if cause.is_tls() {
-                reason::CLUSTER_TLS_FAILED
-            } else {
-                reason::DESTINATION_UNREACHABLE
-            };
-            return Some((since, reason, detail));
+        if let Some(cause) = self.unreachable {
+            let reason = cause.reason(reason::DESTINATION_UNREACHABLE);
+            if is_waiting {
+                return Some((since, reason, format!("{cause}; {topic} is waited for")));
+            }
+            // An outage may end before the next message, but a refusal needs the operator.
+            if reason.code != reason::DESTINATION_UNREACHABLE.code {
+                return Some((since, reason, cause.to_string()));
+            }
         }
         if let Some(error) = self.producer.troubles(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };
             let is_named = !(error.topic.stream.is_empty() && error.topic.topic.is_empty());
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
             let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
-            return Some((since, reason::of_destination(error.reason), detail));
+            let reason = match reason::of_destination(error.reason) {
+                held if is_denied(held, &error.detail) => reason::UNAUTHORIZED,
+                held => held,
+            };
+            return Some((since, reason, detail));
         }
         let detail = if failures >= self.plan.commit_failure_threshold {
             let error = self.last_error;
@@ -111,4 +117,10 @@ impl Health<'_> {
         );
         self.overdue(since, now).map(|_| (since, reason::STALLED, detail))
     }
+}
+
+/// Whether a destination is `held` by failing requests, the last of which lacked a grant.
+fn is_denied(held: Reason, last_error: &str) -> bool {
+    let failing = [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code];
+    failing.contains(&held.code) && last_error.contains(LACKING)
 }
