@@ -28,7 +28,7 @@ use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{CaptureState, FeedState, StateFiles};
 
-/// Up to so many topics get the same note one by one.
+/// Up to this many topics get the same note individually.
 const LISTED_TOPICS: usize = 3;
 
 /// Checks the plan against its clusters. `running` is true if a daemon holds the state `files`.

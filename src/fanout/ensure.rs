@@ -33,7 +33,7 @@ pub struct TopicFacts {
 /// The settings for creating a topic.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipe<'a> {
-    /// Its name.
+    /// The topic's name.
     pub topic: &'a TopicName,
     /// The partition count and the options.
     pub defaults: &'a TopicDefaults,
@@ -136,7 +136,7 @@ impl Ensure {
                 self.step = Step::Stream;
                 Outcome::Catalogue(options.into_iter().map(|option| option.key).collect())
             }
-            // A server without the question has no option worth asking for.
+            // A server that does not support this request supports no relevant option.
             (Step::Options, Err(Failure::Refused(code)))
                 if (ServerError { code }).is_unsupported() =>
             {
@@ -177,7 +177,7 @@ impl Ensure {
         if error.is_exists() || error.is_already_applied() {
             return self.go(if step == Step::Stream { Step::Topic } else { Step::LookAgain });
         }
-        // The stream may be there, and making topics in it be permitted.
+        // The stream may already exist, and the user may be allowed to create topics in it.
         if step == Step::Stream && error.is_unauthorized() {
             self.is_stream_denied = true;
             return self.go(Step::Topic);

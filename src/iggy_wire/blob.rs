@@ -58,7 +58,8 @@ impl BatchHeader {
         }
     }
 
-    /// The same batch sent on: what the server owns is zero, and the checksum is to be computed.
+    /// The header for relaying the batch: the server's fields are zero, and the checksum is not
+    /// computed yet.
     pub(super) fn onward(&self) -> BatchHeader {
         BatchHeader {
             origin_timestamp: self.origin_timestamp,
@@ -108,11 +109,12 @@ impl Producer {
     }
 }
 
-/// What a record needs to be sent as it lies, found when it was checked. It waits in the record's
-/// own header, in reserved bytes that were seen to be zero: nobody else reads those again.
+/// The values needed to send a record in place, computed during its validation. They are stored in
+/// the reserved bytes of the record's own header, which were verified to be zero and are not read
+/// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seal {
-    /// Batch checksum of the header that it will get.
+    /// The batch checksum of the outgoing header.
     pub(super) checksum: u64,
     /// Length of its last frame.
     pub(super) last: u64,
@@ -230,10 +232,11 @@ pub(super) fn unsealed_frame_header(
     h
 }
 
-/// A batch checksum under way; lives on the stack. The hasher takes checksums in runs: it is slow
-/// with short pieces.
+/// An incremental batch checksum, kept on the stack. It buffers the frames' checksums, because the
+/// hasher is slow with short inputs.
 pub(super) struct BatchChecksum {
-    /// Of what waits no more. A few messages need none: they are hashed in one go.
+    /// The hash of the flushed input. A batch of few messages needs no hasher and is hashed in one
+    /// call.
     hasher: Option<RawHasher<&'static [u8; DEFAULT_SECRET_LENGTH]>>,
     waiting: [u8; WAITING],
     used: usize,
@@ -273,7 +276,7 @@ impl BatchChecksum {
         }
     }
 
-    /// Every frame of `blob`, which they tile.
+    /// Adds every frame of `blob`, which must consist of whole frames.
     pub(super) fn add_all(&mut self, blob: &[u8]) {
         let mut at = 0;
         while let Some(frame) = Frame::at(blob, at) {

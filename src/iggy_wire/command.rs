@@ -70,7 +70,7 @@ pub enum Request {
         /// Topic name.
         topic: Arc<str>,
     },
-    /// Operation 128 → [`Reply::Done`]; "exists" (1012) is a server error for the caller to judge.
+    /// Operation 128 → [`Reply::Done`]; "exists" (1012) is a server error for the caller to handle.
     CreateStream {
         /// Stream name.
         stream: Arc<str>,
@@ -154,8 +154,8 @@ pub enum Reply {
     Polled(Polled),
     /// The node that leads the partition, as far as the node asked knows.
     Primary(Node),
-    /// The confirmed first offset of the batch; `None` is an empty confirmation: done or not, the
-    /// position is unknown.
+    /// The confirmed first offset of the batch. `None` is an empty confirmation, after which the
+    /// outcome and the position are unknown.
     Sent {
         /// Offset the server gave to the first message.
         base_offset: Option<u64>,

@@ -79,7 +79,7 @@ pub struct Login {
 }
 
 impl Expect {
-    /// What answers this request.
+    /// The reply that this request expects.
     pub fn of(request: &Request) -> Expect {
         match request {
             Request::Ping => Expect::Ping,
@@ -188,7 +188,7 @@ pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Byt
     sections.chain(reply::polled(body).map(|(_, polled)| polled)).collect()
 }
 
-/// The reply to a login. `Ok(Err(None))` is the empty body that ends a login for good.
+/// Decodes the reply to a login. `Ok(Err(None))` is an empty body, which is a permanent refusal.
 pub fn decode_login(
     header: &ReplyHeader,
     body: Bytes,
@@ -280,8 +280,8 @@ fn sent(body: &[u8], partition: Option<u32>) -> Result<Option<u64>, WireError> {
     }
 }
 
-/// Most nodes of a cluster: connections are opened to them. No limit of the server's is known; its
-/// clusters have a handful.
+/// The most nodes of a cluster, which bounds the connections to it. The server has no known limit,
+/// and real clusters have a handful.
 pub const MOST_NODES: usize = 64;
 
 fn cluster(body: &[u8]) -> Result<Vec<Node>, WireError> {
@@ -376,7 +376,7 @@ fn option_texts(options: &WireOptions) -> impl Iterator<Item = TopicOption> {
     })
 }
 
-/// An error of the protocol crate in our words.
+/// Converts an error of the protocol crate.
 fn cold(what: &'static str) -> impl Fn(ProtocolError) -> WireError {
     move |error| match error {
         ProtocolError::UnexpectedEof { need, have, .. } => {

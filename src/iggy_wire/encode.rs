@@ -74,11 +74,11 @@ pub struct Outgoing {
     pub head: Bytes,
     /// The frames of a send, shared with the record.
     pub tail: Option<Bytes>,
-    /// More of them, from other buffers.
+    /// Further frames, from other buffers.
     pub more: Vec<Bytes>,
 }
 
-/// What the header says besides the request itself.
+/// The header fields that do not depend on the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// Client id.
@@ -277,7 +277,7 @@ fn send(stream: &str, topic: &str, to: SendTo, record: &Relay) -> Result<BytesMu
     Ok(buf)
 }
 
-/// A head buffer: room for `body` bytes behind a header that is still zero.
+/// A head buffer with a zeroed header and room for `body` bytes after it.
 pub(super) fn head(body: usize) -> BytesMut {
     let mut buf = BytesMut::with_capacity(HEADER_LEN.saturating_add(body));
     buf.put_bytes(0, HEADER_LEN);

@@ -1,8 +1,8 @@
-//! Reading and writing little-endian fields without a way to panic.
+//! Reads and writes little-endian fields without panicking.
 //!
-//! Fixed headers are arrays and their field positions are constants, so a field outside its
-//! header does not compile. Bodies of varying length go through [`Reader`], whose every step
-//! says what was cut and by how much.
+//! Fixed headers are arrays and their field positions are constants, so a field outside its header
+//! does not compile. Bodies of varying length go through [`Reader`], whose errors name the field
+//! and the number of missing bytes.
 
 use bytes::{BufMut, BytesMut};
 
@@ -33,12 +33,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// From the start of `body`.
+    /// Starts at the beginning of `body`.
     pub(super) fn new(body: &'a [u8]) -> Reader<'a> {
         Reader { rest: body }
     }
 
-    /// What is left.
+    /// The unread bytes.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -124,7 +124,7 @@ pub(super) fn bad_length(what: &'static str, seen: usize, expected: &'static str
     WireError::Invalid { what, seen: format!("{seen} bytes"), expected }
 }
 
-/// A 32-bit length of the wire as a length in memory; every target has at least 32 bits.
+/// Converts a 32-bit wire length to `usize`, which has at least 32 bits on every target.
 pub(super) fn wide(length: u32) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }

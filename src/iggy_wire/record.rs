@@ -1,13 +1,14 @@
 //! Batch records as polled, and their relay to another cluster without touching payloads.
 //!
-//! [`scan`] proves that frames tile a record, that deltas count up by one and that reserved
-//! bytes are zero; with [`Verify::Full`] also every checksum. A [`Record`] exists only behind
-//! that proof, so its methods cannot fail. A server that cuts a record keeps `base_offset` and
-//! the frames' deltas: the first offset is always base + first delta, and a head-cut record
-//! must be renumbered before it is sent, or the destination loses messages.
+//! [`scan`] verifies that a record consists of whole frames, that offset deltas increase by one and
+//! that reserved bytes are zero; with [`Verify::Full`] it also verifies every checksum. Only a
+//! verified record becomes a [`Record`], so its methods cannot fail. A server that slices a record
+//! keeps `base_offset` and the frames' deltas. So the first offset is always base + first delta,
+//! and a record without its first messages must be renumbered before it is sent, or the destination
+//! loses messages.
 //!
-//! Refused: non-contiguous deltas inside a record. Holes and repeats *between* records are the
-//! caller's to judge.
+//! Non-contiguous deltas inside a record are refused. The caller handles holes and repeats
+//! *between* records.
 
 use std::fmt;
 
@@ -62,7 +63,7 @@ pub struct MessageView<'a> {
 pub struct Relay {
     header: BatchHeader,
     blob: Bytes,
-    /// Frames behind those of `blob`, from other buffers.
+    /// The frames after those of `blob`, from other buffers.
     more: Vec<Bytes>,
     first_offset: u64,
 }
@@ -126,7 +127,7 @@ impl Record {
     pub(crate) fn base_offset(&self) -> u64 {
         self.base_offset
     }
-    /// Offset behind the last message.
+    /// The offset after the last message.
     pub fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.count))
     }
@@ -235,7 +236,7 @@ impl Record {
 }
 
 impl Relay {
-    /// A renumbered copy without the first `count` messages; `None` if it has no more.
+    /// A renumbered copy without the first `count` messages; `None` if no message remains.
     pub fn behind(&self, count: u32) -> Option<Relay> {
         let whole = scan(&self.stored(0, 0, 0), Verify::Full).ok()?.pop()?;
         Some(whole.from_offset(count.into())?.relay())
@@ -332,7 +333,7 @@ impl fmt::Debug for Relay {
     }
 }
 
-/// A record that was checked where it lies.
+/// A record that was validated in place.
 pub(super) struct Checked {
     pub(super) header: BatchHeader,
     /// Where its frames begin and end.
@@ -340,7 +341,7 @@ pub(super) struct Checked {
     pub(super) first_delta: u32,
     /// Where the last frame begins, counted from the first.
     pub(super) last: usize,
-    /// Batch checksum it has when it is sent as it lies; `None` where it probably is not.
+    /// The batch checksum for sending the record in place; `None` if it will probably be rewritten.
     pub(super) onward: Option<u64>,
 }
 
@@ -350,12 +351,12 @@ impl Checked {
         self.header.base_offset.saturating_add(u64::from(self.first_delta))
     }
 
-    /// Offset behind the last message.
+    /// The offset after the last message.
     pub(super) fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.header.message_count))
     }
 
-    /// What it needs to be sent as it lies.
+    /// The values needed to send the record in place.
     pub(super) fn seal(&self) -> Option<Seal> {
         let last = u64::try_from(self.frames.len().saturating_sub(self.last)).ok()?;
         self.onward.map(|checksum| Seal { checksum, last })
@@ -468,7 +469,7 @@ fn walk(
         let why = format!("batch checksum: saw {seen:016x}, computed {computed:016x}");
         return Err(RecordError { offset, why });
     }
-    // Behind a cut head everything is renumbered.
+    // A record without its first messages is renumbered, so the checksum would not apply.
     let onward = onward.filter(|_| first_delta == 0).map(BatchChecksum::finish);
     Ok(Walked { first_delta, last, onward })
 }
@@ -584,7 +585,7 @@ mod tests {
                 bad[at] ^= 1 << bit;
                 let error = scan(&Bytes::from(bad), Verify::Full).unwrap_err();
                 let nth = ends.iter().filter(|end| **end <= at).count() as u64;
-                // Nothing but itself vouches for the first frame's delta.
+                // No other field can reveal damage to the first frame's delta.
                 if !(256 + 24..256 + 28).contains(&at) {
                     assert_eq!(error.offset, BASE + nth, "byte {at} bit {bit}: {error}");
                 }

@@ -1,4 +1,4 @@
-//! The handle of whoever runs the broker: faults, direct access to the log, stop and restart.
+//! The control handle of a broker: faults, direct access to the log, stop and restart.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::fmt;
@@ -26,7 +26,7 @@ use super::server::{Shared, unix_micros};
 use super::v0_10::Behaviour;
 use super::version::ServerVersion;
 
-/// Looks into a running broker and makes it misbehave. Cheap to clone.
+/// Inspects a running broker and injects faults. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
     pub(super) shared: Arc<Shared>,
@@ -155,7 +155,7 @@ impl Control {
         self.core().faults.log()
     }
 
-    /// Lets held replies go; how many there were.
+    /// Releases the held replies and returns their number.
     pub fn release_held(&self) -> usize {
         self.shared.all_links().iter().map(|link| link.release()).sum()
     }
@@ -360,7 +360,7 @@ impl Control {
         self.with_topic(stream, topic, |topic| topic.width())
     }
 
-    /// Appends past the wire, as a foreign writer would; the first offset comes back.
+    /// Appends directly, as a foreign writer would, and returns the first offset.
     pub fn append(
         &self,
         stream: &str,

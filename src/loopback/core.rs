@@ -1,4 +1,4 @@
-//! The broker without sockets: connections, sessions, the way of a request through the faults.
+//! The broker without sockets: connections, sessions, and request handling with faults.
 //!
 //! `handle` takes one decoded request and the time and returns what to write, when, and whether
 //! to close. Requests of one connection must be handed in in the order they were read.
@@ -65,7 +65,7 @@ pub struct Settings {
     pub port: u16,
 }
 
-/// What the front does next.
+/// The next action of the TCP front.
 #[derive(Debug)]
 pub enum Effect {
     /// Write a frame.
@@ -245,7 +245,7 @@ impl Core {
         self.connections.remove(&connection);
     }
 
-    /// One request in, what to do out.
+    /// Handles one request and returns its effects.
     pub fn handle(&mut self, connection: u64, mut inbound: Inbound, now: u64) -> Vec<Effect> {
         let (head, is_0_10) = (inbound.head, self.speaks_0_10());
         let context = if is_0_10 { inbound.context } else { Context::default() };
@@ -460,7 +460,7 @@ impl Core {
         effects
     }
 
-    /// What is answered before anything is looked up; `None` lets the request through.
+    /// Refusals that precede any lookup. `None` lets the request through.
     fn gate(&self, call: &Call, inbound: &Inbound) -> Option<Answer> {
         let head = &call.head;
         let known = Operation::is_known_code(head.operation) && head.operation != 0;

@@ -1,4 +1,4 @@
-//! An in-process Iggy broker: the official SDK talks to it, and it can be told to misbehave.
+//! An in-process Iggy broker with fault injection. The official SDK can connect to it.
 //!
 //! ```text
 //! TCP ── server (threads, sockets, clock) ──▶ core (sessions, catalogue, faults) ──▶ log (records)

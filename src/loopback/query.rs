@@ -1,4 +1,4 @@
-//! Questions about streams, topics, groups, clients, tokens and the broker itself.
+//! Queries about streams, topics, groups, clients, tokens and the broker itself.
 
 use bytes::Bytes;
 use iggy_binary_protocol::codes;

@@ -21,7 +21,7 @@ use crate::sim::world::World;
 
 macro_rules! faults {
     ($($name:ident,)*) => {
-        /// One thing that goes wrong.
+        /// A named fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Fault { $($name,)* }
 
@@ -117,13 +117,13 @@ impl Fault {
         }
     }
 
-    /// It is about the process, or what the process is told.
+    /// Whether the fault needs a running daemon.
     pub fn needs_a_daemon(self) -> bool {
         use Fault::*;
         matches!(self, Killed | StateDamaged | StoppedInOrder | Paused)
     }
 
-    /// It waits for a request that it is about.
+    /// Whether the fault waits for a matching request.
     pub fn is_about_requests(self) -> bool {
         (Fault::SendDropped..=Fault::Evicted).contains(&self)
     }
@@ -132,7 +132,7 @@ impl Fault {
         (Fault::DatabaseStops..=Fault::SlotDropped).contains(&self)
     }
 
-    /// What a broker is told to do, where it is about single requests.
+    /// The broker rule for a fault of single requests.
     fn named(self, rng: &mut fastrand::Rng) -> Option<(usize, Named, Scope)> {
         let millis = |rng: &mut fastrand::Rng, most| Duration::from_millis(rng.u64(1..most));
         let send = |named| (WEST, named, Scope::sends());
@@ -166,7 +166,7 @@ impl Fault {
     }
 }
 
-/// Whom that befell which a broker did to a request.
+/// The scope that a broker's applied fault affected.
 pub fn reach_of(cluster: usize, applied: &AppliedFault) -> Reach {
     match &applied.place {
         Some((stream, topic, number)) => Reach::Partition(TopicName::new(stream, topic), *number),
@@ -181,7 +181,7 @@ pub fn users_of(cluster: usize) -> Reach {
 /// Least time that `settle` gives a lost request, milliseconds.
 pub const SETTLE: u64 = 500;
 
-/// Ends everything that lasts.
+/// Clears all lasting faults.
 pub fn mend(world: &mut World) {
     for cluster in &mut world.clusters {
         cluster.core.faults().clear_all();
@@ -195,7 +195,7 @@ pub fn mend(world: &mut World) {
 }
 
 impl Sim {
-    /// Has `fault` happen, now or with the next request that it is about.
+    /// Applies `fault`, now or at the next matching request.
     pub fn strike(&mut self, fault: Fault) {
         let rng = &mut self.rng;
         if let Some((cluster, named, scope)) = fault.named(rng) {
@@ -216,7 +216,7 @@ impl Sim {
         }
     }
 
-    /// Whom it befell; `None` if it changed nothing, or not yet.
+    /// Applies a fault and returns its scope; `None` if it has had no effect yet.
     fn befall(&mut self, fault: Fault) -> Option<Reach> {
         match fault {
             Fault::UpstreamCut => self.cut(EAST),
@@ -340,7 +340,8 @@ impl Sim {
         (log.earliest().min(end) > before).then_some(Reach::Partition(topic.name, partition))
     }
 
-    /// What goes was there for its readers: the shadow keeps it.
+    /// Applies retention at the destination. The shadow keeps the removed messages, because they
+    /// were delivered.
     fn destination_retention(&mut self) -> Option<Reach> {
         let (line, topic) = self.any_line();
         let partition = self.lines[line].partition;
@@ -359,7 +360,7 @@ impl Sim {
         (first > before).then_some(Reach::Partition(topic.name, partition))
     }
 
-    /// Somebody else writes to the destination; the next message from upstream brings that out.
+    /// Writes a foreign message to the destination. The next copied message reveals it.
     fn write_foreign(&mut self) -> Option<Reach> {
         let (line, Topic { name, .. }) = self.any_line();
         let partition = self.lines[line].partition;
@@ -430,7 +431,7 @@ impl Sim {
         had_messages.then_some(Reach::Topic(name))
     }
 
-    /// Somebody deletes a topic; upstream it is created again at once.
+    /// Deletes a topic. An upstream topic is recreated at once.
     fn make_anew(&mut self, cluster: usize) -> Option<Reach> {
         let number = self.rng.usize(0..self.topics.len());
         let Topic { name, partitions } = self.topics[number].clone();
@@ -473,7 +474,7 @@ impl Sim {
         Some(Reach::Topic(name.clone()))
     }
 
-    /// False where nobody can tell a difference.
+    /// Returns false if the fault has no observable effect.
     fn unsettle_nodes(&mut self, fault: Fault) -> bool {
         let cluster = &mut self.world.clusters[WEST];
         let (count, nodes) = (cluster.nodes.len(), cluster.core.nodes());
@@ -510,7 +511,8 @@ impl Sim {
         let fault =
             if may_happen { FileFault::HappensAndFails(errno) } else { FileFault::Fails(errno) };
         self.world.disk.trouble.push(Trouble { step, fault });
-        // Feeds that rest, or begin again, hardly save: left to chance they would never meet it.
+        // Paused and restarting feeds rarely save, so chance alone would never apply this fault to
+        // them.
         let key = self.sources().swap_remove(0);
         match (self.rng.u8(0..8), &mut self.daemon) {
             (0, _) => self.pause(&key, true),

@@ -42,8 +42,8 @@ mod world;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds that once found a fault of the program. Where scenarios come to be drawn otherwise they
-/// tell another story: a unit test keeps what can be kept of the first one.
+/// Seeds that once found a bug. A change in how scenarios are drawn changes what a seed does, so
+/// unit tests preserve the original cases as far as possible.
 const REGRESSIONS: [u64; 11] = [
     37,    // a start relied on a file that a power loss took back
     504, // a probe was repeated without a pause: `a_probe_that_is_not_accepted_waits_like_any_send`

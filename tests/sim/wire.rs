@@ -113,7 +113,7 @@ impl Wires {
         self.drive(world, number, |_, _| ());
     }
 
-    /// Ends a connection by the daemon's word.
+    /// Closes a connection at the daemon's command.
     pub fn close(&mut self, world: &mut World, owner: Owner, conn: ConnId) {
         if let Some(number) = self.find(owner, conn) {
             self.drive(world, number, |link, world| link.client.close(now(world)));

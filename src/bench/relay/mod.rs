@@ -51,16 +51,16 @@ const RATE: u32 = 10_000;
 /// Arguments of `tidegate bench relay`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-How the figures are made:
+How the figures are measured:
   messages_per_second      messages acked between the first ack and the last one, over that time
-  megabytes_per_second     payload bytes of those, in 10^6 bytes
+  megabytes_per_second     their payload bytes over that time, in 10^6 bytes
   cpu_seconds_per_gb       user and system time of the process from start to end, all threads and
                            the kernel's workers among them, per 10^9 payload bytes acked
   cpu_seconds_per_million  the same per million messages
   p50_us, p99_us           from the moment a message was due at its producer until the destination
                            had acked it, at 10,000 messages a second (--latency)
-All are medians of the runs; runs of both sides take turns. The peers: copy does the polls and
-sends of a mirror without looking at a record; sdk is the official client in a loop.")]
+All figures are medians of the runs, and the two sides alternate. The peer copy performs a mirror's
+polls and sends without reading the records. The peer sdk is the official client in a loop.")]
 pub struct RelayArgs {
     /// Payload bytes per message
     #[arg(long, value_name = "BYTES", default_value_t = 1_000,
@@ -82,7 +82,7 @@ pub struct RelayArgs {
     #[arg(long, value_name = "SECONDS", conflicts_with = "messages",
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
-    /// Messages per run [default: 2 GB or 4 million messages, whichever is less]
+    /// Messages per run; the default is 2 GB or 4 million messages, whichever is less
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
     /// Whether tidegate verifies the checksum of every message

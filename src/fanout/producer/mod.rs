@@ -51,7 +51,7 @@ pub enum Written {
     Added,
     /// The message fits no frame, and blocks its partition of this destination.
     Held(DestId),
-    /// The message fits no frame and was dropped.
+    /// The message exceeds the frame limit and was dropped.
     Dropped,
     /// The message has at least this size and fits no frame. The caller adds a dead letter.
     DeadLetter(DestId, usize),

@@ -1,4 +1,4 @@
-//! A whole way out against a small model of a cluster.
+//! Tests the whole producer against a small model of a cluster.
 
 mod changes;
 mod jumps;
@@ -28,7 +28,7 @@ struct World {
     options: Vec<TopicOption>,
     partitions: usize,
     created_at: u64,
-    /// Topics whose requests end like this.
+    /// Topics whose requests fail, with the failure.
     broken: BTreeMap<String, Failure>,
     refuse_making: Option<u32>,
     headers: Vec<Vec<u8>>,
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// Routes and writes a row; what became of it.
+    /// Routes and writes a row, and returns the routing result.
     fn write(&mut self, id: u128, texts: &[Option<&str>]) -> Routed {
         let routed = self.producer.route(&self.bound, &row(texts));
         let (dest, choice, letter) = match routed {
@@ -86,7 +86,7 @@ impl World {
         self.producer.close(self.now)
     }
 
-    /// Answers everything that is asked until nothing is, without letting time pass.
+    /// Answers requests until there are none, without advancing time.
     fn run(&mut self) {
         while let Some(ask) = self.producer.next(self.now) {
             let answer = self.answer_to(&ask.request);
@@ -354,7 +354,7 @@ fn dead_letters_carry_their_reason_wherever_it_is_found() {
                 dead_letter = { stream = \"dead\", topic = \"letters\" }";
     let mut world = World::new(&routed(text));
     world.write(1, &[Some("bad"), Some("s"), None]);
-    // Not yet known to be outside.
+    // The partition id is not yet known to be out of range.
     world.write(2, &[Some("a"), Some("s"), Some("7")]);
     world.write(3, &[Some("a"), Some("s"), Some("1")]);
     world.producer.close(world.now);

@@ -173,7 +173,7 @@ mod tests {
     use crate::loopback::{Inside, Tally};
     use crate::shard::event::{ConnId, Event, Failure};
 
-    /// Logs in whom it likes and answers nothing else.
+    /// A broker that accepts logins and answers no other request.
     struct Mute(Inside);
 
     impl Broker for Mute {

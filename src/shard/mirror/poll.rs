@@ -20,7 +20,7 @@ use crate::time::UnixMicros;
 
 /// How many replies a feed holds: one that is being sent, and one that is ready.
 const REPLIES_AHEAD: usize = 2;
-/// The same when the round trip is long, as long as less than a full batch waits.
+/// The read-ahead limit on a long round trip, while less than a full batch is buffered.
 const REPLIES_FAR_AHEAD: usize = PARTS_MOST;
 /// The pause between polls of a log that returns less than it held.
 const NOT_READY_PAUSE: Duration = Duration::from_millis(250);

@@ -1,13 +1,13 @@
-//! Resume takes a feed from "nothing is known" to "sending is safe".
+//! Resume determines a feed's position, so that it can send safely.
 //!
 //! ```text
 //! Identifying ─▶ Searching ─▶ read the end ─┬─ no position ─▶ Locating ──┬─▶ resumed
 //!                                           └─ a position ──▶ Comparing ─┘
 //! ```
 //!
-//! The destination's log is the truth: its end, through the saved deltas, gives the upstream
-//! position. An end below the known one is accepted only if it persists, because a server that is
-//! starting answers as if it were empty.
+//! The destination's log is authoritative: its end offset, translated by the saved deltas, gives
+//! the upstream position. An end below the known one is accepted only if it persists, because a
+//! starting server answers as if it were empty.
 
 use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
 use super::history::{Reset, older_topic};
@@ -252,7 +252,7 @@ impl Resume {
             );
             destination_lost(parts, detail)?;
         }
-        // Only another destination topic explains it. Another history upstream does not.
+        // Only a new destination topic resolves a divergence. A new upstream history does not.
         if let Some(detail) = self.divergence.take().filter(|_| !is_refill(parts)) {
             return fail(reason::DIVERGED, detail);
         }
