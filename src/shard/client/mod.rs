@@ -192,7 +192,7 @@ impl Client {
                 calls.push(ticket, Call::new(now, request.clone(), reply_limit, timeout))
             }),
             // The caller still takes the slot for up, and would repeat a failed request at once.
-            Phase::LoggingOut { .. } => {
+            Phase::LoggingOut { .. } | Phase::Closing(_) => {
                 self.pool.lost.insert(ticket);
                 return;
             }

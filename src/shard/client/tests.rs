@@ -285,6 +285,16 @@ fn a_lost_socket_ends_the_client_and_the_next_one_binds_its_session() {
 }
 
 #[test]
+fn a_request_to_an_ending_client_fails_only_with_its_end() {
+    let mut rig = Rig::new().ready();
+    rig.fault(Fault::DropRequest, Scope::any(), 1);
+    let closed_at = rig.now;
+    rig.close();
+    assert_eq!((rig.send(0), rig.now - closed_at), (Err(Failure::Lost), super::LOGOUT_WAIT));
+    assert_eq!(rig.down(), ConnError::Closed);
+}
+
+#[test]
 fn a_close_logs_out_past_a_send_in_flight_and_never_waits_long() {
     let mut rig = Rig::new().ready();
     rig.fault(Fault::DropRequest, Scope::sends(), 1);
