@@ -133,14 +133,14 @@ fn a_cluster_that_cannot_be_used_exits_with_4_and_says_why() {
     assert!(advice.contains("correct username and password"), "{advice}");
     assert!(!checked.report.to_string().contains("hunter2"), "a secret is shown");
 
-    let options = ServerOptions { version: "0.10.1".to_owned(), ..ServerOptions::default() };
+    let options = ServerOptions { version: "0.11.1".to_owned(), ..ServerOptions::default() };
     let newer = Server::start(options).expect("a broker");
     let config = to(&newer.address().to_string());
     Checked::of(&home, &config).notes("it will be created");
     let [_, seen, expected, _] =
         Checked::of(&home, &config.down("allow_untested_server", false)).only(4);
-    assert!(seen.contains("runs version 0.10.1"), "{seen}");
-    assert_eq!(expected, "version 0.9.x");
+    assert!(seen.contains("runs version 0.11.1"), "{seen}");
+    assert_eq!(expected, "version 0.9.x or 0.10.x");
 }
 
 #[test]
