@@ -1,4 +1,4 @@
-//! What a [`ClusterPlan`](super::ClusterPlan) does not say about reaching a cluster: TLS, and where
+//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, and where
 //! the credentials come from. References are kept as written, so that the driver can read their
 //! files again.
 
