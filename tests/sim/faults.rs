@@ -346,6 +346,12 @@ impl Sim {
         let (line, topic) = self.any_line();
         let partition = self.lines[line].partition;
         let place = (&*topic.name.stream, &*topic.name.topic);
+        // Retention would hide the loss in a partition that is empty and reports its old end.
+        let west = &mut self.world.clusters[WEST];
+        let is_emptied = |id| west.log(place, id).map(|log| log.messages() == 0 && log.end() > 0);
+        if (0..).map_while(is_emptied).any(|it| it) {
+            return None;
+        }
         let mut gone = self.world.clusters[WEST].read(place, partition);
         let log = self.world.clusters[WEST].log(place, partition)?;
         let before = log.earliest();
