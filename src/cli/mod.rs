@@ -12,6 +12,7 @@ pub mod check_online;
 mod exit;
 pub mod log;
 pub mod loopback;
+mod manual;
 mod outages;
 pub mod report;
 pub mod route;
@@ -68,6 +69,24 @@ pub enum Command {
     State(state::StateCommand),
 }
 
+/// The subcommands that the released [`Command`] lacks.
+#[derive(Debug, Subcommand)]
+enum LaterCommand {
+    /// Print the completion script for a shell
+    Completions(manual::CompletionsArgs),
+    /// Print the manual page, or write one page for each subcommand
+    Man(manual::ManArgs),
+}
+
+impl LaterCommand {
+    fn run(self, level: Option<&str>) -> ExitCode {
+        match self {
+            Self::Completions(args) => manual::completions(&args, command_line()).into(),
+            Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
+        }
+    }
+}
+
 /// Runs the process's command line.
 pub fn main() -> ExitCode {
     main_with(std::env::args_os())
@@ -84,7 +103,11 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// The released [`Arguments`], with the subcommands that were added since.
 fn command_line() -> clap::Command {
+    let later = LaterCommand::augment_subcommands(clap::Command::new("tidegate"));
     Arguments::command()
+        .subcommands(later.get_subcommands().cloned())
+        // One position for all lists them by name.
+        .mut_subcommands(|it| it.display_order(0))
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
         .mut_subcommand("bench", SourceBench::augment_subcommands)
         .mut_subcommand("bench", crate::bench::add_options)
@@ -98,6 +121,9 @@ fn command_line() -> clap::Command {
 fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
     let level = matches.get_one::<String>("log_level").map(String::as_str);
     Ok(match matches.subcommand() {
+        Some((name, _)) if LaterCommand::has_subcommand(name) => {
+            LaterCommand::from_arg_matches(matches)?.run(level)
+        }
         Some(("bench", bench))
             if bench.subcommand_name().is_some_and(SourceBench::has_subcommand) =>
         {
