@@ -17,9 +17,11 @@ use crate::shard::pipeline::reserve::Use;
 const QUERY_BYTES: u64 = COMPARE_BYTES + 64 * 1024;
 /// How many nodes a resume queries for the end offset at once.
 pub(super) const VOTES_AT_ONCE: usize = 4;
-
-const _: () = assert!(4 * TOPIC_REPLY <= QUERY_BYTES);
-const _: () = assert!(VOTES_AT_ONCE as u64 * TOPIC_REPLY <= QUERY_BYTES);
+/// Reply limit of a vote. It fits a topic in the layout of 0.9; on 0.10 a vote counts only if it
+/// finds no topic.
+pub(super) const VOTE_REPLY: u64 = QUERY_BYTES / VOTES_AT_ONCE as u64;
+/// Reply limit of a roster: what the two topic lookups leave of the loan.
+pub(super) const ROSTER_REPLY: u64 = QUERY_BYTES / 2 - TOPIC_REPLY;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LargeSlot {

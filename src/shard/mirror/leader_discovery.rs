@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use super::buffers::VOTES_AT_ONCE;
+use super::buffers::{VOTE_REPLY, VOTES_AT_ONCE};
 use super::parts::{Flow, Parts, Transition, hold};
 use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
@@ -153,7 +153,7 @@ impl QuorumRead {
                     vote.is_in_flight = true;
                     free -= 1;
                     let request = vote.query.request();
-                    parts.request_at(ctx, vote.conn, request, Purpose::Vote, TOPIC_REPLY);
+                    parts.request_at(ctx, vote.conn, request, Purpose::Vote, VOTE_REPLY);
                 }
                 Reach::Up | Reach::Soon => {}
                 Reach::Failed(why) => vote.answer = Some(Err(Silence::Mute(why))),

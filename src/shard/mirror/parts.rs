@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::buffers::Buffers;
+use super::buffers::{Buffers, ROSTER_REPLY};
 use super::health::Health;
 use super::history::History;
 use super::leader::Leader;
@@ -22,7 +22,7 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnError, ConnId, FeedSpec};
-use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter};
+use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, Waiter};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
@@ -221,7 +221,7 @@ impl Parts {
     pub fn request_roster(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose) -> bool {
         let is_first = ctx.conns.takes_roster(self.conn_for(purpose));
         if is_first {
-            self.request(ctx, Request::ClusterMetadata, purpose, TOPIC_REPLY);
+            self.request(ctx, Request::ClusterMetadata, purpose, ROSTER_REPLY);
         }
         is_first
     }

@@ -24,7 +24,7 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{MAX_PARTITIONS, Purpose, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::Doubt;
 use crate::status::reason;
@@ -204,6 +204,15 @@ impl Resume {
         let waiting =
             if conn == parts.up { reason::WAITING_UPSTREAM } else { reason::WAITING_DESTINATION };
         match why {
+            Failure::TooLarge { size }
+                if matches!(purpose, Purpose::UpstreamTopic | Purpose::DownstreamTopic) =>
+            {
+                parts.ledger.error(format!(
+                    "the topic's description has {size} bytes, expected at most {TOPIC_REPLY}: \
+                     a mirrored topic may have {MAX_PARTITIONS} partitions"
+                ));
+                Ok(())
+            }
             Failure::TooLarge { .. } | Failure::Lost => {
                 self.has_large_message |= matches!(why, Failure::TooLarge { .. });
                 parts.ledger.error(detail);

@@ -26,8 +26,11 @@ pub const UPSTREAM_CONNECTIONS: usize = 4;
 /// because all feeds of a lost connection must resume.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
 
-/// Reply limit of a topic lookup. It fits 1,000 partition rows and all options many times.
-pub(crate) const TOPIC_REPLY: u64 = 256 * 1024;
+/// The most partitions of one topic whose lookup is certain to fit [`TOPIC_REPLY`].
+pub(crate) const MAX_PARTITIONS: u64 = 4096;
+/// Reply limit of a topic lookup. A partition's row has 40 bytes on 0.9, and on 0.10 it has 66 and
+/// two for each replica. The rest is for the topic's name and options.
+pub(crate) const TOPIC_REPLY: u64 = MAX_PARTITIONS * 96;
 
 /// The request for a topic's identity and partitions.
 pub(crate) fn look_up(topic: &TopicName) -> Request {

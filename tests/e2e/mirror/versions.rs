@@ -17,6 +17,20 @@ fn assert_no_sessions(sides: [&Control; 2]) {
 }
 
 #[test]
+fn a_topic_of_4096_partitions_is_looked_up_on_servers_of_0_10() {
+    let Some(brokers) = loopbacks("a_topic_of_4096_partitions") else { return };
+    let rig = Rig::without_topic(&brokers.pair, 1);
+    rig.pair.up.create_topic(&rig.topic, 512);
+    (1..8).for_each(|_| rig.pair.up.add_partitions(&rig.topic, 512));
+    brokers.up.set_server_version(NEW);
+    brokers.down.set_server_version(NEW);
+    // Each partition looks both topics up, so the first that runs shows that the replies fit.
+    let daemon = rig.start();
+    daemon.says(r#""message":"running","source":"mirror","topic""#);
+    daemon.kill();
+}
+
+#[test]
 fn any_mix_of_versions_copies_messages_and_topic_options() {
     each(&[(OLD, NEW), (NEW, OLD), (NEW, NEW)], |&(from, to)| {
         let Some(brokers) = loopbacks("any_mix_of_versions") else { return };
