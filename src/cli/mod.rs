@@ -9,6 +9,7 @@ pub mod announce;
 pub mod check;
 mod check_listeners;
 pub mod check_online;
+mod config_command;
 mod exit;
 pub mod log;
 pub mod loopback;
@@ -72,6 +73,9 @@ pub enum Command {
 /// The subcommands that the released [`Command`] lacks.
 #[derive(Debug, Subcommand)]
 enum LaterCommand {
+    /// Write a starter configuration, or print the effective one or its schema
+    #[command(subcommand)]
+    Config(config_command::ConfigCommand),
     /// Print the completion script for a shell
     Completions(manual::CompletionsArgs),
     /// Print the manual page, or write one page for each subcommand
@@ -81,6 +85,7 @@ enum LaterCommand {
 impl LaterCommand {
     fn run(self, level: Option<&str>) -> ExitCode {
         match self {
+            Self::Config(command) => with_logs(level, command.json(), || command.run()),
             Self::Completions(args) => manual::completions(&args, command_line()).into(),
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
         }

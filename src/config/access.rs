@@ -178,7 +178,7 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
     let plan = TlsPlan {
         ca_file: read_ca_file(&table).or(string.ca_file),
         domain: read_domain(&table).or(string.domain),
-        insecure_skip_verify: table.boolean("insecure_skip_verify").unwrap_or(false),
+        insecure_skip_verify: table.boolean_or("insecure_skip_verify", false),
     };
     if plan.insecure_skip_verify {
         let said = words(

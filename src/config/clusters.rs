@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::access::{self, AccessPlan, LoginPlan};
 use super::connection_string::{self, ConnectionString, TlsWishes};
+use super::describe::Used;
 use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Section, short, words};
 use crate::secret::Secret;
@@ -164,23 +165,29 @@ fn read_cluster(
         (read_addresses(section), read_credentials(section), TlsWishes::default())
     };
     let tls = has_tls.then(|| access::read_tls(section, wishes.clone())).flatten();
-    let connect_timeout = section.interval("connect_timeout");
-    let request_timeout = section.interval("request_timeout");
+    let connect_timeout = section.interval_or("connect_timeout", Duration::from_secs(5));
+    let request_timeout = section.interval_or("request_timeout", Duration::from_secs(10));
     let settle = section.interval("settle");
-    let allow_untested_server = section.boolean("allow_untested_server");
+    let allow_untested_server = section.boolean_or("allow_untested_server", false);
     let addresses = addresses?;
     let settle = Settle {
         configured: settle.unwrap_or(usual_settle(addresses.len())),
         several: settle.unwrap_or(SETTLE_SEVERAL),
     };
+    if settle.configured == settle.several {
+        section.record_default("settle", settle.configured);
+    } else {
+        let note = "longer for a mirror if the server reports several nodes";
+        section.record("settle", Used::Implied(settle.configured.into(), note));
+    }
     let plan = ClusterPlan {
         key: key.into(),
         addresses,
         credentials: credentials?,
-        connect_timeout: connect_timeout.unwrap_or(Duration::from_secs(5)),
-        request_timeout: request_timeout.unwrap_or(Duration::from_secs(10)),
+        connect_timeout,
+        request_timeout,
         settle,
-        allow_untested_server: allow_untested_server.unwrap_or(false),
+        allow_untested_server,
     };
     let login = LoginPlan::of(section, &plan, wishes);
     named.then_some((plan, AccessPlan { tls, login }))
@@ -228,8 +235,9 @@ fn read_addresses(section: &Section<'_>) -> Option<Vec<String>> {
         }
         (true, false) => {
             let text = single?;
-            check_address(section, "address", &text.value, &text.shown)
-                .then(|| vec![with_default_port(&text.value)])
+            let address = with_default_port(&text.value);
+            section.record("address", Used::Value(address.as_str().into()));
+            check_address(section, "address", &text.value, &text.shown).then(|| vec![address])
         }
         (false, true) => {
             let texts = several?;
@@ -242,7 +250,9 @@ fn read_addresses(section: &Section<'_>) -> Option<Vec<String>> {
             let good = texts.iter().fold(true, |good, (_, text)| {
                 check_address(section, "addresses", &text.value, &text.shown) && good
             });
-            good.then(|| texts.iter().map(|(_, text)| with_default_port(&text.value)).collect())
+            let all: Vec<_> = texts.iter().map(|(_, it)| with_default_port(&it.value)).collect();
+            section.record("addresses", Used::Value(all.clone().into()));
+            good.then_some(all)
         }
     }
 }

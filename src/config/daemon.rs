@@ -33,20 +33,22 @@ pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<Daem
     let state_dir = read_state_dir(&section);
     let shards = read_shards(&section);
     let max_buffered_bytes = section.size("max_buffered_bytes");
-    let drain_timeout = section.interval("drain_timeout");
-    let core_dumps = section.boolean("core_dumps");
+    let max_buffered_bytes = section.bytes_or("max_buffered_bytes", max_buffered_bytes, 128 << 20);
+    let drain_timeout = section.interval_or("drain_timeout", Duration::from_secs(30));
+    let core_dumps = section.boolean_or("core_dumps", false);
     let formats =
         [("text", Some(LogFormat::Text)), ("json", Some(LogFormat::Json)), ("auto", None)];
     let log_format = section.choice("log_format", &formats, &[]);
-    let log_level = read_log_level(&section);
+    section.record_default("log_format", "auto");
+    let log_level = section.or("log_level", read_log_level(&section), "info".to_owned());
     Some(DaemonPlan {
         state_dir: state_dir?,
         shards: shards.unwrap_or(Shards::Auto),
-        max_buffered_bytes: max_buffered_bytes.unwrap_or(128 << 20),
-        drain_timeout: drain_timeout.unwrap_or(Duration::from_secs(30)),
-        core_dumps: core_dumps.unwrap_or(false),
+        max_buffered_bytes,
+        drain_timeout,
+        core_dumps,
         log_format: log_format.flatten(),
-        log_level: log_level.unwrap_or_else(|| "info".to_owned()),
+        log_level,
     })
 }
 
@@ -104,6 +106,7 @@ fn read_state_dir(section: &Section<'_>) -> Option<PathBuf> {
 }
 
 fn read_shards(section: &Section<'_>) -> Option<Shards> {
+    section.record_default("shards", "auto");
     if section.is_integer("shards") {
         let count = section.number("shards", 1..=MOST_SHARDS)?;
         return u16::try_from(count).ok().map(Shards::Count);

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
+use super::describe::{self, Node};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::plan::Config;
 use super::reader::Document;
@@ -41,6 +42,12 @@ pub(crate) fn read_file(
     let (text, name) = (read_config(path)?, path.display().to_string());
     let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
     Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document, is_available)? })
+}
+
+/// The effective configuration of the file at `path`, with its secrets masked.
+pub(crate) fn read_effective(path: &Path) -> Result<Node, ConfigErrors> {
+    let (text, name) = (read_config(path)?, path.display().to_string());
+    describe::effective(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
 
 impl Secrets for SystemSecrets {

@@ -9,6 +9,7 @@
 //! * `daemon`, `admin`, `clusters`, `sources`, `routing`, `transforms` one module per table
 //! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
 //! * `crossing` checks across sources (loops, two writers of one partition)
+//! * `describe` the effective configuration, the JSON Schema and the starter files
 //! * [`postgres`] connection strings and password files of Postgres
 //! * [`budget`] the arithmetic of `max_buffered_bytes`
 
@@ -20,6 +21,7 @@ mod clusters;
 mod connection_string;
 mod crossing;
 mod daemon;
+pub(crate) mod describe;
 mod error;
 mod load;
 pub mod plan;
@@ -33,12 +35,13 @@ mod secret;
 mod sources;
 mod transforms;
 pub(crate) mod value;
+mod wording;
 
 use toml::de::DeTable;
 
 use reader::{Words, words};
 
-pub(crate) use load::read_file;
+pub(crate) use load::{read_effective, read_file};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
 pub(crate) use routed::{DeliveryPlan, RoutedPlan, RowFormat};
@@ -141,45 +144,4 @@ fn check_budget(root: &reader::Section<'_>, daemon: &DaemonPlan) {
 /// The finding for a required table that is missing.
 fn absent(what: &str, example: &str) -> Words {
     words(format!("{what} is missing"), format!("a table such as {example}"), "add the table")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_key_is_documented() {
-        let text = include_str!("../../docs/config.md");
-        let keys = daemon::DAEMON_KEYS
-            .iter()
-            .chain(admin::ADMIN_KEYS)
-            .chain(clusters::KEYS)
-            .chain(clusters::TLS_CAPABLE)
-            .chain(access::TLS_KEYS)
-            .chain(sources::iggy::KEYS)
-            .chain(sources::iggy::INCLUDE_KEYS)
-            .chain(sources::delivery::KEYS)
-            .chain(sources::postgres_cdc::KEYS)
-            .chain(sources::postgres_poll::KEYS)
-            .chain(sources::random::KEYS)
-            .chain(http::KEYS)
-            .chain(http::listener::TLS_KEYS)
-            .chain(http::signature::KEYS.into_iter().flatten())
-            .chain(sources::file::KEYS)
-            .chain(routing::ROUTING_KEYS)
-            .chain(routing::admission::ADMISSION_KEYS)
-            .chain(routing::admission::BREAKER_KEYS)
-            .chain(routing::admission::TOPIC_KEYS)
-            .chain(route_assertions::TEST_KEYS)
-            .chain(route_assertions::EXPECT_KEYS);
-        for key in keys {
-            assert!(text.contains(&format!("`{key}`")), "docs/config.md does not explain `{key}`");
-        }
-        let text = include_str!("../../docs/transforms.md");
-        for (name, keys, _) in transforms::TRANSFORMS {
-            for key in keys.iter().chain([&name]) {
-                assert!(text.contains(&format!("`{key}`")), "docs/transforms.md lacks `{key}`");
-            }
-        }
-    }
 }

@@ -4,6 +4,8 @@
 //! finding, and a document with findings yields no plan, so callers can apply defaults in both
 //! cases. Findings never quote an expanded reference or a string of the wrong type, because either
 //! may be a connection string with a password.
+//!
+//! Apply a default with [`Section::or`] or a method built on it, so that `config show` learns it.
 
 use std::cell::RefCell;
 use std::ops::{Range, RangeInclusive};
@@ -13,9 +15,11 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
+use super::describe::{Node, Record, Used};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
+pub(super) use super::wording::{Words, list, nearest, short, words};
 use crate::secret::Secret;
 
 /// The file being read, and its findings so far.
@@ -26,26 +30,11 @@ pub(crate) struct Document<'d> {
     credentials: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
+    pub(super) record: Record,
 }
 
 /// The empty table that replaces an absent one.
 static NOTHING: LazyLock<DeTable<'static>> = LazyLock::new(DeTable::new);
-
-/// The text of a finding: seen, expected and advice.
-pub(super) struct Words {
-    pub seen: String,
-    pub expected: String,
-    pub advice: String,
-}
-
-/// Builds the text of a finding.
-pub(super) fn words(
-    seen: impl Into<String>,
-    expected: impl Into<String>,
-    advice: impl Into<String>,
-) -> Words {
-    Words { seen: seen.into(), expected: expected.into(), advice: advice.into() }
-}
 
 /// A string value with its references replaced.
 pub(super) struct Text {
@@ -81,7 +70,7 @@ impl<'d> Document<'d> {
         credentials: bool,
     ) -> Document<'d> {
         let (findings, warnings) = (RefCell::default(), RefCell::default());
-        Document { text, file, secrets, credentials, findings, warnings }
+        Document { text, file, secrets, credentials, findings, warnings, record: Record::default() }
     }
 
     pub fn text(&self) -> &'d str {
@@ -168,6 +157,47 @@ impl<'t> Section<'t> {
             && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
         let key = if bare { key.to_owned() } else { format!("{key:?}") };
         if self.path.is_empty() { key } else { format!("{}.{key}", self.path) }
+    }
+
+    /// Records how the plan uses `key`.
+    pub fn record(&self, key: &str, used: Used) {
+        self.doc.record.set(&self.path, key, used);
+    }
+
+    /// Records the default of `key` if the key is absent.
+    pub fn record_default(&self, key: &str, default: impl Into<Node>) {
+        if !self.has(key) {
+            self.record(key, Used::Value(default.into()));
+        }
+    }
+
+    /// The value that was `read` from `key`, or else the default. Records the result.
+    pub fn or<T: Clone + Into<Node>>(&self, key: &str, read: Option<T>, default: T) -> T {
+        let value = read.unwrap_or(default);
+        self.record(key, Used::Value(value.clone().into()));
+        value
+    }
+
+    /// [`Section::or`] for a size.
+    pub fn bytes_or(&self, key: &str, read: Option<u64>, default: u64) -> u64 {
+        self.or(key, read.map(value::show_size), value::show_size(default));
+        read.unwrap_or(default)
+    }
+
+    pub fn boolean_or(&self, key: &str, default: bool) -> bool {
+        self.or(key, self.boolean(key), default)
+    }
+
+    pub fn count_or(&self, key: &str, max: u32, default: u32) -> u32 {
+        self.or(key, self.count(key, max), default)
+    }
+
+    pub fn interval_or(&self, key: &str, default: Duration) -> Duration {
+        self.or(key, self.interval(key), default)
+    }
+
+    pub fn duration_or(&self, key: &str, default: Duration) -> Duration {
+        self.or(key, self.duration(key), default)
     }
 
     /// Records a finding at a key's value, or at the table if the key is absent.
@@ -277,6 +307,11 @@ impl<'t> Section<'t> {
         self.table(key)
     }
 
+    /// Like [`Section::peek_table`], with an empty table in place of none.
+    pub fn table_or_empty(&self, key: &str) -> Section<'t> {
+        self.peek_table(key).unwrap_or_else(|| self.empty_table(key))
+    }
+
     /// An empty subtable under `key`.
     pub fn empty_table(&self, key: &str) -> Section<'t> {
         Section { doc: self.doc, table: &NOTHING, path: self.path_of(key), at: self.at }
@@ -332,6 +367,7 @@ impl<'t> Section<'t> {
     /// opened without credentials.
     pub fn credential(&self, key: &str) -> Option<Secret> {
         let value = self.table.get(key)?;
+        self.record(key, Used::Secret);
         if !value.get_ref().is_str() {
             let advice = "put the value in quotes; it is not shown here";
             self.fail(key, words("not a string", "a string", advice));
@@ -535,34 +571,6 @@ impl<'t> Section<'t> {
     }
 }
 
-/// `"a", "b", "c"`.
-pub(super) fn list(names: &[&str]) -> String {
-    let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
-    quoted.join(", ")
-}
-
-/// The candidate of which `word` is most likely a misspelling.
-pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
-    let plain = |text: &str| text.to_lowercase().replace(['-', ' '], "_");
-    let word = plain(word);
-    candidates
-        .iter()
-        .map(|candidate| (strsim::damerau_levenshtein(&word, &plain(candidate)), *candidate))
-        .filter(|(distance, candidate)| *distance <= candidate.chars().count() / 3 + 1)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidate)| candidate)
-}
-
-/// Text for a finding, without the credentials of a URL, and cut where it is too long to help.
-pub(super) fn short(text: &str) -> String {
-    const LONGEST: usize = 64;
-    let text = secret::redacted(text);
-    if text.chars().count() <= LONGEST {
-        return text;
-    }
-    text.chars().take(LONGEST).chain("…".chars()).collect()
-}
-
 fn whole(integer: &DeInteger<'_>) -> Option<u64> {
     u64::from_str_radix(integer.as_str(), integer.radix()).ok()
 }
@@ -576,19 +584,5 @@ fn describe(value: &DeValue<'_>) -> String {
         DeValue::Datetime(_) => "a date".to_owned(),
         DeValue::Array(_) => "an array".to_owned(),
         DeValue::Table(_) => "a table".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn suggestions_stay_close() {
-        let known = ["retry_interval", "max_retry_interval", "reset_grace", "to"];
-        assert_eq!(nearest("retry_intervall", &known), Some("retry_interval"));
-        assert_eq!(nearest("Retry-Interval", &known), Some("retry_interval"));
-        assert_eq!(nearest("ot", &known), Some("to"));
-        assert_eq!(nearest("frobnicate", &known), None);
     }
 }

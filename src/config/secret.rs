@@ -116,12 +116,27 @@ pub(super) fn credential_problem(text: &str) -> Option<&'static str> {
     }
 }
 
-/// The text without what stands between `://` and its last `@`: a connection string under a wrong
-/// key is still not shown.
+/// What is shown in place of a secret.
+pub(super) const MASK: &str = "***";
+
+/// The text without the login and the query of a URL, and without what follows `password=`: a
+/// connection string under a wrong key is still not shown.
 pub(super) fn redacted(text: &str) -> String {
-    let url = text.split_once("://");
-    let parts = url.and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1)));
-    parts.map_or_else(|| text.to_owned(), |(scheme, server)| format!("{scheme}://***@{server}"))
+    const PASSWORD: &str = "password";
+    let mut ends = text.match_indices(PASSWORD).map(|(at, _)| at + PASSWORD.len());
+    let password = ends.find(|end| text[*end..].trim_start().starts_with('='));
+    let text = password.map_or_else(|| text.to_owned(), |end| format!("{}={MASK}", &text[..end]));
+    let Some((scheme, rest)) = text.split_once("://") else { return text };
+    match (rest.rfind('@'), rest.find('?')) {
+        (None, None) => text,
+        (Some(login), None) => format!("{scheme}://{MASK}{}", &rest[login..]),
+        (None, Some(query)) => format!("{scheme}://{}?{MASK}", &rest[..query]),
+        (Some(login), Some(query)) if login < query => {
+            format!("{scheme}://{MASK}{}?{MASK}", &rest[login..query])
+        }
+        // Either the password has a '?' or the query has an '@'.
+        (Some(_), Some(_)) => format!("{scheme}://{MASK}"),
+    }
 }
 
 // A malformed reference may be a password that contains "${", so its text is not shown.
@@ -197,6 +212,20 @@ mod tests {
             let bad = expand(raw, &Fixed).unwrap_err();
             let shown = format!("{} {} {}", bad.seen, bad.expected, bad.advice);
             assert!(!shown.contains("hunter2"), "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_quoted_value_loses_its_credentials() {
+        for (text, shown) in [
+            ("iggy://u:hunter2@h:1", "iggy://***@h:1"),
+            ("https://h/p?key=hunter2", "https://h/p?***"),
+            ("postgres://u:hunter2@h/db?password=hunter2", "postgres://***@h/db?***"),
+            ("https://h/p?key=a@hunter2", "https://***"),
+            ("host=h password = 'hunter2' user=u", "host=h password=***"),
+            ("password_hash", "password_hash"),
+        ] {
+            assert_eq!(redacted(text), shown);
         }
     }
 

@@ -4,6 +4,7 @@
 mod bench;
 mod check;
 mod cli;
+mod config;
 mod demo;
 mod fault;
 mod file;

@@ -20,6 +20,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::secret::MASK;
 use crate::secret::Secret;
 
 /// Server and login.
@@ -219,6 +220,22 @@ impl PostgresPlan {
             other.hosts.iter().any(|other| canonical(other) == host)
         })
     }
+}
+
+/// The parameters of a valid connection string as `name=value` pairs, with the password masked.
+pub(super) fn masked(connection: &str) -> Option<String> {
+    let pair = |name: &str, value: &str| {
+        let is_bare = |c: char| !c.is_whitespace() && !matches!(c, '\'' | '\\');
+        if name.contains("password") {
+            format!("{name}={MASK}")
+        } else if !value.is_empty() && value.chars().all(is_bare) {
+            format!("{name}={value}")
+        } else {
+            format!("{name}='{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
+        }
+    };
+    let raw = conninfo::read(connection).ok()?;
+    Some(raw.iter().map(|(it, value)| pair(it.name, value)).collect::<Vec<_>>().join(" "))
 }
 
 /// Normalizes a host name without a DNS lookup.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{DESTINATION_KEYS, read_destination};
 use crate::config::capture_plan::SourceMode;
+use crate::config::describe::Used;
 use crate::config::reader::{Section, short, words};
 use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
@@ -55,10 +56,11 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         ("denylist", AdmissionMode::Denylist),
     ];
     let mode = section.choice("mode", &modes, &[]);
+    section.record_default("mode", "open");
     let mode_is_bad = section.has("mode") && mode.is_none();
     let mode = mode.unwrap_or(AdmissionMode::Open);
     let entries = read_lists(&section, mode);
-    let number = |key, max, default| section.count(key, max).unwrap_or(default);
+    let number = |key, max, default| section.count_or(key, max, default);
     let failures = [
         ("error", OnAdmissionFailure::Error),
         ("drop", OnAdmissionFailure::Drop),
@@ -66,6 +68,12 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     ];
     let on_failure = section.choice("on_admission_failure", &failures, &[]);
     let on_failure = on_failure.unwrap_or(SourceMode::Cdc.usual_admission_failure());
+    if let Some((word, _)) = failures.iter().find(|(_, it)| *it == on_failure)
+        && !section.has("on_admission_failure")
+    {
+        let note = "if set, it also applies at max_destinations and to an open breaker";
+        section.record("on_admission_failure", Used::Implied((*word).into(), note));
+    }
     let dead_letter = section.table("dead_letter").map(|entry| read_destination(&entry));
     if on_failure == OnAdmissionFailure::DeadLetter && !section.has("dead_letter") {
         let expected = "the topic that takes what is not admitted";
@@ -180,9 +188,8 @@ fn segment(entry: &Section<'_>, key: &str) -> Option<Option<String>> {
 
 /// The time limit for creating the known destinations at start.
 pub(super) fn read_prewarm(routing: &Section<'_>) -> Duration {
-    let usual = Duration::from_secs(60);
-    let admission = routing.peek_table("admission");
-    admission.and_then(|table| table.interval("startup_prewarm_deadline")).unwrap_or(usual)
+    let admission = routing.table_or_empty("admission");
+    admission.interval_or("startup_prewarm_deadline", Duration::from_secs(60))
 }
 
 pub(super) fn read_breaker(routing: &Section<'_>) -> BreakerPlan {
@@ -190,8 +197,8 @@ pub(super) fn read_breaker(routing: &Section<'_>) -> BreakerPlan {
     let section = section.unwrap_or_else(|| routing.empty_table("circuit_breaker"));
     section.refuse_unknown(BREAKER_KEYS, &[]);
     BreakerPlan {
-        failure_threshold: section.count("failure_threshold", u32::MAX).unwrap_or(5),
-        cool_down: section.interval("cool_down").unwrap_or(Duration::from_secs(30)),
+        failure_threshold: section.count_or("failure_threshold", u32::MAX, 5),
+        cool_down: section.interval_or("cool_down", Duration::from_secs(30)),
     }
 }
 
@@ -199,7 +206,10 @@ pub fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     let section = routing.table("topic_defaults");
     let section = section.unwrap_or_else(|| routing.empty_table("topic_defaults"));
     section.refuse_unknown(TOPIC_KEYS, &[]);
-    let count = section.count("partitions_count", MAX_PARTITIONS);
+    let count = section.count_or("partitions_count", MAX_PARTITIONS, 1);
+    for key in ["message_expiry", "max_topic_size", "segment_size"] {
+        section.record_default(key, "server_default");
+    }
     let compression = [("none", "none"), ("gzip", "gzip")];
     let factor = section.number("replication_factor", 1..=255);
     if factor.is_some() {
@@ -209,7 +219,7 @@ pub fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     }
     let durability = [("persisted", Durability::Persisted), ("replicated", Durability::Replicated)];
     TopicDefaults {
-        partitions_count: count.unwrap_or(1),
+        partitions_count: count,
         compression_algorithm: section
             .choice("compression_algorithm", &compression, &[])
             .map(str::to_owned),

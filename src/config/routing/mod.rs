@@ -92,7 +92,7 @@ pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Op
 /// the transform against admission.
 pub(super) fn complete_with_route(section: &Section<'_>, plan: &mut DeliveryPlan) {
     let (Some(route), Some(table)) = (plan.route(), route_table(section)) else { return };
-    let routing = section.peek_table("routing").unwrap_or_else(|| section.empty_table("routing"));
+    let routing = section.table_or_empty("routing");
     plan.routing.default = route.default.clone();
     check_missing(&routing, &plan.routing, "transforms.route");
     check_admitted(section, &table, &plan.routing);
@@ -153,6 +153,9 @@ fn read_table(
     };
     // The destinations of a route transform are checked by `complete_with_route`.
     if route.is_none() {
+        if tables.is_some() {
+            record_row_defaults(routing, &plan);
+        }
         check_strip(routing, &plan);
         check_missing(routing, &plan, "the routing");
         check_admitted(section, routing, &plan);
@@ -160,6 +163,18 @@ fn read_table(
         reachability::warn(routing, &plan, &by_table, tables);
     }
     Some(plan)
+}
+
+/// Records the defaults of the keys that only rows have, where the file could state them.
+fn record_row_defaults(routing: &Section<'_>, plan: &RoutingPlan) {
+    if plan.topic_column.is_some() || plan.stream_column.is_some() {
+        routing.record_default("strip_routing_columns", plan.strip);
+    }
+    if plan.partition_key_column.is_some() {
+        routing.record_default("partition_key_encoding", "bytes");
+    } else {
+        routing.record_default("partition_by", "balanced");
+    }
 }
 
 /// A route transform gives each message its whole destination, so any other key that names or
@@ -330,18 +345,19 @@ pub(super) fn read_destination(entry: &Section<'_>) -> Option<TopicName> {
 
 /// Without the key, messages go to the default destination if the table `defaults` has one.
 fn read_missing(routing: &Section<'_>, defaults: &Section<'_>) -> Option<OnMissingDestination> {
-    let admission = routing.peek_table("admission");
     let has_default = defaults.has("default_topic") && defaults.has("default_stream");
-    let usual =
-        if has_default { OnMissingDestination::Default } else { OnMissingDestination::Error };
-    let Some(admission) = admission.filter(|table| table.has("on_missing_destination")) else {
-        return Some(usual);
-    };
     let choices = [
         ("default", OnMissingDestination::Default),
         ("drop", OnMissingDestination::Drop),
         ("error", OnMissingDestination::Error),
     ];
+    let admission = routing.table_or_empty("admission");
+    if !admission.has("on_missing_destination") {
+        let [default, _, error] = choices;
+        let (word, usual) = if has_default { default } else { error };
+        admission.record_default("on_missing_destination", word);
+        return Some(usual);
+    }
     admission.choice("on_missing_destination", &choices, &[])
 }
 
@@ -387,8 +403,7 @@ fn check_admitted(section: &Section<'_>, defaults: &Section<'_>, plan: &RoutingP
 fn check_cap(routing: &Section<'_>, plan: &RoutingPlan, known: usize) {
     let AdmissionPlan { max_destinations, .. } = plan.admission;
     if known > usize::try_from(max_destinations).unwrap_or(usize::MAX) {
-        let admission = routing.peek_table("admission");
-        let admission = admission.unwrap_or_else(|| routing.empty_table("admission"));
+        let admission = routing.table_or_empty("admission");
         let seen = format!("{max_destinations}, but the file names {known} destinations");
         let advice = "raise max_destinations; every live destination takes one place for good";
         let expected = format!("{known} or more");

@@ -21,7 +21,10 @@ pub(in crate::config) fn read(
     plan: &DeliveryPlan,
     sees_updates: bool,
 ) -> OnRowMoved {
-    let Some(routing) = section.peek_table("routing") else { return OnRowMoved::UpdateOnly };
+    let routing = section.table_or_empty("routing");
+    if sees_updates {
+        routing.record_default(KEY, "update_only");
+    }
     let choices = [("update_only", OnRowMoved::UpdateOnly), ("delete_old", OnRowMoved::DeleteOld)];
     if routing.choice(KEY, &choices, &[]) != Some(OnRowMoved::DeleteOld) {
         return OnRowMoved::UpdateOnly;

@@ -33,7 +33,7 @@ pub(super) fn warn(
 /// Every warning about the destinations of a route transform, whose table is `table`.
 pub(super) fn warn_route(routing: &Section<'_>, table: &Section<'_>, plan: &DeliveryPlan) {
     let Some(route) = plan.route() else { return };
-    let mapping = table.peek_table("mapping").unwrap_or_else(|| table.empty_table("mapping"));
+    let mapping = table.table_or_empty("mapping");
     for (value, to) in &route.mapping {
         if !plan.routing.admission.admits(&to.stream, &to.topic) {
             let seen = format!("admission refuses {to}: no message gets there");

@@ -68,13 +68,13 @@ pub(super) fn read(
 fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Option<DeliveryPlan> {
     let SourceTable { key, section, clusters, drain_timeout, .. } = *table;
     let to = read_cluster_key(section, "to", clusters);
-    let interval = |key, seconds| section.interval(key).unwrap_or(Duration::from_secs(seconds));
+    let interval = |key, seconds| section.interval_or(key, Duration::from_secs(seconds));
     let retry_interval = interval("retry_interval", 1);
     let max_retry_interval = interval("max_retry_interval", 30);
     check_retry_order(section, retry_interval, max_retry_interval);
     let default_grace = Duration::from_secs(30);
     let drain = drain_timeout.unwrap_or(default_grace);
-    let grace = section.interval("commit_stop_grace").unwrap_or(default_grace.min(drain));
+    let grace = section.interval_or("commit_stop_grace", default_grace.min(drain));
     if grace > drain {
         let (grace, drain) = (show_duration(grace), show_duration(drain));
         let seen = format!("commit_stop_grace is {grace}, daemon.drain_timeout is {drain}");
@@ -82,16 +82,15 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         let advice = "lower commit_stop_grace or raise drain_timeout";
         section.fail("commit_stop_grace", words(seen, expected, advice));
     }
-    let in_flight = section.count("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES);
     // The fields that may return early come last, so that every key is checked.
     Some(DeliveryPlan {
-        auto_create: section.boolean("auto_create").unwrap_or(true),
+        auto_create: section.boolean_or("auto_create", true),
         require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
-        max_batch_bytes: read_batch_bytes(section).unwrap_or(1 << 20),
-        max_in_flight_batches: in_flight.unwrap_or(8),
+        max_batch_bytes: read_batch_bytes(section, 1 << 20),
+        max_in_flight_batches: section.count_or("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES, 8),
         retry_interval,
         max_retry_interval,
-        commit_failure_threshold: section.count("commit_failure_threshold", u32::MAX).unwrap_or(16),
+        commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
         degraded_after: interval("degraded_after", 60),
         commit_stop_grace: grace,
         on_corrupt_state: read_on_corrupt_state(section),

@@ -51,9 +51,9 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let section = table.section;
     let paths = read_paths(section);
     let starts_at_end = policy(section, "initial_offset", &[("earliest", false), ("latest", true)]);
-    let max_line_bytes = read_line_bytes(section).unwrap_or(1 << 20);
-    let poll_interval = section.interval("poll_interval").unwrap_or(Duration::from_millis(100));
-    let rotate_wait = section.duration("rotate_wait").unwrap_or(Duration::from_secs(60));
+    let max_line_bytes = read_line_bytes(section);
+    let poll_interval = section.interval_or("poll_interval", Duration::from_millis(100));
+    let rotate_wait = section.duration_or("rotate_wait", Duration::from_secs(60));
     let delivery = delivery::read(table, KEYS, &[], read_payload_routing(section))?;
     let plan =
         FilePlan { paths: paths?, starts_at_end, max_line_bytes, poll_interval, rotate_wait };
@@ -97,15 +97,14 @@ fn parse_glob(text: &str) -> Result<Pattern, (String, &'static str)> {
     }
 }
 
-fn read_line_bytes(section: &Section<'_>) -> Option<usize> {
-    let bytes = section.size("max_line_bytes")?;
+fn read_line_bytes(section: &Section<'_>) -> usize {
+    let bytes = section.bytes_or("max_line_bytes", section.size("max_line_bytes"), 1 << 20);
     if !(1..=MAX_BATCH_BYTES).contains(&bytes) {
         let expected = format!("1 byte to {}", show_size(MAX_BATCH_BYTES));
         let advice = "choose a size in that range; a line must fit into one Iggy request";
         section.fail("max_line_bytes", words(show_size(bytes), expected, advice));
-        return None;
     }
-    usize::try_from(bytes).ok()
+    bytes as usize
 }
 
 #[cfg(test)]

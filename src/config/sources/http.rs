@@ -71,14 +71,15 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let delivery = delivery::read(table, KEYS, &[], read_payload_routing(section));
     let listener = listener::read(section);
     check_authentication(section, listener.as_ref());
-    let timeout = |key| section.interval(key).unwrap_or(Duration::from_secs(10));
+    let timeout = |key| section.interval_or(key, Duration::from_secs(10));
+    let body_bytes = section.size_in("max_body_bytes", 1..=MAX_BODY_BYTES);
     let id_header = section.text("id_header");
     // The fields that may return early come last, so that every key is checked.
     let plan = HttpPlan {
         key: table.key.into(),
         token: section.credential("token").map(|token| AdminToken::new(token.expose())),
         signature: section.table("signature").and_then(|table| signature::read(&table)),
-        max_body_bytes: section.size_in("max_body_bytes", 1..=MAX_BODY_BYTES).unwrap_or(1 << 20),
+        max_body_bytes: section.bytes_or("max_body_bytes", body_bytes, 1 << 20),
         body_timeout: timeout("body_timeout"),
         ack_timeout: timeout("ack_timeout"),
         forward_headers: read_forward_headers(section),
@@ -91,7 +92,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
 
 /// Refuses a path that other machines can write to without a token or a signature.
 fn check_authentication(section: &Section<'_>, listener: Option<&ListenerPlan>) {
-    let is_allowed = section.boolean("allow_unauthenticated").unwrap_or(false);
+    let is_allowed = section.boolean_or("allow_unauthenticated", false);
     if is_allowed || section.has("token") || section.has("signature") {
         return;
     }
@@ -107,15 +108,15 @@ fn check_authentication(section: &Section<'_>, listener: Option<&ListenerPlan>) 
 
 fn read_path(section: &Section<'_>) -> Option<String> {
     if !section.has("path") {
-        return Some("/".to_owned());
+        return Some(section.or("path", None, "/").to_owned());
     }
-    let Text { value: path, shown } = section.text("path")?;
+    let path = section.text("path")?.value;
     let is_path_byte = |byte: u8| byte.is_ascii_graphic() && !b"?#<>`".contains(&byte);
     if path.starts_with('/') && path.len() <= MAX_PATH_BYTES && path.bytes().all(is_path_byte) {
         return Some(path);
     }
     let said = words(
-        format!("{:?}", short(&shown)),
+        "not a usable path; it may be secret and is not shown",
         format!("a URL path of at most {MAX_PATH_BYTES} bytes, such as \"/events\""),
         "begin with /, leave out the query, and percent-encode spaces and what is not ASCII",
     );
@@ -125,6 +126,7 @@ fn read_path(section: &Section<'_>) -> Option<String> {
 
 fn read_forward_headers(section: &Section<'_>) -> Vec<(HeaderName, String)> {
     const KEY: &str = "forward_headers";
+    section.record_default(KEY, Vec::<String>::new());
     let names = section.texts(KEY, "write [\"X-Request-Id\"]").unwrap_or_default();
     if names.len() > MAX_FORWARDED_HEADERS {
         let expected = format!("at most {MAX_FORWARDED_HEADERS}");

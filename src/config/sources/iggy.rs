@@ -97,25 +97,26 @@ pub(super) fn read(
         }));
     }
     let partitions = [("preserve", Partitions::Preserve), ("balanced", Partitions::Balanced)];
-    let interval = |key, seconds| section.interval(key).unwrap_or(Duration::from_secs(seconds));
+    let interval = |key, seconds| section.interval_or(key, Duration::from_secs(seconds));
     let retry_interval = interval("retry_interval", 1);
     let max_retry_interval = interval("max_retry_interval", 60);
     check_retry_order(section, retry_interval, max_retry_interval);
+    section.record_default("on_bad_record", "fail");
     section.choice("on_bad_record", &[("fail", OnBadRecord::Fail)], &["skip", "dead_letter"]);
     // The fields that may return early come last, so that every key is checked.
     Some(MirrorPlan {
         initial_offset: read_initial_offset(section).unwrap_or(InitialOffset::Earliest),
         partitions: policy(section, "partitions", &partitions),
-        auto_create: section.boolean("auto_create").unwrap_or(true),
+        auto_create: section.boolean_or("auto_create", true),
         retry_interval,
         max_retry_interval,
         reset_grace: interval("reset_grace", 60),
-        state_interval: section.duration("state_interval").unwrap_or(Duration::from_secs(1)),
+        state_interval: section.duration_or("state_interval", Duration::from_secs(1)),
         discovery_interval: interval("discovery_interval", 5),
         degraded_after: interval("degraded_after", 60),
-        commit_failure_threshold: section.count("commit_failure_threshold", u32::MAX).unwrap_or(16),
-        verify_checksums: section.boolean("verify_checksums").unwrap_or(true),
-        max_batch_bytes: read_batch_bytes(section).unwrap_or(8 << 20),
+        commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
+        verify_checksums: section.boolean_or("verify_checksums", true),
+        max_batch_bytes: read_batch_bytes(section, 8 << 20),
         on_offset_expired: policy(section, "on_offset_expired", &OFFSET_EXPIRED),
         on_history_changed: policy(section, "on_history_changed", &HISTORY_CHANGED),
         on_destination_lost: policy(section, "on_destination_lost", &DESTINATION_LOST),
@@ -164,13 +165,14 @@ fn read_entry(entry: &Section<'_>) -> Option<TopicPlan> {
     let upstream = upstream?;
     // An invalid rename falls back to the upstream name; its error keeps the plan from being used.
     let downstream = TopicName::new(
-        to_stream.as_deref().unwrap_or(&upstream.stream),
-        to_topic.as_deref().unwrap_or(&upstream.topic),
+        entry.or("to_stream", to_stream.as_deref(), &*upstream.stream),
+        entry.or("to_topic", to_topic.as_deref(), &*upstream.topic),
     );
     Some(TopicPlan { upstream, downstream })
 }
 
 fn read_initial_offset(section: &Section<'_>) -> Option<InitialOffset> {
+    section.record_default("initial_offset", "earliest");
     if section.is_integer("initial_offset") {
         return section.number("initial_offset", 0..=u64::MAX).map(InitialOffset::At);
     }

@@ -32,14 +32,15 @@ pub(crate) enum SourcePlan {
     Random(random::RandomPlan),
 }
 
-/// Every value of `kind`, with the reader of a routed source, or `None` for the mirror.
-const KINDS: &[(&str, Option<ReadRouted>)] = &[
-    ("iggy", None),
-    ("postgres_cdc", Some(postgres_cdc::read)),
-    ("postgres_poll", Some(postgres_poll::read)),
-    ("random", Some(random::read)),
-    ("http", Some(http::read)),
-    ("file", Some(file::read)),
+/// Every value of `kind`, with the reader of a routed source (`None` for the mirror) and the
+/// tables that `config init` writes.
+const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
+    ("iggy", None, include_str!("templates/iggy.toml")),
+    ("postgres_cdc", Some(postgres_cdc::read), include_str!("templates/postgres_cdc.toml")),
+    ("postgres_poll", Some(postgres_poll::read), include_str!("templates/postgres_poll.toml")),
+    ("random", Some(random::read), include_str!("templates/random.toml")),
+    ("http", Some(http::read), include_str!("templates/http.toml")),
+    ("file", Some(file::read), include_str!("templates/file.toml")),
 ];
 /// Kinds that are reported as not available, instead of unknown.
 const LATER_KINDS: &[&str] = &["elasticsearch", "influxdb"];
@@ -73,6 +74,11 @@ pub(super) struct Routed {
     pub at: usize,
 }
 
+/// Every value of `kind`, with the tables that `config init` writes for it.
+pub(super) fn templates() -> impl Iterator<Item = (&'static str, &'static str)> {
+    KINDS.iter().map(|&(kind, _, template)| (kind, template))
+}
+
 /// Reads `[sources]`. A kind for which `is_available` is false is an error.
 pub(super) fn read(
     root: &Section<'_>,
@@ -81,8 +87,10 @@ pub(super) fn read(
     is_available: fn(&str) -> bool,
 ) -> Sources {
     let mut sources = Sources::default();
-    let (kinds, withheld): (Vec<_>, Vec<_>) =
-        KINDS.iter().map(|kind| (kind.0, *kind)).partition(|(name, _)| is_available(name));
+    let (kinds, withheld): (Vec<_>, Vec<_>) = KINDS
+        .iter()
+        .map(|kind| (kind.0, (kind.0, kind.1)))
+        .partition(|(name, _)| is_available(name));
     let later: Vec<&str> =
         withheld.iter().map(|kind| &kind.0).chain(LATER_KINDS).copied().collect();
     let tables = match root.table("sources") {
@@ -222,15 +230,16 @@ const MIN_BATCH_BYTES: u64 = 4 << 10;
 const MAX_BATCH_BYTES: u64 = 60 << 20;
 
 /// `max_batch_bytes`, in its range.
-fn read_batch_bytes(section: &Section<'_>) -> Option<u32> {
-    let bytes = section.size("max_batch_bytes")?;
+fn read_batch_bytes(section: &Section<'_>, default: u32) -> u32 {
+    let bytes = section.size("max_batch_bytes");
+    let bytes = section.bytes_or("max_batch_bytes", bytes, default.into());
     if !(MIN_BATCH_BYTES..=MAX_BATCH_BYTES).contains(&bytes) {
         let expected = format!("{} to {}", show_size(MIN_BATCH_BYTES), show_size(MAX_BATCH_BYTES));
         let advice = "choose a size in that range; 8MiB suits most links";
         section.fail("max_batch_bytes", words(show_size(bytes), expected, advice));
-        return None;
+        return default;
     }
-    u32::try_from(bytes).ok()
+    u32::try_from(bytes).unwrap_or(default)
 }
 
 fn read_on_corrupt_state(section: &Section<'_>) -> OnCorruptState {
@@ -244,6 +253,7 @@ pub(super) fn policy<T: Copy, const N: usize>(
     key: &str,
     choices: &[(&str, T); N],
 ) -> T {
+    section.record_default(key, choices[0].0);
     section.choice(key, choices, &[]).unwrap_or(choices[0].1)
 }
 

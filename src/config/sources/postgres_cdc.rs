@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
+use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
 use crate::config::routing::{moves, read_routing};
@@ -46,7 +47,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let decoder = [("pgoutput", Decoder::PgOutput), ("test_decoding", Decoder::TestDecoding)];
     let decoder = policy(section, "decoder", &decoder);
     let streaming = policy(section, "streaming", &[("off", false), ("on", true)]);
-    let binary = section.boolean("binary").unwrap_or(false);
+    let binary = section.boolean_or("binary", false);
     for (key, on) in [("streaming", streaming), ("binary", binary)] {
         if on && decoder == Decoder::TestDecoding {
             let advice = "remove it, or set decoder = \"pgoutput\"";
@@ -54,6 +55,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         }
     }
     let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref());
+    section.record("binary", Used::Value(binary.into()));
     let delivery = delivery::read(table, KEYS, LATER, routing)?;
     moves::check_operations(section, &delivery, operations?);
     let (slot, publication) = names?;
@@ -68,8 +70,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         streaming,
         binary,
         envelope: envelope?,
-        include_metadata: section.boolean("include_metadata").unwrap_or(true),
-        snake_case_columns: section.boolean("snake_case_columns").unwrap_or(false),
+        include_metadata: section.boolean_or("include_metadata", true),
+        snake_case_columns: section.boolean_or("snake_case_columns", false),
         numeric_as_string: read_numeric_as_string(section),
         operations: operations?,
         auto_create: delivery.auto_create,
@@ -141,8 +143,7 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
         let advice = "correct the connection, or what it names";
         section.warn("connection", words(warning.clone(), "nothing odd about it", advice));
     }
-    let cleartext_allowed_without_tls =
-        section.boolean("allow_cleartext_password").unwrap_or(false);
+    let cleartext_allowed_without_tls = section.boolean_or("allow_cleartext_password", false);
     Some(PostgresPlan { cleartext_allowed_without_tls, ..plan })
 }
 
@@ -178,7 +179,10 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
         section.fail("publication", words(seen, "1 to 63 bytes", "correct the name"));
         None
     });
-    slot.zip(publication)
+    let (slot, publication) = slot.zip(publication)?;
+    section.record_default("slot", slot.as_str());
+    section.record_default("publication", publication.as_str());
+    Some((slot, publication))
 }
 
 fn read_tables(section: &Section<'_>) -> Option<Tables> {
@@ -279,6 +283,7 @@ pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
         section.fail("payload_format", words(seen, "both or neither", advice));
         return None;
     }
+    section.record_default("envelope", "record");
     match (section.has("envelope"), envelope) {
         (false, _) | (_, Some(EnvelopeWord::Record)) => Some(EnvelopePlan::Record),
         (_, Some(EnvelopeWord::Flat)) => Some(EnvelopePlan::Flat),
@@ -305,6 +310,7 @@ pub fn column(section: &Section<'_>, key: &str) -> Option<String> {
 
 fn read_operations(section: &Section<'_>) -> Option<Operations> {
     let example = "write capture_operations = [\"INSERT\", \"UPDATE\", \"DELETE\", \"TRUNCATE\"]";
+    section.record_default("capture_operations", vec!["INSERT", "UPDATE", "DELETE", "TRUNCATE"]);
     if !section.has("capture_operations") {
         return Some(Operations { insert: true, update: true, delete: true, truncate: true });
     }

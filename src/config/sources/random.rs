@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::{SourcePlan, SourceTable, delivery};
+use crate::config::describe::Used;
 use crate::config::reader::{Section, short, words};
 use crate::config::routing::admission::read_topic_defaults;
 use crate::config::routing::read_payload_routing;
@@ -12,6 +13,7 @@ use crate::config::{DeliveryPlan, RoutingPlan};
 pub const KEYS: &[&str] =
     &["interval", "messages_range", "payload_size", "max_count", "topic_defaults"];
 
+const USUAL_MESSAGES: Range<u32> = 10..50;
 /// The largest number in `messages_range`. For more load, shorten `interval`.
 const MAX_MESSAGES: u32 = 1_000_000;
 /// The largest `payload_size`. Such a message fits into the buffer share that every feed has.
@@ -37,10 +39,12 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     } else {
         section.number("payload_size", 0..=MAX_PAYLOAD_SIZE)
     };
+    let payload_size = payload_size.and_then(|size| size.try_into().ok());
+    section.record_default("messages_range", vec![USUAL_MESSAGES.start, USUAL_MESSAGES.end]);
     let plan = RandomPlan {
-        interval: section.duration("interval").unwrap_or(Duration::from_secs(1)),
-        messages: read_range(section).unwrap_or(10..50),
-        payload_size: payload_size.and_then(|size| size.try_into().ok()).unwrap_or(100),
+        interval: section.duration_or("interval", Duration::from_secs(1)),
+        messages: read_range(section).unwrap_or(USUAL_MESSAGES),
+        payload_size: section.or("payload_size", payload_size, 100),
         max_count: section.number("max_count", 1..=u64::MAX),
     };
     let delivery = delivery::read(table, KEYS, &[], read_routing(section))?;
@@ -53,7 +57,9 @@ fn read_routing(section: &Section<'_>) -> Option<RoutingPlan> {
     if !section.has("topic_defaults") {
         return routing;
     }
-    if section.peek_table("routing").is_some_and(|routing| routing.has("topic_defaults")) {
+    let table = section.table_or_empty("routing");
+    table.record("topic_defaults", Used::Nothing);
+    if table.has("topic_defaults") {
         let seen = "topic_defaults next to routing.topic_defaults";
         section.fail("topic_defaults", words(seen, "one of them", "remove this one"));
     }

@@ -150,7 +150,7 @@ pub(super) fn read_filter(table: &Section<'_>) -> Option<Transform> {
     let patterns = table.table_array("patterns", example).unwrap_or_default();
     Some(Transform::FilterFields(FieldFilter {
         keep_fields: read_names(table, "keep_fields").unwrap_or_default(),
-        include_matching: table.boolean("include_matching").unwrap_or(true),
+        include_matching: table.boolean_or("include_matching", true),
         patterns: read_all(&patterns, read_pattern)?,
     }))
 }
@@ -167,6 +167,9 @@ fn read_assignments(table: &Section<'_>, keys: &[&str]) -> Option<Vec<Assignment
         entry.refuse_unknown(keys, &[]);
         entry.require("key", "the name of the field", example);
         entry.require("value", "value.static or value.computed", example);
+        if keys.contains(&"condition") {
+            entry.record_default("condition", "always");
+        }
         let condition = entry.choice("condition", CONDITIONS, &[]);
         let (key, value) = (entry.text("key"), read_value(&entry));
         let key = key?.value;

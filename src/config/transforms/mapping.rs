@@ -50,9 +50,10 @@ impl MappingUrl {
                 table.fail(key, words(format!("{key} without mapping_url"), "both", advice));
             }
         }
-        let timeout = table.interval("mapping_timeout").unwrap_or(DEFAULT_TIMEOUT);
+        let timeout = table.interval("mapping_timeout");
         let authorization = read_authorization(table);
         let Text { value, shown } = table.text("mapping_url")?;
+        let timeout = table.or("mapping_timeout", timeout, DEFAULT_TIMEOUT);
         let url = Secret::from(value);
         let is_http = |uri: Uri| {
             let has_host = uri.host().is_some_and(|host| !host.is_empty());

@@ -64,7 +64,7 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
     let mut tables: Vec<_> = TRANSFORMS
         .iter()
         .filter_map(|(name, keys, read)| Some((all.table(name)?, keys, read)))
-        .filter(|(table, ..)| table.boolean("enabled").unwrap_or(true))
+        .filter(|(table, ..)| table.boolean_or("enabled", true))
         .collect();
     tables.sort_by_key(|(table, ..)| table.at());
     let transforms = tables.iter().filter_map(|(table, keys, read)| {

@@ -106,10 +106,10 @@ pub(super) fn read(section: &Section<'_>) -> Option<ListenerPlan> {
     let header_bytes = section.size_in("max_header_bytes", MIN_HEADER_BYTES..=MAX_HEADER_BYTES);
     Some(ListenerPlan {
         tls: section.table("tls").and_then(|table| read_tls(&table)),
-        max_connections: section.count("max_connections", MAX_CONNECTIONS).unwrap_or(1024) as usize,
-        max_header_bytes: header_bytes.unwrap_or(16 << 10) as usize,
-        header_timeout: section.interval("header_timeout").unwrap_or(Duration::from_secs(5)),
-        idle_timeout: section.interval("idle_timeout").unwrap_or(Duration::from_secs(75)),
+        max_connections: section.count_or("max_connections", MAX_CONNECTIONS, 1024) as usize,
+        max_header_bytes: section.bytes_or("max_header_bytes", header_bytes, 16 << 10) as usize,
+        header_timeout: section.interval_or("header_timeout", Duration::from_secs(5)),
+        idle_timeout: section.interval_or("idle_timeout", Duration::from_secs(75)),
         address: read_address(section)?,
     })
 }

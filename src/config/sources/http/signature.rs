@@ -109,6 +109,7 @@ fn standard_webhooks(table: &Section<'_>) -> Scheme {
 
 fn hmac_sha256(table: &Section<'_>) -> Scheme {
     let header = table.text("header").and_then(|name| header_name(table, "header", &name));
+    table.record_default("header", GITHUB_HEADER.to_string());
     let encodings = [("hex", Encoding::Hex), ("base64", Encoding::Base64)];
     Scheme::Body {
         header: header.unwrap_or(GITHUB_HEADER),
@@ -118,5 +119,5 @@ fn hmac_sha256(table: &Section<'_>) -> Scheme {
 }
 
 fn replay_window(table: &Section<'_>) -> Duration {
-    table.interval("replay_window").unwrap_or(Duration::from_secs(300))
+    table.interval_or("replay_window", Duration::from_secs(300))
 }

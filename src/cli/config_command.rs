@@ -1,0 +1,110 @@
+//! `tidegate config`: writes a starter file, or prints the effective configuration or the schema.
+#![allow(clippy::disallowed_methods)] // an operator command, which starts no shard
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+
+use super::{Exit, report};
+use crate::config::{self, describe};
+use crate::status::advice::shell_word;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ConfigCommand {
+    /// Write a commented configuration with one source, and create its state directory
+    Init(InitArgs),
+    /// Print the effective configuration, with defaults filled in and secrets masked
+    Show(ShowArgs),
+    /// Print the JSON Schema of the configuration, for editors
+    Schema,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InitArgs {
+    /// The kind of the source; iggy is a mirror
+    #[arg(long, value_parser = PossibleValuesParser::new(describe::kinds()), ignore_case = true)]
+    kind: String,
+    /// The file to create, or - for standard output; an existing file is never replaced
+    #[arg(long, value_name = "FILE", default_value = "tidegate.toml")]
+    output: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ShowArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Print one JSON object instead of TOML
+    #[arg(long)]
+    json: bool,
+}
+
+impl ConfigCommand {
+    pub(super) fn json(&self) -> bool {
+        matches!(self, Self::Show(args) if args.json)
+    }
+
+    pub(super) fn run(&self) -> Exit {
+        let text = match self {
+            Self::Init(args) => match init(args) {
+                Ok(text) => text,
+                Err(message) => return report::fail(false, Exit::Usage, &message),
+            },
+            Self::Show(args) => match config::read_effective(&args.config) {
+                Ok(effective) if args.json => effective.json(),
+                Ok(effective) => effective.toml(),
+                Err(errors) => return report::fail_config(args.json, &errors),
+            },
+            Self::Schema => format!("{:#}", describe::schema()),
+        };
+        report::out(text.trim_end());
+        Exit::Ok
+    }
+}
+
+/// Returns the text for standard output.
+fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
+    let starter = |state_dir: &str| {
+        describe::starter(&kind.to_ascii_lowercase(), state_dir)
+            .ok_or_else(|| format!("{kind:?} is not a kind of source"))
+    };
+    if output == Path::new("-") {
+        // Nothing is created, so the file names a directory that always exists.
+        return starter(".");
+    }
+    let file = output.display();
+    let failed = |why: io::Error| match why.kind() {
+        io::ErrorKind::AlreadyExists => {
+            format!("{file} exists and is left as it is; name another file with --output")
+        }
+        _ => format!("cannot write {file}: {why}; name another file with --output"),
+    };
+    // An absolute path finds the saved positions from any working directory.
+    let state_dir = std::path::absolute(output).map_err(failed)?.with_file_name("state");
+    let Some(state) = state_dir.to_str() else {
+        return Err(format!("{state_dir:?} is not UTF-8; choose another directory with --output"));
+    };
+    let text = starter(state)?;
+    // Only its owner may read the file, because passwords are written into it.
+    let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(output);
+    let written = new.map_err(failed)?.write_all(text.as_bytes()).map_err(failed).and_then(|()| {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(state);
+        created.map_err(|why| format!("cannot create the state directory {state}: {why}"))
+    });
+    if written.is_err() {
+        // The file would block the next attempt.
+        let _ = fs::remove_file(output);
+    }
+    written?;
+    let file = shell_word(&file.to_string());
+    Ok(format!(
+        "wrote {file}, with the state directory {state}\n\
+         Edit its addresses and names, then:\n  \
+         tidegate check --config {file}\n  \
+         tidegate run --config {file}"
+    ))
+}

@@ -1,0 +1,64 @@
+//! Describes configurations: the effective one, the JSON Schema, and a starter file for each kind.
+//!
+//! The readers own every value: they [`Record`] each default as they apply it. `keys.toml` adds
+//! what they do not know, a description of each key and whether its value may be shown. The tests
+//! hold its keys, types, words and defaults against the readers.
+
+mod effective;
+mod keys;
+mod node;
+mod schema;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+pub(crate) use effective::effective;
+pub(crate) use node::Node;
+pub(crate) use schema::schema;
+
+use super::sources;
+
+/// How a plan uses a key.
+#[derive(Clone, Debug)]
+pub(super) enum Used {
+    /// With this value. Stating it in the file gives the same plan.
+    Value(Node),
+    /// With this default, which the file cannot state without changing the plan, and the reason.
+    Implied(Node, &'static str),
+    /// As a credential.
+    Secret,
+    /// Not at all, because another key takes its place.
+    Nothing,
+}
+
+/// The uses of keys that the readers have reported, by the dotted path of the table.
+#[derive(Default)]
+pub(super) struct Record(RefCell<BTreeMap<String, Vec<(String, Used)>>>);
+
+impl Record {
+    /// Replaces any earlier use of the key.
+    pub fn set(&self, table: &str, key: &str, used: Used) {
+        let mut tables = self.0.borrow_mut();
+        let uses = tables.entry(table.to_owned()).or_default();
+        uses.retain(|(other, _)| other != key);
+        uses.push((key.to_owned(), used));
+    }
+
+    fn of(&self, table: &str) -> Vec<(String, Used)> {
+        self.0.borrow().get(table).cloned().unwrap_or_default()
+    }
+}
+
+/// Every value of a source's `kind`.
+pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
+    sources::templates().map(|(kind, _)| kind)
+}
+
+/// A commented configuration with one source of this kind.
+pub(crate) fn starter(kind: &str, state_dir: &str) -> Option<String> {
+    let (_, source) = sources::templates().find(|(name, _)| *name == kind)?;
+    let common = include_str!("../sources/templates/common.toml");
+    Some(format!("{}\n{source}", common.replace("\"state\"", &Node::from(state_dir).inline())))
+}

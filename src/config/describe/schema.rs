@@ -1,0 +1,93 @@
+//! The JSON Schema of a configuration file, in draft-07, which editors of TOML read.
+
+use serde_json::{Map, Value, json};
+
+use super::keys::{Key, Keys, ROOT, TABLES, Type, Types};
+
+/// The schema. It checks keys and types, and leaves the rules between keys to the readers.
+pub(crate) fn schema() -> Value {
+    let mut definitions = Map::new();
+    let mut root = table(&TABLES[ROOT], &mut definitions);
+    root["$schema"] = "http://json-schema.org/draft-07/schema#".into();
+    root["title"] = "Tidegate configuration".into();
+    root["definitions"] = definitions.into();
+    root
+}
+
+/// Adds the tables that it refers to to `definitions`.
+fn table(keys: &Keys, definitions: &mut Map<String, Value>) -> Value {
+    let required: Vec<_> = keys.iter().filter(|(_, key)| key.required).map(|it| it.0).collect();
+    let properties: Map<_, _> =
+        keys.iter().map(|(name, key)| (name.clone(), property(key, definitions))).collect();
+    json!({
+        "type": "object",
+        "properties": properties,
+        "required": required,
+        "additionalProperties": false,
+    })
+}
+
+fn property(key: &Key, definitions: &mut Map<String, Value>) -> Value {
+    let mut schema = alternatives(&key.is, definitions);
+    // Draft-07 ignores the siblings of a reference.
+    if schema.get("$ref").is_some() {
+        schema = json!({ "type": "object", "allOf": [schema] });
+    }
+    schema["description"] = key.about.as_str().into();
+    if let Some(default) = &key.default {
+        schema["default"] = default.clone();
+    }
+    schema
+}
+
+fn alternatives(types: &Types, definitions: &mut Map<String, Value>) -> Value {
+    let words = types.words();
+    let mut all = Vec::new();
+    if !words.is_empty() {
+        // Editors complete the first form. The second admits other letter cases and references.
+        let spellings: Vec<String> = words.iter().map(|word| any_case(word)).collect();
+        let pattern = format!(r"^({})$|\$\{{", spellings.join("|"));
+        all.push(json!({ "type": "string", "enum": words }));
+        all.push(json!({ "type": "string", "pattern": pattern }));
+    }
+    all.extend(types.0.iter().filter_map(|it| alternative(it, definitions)));
+    if all.len() == 1 { all.remove(0) } else { json!({ "anyOf": all }) }
+}
+
+/// `None` for a word.
+fn alternative(of: &Type, definitions: &mut Map<String, Value>) -> Option<Value> {
+    Some(match of {
+        Type::Word(_) => return None,
+        Type::Text(_) => json!({ "type": "string" }),
+        Type::Boolean => json!({ "type": "boolean" }),
+        Type::Integer(low, None) => json!({ "type": "integer", "minimum": low }),
+        Type::Integer(low, Some(high)) => {
+            json!({ "type": "integer", "minimum": low, "maximum": high })
+        }
+        Type::Number => json!({ "type": "number" }),
+        Type::Any => json!({ "type": ["string", "number", "boolean", "array", "object"] }),
+        Type::List(items) => json!({ "type": "array", "items": alternatives(items, definitions) }),
+        Type::Map(values) => {
+            json!({ "type": "object", "additionalProperties": alternatives(values, definitions) })
+        }
+        Type::Table(name) => {
+            if !definitions.contains_key(name) {
+                let definition = table(&TABLES[name], definitions);
+                definitions.insert(name.clone(), definition);
+            }
+            json!({ "$ref": format!("#/definitions/{name}") })
+        }
+    })
+}
+
+/// A pattern for `word` in any letter case. JSON Schema has no flag for that.
+fn any_case(word: &str) -> String {
+    let class = |c: char| match c {
+        '*' => r"\*".to_owned(),
+        _ if c.is_ascii_alphabetic() => {
+            format!("[{}{}]", c.to_ascii_lowercase(), c.to_ascii_uppercase())
+        }
+        _ => c.to_string(),
+    };
+    word.chars().map(class).collect()
+}

@@ -1,0 +1,320 @@
+//! Holds `keys.toml` against the readers, and the effective configuration against the plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regex::Regex;
+use toml::de::DeTable;
+use toml::{Table, Value};
+
+use super::effective::{effective_with, keys_of};
+use super::keys::{Keys, ROOT, Shown, TABLES, Type, Types};
+use super::*;
+use crate::config::reader::{Document, Section};
+use crate::config::{Config, ConfigError, SecretError, Secrets, value};
+
+const EVERY_TABLE: &str = include_str!("../../../tests/data/every_table.toml");
+const SECRET: &str = "hunter2x";
+
+/// Each variable's value is its name in lower case, and each file holds the secret.
+struct Echo;
+
+impl Secrets for Echo {
+    fn env(&self, name: &str) -> Result<String, SecretError> {
+        if name.starts_with("HUNTER") || name == "PLAIN" {
+            return Ok(name.to_lowercase());
+        }
+        Err(SecretError::Unset)
+    }
+
+    fn file(&self, path: &str) -> Result<String, SecretError> {
+        if path == "/secret" { Ok(format!("{SECRET}\n")) } else { Err(SecretError::Absent) }
+    }
+}
+
+fn show(text: &str) -> Node {
+    effective(&Document::new(text, "t.toml", &Echo, true)).unwrap_or_else(|it| panic!("{it}"))
+}
+
+/// The plan without the positions in the file.
+fn plan(text: &str) -> String {
+    let config = Config::parse(text, "t.toml", &Echo).unwrap_or_else(|it| panic!("{it}\n{text}"));
+    let text = format!("{:#?}", Config { warnings: Vec::new(), ..config });
+    Regex::new(r"line: \d+").unwrap().replace_all(&text, "").into_owned()
+}
+
+/// An occurrence of a described table in [`EVERY_TABLE`].
+struct Place {
+    name: &'static str,
+    keys: &'static Keys,
+    /// As in findings.
+    path: String,
+    /// The keys that lead to it. An array stands for its first item.
+    steps: Vec<String>,
+    /// The defaults that the readers applied to it.
+    defaults: Vec<(String, Node)>,
+}
+
+fn places() -> Vec<Place> {
+    let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
+    crate::config::read(&doc, |_| true).unwrap_or_else(|errors| panic!("{errors}"));
+    let root = DeTable::parse(EVERY_TABLE).unwrap();
+    let (types, mut places) = (Types(vec![Type::Table(ROOT.to_owned())]), Vec::new());
+    collect(&doc.record, &doc.root(root.get_ref()), &types, &[], &mut places);
+    places
+}
+
+fn collect(record: &Record, at: &Section<'_>, of: &Types, steps: &[String], all: &mut Vec<Place>) {
+    let mut descend = |key: &str, types: &Types| {
+        let steps = [steps, &[key.to_owned()]].concat();
+        if let [Type::List(items)] = &types.0[..] {
+            for first in at.table_array(key, "").unwrap_or_default().iter().take(1) {
+                collect(record, first, items, &steps, all);
+            }
+        } else {
+            collect(record, &at.table_or_empty(key), types, &steps, all);
+        }
+    };
+    if let [Type::Map(values)] = &of.0[..] {
+        at.names().filter(|key| at.peek_table(key).is_some()).for_each(|key| descend(key, values));
+    }
+    let Some(keys) = keys_of(at, of) else { return };
+    keys.iter().for_each(|(name, key)| descend(name, &key.is));
+    let (name, _) = TABLES.iter().find(|(_, it)| std::ptr::eq(*it, keys)).unwrap();
+    let defaults = record.of(at.path()).into_iter().filter_map(|(key, used)| match used {
+        Used::Value(value) | Used::Implied(value, _) if !at.has(&key) => Some((key, value)),
+        _ => None,
+    });
+    let (path, steps) = (at.path().to_owned(), steps.to_vec());
+    all.push(Place { name, keys, path, steps, defaults: defaults.collect() });
+}
+
+/// For each described table, a file without the other sources in which it occurs, and where.
+fn samples() -> BTreeMap<&'static str, (Table, Place)> {
+    let (whole, mut samples) = (EVERY_TABLE.parse::<Table>().unwrap(), BTreeMap::new());
+    for place in places() {
+        let mut file = whole.clone();
+        let source = if place.path.starts_with("sources.") { &place.steps[1] } else { "mirror" };
+        file["sources"].as_table_mut().unwrap().retain(|name, _| name == source);
+        if table_at(&mut file, &place.steps).is_some() {
+            samples.entry(place.name).or_insert((file, place));
+        }
+    }
+    samples
+}
+
+fn table_at<'t>(file: &'t mut Table, steps: &[String]) -> Option<&'t mut Table> {
+    steps.iter().try_fold(file, |table, step| match table.get_mut(step)? {
+        Value::Array(items) => items.first_mut()?.as_table_mut(),
+        other => other.as_table_mut(),
+    })
+}
+
+/// The findings after `key` is set to `value`, or removed.
+fn findings(sample: &(Table, Place), key: &str, value: Option<Value>) -> Vec<ConfigError> {
+    let (mut file, place) = (sample.0.clone(), &sample.1);
+    let table = table_at(&mut file, &place.steps).unwrap();
+    // These tables have exactly one key.
+    if ["field_value", "key_pattern", "value_pattern"].contains(&place.name) {
+        table.clear();
+    }
+    table.remove(key);
+    table.extend(value.map(|value| (key.to_owned(), value)));
+    let errors = Config::parse(&file.to_string(), "t.toml", &Echo).err();
+    errors.map(|it| it.findings().to_vec()).unwrap_or_default()
+}
+
+/// The words of the finding for `key` that expects "one of" them.
+fn expected_words(findings: &[ConfigError], key: &str, seen: &str) -> Option<BTreeSet<String>> {
+    let finding = findings.iter().find(|it| it.key.ends_with(key) && it.seen.contains(seen))?;
+    let words = finding.expected.strip_prefix("one of ")?.split(", ");
+    Some(words.map(|word| word.trim_matches('"').to_owned()).collect())
+}
+
+#[test]
+fn the_schema_has_exactly_the_keys_that_the_readers_know() {
+    let (samples, schema) = (samples(), schema());
+    let definitions = schema["definitions"].as_object().unwrap();
+    for (name, table) in definitions.iter().chain([(&ROOT.to_owned(), &schema)]) {
+        let sample = samples.get(name.as_str());
+        let sample = sample.unwrap_or_else(|| panic!("add a table {name} to every_table.toml"));
+        let known = expected_words(&findings(sample, "zzz", Some(1.into())), "zzz", "unknown key");
+        let described = table["properties"].as_object().unwrap().keys().cloned().collect();
+        assert_eq!(known, Some(described), "the readers' keys, and [{name}] of keys.toml");
+    }
+    for kind in kinds() {
+        assert_eq!(definitions[kind]["properties"]["kind"]["anyOf"][0]["enum"][0], kind);
+    }
+}
+
+#[test]
+fn every_key_is_documented() {
+    let pages =
+        [include_str!("../../../docs/config.md"), include_str!("../../../docs/transforms.md")];
+    let code: Vec<&str> =
+        pages.iter().flat_map(|page| page.split('`').skip(1).step_by(2)).collect();
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    let named: BTreeSet<&str> = code.iter().flat_map(|it| it.split(is_separator)).collect();
+    for (key, _) in TABLES.values().flatten() {
+        assert!(named.contains(key.as_str()), "docs/config.md does not explain `{key}`");
+    }
+}
+
+#[test]
+fn the_described_types_and_words_are_those_of_the_readers() {
+    let mut wrong = Vec::new();
+    for (table, sample) in &samples() {
+        for (name, key) in sample.1.keys {
+            let findings = |value| findings(sample, name, value);
+            let mut check = |is_right: bool, what: &str| {
+                wrong.extend((!is_right).then(|| format!("[{table}] {name}: {what}")));
+            };
+            check(key.about.ends_with('.'), "about is not a sentence");
+            check(!key.required || !findings(None).is_empty(), "is not required");
+            let has =
+                |test: fn(&Type) -> bool| key.is.0.iter().any(|it| test(it) || *it == Type::Any);
+            let others = [
+                (Value::from(true), has(|it| *it == Type::Boolean)),
+                (1.into(), has(|it| matches!(it, Type::Integer(..) | Type::Number))),
+                ("1s".into(), has(|it| matches!(it, Type::Text(_)))),
+            ];
+            for (value, _) in others.into_iter().filter(|(_, is_described)| !is_described) {
+                check(!findings(Some(value.clone())).is_empty(), &format!("also takes {value}"));
+            }
+            for of in &key.is.0 {
+                let Type::Integer(low, high) = *of else { continue };
+                let beyond = [low.checked_sub(1), high.map(|high| high + 1)];
+                for number in beyond.into_iter().flatten() {
+                    let is_refused = !findings(Some((number as i64).into())).is_empty();
+                    check(is_refused, &format!("also takes {number}"));
+                }
+            }
+            // The words of a required key select the table, which has only some of them.
+            if !key.is.words().is_empty() && !key.required {
+                let known = expected_words(&findings(Some("zzz".into())), name, "is unknown here");
+                let described = key.is.words().into_iter().map(str::to_owned).collect();
+                check(known.is_none_or(|known| known == described), "has other words");
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "keys.toml differs from the readers:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_described_defaults_are_those_that_the_readers_apply() {
+    let mut applied = BTreeSet::new();
+    for place in places() {
+        for (name, value) in &place.defaults {
+            let (key, at) = (&place.keys[name], format!("[{}] {name}", place.name));
+            let Some(described) = &key.default else {
+                assert!(key.about.contains("Default: "), "{at} has the default {value:?}");
+                continue;
+            };
+            let duration = described.as_str().and_then(|text| value::duration(text).ok());
+            let described = duration.map_or(described.to_string(), |it| Node::from(it).json());
+            assert_eq!(value.json(), described, "{at}");
+            applied.insert(&key.about);
+        }
+    }
+    for (name, key) in TABLES.values().flatten().filter(|(_, key)| key.default.is_some()) {
+        assert!(applied.contains(&key.about), "no reader records the default of {name}");
+    }
+}
+
+#[test]
+fn with_its_secrets_put_back_the_output_loads_to_the_same_plan() {
+    let starters = kinds().map(|kind| starter(kind, "/s").unwrap());
+    for text in starters.chain([EVERY_TABLE.to_owned()]) {
+        let shown = show(&text).toml();
+        let path = if text == EVERY_TABLE { "path = \"/hunter2x" } else { "path = \"/events" };
+        let restored = shown.replace("path = \"***", path).replace("***", SECRET);
+        let (before, after) = (plan(&text), plan(&restored));
+        let difference = before.lines().zip(after.lines()).find(|(one, other)| one != other);
+        assert!(before == after, "{difference:?}\n{shown}");
+    }
+}
+
+#[test]
+fn defaults_are_filled_in_and_marked() {
+    let effective = show(EVERY_TABLE);
+    for line in [
+        "max_buffered_bytes = \"128MiB\"  # default",
+        "address = \"a.invalid:8090\"",
+        "settle = \"10s\"  # default",
+        "slot = \"tidegate_columns\"  # default",
+        "[sources.logs.routing.circuit_breaker]",
+        "connection_string = \"iggy+tcp://iggy:***@c.invalid:8090?tls=true\"",
+        "connection = \"user=tidegate password=*** dbname='my shop' host=localhost port=5432 \
+         sslmode=disable\"",
+        "mapping_url = \"https://***@routes.invalid/map.json?***\"",
+    ] {
+        assert!(effective.toml().lines().any(|it| it == line), "{line}\n{}", effective.toml());
+    }
+    let json: serde_json::Value = serde_json::from_str(&effective.json()).unwrap();
+    assert_eq!(json, serde_json::to_value(effective.toml().parse::<Table>().unwrap()).unwrap());
+}
+
+#[test]
+fn no_secret_is_shown_however_it_is_given() {
+    for secret in [SECRET, "${env:HUNTER2X}", "${file:/secret}"] {
+        let effective = show(&EVERY_TABLE.replace(SECRET, secret));
+        assert!(!(effective.toml() + &effective.json()).contains(SECRET), "{}", effective.toml());
+    }
+    let text = EVERY_TABLE
+        .replace("map.json", "${file:/secret}")
+        .replace("1.50", "\"${file:/secret}\"")
+        .replace("\"card\"", "\"${env:PLAIN}\"");
+    let shown = show(&text).toml();
+    assert!(shown.contains("fields = [\"plain\"]") && !shown.contains(SECRET), "{shown}");
+}
+
+#[test]
+fn a_key_is_masked_until_it_is_described() {
+    let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
+    let shown = effective_with(&doc, &Keys::new()).unwrap().toml();
+    assert!(shown.contains("state_dir = \"***\"") && !shown.contains(SECRET), "{shown}");
+    assert!(shown.contains("partitions_count = \"***\""), "{shown}");
+}
+
+#[test]
+fn keys_with_the_name_of_a_secret_are_described_as_secrets() {
+    let words =
+        Regex::new("password|secret|token|auth|credential|_key$|connection|url|dsn").unwrap();
+    for (name, key) in TABLES.values().flatten().filter(|(name, _)| words.is_match(name)) {
+        let is_shown = |it: &Type| matches!(it, Type::Text(Shown::Resolved | Shown::AsWritten));
+        assert!(!key.is.0.iter().any(is_shown), "{name}");
+    }
+}
+
+#[test]
+fn an_error_shows_no_secret() {
+    for (good, bad) in [
+        ("\"/hunter2x\"", "\"hunter2x\""),
+        ("https://user", "ftp://user"),
+        ("localhost:5432", "localhost:port"),
+        ("c.invalid:8090", "c.invalid"),
+        ("\"a.invalid\"", "\"host=a password=hunter2x\""),
+        ("\"127.0.0.1:8102\"", "\"https://h/?key=hunter2x\""),
+        ("\"Bearer hunter2x\"", "Bearer hunter2x"),
+    ] {
+        let text = EVERY_TABLE.replace(good, bad);
+        let errors = effective(&Document::new(&text, "t.toml", &Echo, true)).expect_err(bad);
+        assert!(!errors.to_string().contains(SECRET), "{errors}");
+    }
+}
+
+#[test]
+fn any_text_reads_back_from_both_formats() {
+    let mut rng = fastrand::Rng::with_seed(18);
+    let pieces = ["$", "{", "${", "\"", "'", "\\", "\n", "\0", "\u{7f}", "\u{9b}", "é", ".", "a"];
+    for _ in 0..500 {
+        let text: String = (0..rng.u8(..6)).filter_map(|_| rng.choice(pieces)).collect();
+        let (key, value) = (text.clone(), text.as_str().into());
+        let table = Node::Table(vec![node::Entry { key, value, origin: node::Origin::File }]);
+        assert!(!table.toml().contains(char::is_control), "{text:?}");
+        let json: Table = serde_json::from_str(&table.json()).unwrap();
+        assert_eq!(json, table.toml().parse::<Table>().unwrap());
+        let written = json[&text].as_str().unwrap();
+        let read = crate::config::secret::expand(written, &Echo).unwrap();
+        assert_eq!(read.as_deref().unwrap_or(written), text);
+    }
+}

@@ -1,0 +1,61 @@
+//! The text of a finding, and the helpers that quote and suggest values in it.
+
+use super::secret;
+
+/// The text of a finding: seen, expected and advice.
+pub(super) struct Words {
+    pub seen: String,
+    pub expected: String,
+    pub advice: String,
+}
+
+/// Builds the text of a finding.
+pub(super) fn words(
+    seen: impl Into<String>,
+    expected: impl Into<String>,
+    advice: impl Into<String>,
+) -> Words {
+    Words { seen: seen.into(), expected: expected.into(), advice: advice.into() }
+}
+
+/// `"a", "b", "c"`.
+pub(super) fn list(names: &[&str]) -> String {
+    let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
+    quoted.join(", ")
+}
+
+/// The candidate of which `word` is most likely a misspelling.
+pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
+    let plain = |text: &str| text.to_lowercase().replace(['-', ' '], "_");
+    let word = plain(word);
+    candidates
+        .iter()
+        .map(|candidate| (strsim::damerau_levenshtein(&word, &plain(candidate)), *candidate))
+        .filter(|(distance, candidate)| *distance <= candidate.chars().count() / 3 + 1)
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, candidate)| candidate)
+}
+
+/// Text for a finding, without the credentials of a URL, and cut where it is too long to help.
+pub(super) fn short(text: &str) -> String {
+    const LONGEST: usize = 64;
+    let text = secret::redacted(text);
+    if text.chars().count() <= LONGEST {
+        return text;
+    }
+    text.chars().take(LONGEST).chain("…".chars()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggestions_stay_close() {
+        let known = ["retry_interval", "max_retry_interval", "reset_grace", "to"];
+        assert_eq!(nearest("retry_intervall", &known), Some("retry_interval"));
+        assert_eq!(nearest("Retry-Interval", &known), Some("retry_interval"));
+        assert_eq!(nearest("ot", &known), Some("to"));
+        assert_eq!(nearest("frobnicate", &known), None);
+    }
+}

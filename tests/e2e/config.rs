@@ -1,0 +1,156 @@
+//! `tidegate config`: starter files, the effective configuration, and the schema under a validator.
+
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use serde_json::{Value, json};
+
+const EVERY_TABLE: &str = include_str!("../data/every_table.toml");
+
+/// Prints for each document whether it is valid.
+const VALIDATE: &str = "\
+import json, sys
+from jsonschema import Draft7Validator
+schema, documents = json.load(sys.stdin)
+Draft7Validator.check_schema(schema)
+print(json.dumps([Draft7Validator(schema).is_valid(it) for it in documents]))";
+
+fn run(dir: &Path, line: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    command.current_dir(dir).args(line.split(' ')).output().unwrap()
+}
+
+/// The standard output of a command that succeeds.
+fn output(dir: &Path, line: &str) -> String {
+    let output = run(dir, line);
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The kinds that the loader lists when it refuses another.
+fn kinds(dir: &Path) -> Vec<String> {
+    std::fs::write(dir.join("kind.toml"), "[sources.s]\nkind = \"zzz\"").unwrap();
+    let refusal = run(dir, "config show --config kind.toml --json");
+    assert_eq!(refusal.status.code(), Some(2));
+    let refusal: Value = serde_json::from_slice(&refusal.stdout).unwrap();
+    let findings = refusal["error"]["findings"].as_array().unwrap();
+    let finding = findings.iter().find(|it| it["key"] == "sources.s.kind").unwrap();
+    let words = finding["expected"].as_str().unwrap().split('"').skip(1).step_by(2);
+    let kinds: Vec<String> = words.map(str::to_owned).collect();
+    assert!(kinds.len() >= 6, "{kinds:?}");
+    kinds
+}
+
+#[test]
+fn the_starter_file_of_every_kind_passes_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for kind in kinds(dir) {
+        let said = output(dir, &format!("config init --kind {kind} --output {kind}.toml"));
+        assert!(said.contains(&format!("tidegate check --config {kind}.toml")), "{said}");
+        let written = std::fs::read_to_string(dir.join(format!("{kind}.toml"))).unwrap();
+        for text in [written, output(dir, &format!("config init --kind {kind} --output -"))] {
+            assert!(text.contains(&format!("kind = \"{kind}\"")), "{text}");
+            // `check` binds a webhook's address, and another program may have this port.
+            std::fs::write(dir.join("checked.toml"), text.replace(":8100", ":0")).unwrap();
+            let checked = output(dir, "check --offline --config checked.toml");
+            assert_eq!(checked, "checked.toml: ok\n", "{kind}");
+        }
+    }
+}
+
+#[test]
+fn init_writes_a_private_file_and_replaces_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    output(dir, "config init --kind random");
+    let mode = |name| dir.join(name).metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode("tidegate.toml"), mode("state")), (0o600, 0o700));
+    let first = std::fs::read(dir.join("tidegate.toml")).unwrap();
+    for line in ["--kind file", "--kind kafka --output new", "--kind file --output absent/new"] {
+        assert_eq!(run(dir, &format!("config init {line}")).status.code(), Some(2), "{line}");
+    }
+    assert_eq!(std::fs::read(dir.join("tidegate.toml")).unwrap(), first);
+    assert_eq!(dir.read_dir().unwrap().count(), 2);
+}
+
+#[test]
+fn show_prints_defaults_and_no_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("f"), EVERY_TABLE).unwrap();
+    let toml = output(dir.path(), "config show --config f");
+    let json = output(dir.path(), "config show --config f --json");
+    assert!(!toml.contains("hunter2") && !json.contains("hunter2"), "{toml}");
+    let json: Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(json, as_json(&toml));
+    assert_eq!(json["admin"]["token"], "***");
+    assert_eq!(json["sources"]["mirror"]["max_batch_bytes"], "8MiB");
+}
+
+fn as_json(toml: &str) -> Value {
+    json!(toml.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{toml}")))
+}
+
+/// The TOML blocks of the manual that declare a source.
+fn documented_files() -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let pages = root.join("docs").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let mut files = Vec::new();
+    for page in pages.chain([root.join("README.md")]) {
+        if page.extension().is_some_and(|it| it == "md") {
+            let text = std::fs::read_to_string(page).unwrap();
+            let blocks = text.split("```toml\n").skip(1).filter_map(|it| it.split("```").next());
+            files.extend(blocks.filter(|it| it.contains("\nkind = ")).map(str::to_owned));
+        }
+    }
+    for file in files.iter_mut().filter(|file| !file.contains("[daemon]")) {
+        file.push_str("[daemon]\nstate_dir = \"state\"\n");
+    }
+    assert!(files.len() >= 5, "only {} files found", files.len());
+    files
+}
+
+#[test]
+fn a_validator_accepts_valid_files_and_refuses_wrong_keys_and_types() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    std::fs::write(dir.join("f"), EVERY_TABLE).unwrap();
+    let mut valid = documented_files();
+    valid.extend([EVERY_TABLE.to_owned(), output(dir, "config show --config f")]);
+    valid.push(EVERY_TABLE.replace("\"allowlist\"", "\"${env:MODE}\""));
+    let starter = |kind| output(dir, &format!("config init --kind {kind} --output -"));
+    valid.extend(kinds(dir).into_iter().map(starter));
+    let invalid = [
+        ("[admin]", "[admins]"),
+        ("state_dir = ", "state_dri = "),
+        ("username = \"iggy\"", "username = 7"),
+        ("tls = {}", "tls = true"),
+        ("kind = \"random\"", "kind = \"kafka\""),
+        ("kind = \"random\"", "kind = \"random\"\npaths = [\"a\"]"),
+        ("from = \"a\"", ""),
+        ("\"allowlist\"", "\"allow\""),
+        ("partitions_count = 4", "partitions_count = \"4\""),
+        ("partitions_count = 4", "partitions_count = 1001"),
+        ("scheme = \"github\"", "scheme = \"github\", replay_window = \"1m\""),
+        ("key_pattern.exact", "key_pattern.exactly"),
+    ];
+    let count = valid.len();
+    let files = [valid, invalid.map(|(good, bad)| EVERY_TABLE.replace(good, bad)).into()].concat();
+    let schema: Value = serde_json::from_str(&output(dir, "config schema")).unwrap();
+    let documents: Vec<Value> = files.iter().map(|file| as_json(file)).collect();
+
+    // Debian's package python3-jsonschema is installed for this interpreter.
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", VALIDATE]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut python = python.spawn().expect("install the package python3-jsonschema");
+    python.stdin.take().unwrap().write_all(json!([schema, documents]).to_string().as_bytes()).ok();
+    let verdicts = python.wait_with_output().unwrap();
+    assert!(verdicts.status.success(), "the validator failed; is python3-jsonschema installed?");
+    let verdicts: Vec<bool> = serde_json::from_slice(&verdicts.stdout).unwrap();
+    assert_eq!(verdicts.len(), files.len());
+    for (index, (file, is_valid)) in files.iter().zip(verdicts).enumerate() {
+        assert_eq!(is_valid, index < count, "file {index}, of which {count} are valid:\n{file}");
+    }
+}
