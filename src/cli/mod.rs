@@ -14,6 +14,7 @@ mod exit;
 pub mod log;
 pub mod loopback;
 mod manual;
+mod notify;
 mod outages;
 pub mod report;
 pub mod route;

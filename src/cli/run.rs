@@ -1,10 +1,13 @@
 //! `tidegate run`: the daemon.
 
+use std::cell::Cell;
 use std::path::PathBuf;
+use std::rc::Rc;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, value_parser};
 
 use super::announce::Announcer;
+use super::notify::Notifier;
 use super::report::{self, Finding};
 use super::statedir::{StateDir, StateDirError};
 use super::{Exit, route_mapping};
@@ -132,14 +135,20 @@ fn perform(
     );
     warn(&plan.warnings);
     let progress = null_sink.clone();
+    let mut notifier = Notifier::from_environment();
+    let draining = Rc::new(Cell::new(false));
     let options = ControlOptions {
         cpus,
         runtimes,
         faults,
         stop: vec![stop],
+        draining: draining.clone(),
         publish: Box::new(move |snapshots, findings| {
             announcer.log_changes(&snapshots, &findings);
             board.update(snapshots, findings);
+            if let Some(notifier) = &mut notifier {
+                notifier.update(&board.overview(), board.now(), draining.get());
+            }
             progress.iter().for_each(NullSink::show);
         }),
         commands: Some((inbox, signal)),

@@ -104,6 +104,7 @@ pub fn run(
         runtimes,
         faults,
         stop,
+        draining: Default::default(),
         publish,
         commands,
         accept_gap,

@@ -84,6 +84,8 @@ pub(crate) struct ControlOptions {
     pub faults: FileFaults,
     /// Any of these requests an orderly stop.
     pub stop: Vec<StopWaker>,
+    /// Set when a stop begins, for `publish` to read.
+    pub draining: Rc<Cell<bool>>,
     pub publish: publisher::Publish,
     /// Commands of the admin interface, and the socket that signals them.
     pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
@@ -188,7 +190,7 @@ pub(crate) fn run(
             commands: AdminCommands::default(),
             large_slot: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
-            draining: Cell::new(false),
+            draining: options.draining,
             stopping: Cell::new(false),
             failed: RefCell::default(),
             wake: Notify::default(),
@@ -241,7 +243,7 @@ struct Control {
     large_slot: RefCell<LargeSlot>,
     security: SecurityFindings,
     publisher: RefCell<Publisher>,
-    draining: Cell<bool>,
+    draining: Rc<Cell<bool>>,
     stopping: Cell<bool>,
     /// The first shard that failed, and its error.
     failed: RefCell<Option<(u16, String)>>,
