@@ -16,6 +16,7 @@ mod mirror;
 mod random;
 mod rebuild;
 mod route;
+mod service;
 #[path = "../support/mod.rs"]
 mod support;
 mod transforms;
