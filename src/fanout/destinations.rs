@@ -90,11 +90,29 @@ pub struct Destination {
     pub turn: u32,
     /// Largest record that fits a frame with these names.
     pub most_record: usize,
+    /// Whether `last_error` is about a missing grant.
+    is_denied: bool,
     stream_key: Box<[u8]>,
     topic_key: Box<[u8]>,
 }
 
 impl Destination {
+    /// Replaces the latest error.
+    pub(crate) fn set_error(&mut self, text: &str) {
+        (self.last_error, self.is_denied) = (Some(text.into()), false);
+    }
+
+    /// Counts a failed request, which becomes the latest error.
+    pub(crate) fn count_failure(&mut self, text: &str, is_denied: bool) {
+        self.counters.errors += 1;
+        (self.last_error, self.is_denied) = (Some(text.into()), is_denied);
+    }
+
+    /// Whether the latest error is a request for which the user lacks a grant.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.is_denied
+    }
+
     /// Partitions, once known.
     pub fn partitions(&self) -> Option<u32> {
         self.facts.as_ref().map(|facts| facts.partitions)
@@ -270,6 +288,7 @@ impl Destinations {
             is_volatile: false,
             turn: 0,
             most_record: MAX_REQUEST - around,
+            is_denied: false,
             stream_key: Box::default(),
             topic_key: Box::default(),
         });

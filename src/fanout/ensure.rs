@@ -51,6 +51,8 @@ pub struct Ensure {
     making_since: Option<Millis>,
     /// The server refused to create the stream, but may still create the topic.
     is_stream_denied: bool,
+    /// The latest attempt failed for lack of a grant.
+    was_denied: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,6 +120,11 @@ impl Ensure {
     /// Whether the last request creates a stream, which the user may be denied without harm.
     pub(crate) fn creates_stream(&self) -> bool {
         self.step == Step::Stream
+    }
+
+    /// Whether the latest [`Outcome::Failed`] was for lack of a grant.
+    pub(crate) fn was_denied(&self) -> bool {
+        self.was_denied
     }
 
     /// Handles the reply to the last request.
@@ -196,12 +203,14 @@ impl Ensure {
             Step::Topic => ("making", Right::CreateTopic),
         };
         let why = failure.describe(right, recipe.topic);
-        self.fail(format!("{what} {}: {why}", recipe.topic), failure.counts())
+        let outcome = self.fail(format!("{what} {}: {why}", recipe.topic), failure.counts());
+        self.was_denied = failure.is_denied();
+        outcome
     }
 
     fn fail(&mut self, why: String, counts: bool) -> Outcome {
         self.step = Step::Look;
-        self.is_stream_denied = false;
+        (self.is_stream_denied, self.was_denied) = (false, false);
         Outcome::Failed { why, counts }
     }
 

@@ -44,10 +44,15 @@ impl Failure {
         }
     }
 
+    /// Whether the user lacks a grant for the request.
+    pub(crate) fn is_denied(&self) -> bool {
+        *self == Failure::Refused(ServerError::UNAUTHORIZED)
+    }
+
     /// The failure of a request that needs `right` on a topic, with the remedy if one is known.
     pub(crate) fn describe(&self, right: Right, name: &TopicName) -> String {
         match self {
-            Failure::Refused(ServerError::UNAUTHORIZED) => right.lacking(&name.stream, &name.topic),
+            _ if self.is_denied() => right.lacking(&name.stream, &name.topic),
             Failure::Refused(ServerError::SIZE_BELOW_SEGMENT) => format!(
                 "{self}; in topic_defaults, set segment_size (1MiB at least) to max_topic_size or \
                  less, and restart the daemon"

@@ -7,9 +7,6 @@ use super::encode::{Envelope, Outgoing};
 use super::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader};
 use super::layout::wide;
 
-/// How an error text introduces the name of a missing grant.
-pub(crate) const LACKING: &str = "unauthorized (41): the user lacks";
-
 /// An action that the server authorizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
@@ -45,7 +42,7 @@ impl Right {
 
     /// The status detail for a request that was refused for lack of this right.
     pub fn lacking(self, stream: &str, topic: &str) -> String {
-        format!("{LACKING} {}", self.grant(stream, topic))
+        format!("unauthorized (41): the user lacks {}", self.grant(stream, topic))
     }
 }
 

@@ -175,8 +175,7 @@ impl Producer {
         let record = self.table.at_mut(dest);
         // The error must describe the first held row, which status names.
         if record.kept.is_empty() {
-            let error = format!("a message of {size} bytes, a frame takes {most_record}");
-            record.last_error = Some(error.into());
+            record.set_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
         }
         match disposition(&self.plan.routing.admission, Reason::TooLarge) {
             Disposition::Drop => Written::Dropped,
@@ -476,14 +475,15 @@ impl Producer {
         for view in DestinationView::all(&self.table, &self.queues) {
             let lost_at = self.log.lost_tail_at(view.dest);
             let lost = lost_at.is_some_and(|at| now.since(at) < self.plan.degraded_after);
-            let reason = if lost { Some("destination_lost_tail") } else { view.hold_reason() };
-            let Some(reason) = reason else { continue };
-            let detail = view.last_error().as_deref().unwrap_or_default().to_owned();
-            let at = if pinned == Some(view.dest) { 0 } else { errors.len() };
-            errors
-                .insert(at, DestinationError { reason, topic: view.record.topic.clone(), detail });
+            let Some(error) = view.error(lost) else { continue };
+            errors.insert(if pinned == Some(view.dest) { 0 } else { errors.len() }, error);
         }
         errors
+    }
+
+    /// Whether the latest error of `topic` is a request for which the user lacks a grant.
+    pub(crate) fn is_denied(&self, topic: &TopicName) -> bool {
+        self.table.all().any(|(_, record)| record.is_denied() && record.topic == *topic)
     }
 
     /// The destination that the oldest incomplete batch waits for.
@@ -545,8 +545,8 @@ impl Producer {
         let record = self.table.at_mut(dest);
         // Lost connections are counted by the connection pool.
         if *failure != Failure::Lost {
-            record.counters.errors += 1;
-            record.last_error = Some(failure.describe(Right::Send, &record.topic).into());
+            let text = failure.describe(Right::Send, &record.topic);
+            record.count_failure(&text, failure.is_denied());
         }
         if failure.again() == Again::Looked {
             record.facts = None;

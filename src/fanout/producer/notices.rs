@@ -52,7 +52,7 @@ impl NoticeLog {
     /// Counts and logs that a destination has lost messages that it had acked.
     pub fn lost_tail(&mut self, now: Millis, dest: DestId, record: &mut Destination, text: String) {
         record.counters.lost_tails += 1;
-        record.last_error = Some(text.as_str().into());
+        record.set_error(&text);
         self.lost_tails.insert(dest, now);
         self.push(Notice::Unusual(text));
     }

@@ -136,6 +136,13 @@ impl<'a> DestinationView<'a> {
         Some(format!("{}the first that waits is {row}", error.unwrap_or_default()).into())
     }
 
+    /// The problem to report: a recently lost tail, or else whatever holds the messages.
+    pub fn error(&self, has_lost_tail: bool) -> Option<DestinationError> {
+        let reason = if has_lost_tail { "destination_lost_tail" } else { self.hold_reason()? };
+        let detail = self.last_error().as_deref().unwrap_or_default().to_owned();
+        Some(DestinationError { reason, topic: self.record.topic.clone(), detail })
+    }
+
     /// Why the destination's messages are held, if they are.
     pub fn hold_reason(&self) -> Option<&'static str> {
         let (record, waits) = (self.record, self.queues.waits_for(self.dest));

@@ -178,8 +178,7 @@ impl TopicLookups {
                 if opened {
                     cx.log.breaker_opened(&record.topic, &self.plan, &why);
                 }
-                record.counters.errors += 1;
-                record.last_error = Some(why.into());
+                record.count_failure(&why, record.ensure.was_denied());
                 self.back_off(cx, dest, counts, rng);
             }
         }
@@ -256,7 +255,8 @@ impl TopicLookups {
             let text = format!("topic {} is not durable: {why}", record.topic);
             cx.log.remark_once(text.clone());
             if require == RequireDurable::Refuse {
-                (record.last_error, record.is_volatile) = (Some(text.into()), true);
+                record.set_error(&text);
+                record.is_volatile = true;
                 let lookup = self.pending.entry(dest).or_default();
                 lookup.not_before = cx.now + self.plan.max_retry_interval;
                 return false;

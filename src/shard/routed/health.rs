@@ -6,7 +6,6 @@ use crate::commit::barrier::Barrier;
 use crate::commit::policy::CommitPolicy;
 use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
-use crate::iggy_wire::grants::LACKING;
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnError;
 use crate::status::reason::{self, Reason};
@@ -80,7 +79,9 @@ impl Health<'_> {
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
             let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
             let reason = match reason::of_destination(error.reason) {
-                held if is_denied(held, &error.detail) => reason::UNAUTHORIZED,
+                held if is_failing(held) && self.producer.is_denied(&error.topic) => {
+                    reason::UNAUTHORIZED
+                }
                 held => held,
             };
             return Some((since, reason, detail));
@@ -119,8 +120,7 @@ impl Health<'_> {
     }
 }
 
-/// Whether a destination is `held` by failing requests, the last of which lacked a grant.
-fn is_denied(held: Reason, last_error: &str) -> bool {
-    let failing = [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code];
-    failing.contains(&held.code) && last_error.contains(LACKING)
+/// Whether a destination is `held` by failing requests.
+fn is_failing(held: Reason) -> bool {
+    [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code].contains(&held.code)
 }
