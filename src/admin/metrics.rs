@@ -141,11 +141,17 @@ impl Exposition {
         out.gauge("tidegate_mirror_lag_messages_max", help, largest)?;
         let trips = self.mirrors().filter_map(|source| {
             let feeds = source.feeds.iter().filter_map(|feed| feed.snapshot.round_trip);
-            let millis = feeds.max()?.as_millis();
-            Some((of_source(source), u64::try_from(millis).unwrap_or(u64::MAX)))
+            Some((of_source(source), feeds.max()?))
         });
+        let trips: Vec<_> = trips.collect();
+        let seconds = trips.iter().map(|(source, trip)| (*source, trip.as_secs_f64()));
         let help = "Round trip to the destination, of the feed with the longest";
-        out.gauge("tidegate_mirror_round_trip_milliseconds", help, trips)?;
+        out.gauge("tidegate_mirror_round_trip_seconds", help, seconds)?;
+        let millis = trips
+            .iter()
+            .map(|(source, trip)| (*source, u64::try_from(trip.as_millis()).unwrap_or(u64::MAX)));
+        let help = "The round trip in milliseconds; prefer the metric in seconds";
+        out.gauge("tidegate_mirror_round_trip_milliseconds", help, millis)?;
         let counters: [Family<Totals>; 8] = [
             ("tidegate_mirror_messages", "Messages acked by the destination", |t| t.messages),
             ("tidegate_mirror_bytes", "Bytes acked by the destination", |t| t.bytes),
@@ -330,6 +336,7 @@ mod tests {
             "tidegate_mirror_sends_total{source=\"orders\"} 3",
             "tidegate_mirror_sent_records_total{source=\"orders\"} 21",
             "tidegate_mirror_round_trip_milliseconds{source=\"orders\"} 80",
+            "tidegate_mirror_round_trip_seconds{source=\"orders\"} 0.08",
             "tidegate_state_saves_total{shard=\"1\"} 2",
             "tidegate_state_save_failures_total{shard=\"0\"} 1",
             "tidegate_shard_loop_turns_total{shard=\"0\"} 3",
@@ -347,6 +354,22 @@ mod tests {
         let errors = |source| format!("tidegate_mirror_errors_total{{source=\"{source}\"}}");
         assert!(text.contains(&errors("orders")));
         assert!(!text.contains(&errors("idle")), "zero would be its first value, and not true");
+    }
+
+    #[test]
+    fn every_name_has_a_base_unit_or_is_released_and_has_a_twin() {
+        let text = scrape(busy_view(1), 6, TextFormat::Prometheus);
+        let families = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        let names: Vec<_> = families.filter_map(|line| line.split(' ').next()).collect();
+        let is_scaled = |word: &str| {
+            let short = "ns us ms nanos micros millis secs minutes hours days kb mb gb kib mib gib";
+            ["seconds", "bytes"].iter().any(|base| word.ends_with(base) && word != *base)
+                || short.split(' ').chain(["bits", "percent"]).any(|unit| unit == word)
+        };
+        let scaled: Vec<_> = names.iter().filter(|name| name.split('_').any(is_scaled)).collect();
+        assert_eq!(scaled, [&"tidegate_mirror_round_trip_milliseconds"]);
+        assert!(names.contains(&"tidegate_mirror_round_trip_seconds"));
+        assert!(names.contains(&"tidegate_file_backlog_bytes"), "families without series count");
     }
 
     #[test]
