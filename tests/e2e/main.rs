@@ -13,6 +13,7 @@ mod guides;
 mod harness;
 mod http;
 mod mirror;
+mod monitoring;
 mod random;
 mod rebuild;
 mod route;

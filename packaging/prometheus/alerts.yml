@@ -1,0 +1,250 @@
+# Prometheus alerts for Tidegate. The name of the scrape job must contain "tidegate", and the scrape
+# interval must be at most a minute. After a change, run `promtool test rules alerts_test.yml`.
+groups:
+  - name: tidegate-daemon
+    rules:
+      - alert: TidegateDown
+        expr: |
+          up{job=~".*tidegate.*"} == 0 or absent(up{job=~".*tidegate.*"})
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape {{ or $labels.instance "any job named tidegate" }}
+          description: >-
+            Start the daemon, or read its log for the cause of its exit. If it runs, check the
+            address and the token of the scrape job. Replication slots retain WAL meanwhile.
+
+      - alert: TidegateShardStuck
+        expr: |
+          tidegate_shard_live == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Shard {{ $labels.shard }} of {{ $labels.instance }} is stuck
+          description: >-
+            The shard's sources make no progress. Restart the daemon, and report the fault with
+            the log.
+
+      - alert: TidegateSavesFailing
+        expr: |
+          increase(tidegate_state_save_failures_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: Shard {{ $labels.shard }} of {{ $labels.instance }} cannot save its state
+          description: Free or repair the disk of state_dir. The daemon retries by itself.
+
+  - name: tidegate-sources
+    rules:
+      - alert: TidegateSourceFailed
+        expr: |
+          tidegate_source_status{status="Error"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Source {{ $labels.source }} has stopped with an error
+          description: >-
+            The source, or one of its partitions, does not retry. Follow the advice that
+            `tidegate status` prints.
+
+      # The sum drops the status, so that a change between these statuses does not restart `for`.
+      - alert: TidegateSourceNotRunning
+        expr: |
+          sum without (status) (tidegate_source_status{status!~"Running|Error"}) == 1
+          unless ignoring (reason) tidegate_conditions{reason="paused"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} has not been Running for 5 minutes
+          description: >-
+            `tidegate status` prints the reason and the fix. Usually a server or a disk is
+            unavailable, and the source resumes when it is back.
+
+      - alert: TidegateNoProgress
+        expr: |
+          (
+            tidegate_mirror_lag_messages > 0 and changes(tidegate_mirror_messages_total[5m]) == 0
+            or tidegate_capture_oldest_pending_seconds > 300
+          )
+          unless ignoring (reason) tidegate_conditions{reason="paused"}
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Source {{ $labels.source }} has a backlog and its position does not move
+          description: >-
+            `tidegate status` prints what the source waits for. Remove the cause before upstream
+            retention deletes the backlog or the database's disk fills.
+
+      # The lowest lag now exceeds the highest lag of 15 minutes ago, so bursts do not fire.
+      - alert: TidegateLagGrowing
+        expr: |
+          (
+            min_over_time(tidegate_mirror_lag_messages[5m])
+              > max_over_time(tidegate_mirror_lag_messages[5m] offset 15m) > 10000
+            or min_over_time(tidegate_capture_lag_bytes[5m])
+              > max_over_time(tidegate_capture_lag_bytes[5m] offset 15m) > 64 * 2^20
+            or min_over_time(tidegate_file_backlog_bytes[5m])
+              > max_over_time(tidegate_file_backlog_bytes[5m] offset 15m) > 64 * 2^20
+          )
+          unless ignoring (reason) tidegate_conditions{reason="paused"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The lag of source {{ $labels.source }} keeps growing
+          description: >-
+            Upstream writes faster than the source delivers. Check the load of the destination, the
+            network and the daemon's CPU, and see tuning.md.
+
+      - alert: TidegateCircuitOpen
+        expr: |
+          label_replace(
+            iggy_connector_destination_circuit_open > 0, "source", "$1", "connector_key", "(.*)"
+          )
+          unless ignoring (reason, connector_key) tidegate_conditions{reason="paused"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A destination of source {{ $labels.source }} keeps failing
+          description: >-
+            GET /connectors/{{ $labels.source }}/destinations shows the topic and its last error.
+            Fix that error, and the circuit breaker closes by itself.
+
+      - alert: TidegateWebhooksUnavailable
+        expr: |
+          increase(tidegate_http_requests_total{status="503"}[5m]) > 0
+          unless ignoring (reason, status) tidegate_conditions{reason="paused"}
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} keeps answering webhooks with 503
+          description: >-
+            Senders that do not retry lose these events. Check the destination with
+            `tidegate status`. If the source is Running, raise max_connections or ack_timeout.
+
+  # These alerts report events, and resolve after an hour. Events are likely right after a start,
+  # before the first scrape, where increase() cannot see them. So a counter that is saved is also
+  # compared with its last value before an outage, and a counter that starts at zero is also read
+  # directly while the process is young.
+  - name: tidegate-data-loss
+    rules:
+      - alert: TidegateDataSkipped
+        expr: |
+          increase(tidegate_mirror_gaps_total[1h]) > 0
+          or increase(tidegate_capture_gaps_total[1h]) > 0
+          or increase(tidegate_file_lost_bytes_total[1h]) > 0
+          or tidegate_mirror_gaps_total > last_over_time(tidegate_mirror_gaps_total[1w] offset 1h)
+          or tidegate_capture_gaps_total > last_over_time(tidegate_capture_gaps_total[1w] offset 1h)
+          or tidegate_file_lost_bytes_total
+            > last_over_time(tidegate_file_lost_bytes_total[1w] offset 1h)
+        labels:
+          severity: critical
+        annotations:
+          summary: Source {{ $labels.source }} skipped data that it will never deliver
+          description: >-
+            The log, and recent_gaps in /status, name the range. Backfill it from another copy. If
+            retention or rotation removed it, keep upstream data for longer.
+
+      - alert: TidegateDestinationLostMessages
+        expr: |
+          increase(tidegate_capture_lost_tails_total[1h]) > 0
+          or tidegate_capture_lost_tails_total > 0
+            and on (job, instance) time() - process_start_time_seconds < 3600
+        labels:
+          severity: critical
+        annotations:
+          summary: A destination of source {{ $labels.source }} lost acknowledged messages
+          description: >-
+            The messages are not sent again. The log names the topic: backfill it, and give it
+            durability = "persisted".
+
+      - alert: TidegateMessagesRejected
+        expr: |
+          label_replace(
+            increase(iggy_connector_destinations_rejected_total[1h]) > 0
+            or iggy_connector_destinations_rejected_total > 0
+              and on (job, instance) time() - process_start_time_seconds < 3600,
+            "source", "$1", "connector_key", "(.*)"
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} rejected messages ({{ $labels.reason }})
+          description: >-
+            The messages were dropped, dead-lettered or held, as on_admission_failure says. The log
+            or `tidegate status` names the first. Correct the data, or admit the destination.
+
+      - alert: TidegateMessagesDropped
+        expr: |
+          label_replace(
+            increase(iggy_connector_routing_unmatched_total{action="drop"}[1h]) > 0
+            or iggy_connector_routing_unmatched_total{action="drop"} > 0
+              and on (job, instance) time() - process_start_time_seconds < 3600,
+            "source", "$1", "connector_key", "(.*)"
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} dropped messages that name no destination
+          description: >-
+            Correct the routing, or set a default destination. Remove this alert if
+            on_missing_destination = "drop" serves as a filter.
+
+  # A paused capture retains WAL too, so these alerts ignore a pause.
+  - name: tidegate-replication-slots
+    rules:
+      - alert: TidegateSlotRetainsWal
+        expr: |
+          tidegate_capture_wal_retained_bytes > 10 * 2^30
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The slot of source {{ $labels.source }} retains {{ humanize1024 $value }}B of WAL
+          description: >-
+            Check the free space of the database. If the capture is paused or has stopped, resume
+            it. If it has little lag, end the oldest open transaction in pg_stat_activity.
+
+      - alert: TidegateSlotNearLimit
+        expr: |
+          tidegate_capture_wal_safe_bytes < tidegate_capture_wal_retained_bytes / 4
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The slot of source {{ $labels.source }} has used 80% of max_slot_wal_keep_size
+          description: >-
+            Postgres invalidates the slot at the limit, and changes are then lost. Raise
+            max_slot_wal_keep_size, then remove the cause that `tidegate status` prints.
+
+      - alert: TidegateSlotLost
+        expr: |
+          tidegate_capture_wal_status{status="lost"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: Postgres has invalidated the slot of source {{ $labels.source }}
+          description: >-
+            The changes after the saved position are gone. Drop the slot, start the daemon with
+            --accept-gap as `tidegate status` advises, and backfill the tables.
+
+      # Only a capture has a lag in bytes.
+      - alert: TidegateSlotNotMonitored
+        expr: |
+          tidegate_capture_lag_bytes unless tidegate_capture_wal_retained_bytes
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The WAL that source {{ $labels.source }} retains is unknown
+          description: >-
+            The daemon cannot query the slot, so the other alerts on it cannot fire. Check
+            pg_replication_slots yourself, and restore the daemon's access to the database.

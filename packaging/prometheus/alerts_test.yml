@@ -1,0 +1,446 @@
+# Unit tests of alerts.yml: `promtool test rules alerts_test.yml`. Samples are a minute apart, unless
+# a test says otherwise. In each test, the names of the sources say what happens to them.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a daemon is down for longer than a restart takes
+    interval: 1m
+    input_series:
+      - series: 'up{job="tidegate", instance="a"}'
+        values: 1 0 1 1 0x10
+      - series: 'up{job="postgres", instance="b"}'
+        values: 0x15
+    alert_rule_test:
+      - { eval_time: 2m, alertname: TidegateDown, exp_alerts: [] }
+      - { eval_time: 5m, alertname: TidegateDown, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateDown", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{instance="a"}', value: 1 }
+
+  - name: no job scrapes a daemon
+    interval: 1m
+    input_series:
+      - series: 'up{job="postgres", instance="b"}'
+        values: 1x5
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{}', value: 1 }
+
+  - name: one shard stays stuck
+    interval: 1m
+    input_series:
+      - series: 'tidegate_shard_live{job="tidegate", instance="a", shard="0"}'
+        values: 1 0 1x8
+      - series: 'tidegate_shard_live{job="tidegate", instance="a", shard="1"}'
+        values: 1x4 0x5
+    alert_rule_test:
+      - { eval_time: 1m, alertname: TidegateShardStuck, exp_alerts: [] }
+      - { eval_time: 4m, alertname: TidegateShardStuck, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (shard) (ALERTS{alertname="TidegateShardStuck", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{shard="1"}', value: 1 }
+
+  - name: one failed save is tolerated, and repeated failures are not
+    interval: 1m
+    input_series:
+      - series: 'tidegate_state_save_failures_total{job="tidegate", instance="a", shard="0"}'
+        values: 0 1x40
+      - series: 'tidegate_state_save_failures_total{job="tidegate", instance="a", shard="1"}'
+        values: 0x14 1+3x25
+    alert_rule_test:
+      - { eval_time: 5m, alertname: TidegateSavesFailing, exp_alerts: [] }
+      - { eval_time: 12m, alertname: TidegateSavesFailing, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (shard) (ALERTS{alertname="TidegateSavesFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{shard="1"}', value: 1 }
+
+  - name: a source stops with an error
+    interval: 1m
+    input_series:
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="fails", status="Error"}'
+        values: 0x4 1x5
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="runs", status="Error"}'
+        values: 0x10
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="runs", status="Running"}'
+        values: 1x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateSourceFailed, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSourceFailed", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{source="fails"}', value: 1 }
+
+  - name: a source does not run, and is neither paused nor failed
+    interval: 1m
+    input_series:
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="alternates", status="Starting"}'
+        values: 1 1 0 0 1 1 0 0 1
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="alternates", status="Degraded"}'
+        values: 0 0 1 1 0 0 1 1 0
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="recovers", status="Degraded"}'
+        values: 1 1 1 0x6
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="recovers", status="Running"}'
+        values: 0 0 0 1x6
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="fails", status="Degraded"}'
+        values: 0x9
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="fails", status="Error"}'
+        values: 1x9
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="paused", status="Stopped"}'
+        values: 1x9
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateSourceNotRunning, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSourceNotRunning", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{source="alternates"}', value: 1 }
+
+  - name: a backlog does not move
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="stuck"}'
+        values: 7x20
+      - series: 'tidegate_mirror_messages_total{job="tidegate", instance="a", source="stuck"}'
+        values: 0+9x3 27x17
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="busy"}'
+        values: 7x20
+      - series: 'tidegate_mirror_messages_total{job="tidegate", instance="a", source="busy"}'
+        values: 0+9x20
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="idle"}'
+        values: 0x20
+      - series: 'tidegate_mirror_messages_total{job="tidegate", instance="a", source="idle"}'
+        values: 5x20
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="paused"}'
+        values: 7x20
+      - series: 'tidegate_mirror_messages_total{job="tidegate", instance="a", source="paused"}'
+        values: 5x20
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+      - series: 'tidegate_capture_oldest_pending_seconds{job="tidegate", instance="a", source="held"}'
+        values: 0+60x20
+      - series: 'tidegate_capture_oldest_pending_seconds{job="tidegate", instance="a", source="slow"}'
+        values: 20x20
+    alert_rule_test:
+      - { eval_time: 9m, alertname: TidegateNoProgress, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateNoProgress", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{source="stuck"}', value: 1 }
+          - { labels: '{source="held"}', value: 1 }
+
+  - name: a lag grows steadily
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="mirror"}'
+        values: 0+5000x60
+      - series: 'tidegate_capture_lag_bytes{job="tidegate", instance="a", source="capture"}'
+        values: 0+50000000x60
+      - series: 'tidegate_file_backlog_bytes{job="tidegate", instance="a", source="files"}'
+        values: 0+50000000x60
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="small"}'
+        values: 0+10x60
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="steady"}'
+        values: 900000x60
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="shrinks"}'
+        values: 900000-5000x60
+      - series: 'tidegate_mirror_lag_messages{job="tidegate", instance="a", source="burst"}'
+        values: 0x29 900000-30000x30
+      - series: 'tidegate_capture_lag_bytes{job="tidegate", instance="a", source="paused"}'
+        values: 0+50000000x60
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+    alert_rule_test:
+      - { eval_time: 25m, alertname: TidegateLagGrowing, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateLagGrowing", alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - { labels: '{source="mirror"}', value: 1 }
+          - { labels: '{source="capture"}', value: 1 }
+          - { labels: '{source="files"}', value: 1 }
+
+  - name: a circuit breaker stays open
+    interval: 1m
+    input_series:
+      - series: 'iggy_connector_destination_circuit_open{job="tidegate", instance="a", connector_key="open"}'
+        values: 0 1x10
+      - series: 'iggy_connector_destination_circuit_open{job="tidegate", instance="a", connector_key="closes"}'
+        values: 1 1 1 0x8
+      - series: 'iggy_connector_destination_circuit_open{job="tidegate", instance="a", connector_key="paused"}'
+        values: 1x10
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+    alert_rule_test:
+      - { eval_time: 5m, alertname: TidegateCircuitOpen, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateCircuitOpen", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{source="open"}', value: 1 }
+
+  - name: webhooks keep getting 503
+    interval: 1m
+    input_series:
+      - series: 'tidegate_http_requests_total{job="tidegate", instance="a", source="unavailable", status="503"}'
+        values: 0+5x20
+      - series: 'tidegate_http_requests_total{job="tidegate", instance="a", source="once", status="503"}'
+        values: 0 9x20
+      - series: 'tidegate_http_requests_total{job="tidegate", instance="a", source="once", status="401"}'
+        values: 0+5x20
+      - series: 'tidegate_http_requests_total{job="tidegate", instance="a", source="paused", status="503"}'
+        values: 0+5x20
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+    alert_rule_test:
+      - { eval_time: 8m, alertname: TidegateWebhooksUnavailable, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateWebhooksUnavailable", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{source="unavailable"}', value: 1 }
+
+  - name: data is skipped while the daemon runs
+    interval: 4m
+    input_series:
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="mirror"}'
+        values: 0 0 0 1x10
+      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="capture"}'
+        values: 0 0 0 1x10
+      - series: 'tidegate_file_lost_bytes_total{job="tidegate", instance="a", source="files"}'
+        values: 0 0 0 1x10
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
+        values: 3x13
+    alert_rule_test:
+      - { eval_time: 8m, alertname: TidegateDataSkipped, exp_alerts: [] }
+      - { eval_time: 80m, alertname: TidegateDataSkipped, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{source="mirror"}', value: 1 }
+          - { labels: '{source="capture"}', value: 1 }
+          - { labels: '{source="files"}', value: 1 }
+
+  - name: data is skipped at the start after a long outage
+    interval: 4m
+    input_series:
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="mirror"}'
+        values: 2 2 _x30 3x25
+      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="capture"}'
+        values: 2 2 _x30 3x25
+      - series: 'tidegate_file_lost_bytes_total{job="tidegate", instance="a", source="files"}'
+        values: 2 2 _x30 3x25
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
+        values: 2 2 _x30 2x25
+    alert_rule_test:
+      - { eval_time: 200m, alertname: TidegateDataSkipped, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
+        eval_time: 135m
+        exp_samples:
+          - { labels: '{source="mirror"}', value: 1 }
+          - { labels: '{source="capture"}', value: 1 }
+          - { labels: '{source="files"}', value: 1 }
+
+  - name: a destination loses messages in an old process
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: -9000x80
+      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="new"}'
+        values: 0x4 1x75
+      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="old"}'
+        values: 4x80
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDestinationLostMessages", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="new"}', value: 1 }
+
+  - name: a destination loses messages before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: 0x80
+      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="early"}'
+        values: 1x80
+      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="never"}'
+        values: 0x80
+    alert_rule_test:
+      - { eval_time: 70m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDestinationLostMessages", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="early"}', value: 1 }
+
+  - name: messages are rejected in an old process
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: -9000x80
+      - series: 'iggy_connector_destinations_rejected_total{job="tidegate", instance="a", connector_key="new", reason="denylist"}'
+        values: 0x4 1x75
+      - series: 'iggy_connector_destinations_rejected_total{job="tidegate", instance="a", connector_key="old", reason="denylist"}'
+        values: 4x80
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateMessagesRejected, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateMessagesRejected, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesRejected", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="new"}', value: 1 }
+
+  - name: messages are rejected before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: 0x80
+      - series: 'iggy_connector_destinations_rejected_total{job="tidegate", instance="a", connector_key="early", reason="denylist"}'
+        values: 1x80
+      - series: 'iggy_connector_destinations_rejected_total{job="tidegate", instance="a", connector_key="never", reason="denylist"}'
+        values: 0x80
+    alert_rule_test:
+      - { eval_time: 70m, alertname: TidegateMessagesRejected, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesRejected", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="early"}', value: 1 }
+
+  - name: messages are dropped in an old process
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: -9000x80
+      - series: 'iggy_connector_routing_unmatched_total{job="tidegate", instance="a", connector_key="new", action="drop"}'
+        values: 0x4 1x75
+      - series: 'iggy_connector_routing_unmatched_total{job="tidegate", instance="a", connector_key="old", action="drop"}'
+        values: 4x80
+      - series: 'iggy_connector_routing_unmatched_total{job="tidegate", instance="a", connector_key="old", action="default"}'
+        values: 0+1x80
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateMessagesDropped, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateMessagesDropped, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesDropped", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="new"}', value: 1 }
+
+  - name: messages are dropped before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: 0x80
+      - series: 'iggy_connector_routing_unmatched_total{job="tidegate", instance="a", connector_key="early", action="drop"}'
+        values: 1x80
+      - series: 'iggy_connector_routing_unmatched_total{job="tidegate", instance="a", connector_key="never", action="drop"}'
+        values: 0x80
+    alert_rule_test:
+      - { eval_time: 70m, alertname: TidegateMessagesDropped, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesDropped", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="early"}', value: 1 }
+
+  - name: a slot retains much WAL, also while paused
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="paused"}'
+        values: 21474836480x20
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="small"}'
+        values: 1000000000x20
+    alert_rule_test:
+      - { eval_time: 10m, alertname: TidegateSlotRetainsWal, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: TidegateSlotRetainsWal
+        exp_alerts:
+          - exp_labels: { severity: warning, job: tidegate, instance: a, source: paused }
+            exp_annotations:
+              summary: The slot of source paused retains 20GiB of WAL
+              description: >-
+                Check the free space of the database. If the capture is paused or has stopped,
+                resume it. If it has little lag, end the oldest open transaction in
+                pg_stat_activity.
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSlotRetainsWal", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{source="paused"}', value: 1 }
+
+  - name: a slot approaches its limit
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="fills"}'
+        values: 0+100x12
+      - series: 'tidegate_capture_wal_safe_bytes{job="tidegate", instance="a", source="fills"}'
+        values: 1000-100x12
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="steady"}'
+        values: 10x12
+      - series: 'tidegate_capture_wal_safe_bytes{job="tidegate", instance="a", source="steady"}'
+        values: 990x12
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="unlimited"}'
+        values: 0+100x12
+    alert_rule_test:
+      - { eval_time: 8m, alertname: TidegateSlotNearLimit, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSlotNearLimit", alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{source="fills"}', value: 1 }
+
+  - name: a slot is invalidated
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_wal_status{job="tidegate", instance="a", source="lost", status="lost"}'
+        values: 0 0 1 1
+      - series: 'tidegate_capture_wal_status{job="tidegate", instance="a", source="kept", status="lost"}'
+        values: 0x3
+      - series: 'tidegate_capture_wal_status{job="tidegate", instance="a", source="kept", status="reserved"}'
+        values: 1x3
+    alert_rule_test:
+      - { eval_time: 1m, alertname: TidegateSlotLost, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSlotLost", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{source="lost"}', value: 1 }
+
+  - name: a slot cannot be queried
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_lag_bytes{job="tidegate", instance="a", source="unknown"}'
+        values: 0x20
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="unknown"}'
+        values: 5 5 stale
+      - series: 'tidegate_capture_lag_bytes{job="tidegate", instance="a", source="known"}'
+        values: 0x20
+      - series: 'tidegate_capture_wal_retained_bytes{job="tidegate", instance="a", source="known"}'
+        values: 5x20
+    alert_rule_test:
+      - { eval_time: 10m, alertname: TidegateSlotNotMonitored, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSlotNotMonitored", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{source="unknown"}', value: 1 }
