@@ -6,9 +6,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::time::Duration;
 
+use tidegate::cli::demo::process::Signal;
+use tidegate::loopback::{Fault, Scope};
+
 use crate::support::stage::limit;
 use crate::support::{
-    Config, Daemon, Home, Port, eventually, preload, throughout, unique, unique_topic, when,
+    Config, Daemon, Home, Loopbacks, Port, Workload, eventually, preload, throughout, unique,
+    unique_topic, when,
 };
 
 const PING: &str = "WATCHDOG=1";
@@ -106,6 +110,7 @@ fn pings_end_while_a_shard_is_stuck() {
     manager.hears("READY=1");
     manager.hears_more_pings();
 
+    manager.heard.clear();
     fs::write(&stall, "").expect("a file");
     manager.hears(STUCK);
     assert_eq!(daemon.get("/livez").expect("an answer").0, 503);
@@ -115,6 +120,26 @@ fn pings_end_while_a_shard_is_stuck() {
     fs::remove_file(&stall).expect("removed");
     manager.hears_more_pings();
     daemon.stop();
+}
+
+#[test]
+fn pings_continue_during_a_slow_stop() {
+    let Some(brokers) = Loopbacks::start("pings_continue_during_a_slow_stop") else { return };
+    let (home, topic) = (Home::new(), unique_topic("notify"));
+    let mut manager = Manager::at(&home.path().join("notify"));
+    brokers.pair.up.create_topic(&topic, 1);
+    brokers.pair.up.append(&topic, 0, &[Workload::new(1).message(0, 0, 9_000)]);
+    brokers.down.fault_once(Fault::HoldReply, Scope::sends());
+    let config = Config::new(&brokers.pair).topic(&topic);
+    let config = config.down("request_timeout", "2m").daemon("drain_timeout", "2m");
+    let daemon = Daemon::start_with(&home, &config, &[("NOTIFY_SOCKET", &manager.name), WATCHDOG]);
+    eventually(limit(), "an unanswered send", || when(brokers.down.held() > 0));
+    daemon.signal(Signal::Term);
+    manager.hears("STOPPING=1");
+    // These take longer than a silent shard counts as live.
+    let pings = manager.count(PING);
+    eventually(limit(), "15 pings", || when(manager.count(PING) >= pings + 15));
+    daemon.kill();
 }
 
 #[test]
