@@ -68,6 +68,8 @@ pub(crate) struct ConfiguredSource {
     pub to: Arc<str>,
     /// `exactly_once` or `at_least_once`.
     pub guarantee: &'static str,
+    /// The number of topics that a mirror includes.
+    pub topics: usize,
     pub advisor: Arc<Advisor>,
 }
 
@@ -78,7 +80,8 @@ impl From<&MirrorPlan> for ConfiguredSource {
             Partitions::Balanced => "at_least_once",
         };
         let (key, from, to) = (plan.key.clone(), plan.from.key.clone(), plan.to.key.clone());
-        ConfiguredSource { key, kind: MIRROR, from, to, guarantee, advisor: Arc::default() }
+        let (topics, advisor) = (plan.topics.len(), Arc::default());
+        ConfiguredSource { key, kind: MIRROR, from, to, guarantee, topics, advisor }
     }
 }
 
@@ -88,7 +91,8 @@ impl From<&RoutedPlan> for ConfiguredSource {
         let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
         // After a crash, messages that were sent after the saved checkpoint are sent again.
         let guarantee = "at_least_once";
-        ConfiguredSource { key, kind: plan.kind, from, to, guarantee, advisor: Arc::default() }
+        let advisor = Arc::default();
+        ConfiguredSource { key, kind: plan.kind, from, to, guarantee, topics: 0, advisor }
     }
 }
 
@@ -140,6 +144,8 @@ pub(crate) struct SourceOverview {
     pub feeds: Vec<FeedView>,
     /// The feed of a routed source, once it has reported.
     pub routed: Option<RoutedView>,
+    /// The lag counts everything that upstream held at this time, in Unix microseconds.
+    pub lag_as_of: Option<u64>,
     pub totals: Totals,
     /// The latest changes, oldest first.
     pub history: Vec<Change>,

@@ -3,7 +3,7 @@
 //! It reduces the feeds and findings of a source to one condition, and keeps the memory that
 //! totals, rates and histories need. A source that is not configured is listed after the others.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::board::{
@@ -12,7 +12,7 @@ use super::board::{
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use crate::batch::SourceKey;
 use crate::shard::snapshot::{
-    FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
+    FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
@@ -84,7 +84,9 @@ impl Deriver {
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
-        for ShardStatus { shard: mut snapshot, routed } in statuses {
+        let mut all_lag_times = LagTimes::default();
+        for ShardStatus { shard: mut snapshot, routed, lag_times } in statuses {
+            all_lag_times.merge(lag_times);
             let number = snapshot.shard;
             let feeds = std::mem::take(&mut snapshot.feeds);
             shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
@@ -104,6 +106,8 @@ impl Deriver {
         let mut sources = sources.list;
         for source in &mut sources {
             self.derive_source(now, source);
+            source.lag_as_of =
+                all_lag_times.of(&source.info.key).filter(|_| has_all_topics(source));
         }
         Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
     }
@@ -243,6 +247,7 @@ impl SourceList {
             findings: Vec::new(),
             feeds: Vec::new(),
             routed: None,
+            lag_as_of: None,
             totals: Totals::default(),
             history: Vec::new(),
         });
@@ -257,11 +262,18 @@ impl SourceList {
                 from: "".into(),
                 to: "".into(),
                 guarantee: "at_least_once",
+                topics: 0,
                 advisor: Arc::default(),
             })
         });
         &mut self.list[place]
     }
+}
+
+/// Whether every configured topic of a mirror has feeds. Otherwise its lag leaves a topic out.
+fn has_all_topics(source: &SourceOverview) -> bool {
+    let topics = source.feeds.iter().map(|it| (&it.snapshot.upstream, &it.snapshot.downstream));
+    topics.collect::<BTreeSet<_>>().len() >= source.info.topics
 }
 
 /// The condition of a source before its first report.

@@ -121,6 +121,7 @@ pub(super) struct SourceReport {
 struct TotalsReport {
     lag_messages: Option<u64>,
     lag_bytes: Option<u64>,
+    lag_as_of: Option<String>,
     messages: u64,
     bytes: u64,
     messages_per_second: f64,
@@ -301,6 +302,7 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
             .routed
             .as_ref()
             .and_then(|it| Some(it.snapshot.status.slot.as_ref()?.lag_bytes)),
+        lag_as_of: source.lag_as_of.map(rfc3339),
         messages: source.totals.messages,
         bytes: source.totals.bytes,
         messages_per_second: tenths(per_second(|rates| rates.messages_per_second)),

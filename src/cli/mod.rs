@@ -10,12 +10,15 @@ pub mod check;
 mod check_listeners;
 pub mod check_online;
 mod config_command;
+mod confirm;
 mod exit;
+mod http_client;
 pub mod log;
 pub mod loopback;
 mod manual;
 mod notify;
 mod outages;
+mod remote;
 pub mod report;
 pub mod route;
 mod route_mapping;
@@ -81,6 +84,8 @@ enum LaterCommand {
     Completions(manual::CompletionsArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),
+    #[command(flatten)]
+    Remote(remote::RemoteCommand),
 }
 
 impl LaterCommand {
@@ -89,6 +94,7 @@ impl LaterCommand {
             Self::Config(command) => with_logs(level, command.json(), || command.run()),
             Self::Completions(args) => manual::completions(&args, command_line()).into(),
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
+            Self::Remote(command) => with_logs(level, command.json(), || command.run()),
         }
     }
 }

@@ -185,7 +185,7 @@ fn error_json(exit: Exit, message: &str, findings: Vec<Value>) -> Value {
 
 /// Formats rows under a header. A column is right-aligned if its first row holds a number.
 pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let wide = |text: &str| text.chars().count();
+    let wide = |text: &str| ratatui::text::Span::raw(text).width();
     let mut widths: Vec<usize> = head.iter().map(|cell| wide(cell)).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -259,5 +259,7 @@ mod tests {
         let rows =
             [vec!["a".to_owned(), "7".to_owned()], vec!["bcd".to_owned(), "1000".to_owned()]];
         assert_eq!(table(&["name", "n"], &rows), "name     n\na        7\nbcd   1000\n");
+        let wide = [vec!["注文".to_owned(), "7".to_owned()]];
+        assert_eq!(table(&["name", "n"], &wide), "name  n\n注文  7\n");
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Error};
 
+use super::http_client;
 use super::report::{Class, Finding};
 use crate::config::{Config, MappingUrl, RoutedPlan, SystemSecrets};
 
@@ -42,7 +42,8 @@ fn download(url: &MappingUrl) -> Result<Vec<u8>, String> {
         Error::BadUri(_) => "the URL is not valid".to_owned(),
         other => other.to_string(),
     };
-    let mut request = agent(url).get(url.url.expose());
+    let agent = Agent::from(http_client::config(url.timeout, true));
+    let mut request = agent.get(url.url.expose());
     if let Some(value) = url.authorization(&SystemSecrets)? {
         request = request.header("authorization", value.expose());
     }
@@ -52,22 +53,4 @@ fn download(url: &MappingUrl) -> Result<Vec<u8>, String> {
     }
     // The reader fails on reaching its limit, before it sees whether the body ends there.
     response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES + 1).read_to_vec().map_err(describe)
-}
-
-/// A client that talks to the configured host alone: it follows no redirect and uses no proxy.
-fn agent(url: &MappingUrl) -> Agent {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::from(roots.iter().map(|der| Certificate::from_der(der).to_owned())))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    Agent::config_builder()
-        .tls_config(tls.build())
-        .timeout_global(Some(url.timeout))
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .proxy(None)
-        .accept("application/json")
-        .user_agent(concat!("tidegate/", env!("CARGO_PKG_VERSION")))
-        .build()
-        .into()
 }

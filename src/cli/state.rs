@@ -11,7 +11,7 @@ mod forget;
 pub mod rebuild;
 mod routed;
 
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -21,6 +21,7 @@ use serde_json::json;
 use self::control::ControlReport;
 use self::forget::{Removed, Selection};
 use super::Exit;
+use super::confirm::{Declined, confirm};
 use super::report::{self, table, utc};
 use super::statedir::{self, StateDir};
 use crate::batch::TopicName;
@@ -111,6 +112,12 @@ pub fn run(command: &StateCommand) -> Exit {
 enum Stop {
     Config(config::ConfigErrors),
     Other(Exit, String),
+}
+
+impl From<Declined> for Stop {
+    fn from(Declined(why): Declined) -> Stop {
+        Stop::Other(Exit::Usage, why.to_owned())
+    }
 }
 
 impl From<statedir::StateDirError> for Stop {
@@ -415,32 +422,6 @@ fn removed_json(removed: &Removed) -> serde_json::Value {
         "partition": removed.partition,
         "position": removed.position,
     })
-}
-
-/// Prints `lines` and asks the user to confirm `question`.
-fn confirm(
-    question: &str,
-    lines: &[&str],
-    terminal: bool,
-    input: &mut dyn BufRead,
-) -> Result<(), Stop> {
-    let refuse = |message: &str| Err(Stop::Other(Exit::Usage, message.to_owned()));
-    if !terminal {
-        return refuse(
-            "standard input is no terminal, so nobody can be asked and nothing was changed; add \
-             --yes to go on without a question",
-        );
-    }
-    for line in lines {
-        report::complain(&format!("  {line}"));
-    }
-    report::complain(&format!("{question} [y/N]"));
-    let mut answer = String::new();
-    let read = input.read_line(&mut answer);
-    if read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
-        return Ok(());
-    }
-    refuse("nothing was changed")
 }
 
 /// Renames the files so that the daemon ignores them.

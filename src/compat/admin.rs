@@ -189,7 +189,15 @@ fn source_info(
 }
 
 fn configured(SourceInfo { key, kind, from, to, guarantee }: SourceInfo) -> ConfiguredSource {
-    ConfiguredSource { key, kind: kind.as_str(), from, to, guarantee, advisor: Arc::default() }
+    ConfiguredSource {
+        key,
+        kind: kind.as_str(),
+        from,
+        to,
+        guarantee,
+        topics: 0,
+        advisor: Arc::default(),
+    }
 }
 
 fn daemon_info(daemon: &Daemon) -> DaemonInfo {
@@ -238,7 +246,17 @@ impl From<&View> for Overview {
                     RoutedView { shard, snapshot: snapshot.into(), rates, waiting_since }
                 });
             let info = configured(source.info);
-            SourceOverview { info, condition, subject, findings, feeds, routed, totals, history }
+            SourceOverview {
+                info,
+                condition,
+                subject,
+                findings,
+                feeds,
+                routed,
+                lag_as_of: None,
+                totals,
+                history,
+            }
         });
         let info = Arc::new((&*view.info).into());
         Overview { info, shards: view.shards.clone(), sources: sources.collect() }

@@ -59,7 +59,7 @@ impl From<ShardMessage> for FromShard {
     }
 }
 
-pub(super) fn snapshot(ShardStatus { shard, routed }: ShardStatus) -> ShardSnapshot {
+pub(super) fn snapshot(ShardStatus { shard, routed, .. }: ShardStatus) -> ShardSnapshot {
     let captures = routed.into_iter().filter_map(RoutedSnapshot::into_capture).collect();
     ShardSnapshot { captures, ..shard }
 }
@@ -67,6 +67,6 @@ pub(super) fn snapshot(ShardStatus { shard, routed }: ShardStatus) -> ShardSnaps
 impl From<ShardSnapshot> for ShardStatus {
     fn from(mut shard: ShardSnapshot) -> ShardStatus {
         let routed = shard.captures.drain(..).map(RoutedSnapshot::from).collect();
-        ShardStatus { shard, routed }
+        ShardStatus { shard, routed, lag_times: Default::default() }
     }
 }

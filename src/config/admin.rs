@@ -7,8 +7,10 @@ use std::path::PathBuf;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+use super::error::ConfigErrors;
 use super::plan::AdminPlan;
-use super::reader::{Section, short, words};
+use super::reader::{Document, Section, short, words};
+use crate::secret::Secret;
 
 pub(super) const ADMIN_KEYS: &[&str] = &["listen", "token"];
 
@@ -66,6 +68,28 @@ impl fmt::Debug for AdminToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("token (hidden)")
     }
+}
+
+/// How a client reaches the admin interface of a configuration.
+#[derive(Debug)]
+pub(crate) struct AdminAccess {
+    pub listen: Listen,
+    /// The configured token, if any, or why this process cannot read it.
+    pub token: Result<Option<Secret>, String>,
+}
+
+/// Reads `[admin]` alone, so that a client needs none of the secrets of the sources.
+pub(super) fn read_access(doc: &Document<'_>) -> Result<Option<AdminAccess>, ConfigErrors> {
+    let table = super::parse_toml(doc)?;
+    let section = doc.root(&table).table("admin");
+    let listen = section.as_ref().and_then(read_listen);
+    if doc.has_findings() {
+        return Err(doc.take_errors());
+    }
+    let Some((section, listen)) = section.zip(listen) else { return Ok(None) };
+    let token = section.credential("token");
+    let token = doc.take_errors().findings().first().map_or(Ok(token), |it| Err(it.seen.clone()));
+    Ok(Some(AdminAccess { listen, token }))
 }
 
 pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
+use super::admin::{AdminAccess, read_access};
 use super::describe::{self, Node};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::plan::Config;
@@ -48,6 +49,12 @@ pub(crate) fn read_file(
 pub(crate) fn read_effective(path: &Path) -> Result<Node, ConfigErrors> {
     let (text, name) = (read_config(path)?, path.display().to_string());
     describe::effective(&Document::new(text.expose(), &name, &SystemSecrets, true))
+}
+
+/// Reads `[admin]` of the file at `path`; `None` if it has no such table.
+pub(crate) fn read_admin_access(path: &Path) -> Result<Option<AdminAccess>, ConfigErrors> {
+    let (text, name) = (read_config(path)?, path.display().to_string());
+    read_access(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
 
 impl Secrets for SystemSecrets {

@@ -41,11 +41,12 @@ use toml::de::DeTable;
 
 use reader::{Words, words};
 
-pub(crate) use load::{read_effective, read_file};
+pub(crate) use load::{read_admin_access, read_effective, read_file};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
 pub(crate) use routed::{DeliveryPlan, RoutedPlan, RowFormat};
 pub(crate) use routing::moves::OnRowMoved;
+pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
 pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
@@ -59,6 +60,7 @@ pub(crate) use transforms::fields::{
 };
 pub(crate) use transforms::mapping::MappingUrl;
 pub(crate) use transforms::route::RouteTransform;
+pub(crate) use wording::nearest;
 
 pub use crate::compat::paths::config::*;
 pub use admin::{AdminToken, Listen};
@@ -89,16 +91,8 @@ pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
 ) -> Result<Config, ConfigErrors> {
-    // Only the message of a syntax error is used: its display form quotes the source line, which
-    // may hold a password.
-    let (root, syntax) = DeTable::parse_recoverable(doc.text());
-    for error in &syntax {
-        doc.syntax(error.message(), error.span());
-    }
-    if !syntax.is_empty() {
-        return Err(doc.take_errors());
-    }
-    let root = doc.root(root.get_ref());
+    let root = parse_toml(doc)?;
+    let root = doc.root(&root);
     root.refuse_unknown(TABLES, &[]);
     let daemon = daemon::read_daemon(doc, &root);
     let admin = admin::read_admin(&root);
@@ -123,6 +117,19 @@ pub(crate) fn read(
         }),
         _ => Err(doc.take_errors()),
     }
+}
+
+fn parse_toml<'d>(doc: &Document<'d>) -> Result<DeTable<'d>, ConfigErrors> {
+    // Only the message of a syntax error is used: its display form quotes the source line, which
+    // may hold a password.
+    let (root, syntax) = DeTable::parse_recoverable(doc.text());
+    for error in &syntax {
+        doc.syntax(error.message(), error.span());
+    }
+    if !syntax.is_empty() {
+        return Err(doc.take_errors());
+    }
+    Ok(root.into_inner())
 }
 
 /// The least a plan needs; `auto` takes no more shards than fit.

@@ -106,7 +106,7 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReferenc
 }
 
 /// Why a text cannot be a user name, password or token.
-pub(super) fn credential_problem(text: &str) -> Option<&'static str> {
+pub(crate) fn credential_problem(text: &str) -> Option<&'static str> {
     if text.is_empty() {
         Some("an empty value")
     } else if text.len() > 255 {

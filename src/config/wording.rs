@@ -25,7 +25,7 @@ pub(super) fn list(names: &[&str]) -> String {
 }
 
 /// The candidate of which `word` is most likely a misspelling.
-pub(super) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
+pub(crate) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
     let plain = |text: &str| text.to_lowercase().replace(['-', ' '], "_");
     let word = plain(word);
     candidates

@@ -104,6 +104,10 @@ pub struct Reader {
     replied_at: Millis,
     end: u64,
     heard_end: bool,
+    /// When the last poll was sent.
+    asked_at: Millis,
+    /// `end` covers everything that upstream held at this time.
+    end_as_of: Option<Millis>,
     /// A cursor, and an end above it that upstream reports although it has lost those messages.
     lost_end: Option<(u64, u64)>,
     not_ready_since: Option<Millis>,
@@ -132,6 +136,8 @@ impl Reader {
             replied_at: Millis(0),
             end: 0,
             heard_end: false,
+            asked_at: Millis(0),
+            end_as_of: None,
             lost_end: None,
             not_ready_since: None,
         }
@@ -142,6 +148,7 @@ impl Reader {
         self.cursor = cursor;
         self.last = last;
         self.ahead = false;
+        self.end_as_of = None;
         self.prove = last.is_some();
         self.asked = None;
         self.wake();
@@ -206,6 +213,17 @@ impl Reader {
     /// Whether upstream has reported an end offset.
     pub fn knows_end(&self) -> bool {
         self.heard_end
+    }
+
+    /// The reported end covers everything that upstream held at this time. Topic lookups do not
+    /// count, because their counters may lag.
+    pub(crate) fn end_as_of(&self) -> Option<Millis> {
+        self.end_as_of
+    }
+
+    /// A request that was sent at `asked_at` has confirmed the reported end.
+    pub(crate) fn confirm_end(&mut self, asked_at: Millis) {
+        self.end_as_of = self.end_as_of.max(Some(asked_at));
     }
 
     /// Takes the end from a topic lookup, while this reader does not poll.
@@ -295,6 +313,12 @@ impl Reader {
         self.asked = Some(ask);
     }
 
+    /// Like [`Reader::asked`], with the time that dates the end in the reply.
+    pub(crate) fn asked_at(&mut self, now: Millis, ask: PollRequest) {
+        self.asked_at = now;
+        self.asked(ask);
+    }
+
     /// Handles a reply that exceeded its reservation: lowers the count and raises the size
     /// estimate.
     pub fn too_large(&mut self, size: u64) {
@@ -333,6 +357,7 @@ impl Reader {
             Ok(run) => {
                 // A poll from below the cursor has proven the history.
                 self.prove &= asked == self.cursor;
+                self.confirm_end(self.asked_at);
                 self.advance(now, ask, polled.count, run, size)
             }
             Err(outcome) => outcome,
@@ -365,6 +390,7 @@ impl Reader {
         let emptied = asked < self.cursor && self.end == self.cursor && self.end > 0;
         if caught_up || emptied {
             self.not_ready_since = None;
+            self.confirm_end(self.asked_at);
             return Outcome::Idle;
         }
         self.not_ready_since.get_or_insert(now);

@@ -61,6 +61,12 @@ pub(crate) trait Source: Any + Send {
     /// The source's position, for operators.
     fn status(&self, now: Millis) -> SourceStatus;
 
+    /// The lag in the status counts everything that upstream held at this time. `None` for a source
+    /// that does not measure its lag, or has not yet.
+    fn lag_as_of(&self) -> Option<Millis> {
+        None
+    }
+
     /// Takes the result of an operation that was requested through `cx`.
     fn handle_event(
         &mut self,

@@ -1,6 +1,7 @@
 //! The values that a shard publishes for status and metrics. They are copied twice a second and
 //! sent to the admin thread, so no memory is shared.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,27 @@ pub(crate) struct ShardStatus {
     /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
     pub shard: ShardSnapshot,
     pub routed: Vec<RoutedSnapshot>,
+    pub lag_times: LagTimes,
+}
+
+/// For each source, the time up to which the lag of all its feeds counts everything that upstream
+/// held, in microseconds since the Unix epoch. `None` if a feed cannot tell.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LagTimes(BTreeMap<SourceKey, Option<u64>>);
+
+impl LagTimes {
+    pub fn of(&self, source: &str) -> Option<u64> {
+        *self.0.get(source)?
+    }
+
+    pub fn merge(&mut self, other: LagTimes) {
+        other.0.into_iter().for_each(|(source, at)| self.add(source, at));
+    }
+
+    /// The oldest time wins, and `None` sorts before every time.
+    pub fn add(&mut self, source: SourceKey, at: Option<u64>) {
+        self.0.entry(source).and_modify(|oldest| *oldest = at.min(*oldest)).or_insert(at);
+    }
 }
 
 /// One shard at one moment.
@@ -252,9 +274,8 @@ impl RoutedSnapshot {
         let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION];
         if oldest.is_some() && is_held.iter().any(|it| it.code == self.condition.reason) {
             template.push_str(
-                "; or lose the oldest batch for good with `<curl>/cdc/abandon-batch -d \
-                 '{\"oldest\": \"<oldest>\", \"through\": \"<oldest>\", \
-                 \"confirm\": \"<source>\"}'`",
+                "; or lose the oldest batch for good with `tidegate abandon-batch --config \
+                 <config> <source> --oldest <oldest> --yes`",
             );
         }
         advisor.fill(&template, &Names::of(&self.source).with_some("oldest", oldest))

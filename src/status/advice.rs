@@ -4,12 +4,12 @@
 //!
 //! | step | form |
 //! |---|---|
-//! | shell command | starts with `tidegate` or `curl` |
+//! | shell command | starts with `tidegate` |
 //! | SQL | starts with a keyword in capitals |
 //! | setting | `key = value`, followed by ` in [table]` |
 //!
 //! "; or " separates alternatives. A template names values as `<source>`. [`Names`] supplies those
-//! of one feed, and the [`Advisor`] adds `<config>`, `<restart>` and `<curl>`. A quoted value
+//! of one feed, and the [`Advisor`] adds `<config>` and `<restart>`. A quoted value
 //! contains neither a backtick nor `<`, so a name can never become a step or a placeholder.
 //!
 //! A reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
@@ -19,13 +19,17 @@ use std::fmt::Write as _;
 
 use super::reason::Reason;
 use super::{Condition, Status};
-use crate::config::{AdminPlan, Config, Listen, RoutedPlan};
+use crate::config::{Config, RoutedPlan};
 
 /// The advice of a reason whose detail always ends with a fix.
 const IN_DETAIL: &str = "see the end of the detail";
 /// Separates a detail from its fix. No quoted name contains it, so the last one counts.
 pub(crate) const TO_DO: &str = "; to do: ";
 const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <config>`";
+const RESTART_SOURCE: &str =
+    "restart the source with `tidegate restart --config <config> <source>`";
+/// The steps that only the admin interface can take.
+const ADMIN_STEPS: [&str; 3] = ["`tidegate pause", "`tidegate resume", "`tidegate abandon-batch"];
 
 /// A reason and a detail whose advice is the template `fix`.
 pub(crate) fn with_fix(reason: Reason, seen: &str, fix: &str) -> (Reason, String) {
@@ -96,18 +100,17 @@ impl Names {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Advisor {
     config: Option<String>,
-    /// The arguments with which curl reaches the admin interface, if that accepts commands.
-    admin: Option<String>,
+    /// Whether the admin interface accepts commands.
+    has_admin: bool,
     /// The names that the configuration gives each routed source.
     sources: BTreeMap<String, Names>,
 }
 
 impl Advisor {
     pub fn new(config: &Config) -> Advisor {
-        let admin = config.admin.as_ref().filter(|admin| admin.token.is_some());
         Advisor {
             config: config.file.as_ref().map(|file| file.display().to_string()),
-            admin: admin.map(curl_target),
+            has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
             sources: config
                 .routed
                 .iter()
@@ -121,17 +124,10 @@ impl Advisor {
         if !template.contains('<') {
             return template.to_owned();
         }
-        let (target, restart) = match &self.admin {
-            Some(target) => (target.as_str(), "restart the source with `<curl>/restart`"),
-            None => ("http://<admin>", RESTART_DAEMON),
-        };
-        let curl = format!(
-            "curl -fsS -X POST -H \"Authorization: Bearer $TIDEGATE_ADMIN_TOKEN\" \
-             {target}/sources/<source>"
-        );
-        let mut text = template.replace("<restart>", restart).replace("<curl>", &curl);
-        if text.contains("<admin>") {
-            text.push_str(" (curl needs listen and token in [admin])");
+        let restart = if self.has_admin { RESTART_SOURCE } else { RESTART_DAEMON };
+        let mut text = template.replace("<restart>", restart);
+        if !self.has_admin && ADMIN_STEPS.iter().any(|step| text.contains(step)) {
+            text.push_str(" (that command needs listen and token in [admin])");
         }
         let mut names = names.clone().with_some("config", self.config.as_ref());
         let configured = names.get("source").and_then(|key| self.sources.get(key));
@@ -153,22 +149,16 @@ fn configured(plan: &RoutedPlan) -> Names {
     names.with_some("slot", plan.capture().map(|it| &it.slot))
 }
 
-fn curl_target(admin: &AdminPlan) -> String {
-    match &admin.listen {
-        Listen::Unix(path) => {
-            format!("--unix-socket {} http://localhost", shell_word(&path.display().to_string()))
-        }
-        Listen::Tcp(address) if address.ip().is_unspecified() => {
-            let host = if address.is_ipv4() { "127.0.0.1" } else { "[::1]" };
-            shell_word(&format!("http://{host}:{}", address.port()))
-        }
-        Listen::Tcp(address) => shell_word(&format!("http://{address}")),
-    }
+/// Whether a character commands a terminal, breaks the line, reorders the text or is invisible.
+pub(crate) fn is_unprintable(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
+        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
 }
 
 /// Whether a character would end a step or an alternative, begin a placeholder, or is unprintable.
 fn needs_escape(c: char) -> bool {
-    matches!(c, '`' | '<' | ';') || c.is_control()
+    matches!(c, '`' | '<' | ';') || is_unprintable(c)
 }
 
 /// Whether SQL that the server has printed can stand in a step as it is.
@@ -227,6 +217,7 @@ mod tests {
         for (topic, word) in [
             ("shop/orders", "shop/orders"),
             ("", "''"),
+            ("a\u{202e}", r"$'a\xe2\x80\xae'"),
             ("it's $HOME", r"'it'\''s $HOME'"),
             ("`id`<config>\n", r"$'\x60id\x60\x3cconfig\x3e\x0a'"),
         ] {
@@ -251,19 +242,20 @@ mod tests {
 
     #[test]
     fn a_restart_goes_through_the_admin_interface_if_that_accepts_commands() {
-        let advice = |listen: Option<Listen>| {
-            let admin = listen.map(|listen| curl_target(&AdminPlan { listen, token: None }));
-            Advisor { config: Some("/etc/a b.toml".into()), admin, ..Advisor::default() }
-                .fill("<restart>", &Names::of("shop"))
+        let advice = |has_admin, template| {
+            Advisor { config: Some("/etc/a b.toml".into()), has_admin, ..Advisor::default() }
+                .fill(template, &Names::of("shop"))
         };
-        assert_eq!(advice(None), "restart the daemon with `tidegate run --config '/etc/a b.toml'`");
-        for (listen, end) in [
-            (Listen::Tcp(([0; 4], 81).into()), " http://127.0.0.1:81/sources/shop/restart`"),
-            (Listen::Tcp(([0u16; 8], 81).into()), " 'http://[::1]:81'/sources/shop/restart`"),
-            (Listen::Unix("/run/t".into()), " /run/t http://localhost/sources/shop/restart`"),
-        ] {
-            let text = advice(Some(listen));
-            assert!(text.ends_with(end), "{text}");
-        }
+        assert_eq!(
+            advice(false, "<restart>"),
+            "restart the daemon with `tidegate run --config '/etc/a b.toml'`"
+        );
+        assert_eq!(
+            advice(true, "<restart>"),
+            "restart the source with `tidegate restart --config '/etc/a b.toml' shop`"
+        );
+        let resume = super::super::reason::PAUSED.advice;
+        assert!(advice(true, resume).ends_with("resume --config '/etc/a b.toml' shop`"));
+        assert!(advice(false, resume).ends_with("needs listen and token in [admin])"));
     }
 }

@@ -273,11 +273,11 @@ reasons! {
     TRANSACTION_OPEN = Degraded "transaction_open",
         "let the transaction that the detail names end; resumes by itself";
     /// An operator paused the source.
-    PAUSED = Stopped "paused", "resume it with `<curl>/resume`";
+    PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
     /// The pause marker file cannot be read.
     PAUSE_UNKNOWN = Error "pause_unknown",
-        "make the marker file readable, then resume the source with `<curl>/resume`; or pause it \
-         with `<curl>/pause`";
+        "make the marker file readable, then resume the source with `tidegate resume --config \
+         <config> <source>`; or pause it with `tidegate pause --config <config> <source>`";
     /// An orderly stop has finished.
     DRAINED = Stopped "drained", "";
     /// An orderly stop is in progress.

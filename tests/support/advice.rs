@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::daemon::PROGRAM;
-use super::{ADMIN_TOKEN, Daemon, Home, Postgres};
+use super::{Daemon, Home, Postgres};
 
 /// The text of an `advice` field, or one alternative of it.
 pub struct Advice(String);
@@ -44,8 +44,8 @@ impl Advice {
             .collect()
     }
 
-    /// Runs the steps of the first alternative, and returns the daemon that runs afterwards. A
-    /// `tidegate` command stops the daemon first, and `tidegate run` starts it.
+    /// Runs the steps of the first alternative, and returns the daemon that runs afterwards.
+    /// `tidegate state` and `tidegate run` stop the daemon first.
     #[track_caller]
     pub fn follow(
         &self,
@@ -57,14 +57,14 @@ impl Advice {
         assert!(!first.steps().is_empty(), "nothing to run in: {}", self.0);
         for (step, after) in first.steps() {
             if let Some(arguments) = step.strip_prefix("tidegate ") {
-                daemon.take().map(Daemon::stop);
+                if arguments.starts_with("run ") || arguments.starts_with("state ") {
+                    daemon.take().map(Daemon::stop);
+                }
                 let command = shell(&format!("exec \"$0\" {arguments}"));
                 match arguments.starts_with("run ") {
                     true => daemon = Some(Daemon::spawn(command, home)),
                     false => succeed(command, step),
                 }
-            } else if step.starts_with("curl ") {
-                succeed(shell(step), step);
             } else if step.starts_with(char::is_uppercase) {
                 postgres.expect("a database for SQL").sql(step);
             } else {
@@ -77,8 +77,7 @@ impl Advice {
 
 fn shell(line: &str) -> Command {
     let mut command = Command::new("bash");
-    command.args(["-c", line, PROGRAM]).env("TIDEGATE_ADMIN_TOKEN", ADMIN_TOKEN);
-    command.env("no_proxy", "*").current_dir("/");
+    command.args(["-c", line, PROGRAM]).current_dir("/");
     command
 }
 

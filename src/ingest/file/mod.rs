@@ -94,6 +94,8 @@ pub(crate) struct Files {
     saving: Option<u64>,
     pending: Option<Pending>,
     scan_at: Millis,
+    /// When the last scan that saw every file was requested.
+    scanned_at: Option<Millis>,
     /// The read that waits for a credit, and since when.
     next: Option<(Read, Millis)>,
     /// The last read, and its bytes until their lines are appended.
@@ -123,6 +125,7 @@ impl Files {
             saving: None,
             pending: None,
             scan_at: Millis(0),
+            scanned_at: None,
             next: None,
             last: None,
             chunk: None,
@@ -133,7 +136,7 @@ impl Files {
         })
     }
 
-    fn handle_listing(&mut self, cx: &mut SourceCtx<'_>, listing: &Listing, took: Duration) {
+    fn handle_listing(&mut self, cx: &mut SourceCtx<'_>, listing: &Listing, asked_at: Millis) {
         let is_first = self.seed.is_none();
         self.seed.get_or_insert_with(|| cx.rng.u64(..));
         let busy = self.last.filter(|_| self.chunk.is_some()).map(|read| read.serial);
@@ -142,6 +145,10 @@ impl Files {
             cx.request(Action::Save);
         }
         self.save_new_entries(cx, is_first);
+        if changes.is_complete && !changes.needs_scan {
+            self.scanned_at = Some(asked_at);
+        }
+        let took = cx.now.mono.since(asked_at);
         let pause = (took * PAUSE_PER_SCAN).min(MAX_SCAN_PAUSE).max(self.plan.poll_interval);
         self.scan_at = if changes.needs_scan { cx.now.mono } else { cx.now.mono + pause };
         self.reporter.handle_changes(cx, changes);
@@ -243,7 +250,7 @@ impl Source for Files {
             }
             SourceEvent::Worker(WorkerEvent::File(event)) => match (self.pending.take(), event) {
                 (Some(Pending::Scan(at)), FileEvent::Listed(listing)) if self.is_scanning => {
-                    self.handle_listing(cx, &listing, cx.now.mono.since(at));
+                    self.handle_listing(cx, &listing, at);
                 }
                 (Some(Pending::Read(read)), FileEvent::Read(data)) => self.handle_read(read, data),
                 _ => {}
@@ -375,6 +382,10 @@ impl Source for Files {
         for entry in self.registry.entries.values_mut() {
             entry.cursor = Cursor::at(entry.record.acked);
         }
+    }
+
+    fn lag_as_of(&self) -> Option<Millis> {
+        self.scanned_at
     }
 
     fn status(&self, _: Millis) -> SourceStatus {

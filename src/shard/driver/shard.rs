@@ -44,7 +44,7 @@ use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
 use crate::shard::routed::RoutedSpec;
 use crate::shard::snapshot::{
-    CaptureSnapshot, FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus,
+    CaptureSnapshot, FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus,
 };
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::{Millis, Now};
@@ -79,6 +79,11 @@ pub trait Decide {
     #[doc(hidden)]
     fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
         self.captures(now).into_iter().map(RoutedSnapshot::from).collect()
+    }
+    /// The time up to which the lag of each source counts everything upstream.
+    #[doc(hidden)]
+    fn lag_times(&self, _now: Now) -> LagTimes {
+        LagTimes::default()
     }
     /// See [`Pipeline::add_routed`].
     #[doc(hidden)]
@@ -123,6 +128,9 @@ impl Decide for Pipeline {
     }
     fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
         Pipeline::routed(self, now)
+    }
+    fn lag_times(&self, now: Now) -> LagTimes {
+        self.feeds.lag_times(now)
     }
     fn add_routed(&mut self, now: Now, spec: RoutedSpec) {
         Pipeline::add_routed(self, now, spec);
@@ -464,7 +472,8 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             captures: Vec::new(),
         };
         self.longest = Duration::ZERO;
-        let status = ShardStatus { shard: snapshot, routed: self.decide.routed(now) };
+        let (routed, lag_times) = (self.decide.routed(now), self.decide.lag_times(now));
+        let status = ShardStatus { shard: snapshot, routed, lag_times };
         let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 

@@ -17,6 +17,7 @@ use super::resume::Resume;
 use super::stop::{OpenStop, doubt_of};
 use super::watch::Watched;
 use super::{oversize, send};
+use crate::batch::SourceKey;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, FeedSpec, ToControl};
 use crate::shard::pipeline::buffer_wait::BufferWait;
@@ -490,6 +491,11 @@ impl Feed {
             let restart = self.parts.leader.restart_at_configured();
             self.apply(ctx, Err(restart));
         }
+    }
+
+    /// The feed's source, and the time up to which its lag counts everything upstream.
+    pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
+        (&self.parts.plan.key, self.parts.reader.end_as_of())
     }
 
     pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {

@@ -164,7 +164,7 @@ impl Poller {
             }
             return;
         }
-        parts.reader.asked(poll);
+        parts.reader.asked_at(ctx.now.mono, poll);
         parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
     }
 

@@ -138,9 +138,11 @@ impl Waits {
             (group.failures, group.suspended_until) = (0, cx.now + SUSPENSION);
         }
         let goes_on = is_answered && cx.now >= group.suspended_until;
+        let asked_at = group.started_at;
         group.wake_unless(cx, |partition, feed| {
             let finding = findings.get(&partition);
-            !finding.is_some_and(|it| take_finding(&mut feed.parts.reader, *it)) && goes_on
+            !finding.is_some_and(|it| take_finding(&mut feed.parts.reader, *it, asked_at))
+                && goes_on
         });
         self.due.remove(&(group.next_at, key.clone()));
         if !findings.values().any(|it| *it == Finding::Messages) {
@@ -185,14 +187,17 @@ impl Group {
 }
 
 /// Returns whether the reader has to poll.
-fn take_finding(reader: &mut Reader, finding: Finding) -> bool {
+fn take_finding(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
     match finding {
         Finding::Messages => {
             // The feed does not wait again before a poll has read or disproved them.
             reader.saw_end(reader.cursor().saturating_add(1));
             true
         }
-        Finding::CurrentOffset(last) => last != reader.reported_end().saturating_sub(1),
-        Finding::Refused(_) => true,
+        Finding::CurrentOffset(last) if last == reader.reported_end().saturating_sub(1) => {
+            reader.confirm_end(asked_at);
+            false
+        }
+        Finding::CurrentOffset(_) | Finding::Refused(_) => true,
     }
 }

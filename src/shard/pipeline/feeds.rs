@@ -8,9 +8,10 @@ use crate::shard::event::{ConnError, ConnId};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::routed::RoutedFeed;
+use crate::shard::snapshot::LagTimes;
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// A feed of either kind.
 pub(crate) enum AnyFeed {
@@ -155,6 +156,16 @@ impl Feeds {
 
     pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
         self.routed.iter().copied()
+    }
+
+    pub fn lag_times(&self, now: Now) -> LagTimes {
+        let routed = self.routed_ids().filter_map(|id| self.routed(id)).map(RoutedFeed::lag_as_of);
+        let wall = |at| now.wall.0.saturating_sub(now.mono.since(at).as_micros() as u64);
+        let mut times = LagTimes::default();
+        for (source, at) in self.mirrors().map(Feed::lag_as_of).chain(routed) {
+            times.add(source.clone(), at.map(wall));
+        }
+        times
     }
 
     pub fn all_ended(&self) -> bool {

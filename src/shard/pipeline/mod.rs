@@ -62,7 +62,7 @@ pub struct Pipeline {
     rng: fastrand::Rng,
     budget: Budget,
     conns: Conns,
-    feeds: Feeds,
+    pub(super) feeds: Feeds,
     sources: BTreeMap<SourceKey, Source>,
     /// The feeds that get a turn in this step.
     ready: VecDeque<FeedId>,

@@ -27,7 +27,7 @@ use super::cluster::rotation::Dialer;
 use super::event::{ConnError, ConnId, Failure, SaveError};
 use super::pipeline::context::Ctx;
 use super::snapshot::RoutedSnapshot;
-use crate::batch::FeedId;
+use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::{Backoff, CommitPolicy};
 use crate::config::DeliveryPlan;
 use crate::fanout::producer::Token;
@@ -240,6 +240,11 @@ impl RoutedFeed {
     pub fn handle_save_error(&mut self, ctx: &Ctx<'_>, error: &SaveError) {
         self.runner.delivery.barrier.end_save(ctx.now.mono, false);
         self.runner.delivery.count_failure(error.to_string());
+    }
+
+    /// The feed's source, and the time up to which its lag counts everything upstream.
+    pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
+        (&self.runner.delivery.plan.key, self.runner.source.lag_as_of())
     }
 
     pub fn snapshot(&self, now: Now) -> RoutedSnapshot {

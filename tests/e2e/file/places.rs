@@ -70,3 +70,15 @@ fn a_recursive_glob_follows_links_but_no_cycle() {
     }
     rig.expect(daemon, &lines(0..3));
 }
+
+#[test]
+fn status_waits_for_the_lines_that_the_files_hold() {
+    let rig = Rig::new("app.log", "");
+    let daemon = rig.start();
+    rig.append("app.log", lines(0..10));
+    let config = rig.home.config_file().display().to_string();
+    let (code, out, err) =
+        rig.home.run(&["status", "--wait-caught-up", "--timeout", "2m", "--config", &config]);
+    assert!(code == 0 && out.contains("0 B of files"), "{out}{err}");
+    assert_eq!(daemon.status().expect("a status")["sources"][0]["totals"]["messages"], 10);
+}

@@ -102,6 +102,7 @@ fn route_a_postgres_table() {
     let signup = arrived(&reader, "shop", "signup", 1).remove(0).payload;
     assert_eq!(signup["data"], json!({"id": 1, "user_id": "u7", "body": {"plan": "free"}}));
     let mut login = arrived(&reader, "shop", "login", 1).remove(0).payload;
+    reader.shell("tidegate status --config tidegate.toml --wait-caught-up --timeout 2m");
     let example: Value = serde_json::from_str(&page.take("Messages").text).expect("JSON");
     login["timestamp"] = example["timestamp"].clone();
     assert_eq!(login, example);
@@ -163,7 +164,6 @@ fn recover_a_mirror() {
     fs::remove_dir_all(reader.home.state_dir()).expect("the state");
     fs::create_dir(reader.home.state_dir()).expect("a directory");
     reader.shell(RUN);
-    reader.follow(&mut page, "Find and end a stop", 1);
     let advice = reader.follow(&mut page, "Find and end a stop", 1);
     assert!(advice.contains("tidegate state rebuild"), "{advice}");
     reader.stop();
@@ -215,7 +215,8 @@ fn recover_a_capture() {
 
     insert(&mut reader, 5, &"no topic has so long a name ".repeat(10));
     reader.source("a held row", |source| source["reason"] == "destination_refused");
-    reader.follow(&mut page, "Abandon a batch", 2);
+    let asked = reader.follow(&mut page, "Abandon a batch", 1);
+    assert!(asked.contains("held:  1 batch(es)") && asked.contains("[y/N]"), "{asked}");
     reader.source("a gap record", |it| is_running(it) && it["capture"]["gaps"] == 2);
 
     reader.follow(&mut page, "Replace a table", 1);

@@ -5,7 +5,7 @@
 //! | `toml` | saved under the name in its first line, or else appended to the last file |
 //! | `sql` | run by psql as the superuser, in the database of the last `\connect` |
 //! | `sh` | run by bash, and must succeed; a last line `tidegate run …` keeps running |
-//! | `text` | the output of the `sh` block before it, which is repeated until it prints this |
+//! | `text` | the `sh` block before it is repeated until it prints this; `…` is any text |
 
 use std::fs;
 use std::io::Write;
@@ -138,7 +138,11 @@ impl Reader {
         let begun = Instant::now();
         loop {
             match self.try_shell(text) {
-                Ok(output) if output == shown => return output,
+                Ok(output) if matches(&output, shown) => return output,
+                // It exits with 1 when it shows a source that does not run.
+                Err(output) if text.starts_with("tidegate status") && matches(&output, shown) => {
+                    return output;
+                }
                 other => assert!(begun.elapsed() < limit(), "{text}gave {other:?}, not {shown:?}"),
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -152,7 +156,8 @@ impl Reader {
         let script = format!("{restore}\nset -aeuo pipefail\n{text}\nexport -p >{terminal}");
         fs::write(self.home.path().join("block.sh"), script).expect("a file");
         // These commands ask at a terminal, which `script` provides.
-        let questions = ["state rebuild", "state reset"].map(|it| text.matches(it).count());
+        let questions =
+            ["state rebuild", "state reset", "abandon-batch"].map(|it| text.matches(it).count());
         let answers = "y\n".repeat(questions.iter().sum());
         let (program, arguments): (_, &[&str]) = match answers.is_empty() {
             true => ("bash", &["block.sh"]),
@@ -190,6 +195,13 @@ impl Reader {
     pub fn stop(&mut self) {
         self.daemon.take().expect("a daemon").stop();
     }
+}
+
+/// Whether the output is the shown text, in which `…` stands for any text and columns may widen.
+fn matches(output: &str, shown: &str) -> bool {
+    let pattern = regex::escape(shown).replace('…', "(?s:.*)").replace(' ', " +");
+    let pattern = regex::Regex::new(r"( \+)+").expect("a pattern").replace_all(&pattern, " +");
+    regex::Regex::new(&format!("^{pattern}$")).expect("a pattern").is_match(output)
 }
 
 fn installed(name: &str) -> PathBuf {

@@ -17,6 +17,7 @@ mod limits;
 mod nodes;
 mod outage;
 mod refusals;
+mod remote;
 mod saved_stops;
 mod secrets;
 mod start;

@@ -552,6 +552,10 @@ impl Source for PostgresCdc {
         self.inner.abandon(cx, Lsn(oldest), through.map(Lsn))
     }
 
+    fn lag_as_of(&self) -> Option<Millis> {
+        self.inner.sessions.wal_end_as_of
+    }
+
     fn status(&self, now: Millis) -> SourceStatus {
         let Replication { sessions, slot, progress, reader, encoder, .. } = &self.inner;
         let entry = &slot.entry;

@@ -44,12 +44,17 @@ pub(super) struct Sessions {
     /// The slot's latest figures, and when they arrived.
     slot: Option<(Watch, Millis)>,
     monitor_at: Millis,
+    /// When the last query of the slot was sent.
+    asked_at: Millis,
+    /// When the last query that returned the end of the WAL was sent.
+    pub wal_end_as_of: Option<Millis>,
 }
 
 impl Sessions {
     pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> Sessions {
         let [query, replication] = PgConnId::pair(feed).map(Session::new);
-        Sessions { plan, query, replication, slot: None, monitor_at: Millis(0) }
+        let (monitor_at, asked_at) = (Millis(0), Millis(0));
+        Sessions { plan, query, replication, slot: None, monitor_at, asked_at, wal_end_as_of: None }
     }
 
     /// The session of a connection, and whether it is the query session.
@@ -87,6 +92,7 @@ impl Sessions {
                 State::Up(server) if self.query.outstanding().is_none() => {
                     let sql = watch_sql(&self.plan.slot, server.version_num);
                     self.query.query(cx, Query::Slot, sql);
+                    self.asked_at = cx.now.mono;
                     if let Some(sql) = names().filter(|_| !cx.is_idle) {
                         self.query.query(cx, Query::TableNames, sql);
                     }
@@ -105,6 +111,9 @@ impl Sessions {
             && let Some(finding) = slot.finding(&self.plan.slot)
         {
             cx.warn(format!("{}: {finding}", finding.code));
+        }
+        if slot.is_some() {
+            self.wal_end_as_of = Some(self.asked_at);
         }
         self.slot = slot.map(|slot| (slot, cx.now.mono));
         if cx.is_idle {

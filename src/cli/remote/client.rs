@@ -1,0 +1,209 @@
+//! The client of the admin interface. Every failure becomes an error that names its fix.
+//!
+//! A read carries the token only after the server has asked for it, and a command follows a read.
+//! So a mistaken address gets no command, and rarely the token.
+
+use std::cell::Cell;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use ureq::Agent;
+use ureq::http::Request;
+
+use super::model::{Destination, Report, Text};
+use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
+use super::{Error, unix};
+use crate::cli::{Exit, http_client};
+
+/// From the connect to the last byte. The daemon answers a command within 10 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A partition with full histories of gaps and changes takes about 10 KiB of the status.
+const MAX_REPLY_BYTES: u64 = 128 << 20;
+
+pub(super) struct Client {
+    agent: Agent,
+    target: Target,
+    reads_need_token: Cell<bool>,
+}
+
+/// The body of every reply of the daemon but 200.
+#[derive(Deserialize)]
+struct Refusal {
+    error: Text,
+}
+
+#[derive(Deserialize)]
+struct Done {
+    done: Text,
+}
+
+impl Client {
+    pub fn new(args: &TargetArgs) -> Result<Client, Error> {
+        let target = args.resolve()?;
+        let agent = match &target.address {
+            Address::Url(url) => {
+                let is_tls = !url.starts_with("http:");
+                http_client::config(REQUEST_TIMEOUT, is_tls).into()
+            }
+            Address::Unix(path) => unix::agent(http_client::config(REQUEST_TIMEOUT, false), path),
+        };
+        Ok(Client { agent, target, reads_need_token: Cell::new(false) })
+    }
+
+    pub fn address(&self) -> &Address {
+        &self.target.address
+    }
+
+    /// `/status`, and its body as it came. The request ends within `timeout`.
+    pub fn status(&self, timeout: Option<Duration>) -> Result<(Report, Vec<u8>), Error> {
+        let body = self.read("/status", timeout.unwrap_or(REQUEST_TIMEOUT).min(REQUEST_TIMEOUT))?;
+        Ok((self.parse(&body)?, body))
+    }
+
+    pub fn destinations(&self, source: &str) -> Result<Vec<Destination>, Error> {
+        let path = format!("/connectors/{}/destinations", segment(source));
+        let mut all: Vec<Destination> = self.parse(&self.read(&path, REQUEST_TIMEOUT)?)?;
+        all.sort_by(|a, b| a.topic.cmp(&b.topic));
+        Ok(all)
+    }
+
+    /// Sends a command, and returns what the daemon has done.
+    pub fn command(&self, source: &str, command: &str, body: &str) -> Result<Text, Error> {
+        let path = format!("/sources/{}/{command}", segment(source));
+        let reply = self.exchange(&path, Some(body), REQUEST_TIMEOUT).map_err(|error| {
+            Error::Unreachable(format!("{error}; `tidegate status` shows if the command arrived"))
+        })?;
+        self.parse::<Done>(&self.accept(reply)?).map(|it| it.done)
+    }
+
+    fn read(&self, path: &str, timeout: Duration) -> Result<Vec<u8>, Error> {
+        let mut reply = self.exchange(path, None, timeout)?;
+        if reply.0 == 401 && !self.reads_need_token.replace(true) {
+            reply = self.exchange(path, None, timeout)?;
+        }
+        self.accept(reply)
+    }
+
+    /// A GET, or a POST of `body`. Returns the status code and the body of the reply.
+    fn exchange(
+        &self,
+        path: &str,
+        body: Option<&str>,
+        timeout: Duration,
+    ) -> Result<(u16, Vec<u8>), Error> {
+        let base = match self.address() {
+            Address::Url(url) => url.as_str(),
+            Address::Unix(_) => "http://localhost",
+        };
+        let mut request = Request::builder().uri(format!("{base}{path}"));
+        if let Ok((token, _)) = &self.target.token
+            && (body.is_some() || self.reads_need_token.get())
+        {
+            request = request.header("authorization", format!("Bearer {}", token.expose()));
+        }
+        let reply = match body {
+            Some(body) => self.send(request.method("POST").body(body), timeout),
+            None => self.send(request.body(()), timeout),
+        };
+        reply.map_err(|error| self.explain(error, timeout))
+    }
+
+    fn send(
+        &self,
+        request: ureq::http::Result<Request<impl ureq::AsSendBody>>,
+        timeout: Duration,
+    ) -> Result<(u16, Vec<u8>), ureq::Error> {
+        let request = self.agent.configure_request(request?).timeout_global(Some(timeout)).build();
+        let mut response = self.agent.run(request)?;
+        let body = response.body_mut().with_config().limit(MAX_REPLY_BYTES).read_to_vec()?;
+        Ok((response.status().as_u16(), body))
+    }
+
+    fn explain(&self, error: ureq::Error, timeout: Duration) -> Error {
+        let address = self.address();
+        let cause = match error {
+            ureq::Error::Protocol(_) | ureq::Error::LargeResponseHeader(..) => {
+                return self.foreign("the reply is not HTTP");
+            }
+            ureq::Error::BodyExceedsLimit(_) => {
+                return self.foreign(&format!("the reply exceeds {} MiB", MAX_REPLY_BYTES >> 20));
+            }
+            ureq::Error::Http(_) => {
+                return Error::usage("the token or the address has a character that HTTP forbids");
+            }
+            ureq::Error::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
+                let fix = "run this command as the daemon's user";
+                return Error::Other(Exit::Peer, format!("{address}: {error}; {fix}"));
+            }
+            ureq::Error::Timeout(_) => format!("no complete reply within {timeout:.0?}"),
+            ureq::Error::Io(error) => error.to_string(),
+            other => other.to_string(),
+        };
+        Error::Unreachable(format!(
+            "no daemon answers at {address}: {cause}; start it, or compare the address with \
+             listen in its [admin]"
+        ))
+    }
+
+    /// The body of a successful reply.
+    fn accept(&self, (code, body): (u16, Vec<u8>)) -> Result<Vec<u8>, Error> {
+        if code == 200 {
+            return Ok(body);
+        }
+        let (address, refusal) = (self.address(), serde_json::from_slice::<Refusal>(&body));
+        Err(match (code, refusal.map(|it| it.error)) {
+            (401, Ok(_)) => match &self.target.token {
+                Ok((_, origin)) => Error::Other(
+                    Exit::Peer,
+                    format!(
+                        "{address} refuses the token from {origin}; pass the token with which \
+                         the daemon was started to --token-file"
+                    ),
+                ),
+                Err(why) => Error::usage(format!(
+                    "{address} needs the admin token, and {why}; pass --token-file FILE or set \
+                     {TOKEN_VARIABLE}"
+                )),
+            },
+            (400 | 403 | 422, Ok(why)) => Error::usage(why.to_string()),
+            (409 | 500, Ok(why)) => Error::Other(Exit::Findings, why.to_string()),
+            (504, Ok(_)) => Error::Other(
+                Exit::Findings,
+                "the command is still under way; `tidegate status` shows its result".to_owned(),
+            ),
+            (503, Ok(why)) => Error::Unreachable(format!("{address} is unavailable: {why}")),
+            // A reverse proxy answers like this while the daemon is down.
+            (502..=504, Err(_)) => {
+                Error::Unreachable(format!("no daemon answers at {address}: HTTP status {code}"))
+            }
+            _ => self.foreign(&format!("it answers with HTTP status {code}")),
+        })
+    }
+
+    fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, Error> {
+        serde_json::from_slice(body).map_err(|error| {
+            let cause: String = error.to_string().chars().take(200).collect();
+            self.foreign(&format!("its reply is not understood ({})", Text::from(cause)))
+        })
+    }
+
+    fn foreign(&self, seen: &str) -> Error {
+        let address = self.address();
+        let text = format!(
+            "{address} is not the admin interface of a Tidegate daemon: {seen}; use the address \
+             that is listen in the daemon's [admin]"
+        );
+        Error::Other(Exit::Peer, text)
+    }
+}
+
+/// One segment of a URL's path.
+fn segment(text: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}

@@ -1,0 +1,175 @@
+//! `tidegate pause`, `resume`, `restart` and `abandon-batch`.
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+use indicatif::HumanBytes;
+use serde_json::json;
+
+use super::Error;
+use super::client::Client;
+use super::model::{Report, Source};
+use super::tables::span;
+use super::target::TargetArgs;
+use crate::cli::confirm::confirm;
+use crate::cli::{Exit, report};
+use crate::pg_wire::Lsn;
+
+/// The arguments of a command for one source.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct SourceArgs {
+    /// The name of the source
+    source: String,
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The arguments of `abandon-batch`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct AbandonArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Refuse unless this is still the oldest held position; default: the one that is shown
+    #[arg(long, value_name = "LSN", value_parser = lsn)]
+    oldest: Option<Lsn>,
+    /// An LSN in the last transaction to abandon, or "current" for all that were read; default:
+    /// only the oldest batch
+    #[arg(long, value_name = "LSN", value_parser = through)]
+    through: Option<Through>,
+    /// Do not ask; needs --oldest, so that a repeated command loses no further rows
+    #[arg(long, requires = "oldest")]
+    yes: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Through {
+    Lsn(Lsn),
+    Current,
+}
+
+fn lsn(text: &str) -> Result<Lsn, String> {
+    text.parse::<Lsn>().map_err(|error| error.to_string())
+}
+
+fn through(text: &str) -> Result<Through, String> {
+    if text == "current" { Ok(Through::Current) } else { lsn(text).map(Through::Lsn) }
+}
+
+/// Sends a command without a body.
+pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
+    let client = Client::new(&args.target)?;
+    client.status(None)?.0.source(&args.source)?;
+    send(&client, args, command, "")
+}
+
+pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
+    let (client, key) = (Client::new(&args.source.target)?, &args.source.source);
+    let (status, _) = client.status(None)?;
+    let loss = Loss::of(&status, status.source(key)?, args.oldest, args.through)?;
+    if !args.yes {
+        let lines: Vec<&str> = loss.lines.iter().map(String::as_str).collect();
+        let (question, stdin) = (format!("Lose these rows of {key:?} for good?"), io::stdin());
+        confirm(&question, &lines, stdin.is_terminal(), &mut stdin.lock())?;
+    }
+    // The daemon refuses if `oldest` has moved while the operator was reading.
+    let body = json!({"oldest": loss.oldest.to_string(), "through": loss.through, "confirm": key});
+    send(&client, &args.source, "cdc/abandon-batch", &body.to_string())
+}
+
+fn send(client: &Client, args: &SourceArgs, command: &str, body: &str) -> Result<Exit, Error> {
+    let (source, done) = (&args.source, client.command(&args.source, command, body)?);
+    report::out(&match args.json {
+        true => json!({"source": source, "done": &*done}).to_string(),
+        false => format!("{source}: {done}"),
+    });
+    Ok(Exit::Ok)
+}
+
+/// The range to abandon, and its description for the operator.
+#[derive(Debug)]
+struct Loss {
+    oldest: Lsn,
+    through: String,
+    lines: Vec<String>,
+}
+
+impl Loss {
+    fn of(
+        status: &Report,
+        source: &Source,
+        expected: Option<Lsn>,
+        through: Option<Through>,
+    ) -> Result<Loss, Error> {
+        let Source { key, kind, condition, .. } = source;
+        let refuse = |exit, why: String| Error::Other(exit, format!("{why}; nothing was changed"));
+        if **kind != *"postgres_cdc" {
+            let why = format!("{key} is of kind {kind}, and only postgres_cdc abandons batches");
+            return Err(refuse(Exit::Usage, why));
+        }
+        let pending = source.capture.as_ref().map(|capture| &capture.pending);
+        let held = pending.and_then(|it| Some((it, lsn(it.oldest.as_ref()?).ok()?)));
+        let Some((pending, oldest)) = held else {
+            return Err(refuse(Exit::Findings, format!("{key} holds no rows")));
+        };
+        if let Some(expected) = expected.filter(|it| *it != oldest) {
+            let why = format!("the oldest held position of {key} is {oldest}, not {expected}");
+            return Err(refuse(Exit::Findings, why));
+        }
+        let (through, range) = match through.unwrap_or(Through::Lsn(oldest)) {
+            Through::Lsn(end) if end < oldest => {
+                return Err(refuse(Exit::Usage, format!("--through {end} lies before {oldest}")));
+            }
+            Through::Lsn(end) if end == oldest => {
+                (end.to_string(), "the oldest batch, which can hold many transactions".to_owned())
+            }
+            Through::Lsn(end) => (end.to_string(), format!("all through the one at {end}")),
+            Through::Current => {
+                ("current".to_owned(), "all that have been read when you answer".to_owned())
+            }
+        };
+        let (batches, bytes) = (pending.batches, HumanBytes(pending.bytes));
+        let mut held = format!("held:  {batches} batch(es), {bytes}");
+        let age = pending.since.as_ref().and_then(|since| status.age(since));
+        held.extend(age.map(|age| format!(", for {}", span(age))));
+        held.extend(pending.held_by.as_ref().map(|topic| format!(", by {topic}")));
+        let mut lines = vec![format!("state: {condition}")];
+        lines
+            .extend((!condition.detail.is_empty()).then(|| format!("seen:  {}", condition.detail)));
+        lines.push(held);
+        lines.push(format!("lost:  the unacked rows of the transactions from {oldest}: {range}"));
+        Ok(Loss { oldest, through, lines })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::{capture, mirror, report};
+    use super::*;
+
+    #[test]
+    fn the_loss_is_the_one_that_the_operator_named_and_saw() {
+        let mut held = capture(16, 64, Some(0));
+        held["capture"]["pending"] = json!({
+            "oldest": "0/20", "batches": 3, "bytes": 900, "held_by": {"stream": "a", "topic": "b"},
+        });
+        let status = report([held, capture(16, 16, Some(0)), mirror(&[], None)]);
+        let loss = |source: usize, oldest: Option<u64>, through| {
+            Loss::of(&status, &status.sources[source], oldest.map(Lsn), through)
+        };
+        let least = loss(0, None, None).unwrap();
+        assert_eq!((least.oldest, least.through.as_str()), (Lsn(32), "0/20"));
+        assert_eq!(least.lines[1], "held:  3 batch(es), 900 B, by a/b");
+        assert_eq!(loss(0, Some(32), Some(Through::Current)).unwrap().through, "current");
+        for (refused, words) in [
+            (loss(0, Some(16), None), "is 0/20, not 0/10"),
+            (loss(0, None, Some(Through::Lsn(Lsn(31)))), "lies before 0/20"),
+            (loss(1, None, None), "holds no rows"),
+            (loss(2, None, None), "only postgres_cdc"),
+        ] {
+            assert!(refused.unwrap_err().to_string().contains(words), "{words}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Status reports for the tests, with fields that only a newer daemon would send.
+
+use serde_json::{Value, json};
+
+use super::model::Report;
+
+/// The daemon's time, so many seconds before the report.
+fn ago(seconds: u64) -> String {
+    let at = 3599 - seconds;
+    format!("2026-01-01T00:{:02}:{:02}.000000Z", at / 60, at % 60)
+}
+
+pub fn report(sources: impl IntoIterator<Item = Value>) -> Report {
+    serde_json::from_value(json!({
+        "daemon": {"version": "9.0.0", "started_at": ago(3000), "now": ago(0), "newer": 1},
+        "shards": [{"shard": 0, "live": true, "io_driver": "epoll", "newer": []}],
+        "sources": Vec::from_iter(sources),
+        "newer": {},
+    }))
+    .expect("a report")
+}
+
+/// A running source whose lag is `age` seconds old.
+pub fn source(key: &str, kind: &str, age: Option<u64>) -> Value {
+    json!({
+        "key": key, "kind": kind, "status": "Running", "since": ago(90), "newer": 1,
+        "totals": {"lag_as_of": age.map(ago), "messages_per_second": 1234.5},
+    })
+}
+
+/// A running mirror whose partitions have these lags.
+pub fn mirror(lags: &[Option<u64>], age: Option<u64>) -> Value {
+    let mut source = source("orders", "iggy", age);
+    let feed = |(partition, lag): (usize, &Option<u64>)| {
+        json!({
+            "upstream": {"stream": "shop", "topic": "events"}, "partition": partition,
+            "status": "Running", "since": ago(90), "lag_messages": lag,
+        })
+    };
+    source["feeds"] = lags.iter().enumerate().map(feed).collect();
+    source["totals"]["lag_messages"] = json!(lags.iter().flatten().copied().reduce(|a, b| a + b));
+    source
+}
+
+/// A running capture at `position` of a WAL that ends at `end`.
+pub fn capture(position: u64, end: u64, age: Option<u64>) -> Value {
+    let mut source = source("shop", "postgres_cdc", age);
+    source["totals"]["lag_bytes"] = json!(end - position);
+    source["capture"] =
+        json!({"position": format!("0/{position:X}"), "upstream_end": format!("0/{end:X}")});
+    source
+}
+
+/// Gives a source or a feed another condition.
+pub fn set(part: &mut Value, status: &str, reason: &str) {
+    (part["status"], part["reason"]) = (status.into(), reason.into());
+    (part["detail"], part["advice"]) = ("the facts".into(), format!("fix {reason}").into());
+}

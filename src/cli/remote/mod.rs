@@ -1,0 +1,96 @@
+//! The subcommands that talk to a running daemon through its admin interface.
+//!
+//! [`target`] finds the address and the token, and [`client`] makes the requests. [`model`] holds
+//! the replies, in which every text is safe for a terminal. The other files decide and render from
+//! that model, and do I/O only in their `run`.
+
+#![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
+
+mod catch_up;
+mod client;
+mod commands;
+#[cfg(test)]
+mod fixture;
+mod lag;
+mod model;
+mod status;
+mod tables;
+mod target;
+mod top;
+mod unix;
+mod wait;
+
+use clap::Subcommand;
+
+use super::confirm::Declined;
+use super::exit::Exit;
+use super::report;
+use crate::config::ConfigErrors;
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub(super) enum RemoteCommand {
+    /// Show the state, rate and lag of a running daemon's sources, and what to fix
+    Status(status::StatusArgs),
+    /// Watch a running daemon's sources, partitions and shards
+    Top(top::TopArgs),
+    /// Pause a source of a running daemon; the pause survives restarts
+    Pause(commands::SourceArgs),
+    /// Resume a paused source at the same position
+    Resume(commands::SourceArgs),
+    /// Restart a source from its saved positions, also after an error
+    Restart(commands::SourceArgs),
+    /// Give up rows that a Postgres capture cannot deliver; they are lost
+    AbandonBatch(commands::AbandonArgs),
+}
+
+impl RemoteCommand {
+    pub fn json(&self) -> bool {
+        match self {
+            Self::Status(args) => args.json,
+            Self::Top(_) => false,
+            Self::Pause(args) | Self::Resume(args) | Self::Restart(args) => args.json,
+            Self::AbandonBatch(args) => args.source.json,
+        }
+    }
+
+    pub fn run(&self) -> Exit {
+        let outcome = match self {
+            Self::Status(args) => status::run(args),
+            Self::Top(args) => top::run(args),
+            Self::Pause(args) => commands::run(args, "pause"),
+            Self::Resume(args) => commands::run(args, "resume"),
+            Self::Restart(args) => commands::run(args, "restart"),
+            Self::AbandonBatch(args) => commands::abandon(args),
+        };
+        outcome.unwrap_or_else(|error| match &error {
+            Error::Config(errors) => report::fail_config(self.json(), errors),
+            Error::Unreachable(text) => report::fail(self.json(), Exit::Peer, text),
+            Error::Other(exit, text) => report::fail(self.json(), *exit, text),
+        })
+    }
+}
+
+/// Why a command did not succeed. Each text ends with the fix.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("{0}")]
+    Config(ConfigErrors),
+    /// No daemon has answered. A later request may succeed.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{1}")]
+    Other(Exit, String),
+}
+
+impl Error {
+    fn usage(text: impl Into<String>) -> Error {
+        Error::Other(Exit::Usage, text.into())
+    }
+}
+
+impl From<Declined> for Error {
+    fn from(Declined(why): Declined) -> Error {
+        Error::usage(why)
+    }
+}

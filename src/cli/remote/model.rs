@@ -1,0 +1,281 @@
+//! The replies of the admin interface, as far as the commands show them.
+//!
+//! Unknown fields, kinds and states of a newer daemon are accepted. Every string is a [`Text`], so
+//! no name from a database or a broker can command the terminal.
+
+use std::fmt;
+use std::ops::Deref;
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer};
+
+use super::Error;
+use crate::config::nearest;
+use crate::status::Status;
+use crate::status::advice::is_unprintable;
+use crate::status::reason::PAUSED;
+
+/// One line of text, with its unprintable characters escaped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(from = "String")]
+pub(super) struct Text(String);
+
+impl From<String> for Text {
+    fn from(text: String) -> Text {
+        if !text.contains(is_unprintable) {
+            return Text(text);
+        }
+        let show = |c: char| match is_unprintable(c) {
+            true => c.escape_default().to_string(),
+            false => c.to_string(),
+        };
+        Text(text.chars().map(show).collect())
+    }
+}
+
+impl Deref for Text {
+    type Target = str;
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// `/status`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Report {
+    pub daemon: Daemon,
+    pub shards: Vec<Shard>,
+    pub sources: Vec<Source>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Daemon {
+    pub version: Text,
+    pub started_at: Text,
+    pub now: Text,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Shard {
+    pub shard: u64,
+    pub live: bool,
+    pub cpu: Option<u64>,
+    pub io_driver: Option<Text>,
+    pub feeds: u64,
+    pub captures: u64,
+    pub loop_max_seconds: f64,
+    pub seconds_since_turn: f64,
+    pub buffered_bytes: u64,
+    pub buffer_limit_bytes: u64,
+    pub state_save_failures: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Condition {
+    pub status: Text,
+    pub reason: Text,
+    pub since: Text,
+    pub detail: Text,
+    pub advice: Text,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Source {
+    pub key: Text,
+    pub kind: Text,
+    #[serde(flatten)]
+    pub condition: Condition,
+    pub subject: Text,
+    pub totals: Totals,
+    pub findings: Vec<Finding>,
+    pub feeds: Vec<Feed>,
+    pub capture: Option<Routed>,
+    pub routed: Option<Routed>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Totals {
+    pub lag_messages: Option<u64>,
+    pub lag_bytes: Option<u64>,
+    /// The outer `None` means an older daemon, which lacks the field.
+    #[serde(deserialize_with = "present")]
+    pub lag_as_of: Option<Option<Text>>,
+    pub messages: u64,
+    pub messages_per_second: f64,
+    pub gaps: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Finding {
+    pub topic: Option<Topic>,
+    #[serde(flatten)]
+    pub condition: Condition,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(default)]
+pub(super) struct Topic {
+    pub stream: Text,
+    pub topic: Text,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Feed {
+    pub upstream: Topic,
+    pub partition: u64,
+    #[serde(flatten)]
+    pub condition: Condition,
+    pub position: u64,
+    pub lag_messages: Option<u64>,
+    pub messages_per_second: f64,
+}
+
+/// A capture, or any other routed source.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Routed {
+    #[serde(flatten)]
+    pub condition: Condition,
+    pub position: Text,
+    pub upstream_end: Text,
+    pub pending: Pending,
+    pub files: Option<Files>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Pending {
+    pub oldest: Option<Text>,
+    pub since: Option<Text>,
+    pub held_by: Option<Topic>,
+    pub batches: u64,
+    pub bytes: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Files {
+    pub backlog_bytes: u64,
+}
+
+/// A row of `/connectors/{key}/destinations`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Destination {
+    #[serde(flatten)]
+    pub topic: Topic,
+    pub state: Text,
+    pub breaker: Text,
+    pub messages: u64,
+    pub waiting_bytes: u64,
+    pub last_error: Text,
+}
+
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Text>>, D::Error> {
+    Option::deserialize(from).map(Some)
+}
+
+impl Report {
+    pub fn source(&self, key: &str) -> Result<&Source, Error> {
+        self.sources.iter().find(|source| *source.key == *key).ok_or_else(|| {
+            let keys: Vec<&str> = self.sources.iter().map(|source| &*source.key).collect();
+            let fix = match nearest(key, &keys) {
+                Some(nearest) => format!("did you mean {nearest:?}?"),
+                None => format!("its sources are: {}", keys.join(", ")),
+            };
+            Error::usage(format!("the daemon has no source {key:?}; {fix}"))
+        })
+    }
+
+    /// The named source, or else all.
+    pub fn select(&self, key: Option<&str>) -> Result<&[Source], Error> {
+        key.map_or(Ok(&self.sources), |key| self.source(key).map(std::slice::from_ref))
+    }
+
+    /// The shards whose figures are out of date, because their loop does not advance.
+    pub fn stuck_shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().filter(|shard| !shard.live)
+    }
+
+    /// The time since a timestamp of this report, by the daemon's clock.
+    pub fn age(&self, timestamp: &str) -> Option<Duration> {
+        let [now, then] = [&*self.daemon.now, timestamp].map(humantime::parse_rfc3339);
+        now.ok()?.duration_since(then.ok()?).ok()
+    }
+}
+
+impl Source {
+    pub fn routed(&self) -> Option<&Routed> {
+        self.capture.as_ref().or(self.routed.as_ref())
+    }
+
+    /// Whether an operator has paused it. A worse condition may hide that in `condition`.
+    pub fn is_paused(&self) -> bool {
+        let feeds = self.feeds.iter().map(|feed| &feed.condition);
+        let findings = self.findings.iter().map(|finding| &finding.condition);
+        let mut all = feeds.chain(findings).chain(self.routed().map(|it| &it.condition));
+        *self.condition.reason == *PAUSED.code || all.any(|it| *it.reason == *PAUSED.code)
+    }
+}
+
+impl Condition {
+    pub fn is(&self, status: Status) -> bool {
+        *self.status == *status.as_str()
+    }
+}
+
+/// The status, and its reason if it has one.
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.reason.is_empty() {
+            true => write!(f, "{}", self.status),
+            false => write!(f, "{} ({})", self.status, self.reason),
+        }
+    }
+}
+
+impl fmt::Display for Topic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.stream, self.topic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::fixture::{mirror, report};
+    use super::*;
+
+    #[test]
+    fn a_name_stays_text_on_one_line() {
+        let text = Text::from("注文\u{1b}[2J\n\u{9b}\u{202e}x".to_owned());
+        assert_eq!(&*text, r"注文\u{1b}[2J\n\u{9b}\u{202e}x");
+    }
+
+    #[test]
+    fn an_unknown_source_is_answered_with_the_nearest_name() {
+        let report = report([mirror(&[Some(0)], Some(0))]);
+        let error = |key| report.source(key).expect_err("unknown").to_string();
+        assert!(error("ordres").ends_with("did you mean \"orders\"?"));
+        assert!(error("zzzzzzzz").ends_with("its sources are: orders"));
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_keeps_an_unprintable_character(text in any::<Vec<char>>()) {
+            prop_assert!(!Text::from(String::from_iter(text)).contains(is_unprintable));
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! `tidegate status`: the sources of a running daemon, and what to fix.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+
+use super::client::Client;
+use super::model::{Report, Source};
+use super::tables::{self, Table};
+use super::target::TargetArgs;
+use super::{Error, wait};
+use crate::cli::{Exit, report};
+use crate::config::value;
+use crate::status::Status;
+
+/// The arguments of `status`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct StatusArgs {
+    /// Show only this source, with its partitions or destinations
+    source: Option<String>,
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Wait until the lag is zero and all that upstream holds now has been delivered
+    #[arg(long)]
+    wait_caught_up: bool,
+    /// Give up waiting after this time, such as 10m
+    #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+    #[arg(requires = "wait_caught_up")]
+    timeout: Option<Duration>,
+    /// Print the daemon's status as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
+    let (client, key) = (Client::new(&args.target)?, args.source.as_deref());
+    let (status, body) = match args.wait_caught_up {
+        true => wait::run(&client, key, args.timeout)?,
+        false => client.status(None)?,
+    };
+    let sources = status.select(key)?;
+    if args.json {
+        report::out(&json(&body, key));
+    } else {
+        let details = match (key, sources) {
+            (Some(key), [source]) if source.feeds.is_empty() => {
+                Some(tables::destinations(&client.destinations(key)?))
+            }
+            (Some(_), [source]) => Some(tables::partitions(&status, source)),
+            _ => None,
+        };
+        report::out(&text(&status, sources, details));
+    }
+    Ok(exit(&status, sources))
+}
+
+/// A stuck shard keeps showing the state that its sources had.
+fn exit(status: &Report, sources: &[Source]) -> Exit {
+    let all_run = sources.iter().all(|source| source.condition.is(Status::Running));
+    if all_run && status.stuck_shards().next().is_none() { Exit::Ok } else { Exit::Findings }
+}
+
+/// The body of `/status` with the selected sources, and with the fields that we do not know.
+fn json(body: &[u8], key: Option<&str>) -> String {
+    let mut status: Value = serde_json::from_slice(body).unwrap_or_default();
+    if let (Some(key), Some(Value::Array(sources))) = (key, status.get_mut("sources")) {
+        sources.retain(|source| source["key"] == key);
+    }
+    let escape = |c: char| match crate::status::advice::is_unprintable(c) {
+        true => format!("\\u{:04x}", u32::from(c)),
+        false => c.to_string(),
+    };
+    status.to_string().chars().map(escape).collect()
+}
+
+fn text(status: &Report, sources: &[Source], details: Option<Table>) -> String {
+    let shown = [Some(tables::sources(status, sources)), details].into_iter().flatten();
+    let shown = shown.filter(|table| !table.rows.is_empty());
+    let mut blocks: Vec<String> =
+        shown.map(|it| report::table(it.head, &it.rows).trim_end().to_owned()).collect();
+    let problems = sources.iter().flat_map(|source| tables::problems(status, source));
+    for problem in tables::shard_problems(status).chain(problems) {
+        let lines: Vec<String> =
+            [problem.title.clone()].into_iter().chain(problem.details()).collect();
+        blocks.push(lines.join("\n"));
+    }
+    blocks.join("\n\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::fixture::{capture, mirror, report, set};
+    use super::*;
+
+    #[test]
+    fn each_reason_is_shown_once_with_its_fix() {
+        let mut orders = mirror(&[Some(0), Some(5), Some(7)], Some(1));
+        set(&mut orders, "Error", "diverged");
+        set(&mut orders["feeds"][1], "Error", "diverged");
+        set(&mut orders["feeds"][2], "Error", "diverged");
+        orders["findings"] = json!([{"topic": {"stream": "a", "topic": "b\n\u{1b}[2J"}}]);
+        set(&mut orders["findings"][0], "Degraded", "waiting_upstream");
+        orders["findings"][0]["detail"] = "gone; to do: fix waiting_upstream".into();
+        let status = report([orders, capture(16, 16, Some(2))]);
+        let expected = r"SOURCE  KIND          STATE    RATE         LAG         MESSAGES  GAPS
+orders  iggy          Error    1,235 msg/s  12 msg             0     0
+shop    postgres_cdc  Running  1,235 msg/s  0 B of WAL         0     0
+
+orders: Error (diverged) for 1m 30s, shop/events partition 1 and 1 more
+  seen:  the facts
+  to do: fix diverged
+
+orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
+  seen:  gone
+  to do: fix waiting_upstream";
+        assert_eq!(text(&status, &status.sources, None), expected);
+        assert_eq!(exit(&status, &status.sources), Exit::Findings);
+        assert_eq!(exit(&status, &status.sources[1..]), Exit::Ok);
+    }
+
+    #[test]
+    fn a_stuck_shard_is_a_problem_although_its_sources_show_running() {
+        let mut status = report([mirror(&[Some(0)], Some(1))]);
+        status.shards[0].live = false;
+        assert!(text(&status, &status.sources, None).contains("shard 0: Error (shard_stuck)"));
+        assert_eq!(exit(&status, &status.sources), Exit::Findings);
+    }
+
+    #[test]
+    fn json_keeps_unknown_fields_and_every_name() {
+        let kept = json!({"key": "a", "newer": "\u{9b}\u{7f}\u{202e}\n"});
+        let body = json!({"sources": [kept, {"key": "b"}]}).to_string();
+        let printed = json(body.as_bytes(), Some("a"));
+        assert!(printed.is_ascii() && !printed.contains(char::is_control), "{printed}");
+        assert_eq!(printed.parse::<Value>().unwrap(), json!({"sources": [kept]}));
+    }
+}

@@ -1,0 +1,162 @@
+//! The tables and the list of problems that `status` and `top` both show, as plain strings.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use indicatif::{HumanBytes, HumanCount};
+
+use super::lag::{Lag, Unit};
+use super::model::{Condition, Destination, Report, Source};
+use crate::status::Status;
+use crate::status::advice::TO_DO;
+
+pub(super) struct Table {
+    pub head: &'static [&'static str],
+    pub rows: Vec<Vec<String>>,
+}
+
+/// A condition that an operator should know of.
+pub(super) struct Problem {
+    pub title: String,
+    pub seen: String,
+    pub advice: String,
+}
+
+pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
+    let row = |source: &Source| {
+        vec![
+            source.key.to_string(),
+            source.kind.to_string(),
+            source.condition.status.to_string(),
+            rate(source.totals.messages_per_second),
+            Lag::of(report, source).to_string(),
+            source.totals.messages.to_string(),
+            source.totals.gaps.to_string(),
+        ]
+    };
+    let head = &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS"];
+    Table { head, rows: sources.iter().map(row).collect() }
+}
+
+/// The partitions of a mirror, those that do not run first.
+pub(super) fn partitions(report: &Report, source: &Source) -> Table {
+    let age = Lag::of(report, source).age;
+    let mut feeds: Vec<_> = source.feeds.iter().collect();
+    feeds.sort_by_key(|feed| feed.condition.is(Status::Running));
+    let rows = feeds.into_iter().map(|feed| {
+        // The source's age is that of its oldest feed, and a running feed polls by itself.
+        let age = if feed.condition.is(Status::Running) { Some(Duration::ZERO) } else { age };
+        vec![
+            feed.upstream.to_string(),
+            feed.partition.to_string(),
+            feed.condition.to_string(),
+            rate(feed.messages_per_second),
+            Lag { unit: Some(Unit::Messages), amount: feed.lag_messages, age }.to_string(),
+            feed.position.to_string(),
+        ]
+    });
+    let head = &["TOPIC", "PARTITION", "STATE", "RATE", "LAG", "POSITION"];
+    Table { head, rows: rows.collect() }
+}
+
+pub(super) fn destinations(destinations: &[Destination]) -> Table {
+    let row = |it: &Destination| {
+        vec![
+            it.topic.to_string(),
+            it.state.to_string(),
+            it.breaker.to_string(),
+            it.messages.to_string(),
+            HumanBytes(it.waiting_bytes).to_string(),
+            it.last_error.to_string(),
+        ]
+    };
+    let head = &["DESTINATION", "STATE", "BREAKER", "MESSAGES", "WAITING", "LAST ERROR"];
+    Table { head, rows: destinations.iter().map(row).collect() }
+}
+
+pub(super) fn shards(report: &Report) -> Table {
+    let rows = report.shards.iter().map(|it| {
+        vec![
+            it.shard.to_string(),
+            if it.live { "live" } else { "STUCK" }.to_owned(),
+            it.cpu.map_or("-".to_owned(), |cpu| cpu.to_string()),
+            it.io_driver.as_deref().unwrap_or("-").to_owned(),
+            it.feeds.saturating_add(it.captures).to_string(),
+            format!("{} / {}", HumanBytes(it.buffered_bytes), HumanBytes(it.buffer_limit_bytes)),
+            format!("{:.1} ms", it.loop_max_seconds * 1e3),
+            it.state_save_failures.to_string(),
+        ]
+    });
+    let head = &["SHARD", "STATE", "CPU", "I/O", "FEEDS", "BUFFERS", "MAX TURN", "FAILED SAVES"];
+    Table { head, rows: rows.collect() }
+}
+
+/// The stuck shards, whose sources show out-of-date figures.
+pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = Problem> {
+    report.stuck_shards().map(|it| Problem {
+        title: format!("shard {}: Error (shard_stuck)", it.shard),
+        seen: format!(
+            "it has not turned for {:.0} s, so the figures of its sources are out of date",
+            it.seconds_since_turn
+        ),
+        advice: "restart the daemon and report the stuck shard with the log".to_owned(),
+    })
+}
+
+/// The source's own condition, its findings, and the first partition for each other reason.
+pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
+    let mut feeds: BTreeMap<&str, (String, &Condition, usize)> = BTreeMap::new();
+    for feed in &source.feeds {
+        let subject = || format!("{} partition {}", feed.upstream, feed.partition);
+        feeds.entry(&feed.condition.reason).or_insert_with(|| (subject(), &feed.condition, 0)).2 +=
+            1;
+    }
+    let findings = source.findings.iter().map(|it| {
+        (it.topic.as_ref().map(ToString::to_string).unwrap_or_default(), &it.condition, 1)
+    });
+    let routed = source.routed().map(|it| (String::new(), &it.condition, 1));
+    let mut parts: Vec<_> = findings.chain(feeds.into_values()).chain(routed).collect();
+    let own = &source.condition;
+    if !parts.iter().any(|(_, it, _)| it.reason == own.reason && it.status == own.status) {
+        parts.push((source.subject.to_string(), own, 1));
+    }
+    parts.retain(|(_, it, _)| {
+        let is_quiet = it.is(Status::Running) || it.status.is_empty();
+        !is_quiet || !it.reason.is_empty() || !it.detail.is_empty()
+    });
+    parts.sort_by_key(|(_, it, _)| it.reason != own.reason);
+    let problem = |(subject, it, count): (String, &Condition, usize)| {
+        let mut title = format!("{}: {it}", source.key);
+        title.extend(report.age(&it.since).map(|age| format!(" for {}", span(age))));
+        title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
+        title.extend((count > 1).then(|| format!(" and {} more", count - 1)));
+        let seen = it.detail.strip_suffix(&format!("{TO_DO}{}", it.advice)).unwrap_or(&it.detail);
+        Problem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
+    };
+    parts.into_iter().map(problem).collect()
+}
+
+impl Problem {
+    /// The lines below the title.
+    pub fn details(&self) -> impl Iterator<Item = String> {
+        let parts = [("seen: ", &self.seen), ("to do:", &self.advice)];
+        parts.into_iter().filter(|it| !it.1.is_empty()).map(|it| format!("  {} {}", it.0, it.1))
+    }
+}
+
+pub(super) fn rate(per_second: f64) -> String {
+    match per_second > 0.0 && per_second < 10.0 {
+        true => format!("{per_second:.1} msg/s"),
+        false => format!("{} msg/s", HumanCount(per_second.round() as u64)),
+    }
+}
+
+/// A duration in its two largest units.
+pub(super) fn span(duration: Duration) -> String {
+    match duration.as_secs() {
+        s @ 0..60 => format!("{s}s"),
+        s @ 60..3600 => format!("{}m {}s", s / 60, s % 60),
+        s @ 3600..86_400 => format!("{}h {}m", s / 3600, s / 60 % 60),
+        s => format!("{}d {}h", s / 86_400, s / 3600 % 24),
+    }
+}

@@ -1,0 +1,203 @@
+//! Finds the address of the admin interface and its token, from flags, file and environment.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use ureq::http::Uri;
+
+use super::Error;
+use crate::config::{self, Listen, Secrets, SystemSecrets};
+use crate::secret::Secret;
+
+/// Holds the token if neither `--token-file` nor the configuration supplies it.
+pub(super) const TOKEN_VARIABLE: &str = "TIDEGATE_ADMIN_TOKEN";
+const ADDRESS_FORMS: &str = "expected HOST:PORT, an http:// or https:// URL, or unix:/path";
+
+/// The flags that name a daemon.
+#[derive(Debug, Args)]
+pub(super) struct TargetArgs {
+    /// The daemon's configuration file, of which only the admin table is read
+    #[arg(long, value_name = "FILE", required_unless_present = "admin")]
+    config: Option<PathBuf>,
+    /// The admin interface, in place of --config: HOST:PORT, a URL or unix:/path
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "config")]
+    admin: Option<String>,
+    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+}
+
+/// Where the admin interface listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    /// Without a final slash.
+    Url(String),
+    Unix(PathBuf),
+}
+
+/// A daemon to talk to.
+#[derive(Debug)]
+pub(super) struct Target {
+    pub address: Address,
+    /// The token and its origin, or why there is none. Reads on loopback need no token.
+    pub token: Result<(Secret, String), String>,
+}
+
+impl TargetArgs {
+    pub fn resolve(&self) -> Result<Target, Error> {
+        let (address, configured) = match (&self.config, &self.admin) {
+            (Some(path), _) => from_config(path)?,
+            (None, admin) => {
+                let address = Address::parse(admin.as_deref().unwrap_or_default());
+                let address = address.map_err(|why| Error::usage(format!("--admin {why}")))?;
+                (address, Err("none is given".to_owned()))
+            }
+        };
+        let token = match (&self.token_file, configured) {
+            (Some(path), _) => {
+                let origin = format!("--token-file {path:?}");
+                let text = SystemSecrets.file(path);
+                let text = text.map_err(|error| Error::usage(format!("{origin} {error}")))?;
+                Ok(checked(text, origin).map_err(Error::usage)?)
+            }
+            (None, Ok(token)) => Ok((token, "[admin] of the configuration".to_owned())),
+            (None, Err(why)) => match SystemSecrets.env(TOKEN_VARIABLE) {
+                Ok(text) => checked(text, TOKEN_VARIABLE.to_owned()),
+                Err(_) => Err(why),
+            },
+        };
+        Ok(Target { address, token })
+    }
+}
+
+fn from_config(path: &Path) -> Result<(Address, Result<Secret, String>), Error> {
+    let file = path.display();
+    let Some(access) = config::read_admin_access(path).map_err(Error::Config)? else {
+        return Err(Error::usage(format!(
+            "{file} has no [admin], so its daemon has no admin interface; add [admin] with \
+             listen = \"127.0.0.1:8099\" and restart the daemon"
+        )));
+    };
+    let address = match access.listen {
+        Listen::Unix(path) => Address::Unix(path),
+        Listen::Tcp(address) if address.port() == 0 => {
+            return Err(Error::usage(format!(
+                "{file} lets the system choose the admin port; pass the address from the \
+                 daemon's log to --admin"
+            )));
+        }
+        Listen::Tcp(address) => Address::tcp(address),
+    };
+    let token = match access.token {
+        Ok(token) => token.ok_or_else(|| {
+            format!("{file} has no token in [admin] (the daemon reads it at its start)")
+        }),
+        Err(why) => Err(format!("that of {file} is not available: {why}")),
+    };
+    Ok((address, token))
+}
+
+/// A token without its final line break.
+fn checked(text: String, origin: String) -> Result<(Secret, String), String> {
+    let text = Secret::from(text);
+    let token = text.expose().trim_end_matches(['\r', '\n']);
+    match config::credential_problem(token) {
+        Some(problem) => Err(format!("{origin} holds {problem}, not 1 to 255 bytes on one line")),
+        None => Ok((token.into(), origin)),
+    }
+}
+
+impl Address {
+    /// The error does not quote `text`, which may hold a password.
+    fn parse(text: &str) -> Result<Address, String> {
+        let path = text.strip_prefix("unix:").or(text.starts_with('/').then_some(text));
+        if let Some(path) = path.filter(|path| !path.is_empty()) {
+            return Ok(Address::Unix(path.into()));
+        }
+        if let Ok(address) = text.parse() {
+            return Ok(Address::tcp(address));
+        }
+        if text.contains('@') {
+            return Err("has a user or password; pass the token with --token-file".to_owned());
+        }
+        let has_scheme = text.contains("://");
+        let url = if has_scheme { text.to_owned() } else { format!("http://{text}") };
+        let is_valid = url.parse::<Uri>().is_ok_and(|uri| {
+            let (Some(host), Some(authority)) = (uri.host(), uri.authority()) else { return false };
+            let has_default_port = has_scheme && authority.as_str() == host;
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && !host.is_empty()
+                && (has_default_port || uri.port_u16().is_some())
+        });
+        match is_valid && !url.contains(['?', '#']) {
+            true => Ok(Address::Url(url.trim_end_matches('/').to_owned())),
+            false => Err(format!("is no address; {ADDRESS_FORMS}")),
+        }
+    }
+
+    /// A wildcard address is reached over loopback.
+    fn tcp(mut address: SocketAddr) -> Address {
+        match address.ip().to_canonical() {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+            _ => {}
+        }
+        Address::Url(format!("http://{address}"))
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Url(url) => f.write_str(url),
+            Address::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Only compares text, and connects to nothing.
+    #[test]
+    fn an_address_is_a_host_and_port_a_url_or_a_socket() {
+        for (text, shown) in [
+            ("127.0.0.1:81", "http://127.0.0.1:81"),
+            ("0.0.0.0:81", "http://127.0.0.1:81"),
+            ("[::]:81", "http://[::1]:81"),
+            ("gate.invalid:81", "http://gate.invalid:81"),
+            ("https://gate.invalid/east/", "https://gate.invalid/east"),
+            ("unix:/run/a b", "unix:/run/a b"),
+            ("/run/a", "unix:/run/a"),
+        ] {
+            assert_eq!(Address::parse(text).map(|it| it.to_string()).as_deref(), Ok(shown));
+        }
+        for text in [
+            "",
+            "81",
+            ":81",
+            "unix:",
+            "gate.invalid",
+            "http://gate.invalid:99999",
+            "ftp://gate.invalid:81",
+            "http://gate.invalid/?token=hunter2",
+            "http://me:hunter2@gate.invalid",
+        ] {
+            assert!(!Address::parse(text).expect_err(text).contains("hunter2"));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn an_address_reads_back(text in "(http://|unix:)?[a-c0-9:/.@ \\[\\]]{0,12}") {
+            if let Ok(address) = Address::parse(&text) {
+                prop_assert_eq!(Address::parse(&address.to_string()), Ok(address));
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! `tidegate status --wait-caught-up`: polls the status, and shows progress on standard error.
+
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
+
+use super::Error;
+use super::catch_up::{CatchUp, Progress};
+use super::client::Client;
+use super::model::Report;
+use crate::cli::{Exit, report};
+
+/// The daemon renews its status this often.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two lines of progress without a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// The last request before the timeout may take this long.
+const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
+const BAR_STEPS: u64 = 1000;
+
+/// Returns the status that shows the sources caught up, and its body.
+pub(super) fn run(
+    client: &Client,
+    key: Option<&str>,
+    timeout: Option<Duration>,
+) -> Result<(Report, Vec<u8>), Error> {
+    let (began, mut wait, mut display) = (Instant::now(), CatchUp::default(), Display::new());
+    loop {
+        let elapsed = began.elapsed();
+        let left = timeout.map(|it| it.saturating_sub(elapsed).max(MIN_REQUEST_TIME));
+        let (exit, progress) = match client.status(left) {
+            Ok((status, body)) => {
+                let progress = wait.handle_report(elapsed, &status, status.select(key)?)?;
+                if progress.iter().all(|it| it.is_caught_up) {
+                    return Ok((status, body));
+                }
+                (Exit::Findings, progress)
+            }
+            Err(Error::Unreachable(line)) => {
+                (Exit::Peer, vec![Progress { is_caught_up: false, fraction: 0.0, line }])
+            }
+            Err(error) => return Err(error),
+        };
+        if let Some(timeout) = timeout.filter(|it| began.elapsed() >= *it) {
+            let lines: Vec<&str> = progress.iter().map(|it| it.line.as_str()).collect();
+            let timeout = humantime::format_duration(timeout);
+            let text = format!("not caught up within {timeout}: {}", lines.join("; "));
+            return Err(Error::Other(exit, text));
+        }
+        display.show(elapsed, &progress);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+enum Display {
+    /// One bar for each source. A dropped bar clears its line.
+    Bars(MultiProgress, Vec<ProgressBar>),
+    /// The time of the next lines.
+    Lines(Duration),
+}
+
+impl Display {
+    fn new() -> Display {
+        let bars = MultiProgress::new();
+        match io::stderr().is_terminal() && !bars.is_hidden() {
+            true => Display::Bars(bars, Vec::new()),
+            false => Display::Lines(Duration::ZERO),
+        }
+    }
+
+    fn show(&mut self, elapsed: Duration, progress: &[Progress]) {
+        match self {
+            Display::Bars(all, bars) => {
+                bars.resize_with(progress.len(), || all.add(bar()));
+                for (bar, progress) in bars.iter().zip(progress) {
+                    bar.set_position((progress.fraction * BAR_STEPS as f64) as u64);
+                    bar.set_message(progress.line.clone());
+                }
+            }
+            Display::Lines(due) if elapsed >= *due => {
+                *due = elapsed + LINE_INTERVAL;
+                progress.iter().for_each(|it| report::complain(&it.line));
+            }
+            Display::Lines(_) => {}
+        }
+    }
+}
+
+fn bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:20} {msg}").expect("a constant template");
+    ProgressBar::new(BAR_STEPS).with_style(style).with_finish(ProgressFinish::AndClear)
+}
