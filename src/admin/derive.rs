@@ -378,6 +378,24 @@ mod tests {
     }
 
     #[test]
+    fn a_lag_is_as_old_as_its_oldest_part_and_undated_while_a_part_is_missing() {
+        let as_of = |topics, times: [Option<u64>; 2]| {
+            let mut daemon = Daemon::from(&info(2, &["orders"]));
+            daemon.sources[0].topics = topics;
+            let statuses = [0, 1].map(|n: u16| {
+                let mut status =
+                    ShardStatus::from(shard(n, 1, vec![running("orders", n.into(), 0)]));
+                status.lag_times.add("orders".into(), times[usize::from(n)]);
+                status
+            });
+            super::Deriver::new(daemon).derive(at(1), statuses.into(), vec![]).sources[0].lag_as_of
+        };
+        assert_eq!(as_of(1, [Some(7), Some(5)]), Some(5));
+        assert_eq!(as_of(1, [None, Some(5)]), None);
+        assert_eq!(as_of(2, [Some(7), Some(5)]), None, "a topic has no feeds yet");
+    }
+
+    #[test]
     fn a_finding_alone_keeps_a_source_from_running() {
         let mut deriver = Deriver::new(info(1, &["orders"]));
         let feeds = vec![running("orders", 0, 1)];

@@ -43,9 +43,11 @@ pub(super) fn partitions(report: &Report, source: &Source) -> Table {
     let age = Lag::of(report, source).age;
     let mut feeds: Vec<_> = source.feeds.iter().collect();
     feeds.sort_by_key(|feed| feed.condition.is(Status::Running));
+    let all_run = source.condition.is(Status::Running);
     let rows = feeds.into_iter().map(|feed| {
-        // The source's age is that of its oldest feed, and a running feed polls by itself.
-        let age = if feed.condition.is(Status::Running) { Some(Duration::ZERO) } else { age };
+        // The source's age is that of its oldest feed. A feed that has stopped explains it.
+        let is_current = !all_run && feed.condition.is(Status::Running);
+        let age = if is_current { Some(Duration::ZERO) } else { age };
         vec![
             feed.upstream.to_string(),
             feed.partition.to_string(),
