@@ -369,7 +369,7 @@ fn unsafe_code_is_counted_file_by_file() {
         table.extend(ticked(cells[0]).into_iter().map(|path| (path, count)));
     }
     let mut found = BTreeMap::new();
-    for path in rust_files(&["src", "tests", "fuzz", "sdk", "sdk-0.10/tests"]) {
+    for path in rust_files(&["src", "tests", ".fuzz", "sdk", "sdk-0.10/tests"]) {
         let code = blank(&read(&path));
         let count = code.split(|c: char| !is_word(c)).filter(|word| *word == "unsafe").count();
         if count > 0 {

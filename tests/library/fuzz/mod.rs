@@ -1,5 +1,5 @@
 //! Runs every fuzz target as a test: each input that ever caused a failure, every recording, and
-//! then mutated recordings for a bounded time. The programs in `fuzz/` call the same functions.
+//! then mutated recordings for a bounded time. The programs in `.fuzz/` call the same functions.
 //!
 //! `TIDEGATE_SEED=N` repeats a run, `TIDEGATE_FUZZ_SECONDS=N` sets its duration, and
 //! `TIDEGATE_FUZZ_TARGET` selects one target. A failing input is written to `target/fuzz/`; move it
@@ -39,11 +39,11 @@ fn call((name, target): Target, input: &[u8], told: &str) {
 #[test]
 fn every_target_has_a_corpus_and_a_program() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let programs = fs::read_to_string(root.join("fuzz/Cargo.toml")).expect("a manifest");
+    let programs = fs::read_to_string(root.join(".fuzz/Cargo.toml")).expect("a manifest");
     for (name, _) in TARGETS {
         assert!(corpus::seeds(name).len() > 1, "{name} has no recordings");
-        assert!(programs.contains(&format!("name = \"{name}\"")), "fuzz/ has no {name}");
-        assert!(root.join(format!("fuzz/fuzz_targets/{name}.rs")).is_file(), "{name}");
+        assert!(programs.contains(&format!("name = \"{name}\"")), ".fuzz/ has no {name}");
+        assert!(root.join(format!(".fuzz/fuzz_targets/{name}.rs")).is_file(), "{name}");
     }
     for entry in
         fs::read_dir(root.join("tests/library/fuzz/crashes")).into_iter().flatten().flatten()
@@ -55,10 +55,10 @@ fn every_target_has_a_corpus_and_a_program() {
 
 /// Writes what `cargo fuzz` begins with: `scripts/fuzz` runs this.
 #[test]
-#[ignore = "writes fuzz/corpus"]
+#[ignore = "writes .fuzz/corpus"]
 fn recordings_are_written_out() {
     for (name, _) in TARGETS {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(".fuzz/corpus").join(name);
         fs::create_dir_all(&folder).expect("a folder");
         for (nth, seed) in corpus::seeds(name).iter().enumerate() {
             fs::write(folder.join(format!("seed-{nth}")), seed).expect("a file");

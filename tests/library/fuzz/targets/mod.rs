@@ -1,5 +1,5 @@
 //! The fuzz targets: one function each, which panics if an invariant fails for its input. The tests
-//! call them with mutated recordings for a few seconds, and the programs in `fuzz/` indefinitely.
+//! call them with mutated recordings for a few seconds, and the programs in `.fuzz/` indefinitely.
 
 pub mod admin;
 pub mod capture;
