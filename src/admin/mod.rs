@@ -15,6 +15,7 @@
 mod abandon;
 pub(crate) mod board;
 mod connectors;
+mod console;
 mod derive;
 mod ledger;
 mod metrics;

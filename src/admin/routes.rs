@@ -1,7 +1,8 @@
 //! The routes of the admin interface and their authorization.
 //!
 //! Reads need no token on loopback or a Unix socket. Commands need the bearer token of `[admin]`.
-//! On other addresses, every route but `/livez` needs it. A refused request changes nothing.
+//! On other addresses, every route but `/livez` and the console's files needs it. A refused request
+//! changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, Request, State};
 use axum::http::header::{ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::header::{HeaderValue, WWW_AUTHENTICATE};
+use axum::http::header::{HeaderValue, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -23,6 +24,7 @@ use super::STATUS_SCHEMA;
 use super::abandon;
 use super::board::Board;
 use super::connectors::{connector, connectors, destinations};
+use super::console;
 use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
@@ -31,7 +33,7 @@ use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
-const PATHS: [&str; 9] = [
+const PATHS: [&str; 10] = [
     "/livez",
     "/readyz",
     "/status",
@@ -41,6 +43,7 @@ const PATHS: [&str; 9] = [
     "/connectors/{key}",
     "/connectors/{key}/destinations",
     "/sources/{key}/route-mapping",
+    "/console",
 ];
 /// The commands, which are sent by POST.
 const ORDERS: [&str; 4] = [
@@ -81,6 +84,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/sources/{key}/resume", plain_command(Action::Resume))
         .route("/sources/{key}/restart", plain_command(Action::Restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
+        .merge(console::routes())
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -94,7 +98,8 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
     let path = request.uri().path();
     // Only command paths change anything. Other writes are refused without a token check.
     let orders = !reads && is_command(path);
-    let is_open = if shared.is_exposed { reads && path == "/livez" } else { !orders };
+    let is_public = reads && (path == "/livez" || console::serves(path));
+    let is_open = if shared.is_exposed { is_public } else { !orders };
     if is_open {
         return next.run(request).await;
     }
@@ -254,7 +259,7 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 #[derive(Serialize)]
 struct Refusal {
     error: String,
-    paths: [&'static str; 9],
+    paths: [&'static str; 10],
     orders: [&'static str; 4],
 }
 
@@ -271,5 +276,5 @@ fn json(status: StatusCode, body: &impl Serialize) -> Response {
 
 fn answer(status: StatusCode, content_type: &'static str, body: String) -> Response {
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store")];
-    (status, headers, body).into_response()
+    (status, headers, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
 }

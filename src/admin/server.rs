@@ -537,6 +537,33 @@ mod tests {
     }
 
     #[test]
+    fn the_files_of_the_console_are_open_and_carry_a_strict_policy() {
+        let (server, ..) = serve_with(&plan("0.0.0.0:0", Some("secret")));
+        for (path, format) in [("/console", "text/html"), ("/console/main.js", "text/javascript")] {
+            let (status, head, body) = ask(&server, "GET", path);
+            assert_eq!(status, 200, "{path}");
+            assert!(!body.contains("orders") && !head.contains("unsafe-"), "{path}: {head}");
+            for expected in [
+                format,
+                "content-security-policy: default-src 'none'; script-src 'self';",
+                "frame-ancestors 'none'",
+                "require-trusted-types-for 'script'; trusted-types 'none'",
+                "x-content-type-options: nosniff",
+                "referrer-policy: no-referrer",
+            ] {
+                assert!(head.contains(expected), "{path}: no {expected:?} in {head}");
+            }
+            assert_eq!(ask(&server, "POST", path).0, 401, "{path}");
+            assert_eq!(ask_with(&server, "POST", path, TOKEN).0, 405, "{path}");
+        }
+        let (status, head, _) = ask(&server, "GET", "/console/");
+        assert!(status == 303 && head.contains("location: ../console"), "{head}");
+        for path in ["/console/../status", "/console/status", "/consoles"] {
+            assert_eq!(ask(&server, "GET", path).0, 401, "{path}");
+        }
+    }
+
+    #[test]
     fn a_socket_file_serves_its_owner_and_replaces_only_a_dead_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.sock");

@@ -5,6 +5,7 @@ mod bench;
 mod check;
 mod cli;
 mod config;
+mod console;
 mod demo;
 mod fault;
 mod file;

@@ -1,0 +1,46 @@
+// Numbers, sizes and times as text. An integer may be a string of digits, and null is unknown.
+
+const UNKNOWN = "unknown";
+const WHOLE = new Intl.NumberFormat("en-US");
+const SHORT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 3 });
+const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumFractionDigits: 2 });
+const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const SIZES = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
+/** Every digit of an integer. */
+export function count(value) {
+  return value === null ? UNKNOWN : WHOLE.format(BigInt(value));
+}
+
+/** At least three significant digits. */
+export function rounded(value) {
+  return value < 100 ? SHORT.format(value) : WHOLE.format(Math.round(value));
+}
+
+/** For an axis: 1.5K, 20M. */
+export function compact(value) {
+  return COMPACT.format(value);
+}
+
+export function bytes(value) {
+  if (value === null) return UNKNOWN;
+  const power = Math.floor(Math.log2(Math.max(Number(value), 1)) / 10);
+  return `${rounded(Number(value) / 1024 ** power)} ${SIZES[power]}`;
+}
+
+export function duration(seconds) {
+  const whole = Math.max(0, Math.floor(seconds));
+  const [minutes, hours, days] = [60, 3600, 86_400].map((unit) => Math.floor(whole / unit));
+  if (days) return `${days} d ${hours % 24} h`;
+  if (hours) return `${hours} h ${minutes % 60} min`;
+  return minutes ? `${minutes} min` : `${whole} s`;
+}
+
+/** The local time of day. */
+export function clock(milliseconds) {
+  return CLOCK.format(milliseconds);
+}
+
+export function topic(name) {
+  return `${name.stream}/${name.topic}`;
+}

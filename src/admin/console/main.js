@@ -1,0 +1,138 @@
+// Polls the daemon, one request at a time, and keeps the page up to date.
+
+import { Unauthorized, get, hasToken, setToken } from "./api.js";
+import { update } from "./dom.js";
+import { clock, duration } from "./format.js";
+import { History } from "./model.js";
+import * as views from "./views.js";
+
+const POLL_MS = 2000;
+/** The pause is at least this multiple of a poll's duration, which spares a busy daemon. */
+const PAUSE_FACTOR = 3;
+const MAX_PAUSE_MS = 15_000;
+
+const find = (selector) => document.querySelector(selector);
+const history = new History();
+/** The last answers, and when they arrived. */
+let latest = null;
+/** Why the last poll failed; null if it did not. */
+let failure = null;
+/** Ends the pause between two polls. */
+let wake = () => {};
+
+/** The source that the URL's fragment names, or else the first. */
+function chosen(status) {
+  return status.sources.find((source) => `#/${source.key}` === location.hash) ?? status.sources[0];
+}
+
+async function poll() {
+  const status = await get("status");
+  const key = chosen(status)?.key;
+  const rows = key ? await get(`connectors/${encodeURIComponent(key)}/destinations`) : [];
+  latest = { status, destinations: { key, rows }, time: Date.now() };
+  history.record(status, latest.time);
+}
+
+/** Resolves when a token was entered. */
+function askForToken() {
+  find("#refused").hidden = !hasToken();
+  find("#login").hidden = false;
+  find("main").hidden = true;
+  find("#token").focus();
+  latest = null;
+  update(find("#daemon"));
+  drawConnection();
+  return new Promise((resolve) => {
+    find("#login").onsubmit = (event) => {
+      event.preventDefault();
+      setToken(find("#token").value);
+      find("#token").value = "";
+      find("#refused").hidden = true;
+      resolve();
+    };
+  });
+}
+
+/** While text is selected, new data is recorded and not drawn, so that the text can be copied. */
+function isSelecting() {
+  const selection = getSelection();
+  return !selection.isCollapsed && selection.containsNode(find("main"), true);
+}
+
+function refresh() {
+  drawConnection();
+  if (!isSelecting()) draw();
+}
+
+function drawConnection() {
+  const stale = latest ? ` The data below is stale: it is from ${clock(latest.time)}.` : "";
+  find("#outage").hidden = failure === null;
+  update(find("#outage"), failure && `The daemon cannot be reached: ${failure}.${stale} Retrying.`);
+  document.body.classList.toggle("stale", failure !== null);
+  document.title = failure === null ? "Tidegate" : "Unreachable: Tidegate";
+  update(find("#freshness"), latest && freshness());
+}
+
+function freshness() {
+  if (failure !== null) return `No data for ${duration((Date.now() - latest.time) / 1000)}`;
+  return isSelecting() ? "Paused while text is selected" : `Updated ${clock(latest.time)}`;
+}
+
+function draw() {
+  if (latest === null) return;
+  const { status, destinations } = latest;
+  const source = chosen(status);
+  find("main").hidden = false;
+  update(find("#daemon"), views.daemon(status.daemon));
+  update(find("#sources .rows"), views.sources(status, history, source));
+  update(find("#findings .list"), views.findings(status));
+  update(find("#shards .rows"), views.shards(status));
+  find("#source").hidden = !source;
+  if (!source) return;
+  update(find("#summary"), views.summary(source));
+  const plotWidth = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
+  update(find("#plots"), views.plots(source, history, plotWidth));
+  drawRows("#partitions", views.partitions, source.kind === "iggy" && source.feeds);
+  drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
+}
+
+function drawRows(section, view, all) {
+  find(section).hidden = !all;
+  if (!all) return;
+  const { shown, rows } = view(all, find(`${section} input`).value);
+  update(find(`${section} .shown`), shown);
+  update(find(`${section} .rows`), rows);
+}
+
+addEventListener("hashchange", () => {
+  for (const filter of document.querySelectorAll("main input")) filter.value = "";
+  draw();
+  find("#summary").scrollIntoView({ block: "nearest" });
+  wake();
+});
+addEventListener("resize", refresh);
+find("main").addEventListener("input", draw);
+document.addEventListener("selectionchange", refresh);
+document.addEventListener("visibilitychange", () => document.hidden || wake());
+
+for (;;) {
+  const begun = performance.now();
+  const woken = new Promise((resolve) => (wake = resolve));
+  try {
+    await poll();
+    failure = null;
+  } catch (error) {
+    history.interrupt();
+    failure = error instanceof Unauthorized ? null : error.message;
+    if (failure === null) {
+      await askForToken();
+      continue;
+    }
+  }
+  find("#login").hidden = true;
+  // As a task of its own, so that a fault in drawing cannot end the polling.
+  setTimeout(refresh);
+  const spare = Math.min(PAUSE_FACTOR * (performance.now() - begun), MAX_PAUSE_MS);
+  const pause = failure === null ? Math.max(POLL_MS, spare) : POLL_MS;
+  await Promise.race([woken, new Promise((resolve) => setTimeout(resolve, pause))]);
+}

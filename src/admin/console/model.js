@@ -1,0 +1,118 @@
+// What the page derives from `/status`: lag, order, findings and history. It touches no element.
+
+import { topic } from "./format.js";
+
+/** How much history the plots keep. */
+export const HISTORY_MS = 10 * 60_000;
+/** A longer time without a sample is a break in the line. */
+const GAP_MS = 30_000;
+const SEVERITY = ["Running", "Stopped", "Stopping", "Starting", "Degraded", "Error"];
+
+/** How far a source is behind, in the terms of its kind. The value is null while it is unknown. */
+export function lagOf(source) {
+  const { kind, totals, feeds, capture, routed } = source;
+  switch (kind) {
+    case "iggy":
+      return lag("messages", "messages", totals.lag_messages, feeds.some(isOutOfDate));
+    case "postgres_cdc":
+      return lag("bytes", "of WAL", totals.lag_bytes, !capture?.confirmed);
+    case "file":
+      return lag("bytes", "in files", routed?.files?.backlog_bytes, isHalted(source));
+    default:
+      // These sources cannot know what they have yet to read.
+      return { ...lag("bytes", "unacked", routed?.pending.bytes, false), name: "Unacked" };
+  }
+}
+
+/** The same for one partition. */
+export function partitionLag(feed) {
+  return lag("messages", "", feed.lag_messages, isOutOfDate(feed));
+}
+
+/** While the upstream's end is not followed, the lag is a lower bound, and zero says nothing. */
+function lag(unit, suffix, seen, isLowerBound) {
+  const value = isLowerBound && seen === 0 ? null : (seen ?? null);
+  return { name: "Lag", unit, suffix, value, isLowerBound };
+}
+
+function isOutOfDate(feed) {
+  return feed.lag_messages === null || feed.upstream_node === null || isHalted(feed);
+}
+
+function isHalted({ status }) {
+  return status === "Stopped" || status === "Error";
+}
+
+/** A sorted copy: descending by the first of the numbers that `rank` gives, then by the next. */
+function descending(rows, rank) {
+  const compare = (a, b) => a.map((value, at) => b[at] - value).find(Boolean) ?? 0;
+  const ranked = rows.map((row) => [rank(row).map(Number), row]);
+  return ranked.sort(([a], [b]) => compare(a, b)).map(([, row]) => row);
+}
+
+function severity(part) {
+  return SEVERITY.indexOf(part.status);
+}
+
+/** Unhealthy partitions first, then by lag. */
+export function worstPartitions(feeds) {
+  return descending(feeds, (it) => [severity(it), it.reason !== "", it.lag_messages ?? Infinity]);
+}
+
+/** Open breakers first, then destinations that are not ready. A mirror's have neither field. */
+export function worstDestinations(rows) {
+  return descending(rows, ({ breaker = "closed", state = "ready", last_error }) =>
+    [breaker !== "closed", state !== "ready", last_error !== ""]);
+}
+
+/** Everything that has a reason, worst first. Partitions with the same reason count as one. */
+export function findingsOf(sources) {
+  return descending(sources.flatMap(findingsOfSource), (finding) => [severity(finding)]);
+}
+
+function findingsOfSource(source) {
+  const found = new Map();
+  const add = (part, subject, group) => {
+    if (part.reason === "" && part.status === "Running") return;
+    const key = `${part.status} ${part.reason} ${group}`;
+    if (found.has(key)) found.get(key).others += 1;
+    else found.set(key, { ...part, source: source.key, subject, others: 0 });
+  };
+  source.findings.forEach((it, at) => add(it, it.topic ? topic(it.topic) : "", at));
+  for (const feed of source.feeds) {
+    add(feed, `${topic(feed.upstream)}, partition ${feed.partition}`, "feeds");
+  }
+  const routed = source.capture ?? source.routed;
+  if (routed) add(routed, "", "routed");
+  if (found.size === 0) add(source, source.subject, "source");
+  return [...found.values()];
+}
+
+/** The recent rate and lag of each source. Rates are the daemon's, not differences of counters. */
+export class History {
+  #samples = [];
+  #startedAt = null;
+
+  record(status, time) {
+    const last = this.#samples.at(-1);
+    if (status.daemon.started_at !== this.#startedAt || time - last?.time > GAP_MS) this.interrupt();
+    this.#startedAt = status.daemon.started_at;
+    const figures = (it) => [it.key, { rate: it.totals.messages_per_second, lag: lagOf(it).value }];
+    this.#samples = this.#samples.filter((it) => it.time >= time - HISTORY_MS && it.time <= time);
+    this.#samples.push({ time, sources: new Map(status.sources.map(figures)) });
+  }
+
+  /** Ends the lines, so that none is drawn across a time about which nothing is known. */
+  interrupt() {
+    const last = this.#samples.at(-1);
+    if (last?.sources.size) this.#samples.push({ time: last.time, sources: new Map() });
+  }
+
+  /** The points of "rate" or "lag". A null value is a break. */
+  series(key, figure) {
+    return this.#samples.map(({ time, sources }) => {
+      const value = sources.get(key)?.[figure] ?? null;
+      return { time, value: value === null ? null : Number(value) };
+    });
+  }
+}
