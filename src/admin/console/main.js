@@ -3,7 +3,7 @@
 import { Unauthorized, get, hasToken, setToken } from "./api.js";
 import { update } from "./dom.js";
 import { clock, duration } from "./format.js";
-import { History } from "./model.js";
+import { History, markStaleLag } from "./model.js";
 import * as views from "./views.js";
 
 const POLL_MS = 2000;
@@ -27,6 +27,7 @@ function chosen(status) {
 
 async function poll() {
   const status = await get("status");
+  markStaleLag(status);
   const key = chosen(status)?.key;
   const rows = key ? await get(`connectors/${encodeURIComponent(key)}/destinations`) : [];
   latest = { status, destinations: { key, rows }, time: Date.now() };

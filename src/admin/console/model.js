@@ -6,18 +6,29 @@ import { topic } from "./format.js";
 export const HISTORY_MS = 10 * 60_000;
 /** A longer time without a sample is a break in the line. */
 const GAP_MS = 30_000;
+/** A lag older than this is a lower bound, as in `tidegate status`. */
+const STALE_MS = 30_000;
 const SEVERITY = ["Running", "Stopped", "Stopping", "Starting", "Degraded", "Error"];
+
+/** Sets `isLagStale` on each source and partition whose upstream has not confirmed its end lately. */
+export function markStaleLag({ daemon, sources }) {
+  for (const source of sources) {
+    const isRecent = Date.parse(daemon.now) - Date.parse(source.totals.lag_as_of) <= STALE_MS;
+    for (const part of [source, ...source.feeds]) part.isLagStale = !isRecent;
+  }
+}
 
 /** How far a source is behind, in the terms of its kind. The value is null while it is unknown. */
 export function lagOf(source) {
   const { kind, totals, feeds, capture, routed } = source;
+  const isStale = Boolean(source.isLagStale);
   switch (kind) {
     case "iggy":
-      return lag("messages", "messages", totals.lag_messages, feeds.some(isOutOfDate));
+      return lag("messages", "messages", totals.lag_messages, isStale || feeds.some(isOutOfDate));
     case "postgres_cdc":
-      return lag("bytes", "of WAL", totals.lag_bytes, !capture?.confirmed);
+      return lag("bytes", "of WAL", totals.lag_bytes, isStale || !capture?.confirmed);
     case "file":
-      return lag("bytes", "in files", routed?.files?.backlog_bytes, isHalted(source));
+      return lag("bytes", "in files", routed?.files?.backlog_bytes, isStale || isHalted(source));
     default:
       // These sources cannot know what they have yet to read.
       return { ...lag("bytes", "unacked", routed?.pending.bytes, false), name: "Unacked" };
@@ -36,7 +47,8 @@ function lag(unit, suffix, seen, isLowerBound) {
 }
 
 function isOutOfDate(feed) {
-  return feed.lag_messages === null || feed.upstream_node === null || isHalted(feed);
+  const isUnknown = feed.lag_messages === null || feed.upstream_node === null;
+  return isUnknown || isHalted(feed) || Boolean(feed.isLagStale);
 }
 
 function isHalted({ status }) {

@@ -147,7 +147,7 @@ fn shows_numbers_exactly(browser: &Browser) {
     let shown = browser.eval(
         r#"(async () => {
             const load = (name) => import(new URL(`console/${name}.js`, location));
-            const [{ parse }, { count }, { History, lagOf, partitionLag }] =
+            const [{ parse }, { count }, { History, lagOf, markStaleLag, partitionLag }] =
                 await Promise.all(["api", "format", "model"].map(load));
             const [most, least, rate, text] = parse(`[18446744073709551615, -9007199254740993,
                 0.12345678901234566, "\\" 18446744073709551615"]`);
@@ -166,6 +166,11 @@ fn shows_numbers_exactly(browser: &Browser) {
                 [0, 4].map((lag_messages) => partitionLag({ lag_messages, upstream_node: null }))
                     .map((lag) => [lag.value, lag.isLowerBound]),
                 history.series("a", "rate").map((point) => point.value),
+                ["2030-01-01T00:00:40Z", "2030-01-01T00:00:20Z", null].map((lag_as_of) => {
+                    const sources = [source("iggy", { totals: { lag_messages: 0, lag_as_of } })];
+                    markStaleLag({ daemon: { now: "2030-01-01T00:01:00Z" }, sources });
+                    return lagOf(sources[0]).value;
+                }),
             ];
         })()"#,
     );
@@ -178,6 +183,7 @@ fn shows_numbers_exactly(browser: &Browser) {
         9,
         [[null, true], [4, true]],
         [5, 5, null, 5],
+        [0, null, null],
     ]);
     assert_eq!(shown, expected);
 }
