@@ -136,15 +136,21 @@ groups:
   # directly while the process is young.
   - name: tidegate-data-loss
     rules:
+      # A mirror's total is too low until all its partitions have reported. So the first 2 minutes
+      # of a process are left out, and `for` outlasts their return through the offset.
       - alert: TidegateDataSkipped
         expr: |
-          increase(tidegate_mirror_gaps_total[1h]) > 0
+          increase((
+            tidegate_mirror_gaps_total
+              unless on (job, instance) time() - process_start_time_seconds < 120
+          )[1h:1m]) > 0
           or increase(tidegate_capture_gaps_total[1h]) > 0
           or increase(tidegate_file_lost_bytes_total[1h]) > 0
           or tidegate_mirror_gaps_total > last_over_time(tidegate_mirror_gaps_total[1w] offset 1h)
           or tidegate_capture_gaps_total > last_over_time(tidegate_capture_gaps_total[1w] offset 1h)
           or tidegate_file_lost_bytes_total
             > last_over_time(tidegate_file_lost_bytes_total[1w] offset 1h)
+        for: 3m
         labels:
           severity: critical
         annotations:

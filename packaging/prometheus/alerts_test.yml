@@ -254,6 +254,21 @@ tests:
           - { labels: '{source="capture"}', value: 1 }
           - { labels: '{source="files"}', value: 1 }
 
+  - name: the partitions of a mirror report one by one after a restart
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: -9000x9 590x80
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
+        values: 5x9 2 2 5x78
+      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="new"}'
+        values: 5x9 2 2 6x78
+    promql_expr_test:
+      - expr: sum by (source) (max_over_time(ALERTS{alertname="TidegateDataSkipped", alertstate="firing"}[2h]))
+        eval_time: 85m
+        exp_samples:
+          - { labels: '{source="new"}', value: 1 }
+
   - name: a destination loses messages in an old process
     interval: 1m
     input_series:
