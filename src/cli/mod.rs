@@ -32,6 +32,8 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use exit::Exit;
+#[doc(hidden)]
+pub use remote::parse_admin_address;
 
 use crate::bench::SourceBench;
 pub use crate::compat::paths::cli::*;

@@ -22,6 +22,7 @@ mod wait;
 
 use clap::Subcommand;
 
+pub use self::target::parse_admin_address;
 use super::confirm::Declined;
 use super::exit::Exit;
 use super::report;

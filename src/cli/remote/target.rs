@@ -148,6 +148,12 @@ impl Address {
     }
 }
 
+/// The address that `--admin` makes of `text`, as messages show it. Public for the fuzz target.
+#[doc(hidden)]
+pub fn parse_admin_address(text: &str) -> Result<String, String> {
+    Address::parse(text).map(|address| address.to_string())
+}
+
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

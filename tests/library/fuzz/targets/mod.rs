@@ -1,6 +1,7 @@
 //! The fuzz targets: one function each, which panics if an invariant fails for its input. The tests
 //! call them with mutated recordings for a few seconds, and the programs in `.fuzz/` indefinitely.
 
+pub mod address;
 pub mod admin;
 pub mod capture;
 mod catalog;
@@ -14,7 +15,7 @@ pub mod state;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All of them.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 13] = [
     ("iggy_frames", iggy::frames),
     ("iggy_records", iggy::records),
     ("iggy_relay", iggy::relay),
@@ -24,6 +25,7 @@ pub const TARGETS: [Target; 12] = [
     ("state_file", state::file),
     ("config", config::text),
     ("admin", admin::request),
+    ("admin_address", address::text),
     ("mirror_events", pipeline::events),
     ("capture_stream", capture::stream),
     ("capture_events", capture::events),

@@ -1,0 +1,9 @@
+//! `scripts/fuzz admin_address`
+
+#![no_main]
+
+#[path = "../../tests/library/fuzz/targets/mod.rs"]
+#[allow(dead_code, reason = "a program has one target")]
+mod targets;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| targets::address::text(data));
