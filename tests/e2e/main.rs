@@ -15,6 +15,7 @@ mod harness;
 mod http;
 mod mirror;
 mod monitoring;
+mod polling;
 mod random;
 mod rebuild;
 mod route;

@@ -116,7 +116,7 @@ impl Tracker {
             // Nothing waits upstream, and a webhook is answered only after its ack.
             Unit::UnackedBytes => lag.amount.is_some(),
             Unit::WalBytes => self.reaches_wal_mark(now, source, is_fresh),
-            Unit::Messages | Unit::FileBytes => lag.amount == Some(0),
+            Unit::Messages | Unit::FileBytes | Unit::Rows => lag.amount == Some(0),
         };
         let is_caught_up = is_fresh && has_no_lag && now >= since + SETTLE;
         let falls_by = lag.known().and_then(|amount| self.net_rate(now, amount));
@@ -197,6 +197,9 @@ mod tests {
         assert_eq!(caught_up_at(|_| mirror(&[Some(1)], Some(0))), None);
         assert_eq!(caught_up_at(|at| capture(16, 16, Some(at + 1))), None);
         assert_eq!(caught_up_at(|_| capture(0, 0, None)), None);
+        let polled = |age| source("rows", "postgres_poll", age);
+        assert_eq!(caught_up_at(|_| polled(None)), None);
+        assert_eq!(caught_up_at(|at| polled(Some((at + 1) % 50))), Some(49), "a long interval");
     }
 
     #[test]
@@ -257,7 +260,7 @@ mod tests {
             (failed, "to do: fix diverged"),
             (paused, "to do: fix paused"),
             (older, "upgrade the daemon"),
-            (source("rows", "postgres_poll", None), "does not measure its lag"),
+            (source("rows", "newer_kind", None), "does not measure its lag"),
         ] {
             let error = feed(&mut CatchUp::default(), 5, &report([source])).unwrap_err();
             assert!(error.to_string().contains(words), "{error}");

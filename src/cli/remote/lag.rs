@@ -5,6 +5,7 @@
 //! | mirror | messages between the positions and the upstream's ends |
 //! | capture | bytes of WAL between the position and the server's end |
 //! | file | bytes of the followed files that are not acked |
+//! | polling | zero rows if the last poll of every table found none, and else unknown |
 //! | webhook, random | bytes that were accepted and are not acked; nothing waits upstream |
 //! | any other | not measured |
 
@@ -23,6 +24,7 @@ pub(super) enum Unit {
     Messages,
     WalBytes,
     FileBytes,
+    Rows,
     UnackedBytes,
 }
 
@@ -44,6 +46,7 @@ impl Lag {
         let (unit, amount) = match &*source.kind {
             "iggy" => (Some(Unit::Messages), totals.lag_messages),
             "postgres_cdc" => (Some(Unit::WalBytes), totals.lag_bytes),
+            "postgres_poll" => (Some(Unit::Rows), age.map(|_| 0)),
             "file" => {
                 let backlog = routed.and_then(|it| Some(it.files.as_ref()?.backlog_bytes));
                 (Some(Unit::FileBytes), backlog)
@@ -73,6 +76,7 @@ impl Unit {
             Unit::Messages => format!("{} msg", HumanCount(amount)),
             Unit::WalBytes => format!("{} of WAL", HumanBytes(amount)),
             Unit::FileBytes => format!("{} of files", HumanBytes(amount)),
+            Unit::Rows => format!("{} rows", HumanCount(amount)),
             Unit::UnackedBytes => format!("{} unacked", HumanBytes(amount)),
         }
     }
@@ -115,7 +119,8 @@ mod tests {
             (routed("file", Some(0)), "2.00 KiB of files"),
             (routed("http", None), "7 B unacked"),
             (source("s", "http", None), "unknown"),
-            (routed("postgres_poll", None), "not measured"),
+            (routed("postgres_poll", None), "unknown"),
+            (routed("postgres_poll", Some(3)), "0 rows"),
             (routed("newer_kind", Some(0)), "not measured"),
         ] {
             let report = report([source]);

@@ -369,6 +369,11 @@ impl Source for PostgresPoll {
         self.tables.iter_mut().for_each(|table| table.progress.rewind());
     }
 
+    /// The source counts no unread rows, so only a lag of zero has a time.
+    fn lag_as_of(&self) -> Option<Millis> {
+        self.tables.iter().map(Table::caught_up_at).min().flatten()
+    }
+
     fn status(&self, _: Millis) -> SourceStatus {
         let [position, durable_position] = self.positions();
         SourceStatus { position, durable_position, slot: None, files: None }

@@ -154,6 +154,11 @@ impl Progress {
         self.read != *self.sealed.back().map_or(&self.acked, |(_, position)| position)
     }
 
+    /// Everything that was read is acked.
+    pub fn is_acked(&self) -> bool {
+        self.read == self.acked
+    }
+
     pub fn seal(&mut self, id: BatchId) {
         if self.has_moved() {
             self.sealed.push_back((id, self.read.clone()));

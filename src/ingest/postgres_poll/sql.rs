@@ -121,11 +121,21 @@ fn unprocessed(processed: &Column) -> String {
     }
 }
 
+fn is_rounded_time(tracking: &Column) -> bool {
+    tracking.text("typname") == "timestamptz"
+        && tracking.number("atttypmod").is_some_and(|digits| digits < 6)
+}
+
+/// For how many milliseconds a probe can overlook a new row: the rounding of its time, and the
+/// margin of [`not_in_the_future`].
+pub(super) fn probe_delay_ms(layout: &Layout) -> u64 {
+    if is_rounded_time(layout.tracking()) { 1500 } else { 0 }
+}
+
 /// Keeps a horizon below the times that later transactions will write.
 fn not_in_the_future(tracking: &Column) -> String {
-    let is_rounded = tracking.number("atttypmod").is_some_and(|digits| digits < 6);
     let bound = match tracking.text("typname") {
-        "timestamptz" if is_rounded => "<= now() - interval '1 second'",
+        _ if is_rounded_time(tracking) => "<= now() - interval '1 second'",
         "timestamptz" => "<= now()",
         "timestamp" | "date" => "< 'infinity'",
         _ => return String::new(),

@@ -69,6 +69,10 @@ pub(super) struct Table {
     scan: Scan,
     /// The rows that were appended since the last probe, while its pages are read.
     pass: Option<u64>,
+    /// The last probe sees the rows that were committed before this time.
+    probed_at: Option<Millis>,
+    /// `probed_at` of the last pass, if it brought no row and everything was acked at its end.
+    caught_up_at: Option<Millis>,
     page: Page,
     has_null_keys: bool,
     /// Since when the journal is full and the floor cannot move.
@@ -91,6 +95,8 @@ impl Table {
             encoder: None,
             scan: Scan::default(),
             pass: None,
+            probed_at: None,
+            caught_up_at: None,
             page: Page::default(),
             has_null_keys: false,
             blocked_since: None,
@@ -138,6 +144,7 @@ impl Table {
         if is_destructive && self.progress.journal_len() > 0 {
             return None;
         }
+        self.probed_at = now.mono.0.checked_sub(sql::probe_delay_ms(layout)).map(Millis);
         Some(Request::Probe(sql::encode(&sql::probe(plan, layout, self.scan.newest().or(floor)))))
     }
 
@@ -357,9 +364,15 @@ impl Table {
     fn end_pass_if_done(&mut self, now: Millis) {
         let Some(rows) = self.pass.take_if(|_| self.scan.target().is_none()) else { return };
         (self.error, self.blocked_since) = (None, None);
+        self.caught_up_at = self.probed_at.filter(|_| rows == 0 && self.progress.is_acked());
         if rows < u64::from(self.plan.batch_size) {
             self.due_at = now + self.plan.poll_interval;
         }
+    }
+
+    /// Every row that was committed before this time is acked, and no later one has been found.
+    pub fn caught_up_at(&self) -> Option<Millis> {
+        self.caught_up_at.filter(|_| self.pass.unwrap_or(0) == 0)
     }
 
     /// What status has to say about this table.
