@@ -24,6 +24,9 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// Other databases keep a server's WAL growing, and an idle position follows it once a second. So
 /// a capture has also caught up if it reaches an end that was seen at most this long ago.
 const WAL_SLACK: Duration = Duration::from_secs(3);
+/// An asynchronous commit reaches the WAL within three times `wal_writer_delay`, 200 ms by default.
+/// An end that was seen earlier in the wait may lack it.
+const WAL_WRITE_DELAY: Duration = Duration::from_millis(600);
 
 /// The state of one wait.
 #[derive(Default)]
@@ -111,7 +114,8 @@ impl Tracker {
         let feeds = source.feeds.len();
         let since = self.steady.filter(|it| it.1 == feeds).map_or(now, |it| it.0);
         self.steady = runs.then_some((since, feeds));
-        let is_fresh = runs && lag.age.is_some_and(|age| age < now);
+        let delay = if unit == Unit::WalBytes { WAL_WRITE_DELAY } else { Duration::ZERO };
+        let is_fresh = runs && lag.age.is_some_and(|age| age + delay < now);
         let has_no_lag = match unit {
             // Nothing waits upstream, and a webhook is answered only after its ack.
             Unit::UnackedBytes => lag.amount.is_some(),
@@ -232,6 +236,17 @@ mod tests {
     fn a_capture_catches_up_with_a_wal_that_keeps_growing() {
         assert_eq!(caught_up_at(|at| capture(100 * at, 100 * (at + 1), Some(0))), Some(2));
         assert_eq!(caught_up_at(|at| capture(100 * at, 100 * (at + 9), Some(0))), None);
+    }
+
+    #[test]
+    fn an_end_of_the_wal_from_the_first_moments_may_lack_an_asynchronous_commit() {
+        let is_caught_up = |asked_at_millis: u64| {
+            let (mut wait, status) = (CatchUp::default(), report([capture(16, 16, Some(5))]));
+            feed(&mut wait, 0, &status).unwrap();
+            let elapsed = Duration::from_millis(5000 + asked_at_millis);
+            wait.handle_report(elapsed, &status, &status.sources).unwrap()[0].is_caught_up
+        };
+        assert_eq!([500, 700].map(is_caught_up), [false, true]);
     }
 
     #[test]

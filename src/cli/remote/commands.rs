@@ -1,6 +1,7 @@
 //! `tidegate pause`, `resume`, `restart` and `abandon-batch`.
 
 use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::HumanBytes;
@@ -14,6 +15,10 @@ use super::target::TargetArgs;
 use crate::cli::confirm::confirm;
 use crate::cli::{Exit, report};
 use crate::pg_wire::Lsn;
+use crate::status::Status;
+
+/// Status trails a command by up to two publications. A command waits at most this long for it.
+const STATUS_DELAY: Duration = Duration::from_secs(5);
 
 /// The arguments of a command for one source.
 #[derive(Debug, Args)]
@@ -61,8 +66,17 @@ fn through(text: &str) -> Result<Through, String> {
 /// Sends a command without a body.
 pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
     let client = Client::new(&args.target)?;
-    client.status(None)?.0.source(&args.source)?;
-    send(&client, args, command, "")
+    let (status, _) = client.status(None)?;
+    let before = status.source(&args.source)?;
+    let exit = send(&client, args, command, "", |now| match command {
+        "pause" => now.is_paused(),
+        "resume" => !now.is_paused(),
+        _ => !now.condition.is(Status::Error) || now.condition.since != before.condition.since,
+    })?;
+    if command == "restart" && before.is_paused() {
+        report::complain(&format!("{} stays paused until `tidegate resume`", args.source));
+    }
+    Ok(exit)
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
@@ -76,11 +90,32 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
     }
     // The daemon refuses if `oldest` has moved while the operator was reading.
     let body = json!({"oldest": loss.oldest.to_string(), "through": loss.through, "confirm": key});
-    send(&client, &args.source, "cdc/abandon-batch", &body.to_string())
+    send(&client, &args.source, "cdc/abandon-batch", &body.to_string(), |now| {
+        oldest_held(now) != Some(loss.oldest)
+    })
 }
 
-fn send(client: &Client, args: &SourceArgs, command: &str, body: &str) -> Result<Exit, Error> {
+fn oldest_held(source: &Source) -> Option<Lsn> {
+    lsn(source.capture.as_ref()?.pending.oldest.as_ref()?).ok()
+}
+
+/// Sends a command and waits until status shows its effect, so that a `tidegate status` that
+/// follows does not report the earlier state.
+fn send(
+    client: &Client,
+    args: &SourceArgs,
+    command: &str,
+    body: &str,
+    shows_effect: impl Fn(&Source) -> bool,
+) -> Result<Exit, Error> {
     let (source, done) = (&args.source, client.command(&args.source, command, body)?);
+    let sent_at = Instant::now();
+    while sent_at.elapsed() < STATUS_DELAY
+        && let Ok((status, _)) = client.status(Some(STATUS_DELAY))
+        && status.source(source).is_ok_and(|it| !shows_effect(it))
+    {
+        std::thread::sleep(Duration::from_millis(100));
+    }
     report::out(&match args.json {
         true => json!({"source": source, "done": &*done}).to_string(),
         false => format!("{source}: {done}"),
@@ -110,8 +145,7 @@ impl Loss {
             return Err(refuse(Exit::Usage, why));
         }
         let pending = source.capture.as_ref().map(|capture| &capture.pending);
-        let held = pending.and_then(|it| Some((it, lsn(it.oldest.as_ref()?).ok()?)));
-        let Some((pending, oldest)) = held else {
+        let Some((pending, oldest)) = pending.zip(oldest_held(source)) else {
             return Err(refuse(Exit::Findings, format!("{key} holds no rows")));
         };
         if let Some(expected) = expected.filter(|it| *it != oldest) {

@@ -65,7 +65,11 @@ impl Transport for UnixTransport {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         self.stream.set_write_timeout(timeout.not_zero().map(|it| *it))?;
-        self.stream.write_all(&self.buffers.output()[..amount]).map_err(|it| timed(it, timeout))
+        match self.stream.write_all(&self.buffers.output()[..amount]) {
+            // The daemon can refuse a request by its head and close. Its reply is still readable.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            written => written.map_err(|it| timed(it, timeout)),
+        }
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {

@@ -93,6 +93,8 @@ fn an_operator_sees_pauses_and_resumes_a_source() {
     let status: Value = run(home, "status --json", 1, "").parse().expect("JSON");
     assert_eq!(status["sources"][0]["reason"], "paused");
     run(home, "resume mirror", 0, "mirror: ");
+    let status = daemon.status().expect("a status");
+    assert_ne!(status["sources"][0]["reason"], "paused", "the command waits for its effect");
     ready(&mut daemon);
     run(home, "restart mirror", 0, "mirror: ");
     daemon.stop();

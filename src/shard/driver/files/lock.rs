@@ -39,8 +39,8 @@ pub struct DirLock {
 pub enum LockError {
     /// Another daemon holds the lock.
     #[error(
-        "state_dir {dir} is in use by process {holder}: one daemon per state_dir; stop that one or \
-         configure another directory"
+        "state_dir {dir} is in use by process {holder}: stop that daemon first, and then repeat \
+         this command; a second daemon needs a state_dir of its own"
     )]
     Held {
         /// Directory.
