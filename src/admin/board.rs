@@ -11,7 +11,7 @@ use super::STUCK_AFTER;
 use super::derive::Deriver;
 use super::ledger::{Change, Rates, Totals};
 use crate::batch::SourceKey;
-use crate::config::{Config, MirrorPlan, Partitions, RouteTransform, RoutedPlan};
+use crate::config::{Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan};
 use crate::shard::snapshot::{
     FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
@@ -42,6 +42,7 @@ impl Daemon {
     pub fn new(config: &Config, shards: u16) -> Daemon {
         let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource::from(&**plan));
         let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from));
+        let sources = sources.chain(config.refused.iter().map(ConfiguredSource::from));
         let advisor = Arc::new(Advisor::new(config));
         let sources =
             sources.map(|it| ConfiguredSource { advisor: advisor.clone(), ..it }).collect();
@@ -93,6 +94,14 @@ impl From<&RoutedPlan> for ConfiguredSource {
         let guarantee = "at_least_once";
         let advisor = Arc::default();
         ConfiguredSource { key, kind: plan.kind, from, to, guarantee, topics: 0, advisor }
+    }
+}
+
+impl From<&RefusedSource> for ConfiguredSource {
+    fn from(source: &RefusedSource) -> ConfiguredSource {
+        let (key, kind, guarantee) = (source.key.clone(), "refused", "at_least_once");
+        let (from, to, advisor) = Default::default();
+        ConfiguredSource { key, kind, from, to, guarantee, topics: 0, advisor }
     }
 }
 

@@ -4,7 +4,7 @@
 //! the lock, so it can run beside a daemon. [`check_online`] adds the checks of clusters and
 //! databases.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use super::report::{self, Class, Finding, exit_of};
 use super::statedir::{self, StateDirError};
 use super::{Exit, check_listeners, check_online, route, route_mapping};
 use crate::batch::FeedId;
+use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, OnCorruptState, Partitions, RoutedPlan};
 use crate::control::{self, saved::refuse_routed_entries, saved::routed_start};
 use crate::statefile::StateFiles;
@@ -47,7 +48,10 @@ pub fn run(args: &CheckArgs) -> Exit {
     };
     let mut findings = if args.offline { Vec::new() } else { route_mapping::fetch_all(&mut plan) };
     let dir = &plan.daemon.state_dir;
-    let files = statedir::read(dir);
+    let files = match statedir::read(dir) {
+        Err(StateDirError::Missing(_)) if plan.is_translated() => Ok(StateFiles::default()),
+        files => files,
+    };
     let holder = statedir::holder(dir);
     findings.extend(offline(&plan, &files, holder));
     if !args.offline {
@@ -73,9 +77,17 @@ pub fn run(args: &CheckArgs) -> Exit {
             1 => "1 finding".to_owned(),
             count => format!("{count} findings"),
         };
-        report::out(&format!("{}: {verdict}", args.config.display()));
+        report::out(&format!("{}: {verdict}", file_of(args).display()));
     }
     exit
+}
+
+/// The file as the command line names it.
+fn file_of(args: &CheckArgs) -> &Path {
+    match unmarked(&args.config) {
+        Some(file) if file.as_os_str().is_empty() => Path::new("--iggy-connectors"),
+        file => file.unwrap_or(&args.config),
+    }
 }
 
 /// The source of a finding whose subject starts with `sources.<key>`.
@@ -87,7 +99,7 @@ fn names_of(finding: &Finding) -> Names {
 fn report_json(args: &CheckArgs, findings: Vec<Value>, notes: Vec<Value>) -> Value {
     json!({
         "ok": findings.is_empty(),
-        "config": args.config.display().to_string(),
+        "config": file_of(args).display().to_string(),
         "findings": findings,
         "notes": notes,
     })
@@ -100,7 +112,9 @@ fn offline(
     holder: Option<u32>,
 ) -> Vec<Finding> {
     let mut findings = plan_notes(plan);
-    findings.extend(plan.warnings.iter().map(warning));
+    let refusals = plan.refused.iter().flat_map(|source| &source.errors);
+    findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
+    findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
@@ -116,7 +130,9 @@ fn offline(
     }
     match files {
         Ok(files) => {
-            if let Err(error) = statedir::probe_writable(dir) {
+            // A start creates the directory of a translated configuration.
+            let existing = dir.ancestors().find(|it| it.exists()).unwrap_or(dir);
+            if let Err(error) = statedir::probe_writable(existing) {
                 findings.push(state_finding(&error));
             }
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
@@ -154,13 +170,15 @@ fn plan_notes(plan: &Config) -> Vec<Finding> {
 }
 
 /// Reports a setting that is valid but probably unintended.
-fn warning(warning: &ConfigError) -> Finding {
-    let place = warning.at.map_or_else(String::new, |at| format!(" on line {}", at.line));
+fn warning(plan: &Config, warning: &ConfigError) -> Finding {
+    let line = warning.at.map_or_else(String::new, |at| format!(" on line {}", at.line));
+    let file = if plan.is_translated() { format!(" in {}", warning.file) } else { String::new() };
+    let subject = format!("{}{line}{file}", warning.key);
     Finding {
         class: Class::Warning,
         expected: warning.expected.clone(),
         advice: warning.advice.clone(),
-        ..Finding::note(format!("{}{place}", warning.key), warning.seen.clone())
+        ..Finding::note(subject.trim_start(), warning.seen.clone())
     }
 }
 

@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
-use super::{Exit, report};
+use super::{Exit, iggy_connectors, report};
 use crate::config::{self, describe};
 use crate::status::advice::shell_word;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
+    /// Print the configuration that the files of Iggy's connectors runtime amount to
+    Convert(iggy_connectors::ConvertArgs),
     /// Write a commented configuration with one source, and create its state directory
     Init(InitArgs),
     /// Print the effective configuration, with defaults filled in and secrets masked
@@ -50,6 +52,7 @@ impl ConfigCommand {
 
     pub(super) fn run(&self) -> Exit {
         let text = match self {
+            Self::Convert(args) => return iggy_connectors::convert(args),
             Self::Init(args) => match init(args) {
                 Ok(text) => text,
                 Err(message) => return report::fail(false, Exit::Usage, &message),

@@ -13,6 +13,7 @@ mod config_command;
 mod confirm;
 mod exit;
 mod http_client;
+mod iggy_connectors;
 pub mod log;
 pub mod loopback;
 mod manual;
@@ -79,7 +80,7 @@ pub enum Command {
 /// The subcommands that the released [`Command`] lacks.
 #[derive(Debug, Subcommand)]
 enum LaterCommand {
-    /// Write a starter configuration, or print the effective one or its schema
+    /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
     #[command(subcommand)]
     Config(config_command::ConfigCommand),
     /// Print the completion script for a shell
@@ -109,7 +110,7 @@ pub fn main() -> ExitCode {
 /// Runs a command line; the first item is the program's name.
 pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    match command_line().try_get_matches_from(&arguments).and_then(|it| dispatch_matches(&it)) {
+    match iggy_connectors::parse(command_line(), &arguments).and_then(|it| dispatch_matches(&it)) {
         Ok(exit) => exit,
         Err(error) => usage(&error, arguments.iter().any(|argument| argument == "--json")).into(),
     }
@@ -118,8 +119,7 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// The released [`Arguments`], with the subcommands that were added since.
 fn command_line() -> clap::Command {
     let later = LaterCommand::augment_subcommands(clap::Command::new("tidegate"));
-    Arguments::command()
-        .subcommands(later.get_subcommands().cloned())
+    iggy_connectors::add_flag(Arguments::command().subcommands(later.get_subcommands().cloned()))
         // One position for all lists them by name.
         .mut_subcommands(|it| it.display_order(0))
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
@@ -264,6 +264,10 @@ mod tests {
             "run --accept-gap --config f",
             "run --config f --accept-gap a,b --accept-gap=c",
             "check --config f --json --offline",
+            "check --iggy-connectors f --offline",
+            "run --iggy-connectors",
+            "restart --iggy-connectors f s",
+            "config convert --iggy-connectors f",
             "bench capture",
             "bench capture --workload toast --rows 1000 --runs 3 --sink null --latency 0 --json",
             "bench relay",
@@ -325,6 +329,8 @@ mod tests {
             "demo --partitions 0",
             "demo --partitions 1001",
             "run",
+            "run --config f --iggy-connectors f",
+            "status --admin h:1 --iggy-connectors f",
             "run --config f --log-level inof",
             "route explain --config f --source s --table t",
             "state reset --config f",

@@ -9,8 +9,8 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, value_parser};
 use super::announce::Announcer;
 use super::notify::Notifier;
 use super::report::{self, Finding};
-use super::statedir::{StateDir, StateDirError};
-use super::{Exit, route_mapping};
+use super::statedir::{self, StateDir, StateDirError};
+use super::{Exit, iggy_connectors, route_mapping};
 use crate::admin::{self, AdminServer, Board, Daemon};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
@@ -22,6 +22,7 @@ use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
 use crate::shard::mailbox::{ChannelSender, mailbox};
+use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 
 /// The most admin commands that may wait for the control thread.
@@ -110,9 +111,7 @@ fn perform(
     // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;
-    let unusable = |error: StateDirError| (Exit::State, error.to_string());
-    let state_dir = StateDir::open(&plan.daemon.state_dir).map_err(unusable)?;
-    let found = state_dir.read().map_err(unusable)?;
+    let (found, state_dir) = open_state(plan).map_err(|error| (Exit::State, error.to_string()))?;
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
@@ -120,6 +119,7 @@ fn perform(
     let shards = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
     let info = Daemon::new(plan, shards);
     let mut announcer = Announcer::with_advisor(info.started_at, Advisor::new(plan));
+    let refused = iggy_connectors::refusal_findings(plan, info.started_at);
     let requests = info.requests.clone();
     let board = Board::of(info);
     let waiting = mailbox(MAX_PENDING_COMMANDS);
@@ -143,7 +143,8 @@ fn perform(
         faults,
         stop: vec![stop],
         draining: draining.clone(),
-        publish: Box::new(move |snapshots, findings| {
+        publish: Box::new(move |snapshots, mut findings| {
+            findings.extend_from_slice(&refused);
             announcer.log_changes(&snapshots, &findings);
             board.update(snapshots, findings);
             if let Some(notifier) = &mut notifier {
@@ -166,13 +167,22 @@ fn perform(
     Ok(outcome)
 }
 
+fn open_state(plan: &Config) -> Result<(StateFiles, StateDir), StateDirError> {
+    if plan.is_translated() {
+        statedir::create(&plan.daemon.state_dir)?;
+    }
+    let state_dir = StateDir::open(&plan.daemon.state_dir)?;
+    Ok((state_dir.read()?, state_dir))
+}
+
 fn usage(why: impl ToString) -> (Exit, String) {
     (Exit::Usage, why.to_string())
 }
 
 fn warn(warnings: &[ConfigError]) {
     for warning in warnings {
-        tracing::warn!(key = warning.key, advice = warning.advice, "{}", warning.seen);
+        let ConfigError { file, key, advice, seen, .. } = warning;
+        tracing::warn!(file, key, advice, "{seen}");
     }
 }
 

@@ -8,9 +8,9 @@
 //! missing mount than a first start. The files themselves are read by the driver's file layer.
 #![allow(clippy::disallowed_methods)] // start-up and operator commands, before any shard exists
 
-use std::fs::OpenOptions;
+use std::fs::{DirBuilder, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 pub use crate::compat::paths::cli_statedir::*;
@@ -86,6 +86,16 @@ impl StateDir {
 pub(crate) fn read(dir: &Path) -> Result<StateFiles, StateDirError> {
     check_directory(dir)?;
     Ok(files::read_state_files(dir)?)
+}
+
+/// Creates the directory and its parents, so that they outlast a crash. Only a translated
+/// configuration does so, because Iggy's runtime creates its state directory too.
+pub(super) fn create(dir: &Path) -> Result<(), StateDirError> {
+    let failed = |why| StateDirError::Io { step: "creating", path: dir.to_owned(), why };
+    let missing: Vec<&Path> = dir.ancestors().take_while(|it| !it.exists()).collect();
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+    let mut parents = missing.iter().filter_map(|it| it.parent());
+    parents.try_for_each(|parent| std::fs::File::open(parent)?.sync_all()).map_err(failed)
 }
 
 /// Checks that this user can create files in the directory, by creating and removing one.

@@ -67,7 +67,8 @@ impl From<&Plan> for Config {
         let Plan { daemon, admin, clusters, sources, captures, warnings } = plan.clone();
         let routed = captures.into_iter().map(routed).collect();
         let access = BTreeMap::new();
-        Config { file: None, daemon, admin, clusters, access, mirrors: sources, routed, warnings }
+        let (mirrors, refused) = (sources, Vec::new());
+        Config { file: None, daemon, admin, clusters, access, mirrors, routed, warnings, refused }
     }
 }
 

@@ -62,9 +62,9 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    /// Sorts the findings by position.
+    /// Sorts the findings by file and position.
     pub(super) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
-        findings.sort_by_key(|finding| finding.at);
+        findings.sort_by(|a, b| (&a.file, a.at).cmp(&(&b.file, b.at)));
         ConfigErrors { findings }
     }
 

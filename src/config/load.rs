@@ -1,5 +1,5 @@
-//! Reads the configuration file and resolves its references. This is the only file access in
-//! `config`.
+//! Reads the configuration file and resolves its references. `iggy_connectors::load` is the only
+//! other file access in `config`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::fs::File;
@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 use super::admin::{AdminAccess, read_access};
 use super::describe::{self, Node};
 use super::error::{ConfigError, ConfigErrors, Position};
+use super::iggy_connectors::{self, unmarked};
 use super::plan::Config;
 use super::reader::Document;
 use super::secret::{SecretError, Secrets};
@@ -24,13 +25,20 @@ pub struct SystemSecrets;
 impl Config {
     /// Reads and validates a file with [`SystemSecrets`].
     pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
-        read_file(path, true, |_| true)
+        Config::read(path, true)
     }
 
     /// Like [`Config::load`], but passwords and tokens stay unread: an operator who inspects state
     /// files needs no access to the secrets.
     pub fn load_without_credentials(path: &Path) -> Result<Config, ConfigErrors> {
-        read_file(path, false, |_| true)
+        Config::read(path, false)
+    }
+
+    fn read(path: &Path, credentials: bool) -> Result<Config, ConfigErrors> {
+        match unmarked(path) {
+            Some(file) => Ok(iggy_connectors::load(file, credentials)?.config),
+            None => read_file(path, credentials, |_| true),
+        }
     }
 }
 
@@ -47,12 +55,18 @@ pub(crate) fn read_file(
 
 /// The effective configuration of the file at `path`, with its secrets masked.
 pub(crate) fn read_effective(path: &Path) -> Result<Node, ConfigErrors> {
+    if let Some(file) = unmarked(path) {
+        return iggy_connectors::read_effective(file);
+    }
     let (text, name) = (read_config(path)?, path.display().to_string());
     describe::effective(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
 
 /// Reads `[admin]` of the file at `path`; `None` if it has no such table.
 pub(crate) fn read_admin_access(path: &Path) -> Result<Option<AdminAccess>, ConfigErrors> {
+    if let Some(file) = unmarked(path) {
+        return iggy_connectors::read_admin_access(file);
+    }
     let (text, name) = (read_config(path)?, path.display().to_string());
     read_access(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
@@ -125,7 +139,7 @@ fn whole_file(path: &Path, at: Option<Position>, seen: String, advice: &str) -> 
 }
 
 /// Reads a file; `None` if it is longer than `limit`.
-fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+pub(super) fn read_bounded(path: &Path, limit: u64) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     // Allocate the limit up front: growing would leave an unwiped copy, and a pipe has no known
     // length.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 + limit as usize));

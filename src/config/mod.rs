@@ -10,6 +10,7 @@
 //! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
 //! * `crossing` checks across sources (loops, two writers of one partition)
 //! * `describe` the effective configuration, the JSON Schema and the starter files
+//! * `iggy_connectors` the files of Iggy's connectors runtime, translated to ours
 //! * [`postgres`] connection strings and password files of Postgres
 //! * [`budget`] the arithmetic of `max_buffered_bytes`
 
@@ -23,6 +24,7 @@ mod crossing;
 mod daemon;
 pub(crate) mod describe;
 mod error;
+pub(crate) mod iggy_connectors;
 mod load;
 pub mod plan;
 pub mod postgres;
@@ -41,6 +43,7 @@ use toml::de::DeTable;
 
 use reader::{Words, words};
 
+pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_effective, read_file};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
@@ -114,6 +117,7 @@ pub(crate) fn read(
             mirrors: sources.mirrors,
             routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
             warnings: doc.take_warnings(),
+            refused: Vec::new(),
         }),
         _ => Err(doc.take_errors()),
     }

@@ -11,7 +11,8 @@ use super::access::AccessPlan;
 use super::admin::{AdminToken, Listen};
 use super::capture_plan::CapturePlan;
 use super::clusters::Settle;
-use super::error::ConfigError;
+use super::error::{ConfigError, ConfigErrors};
+use super::iggy_connectors::{self, RefusedSource};
 use super::routed::RoutedPlan;
 use crate::batch::{SourceKey, TopicName};
 pub use crate::compat::paths::config_plan::*;
@@ -34,9 +35,22 @@ pub(crate) struct Config {
     pub routed: Vec<RoutedPlan>,
     /// Settings that are valid but probably not intended.
     pub warnings: Vec<ConfigError>,
+    /// The connectors of Iggy's files that are left out. A file of ours is refused as a whole.
+    pub refused: Vec<RefusedSource>,
 }
 
 impl Config {
+    /// Whether it comes from the files of Iggy's connectors runtime.
+    pub fn is_translated(&self) -> bool {
+        self.file.as_deref().and_then(iggy_connectors::unmarked).is_some()
+    }
+
+    /// The errors of the refused sources, if there are any.
+    pub fn refusals(&self) -> Option<ConfigErrors> {
+        let errors: Vec<_> = self.refused.iter().flat_map(|it| it.errors.clone()).collect();
+        (!errors.is_empty()).then(|| ConfigErrors::new(errors))
+    }
+
     /// The key and the `on_corrupt_state` of every source.
     pub fn sources(&self) -> impl Iterator<Item = (&SourceKey, OnCorruptState)> {
         let mirrors = self.mirrors.iter().map(|plan| (&plan.key, plan.on_corrupt_state));

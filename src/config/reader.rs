@@ -19,7 +19,7 @@ use super::describe::{Node, Record, Used};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
-pub(super) use super::wording::{Words, list, nearest, short, words};
+pub(super) use super::wording::{Words, dotted, list, nearest, short, words};
 use crate::secret::Secret;
 
 /// The file being read, and its findings so far.
@@ -153,10 +153,7 @@ impl<'t> Section<'t> {
 
     /// Dotted path of a key of this table.
     pub fn path_of(&self, key: &str) -> String {
-        let bare = !key.is_empty()
-            && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
-        let key = if bare { key.to_owned() } else { format!("{key:?}") };
-        if self.path.is_empty() { key } else { format!("{}.{key}", self.path) }
+        dotted(&self.path, key)
     }
 
     /// Records how the plan uses `key`.

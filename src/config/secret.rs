@@ -152,10 +152,11 @@ fn unfinished() -> BadReference {
     malformed("a \"${\" without its closing brace")
 }
 
-fn is_variable_name(name: &str) -> bool {
+/// The variables of Iggy's connectors contain their keys, and so hyphens and dots.
+pub(super) fn is_variable_name(name: &str) -> bool {
     let mut chars = name.chars();
     chars.next().is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
-        && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
+        && chars.all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'))
 }
 
 fn without_final_newline(content: &str) -> &str {

@@ -24,6 +24,14 @@ pub(super) fn list(names: &[&str]) -> String {
     quoted.join(", ")
 }
 
+/// The path of `key` in the table with the path `table`, which is empty for the root.
+pub(super) fn dotted(table: &str, key: &str) -> String {
+    let bare =
+        !key.is_empty() && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
+    let key = if bare { key.to_owned() } else { format!("{key:?}") };
+    if table.is_empty() { key } else { format!("{table}.{key}") }
+}
+
 /// The candidate of which `word` is most likely a misspelling.
 pub(crate) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str> {
     let plain = |text: &str| text.to_lowercase().replace(['-', ' '], "_");

@@ -19,6 +19,7 @@ use std::fmt::Write as _;
 
 use super::reason::Reason;
 use super::{Condition, Status};
+use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, RoutedPlan};
 
 /// The advice of a reason whose detail always ends with a fix.
@@ -100,6 +101,8 @@ impl Names {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Advisor {
     config: Option<String>,
+    /// Whether `config` is a file of Iggy's connectors runtime.
+    is_translated: bool,
     /// Whether the admin interface accepts commands.
     has_admin: bool,
     /// The names that the configuration gives each routed source.
@@ -109,7 +112,8 @@ pub(crate) struct Advisor {
 impl Advisor {
     pub fn new(config: &Config) -> Advisor {
         Advisor {
-            config: config.file.as_ref().map(|file| file.display().to_string()),
+            config: config.file.as_ref().map(|it| unmarked(it).unwrap_or(it).display().to_string()),
+            is_translated: config.is_translated(),
             has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
             sources: config
                 .routed
@@ -121,13 +125,19 @@ impl Advisor {
 
     /// The advice as an operator reads it.
     pub fn fill(&self, template: &str, names: &Names) -> String {
-        if !template.contains('<') {
+        if !template.contains('<') && !self.is_translated {
             return template.to_owned();
         }
         let restart = if self.has_admin { RESTART_SOURCE } else { RESTART_DAEMON };
         let mut text = template.replace("<restart>", restart);
         if !self.has_admin && ADMIN_STEPS.iter().any(|step| text.contains(step)) {
             text.push_str(" (that command needs listen and token in [admin])");
+        }
+        if self.is_translated {
+            text = text.replace("--config <config>", "--iggy-connectors <config>");
+            for table in ["admin", "clusters", "daemon", "sources"] {
+                text = text.replace(&format!(" in [{table}"), &format!(" in [tidegate.{table}"));
+            }
         }
         let mut names = names.clone().with_some("config", self.config.as_ref());
         let configured = names.get("source").and_then(|key| self.sources.get(key));

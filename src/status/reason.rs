@@ -185,6 +185,10 @@ reasons! {
          <config> --source <source> --yes`, then `tidegate run --config <config>`; or if \
          partitions are balanced, begin again at initial_offset with `tidegate state reset \
          --config <config> --source <source> --yes`, then `tidegate run --config <config>`";
+    /// The file of one of Iggy's connectors has errors, or asks for what is not available.
+    SOURCE_REFUSED = Error "source_refused",
+        "correct what the detail names, then restart the daemon with `tidegate run --config \
+         <config>`";
     /// A capture is checking its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.

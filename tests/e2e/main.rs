@@ -13,6 +13,7 @@ mod grants;
 mod guides;
 mod harness;
 mod http;
+mod iggy_connectors;
 mod mirror;
 mod monitoring;
 mod polling;

@@ -73,7 +73,7 @@ impl TargetArgs {
 }
 
 fn from_config(path: &Path) -> Result<(Address, Result<Secret, String>), Error> {
-    let file = path.display();
+    let file = config::iggy_connectors::unmarked(path).unwrap_or(path).display();
     let Some(access) = config::read_admin_access(path).map_err(Error::Config)? else {
         return Err(Error::usage(format!(
             "{file} has no [admin], so its daemon has no admin interface; add [admin] with \

@@ -15,7 +15,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 pub(crate) use effective::effective;
-pub(crate) use node::Node;
+pub(crate) use node::{Entry, Node, Origin};
 pub(crate) use schema::schema;
 
 use super::sources;

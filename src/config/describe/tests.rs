@@ -309,7 +309,7 @@ fn any_text_reads_back_from_both_formats() {
     for _ in 0..500 {
         let text: String = (0..rng.u8(..6)).filter_map(|_| rng.choice(pieces)).collect();
         let (key, value) = (text.clone(), text.as_str().into());
-        let table = Node::Table(vec![node::Entry { key, value, origin: node::Origin::File }]);
+        let table = Node::Table(vec![Entry { key, value, origin: Origin::File }]);
         assert!(!table.toml().contains(char::is_control), "{text:?}");
         let json: Table = serde_json::from_str(&table.json()).unwrap();
         assert_eq!(json, table.toml().parse::<Table>().unwrap());

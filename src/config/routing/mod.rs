@@ -50,7 +50,7 @@ const DERIVING_KEYS: &[&str] = &[
     "by_table",
 ];
 /// Keys that name a stream or topic. They conflict with a source's own `stream` and `topic`.
-const NAMING_KEYS: &[&str] = &[
+pub(super) const NAMING_KEYS: &[&str] = &[
     "topic_column",
     "stream_column",
     "default_topic",

@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
-use super::reader::{Section, list, short, words};
+use super::reader::{Section, Words, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
 use super::value::{show_duration, show_size};
 use crate::batch::TopicName;
@@ -114,6 +114,10 @@ pub(super) fn read(
                 "rename the table",
             ));
         }
+        if let Some(key) = background_key(&section) {
+            section.fail(key, background_refused());
+            continue;
+        }
         // With an unknown kind the other keys are not read: their errors would only be noise.
         let names: Vec<String> = kinds.iter().map(|(name, _)| format!("{name:?}")).collect();
         let expected = &format!("kind = {}", names.join(" or "));
@@ -144,6 +148,21 @@ pub(super) fn read(
         }
     }
     sources
+}
+
+/// The key by which a source asks for the background mode of Iggy's producer.
+fn background_key(section: &Section<'_>) -> Option<&'static str> {
+    let mode = section.value("send_mode").and_then(|it| it.get_ref().as_str());
+    let by_mode = mode.filter(|it| it.eq_ignore_ascii_case("background")).map(|_| "send_mode");
+    by_mode.or(section.has("background").then_some("background"))
+}
+
+pub(super) fn background_refused() -> Words {
+    words(
+        "background sending is not available",
+        "direct sending: a position moves only after Iggy has acked its messages",
+        "remove the key; sends are batched and overlap without it",
+    )
 }
 
 fn is_source_key(key: &str) -> bool {

@@ -256,7 +256,7 @@ pub fn parse_table(text: &Text) -> Result<TableName, Words> {
 
 pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
     let envelopes = [("record", EnvelopeWord::Record), ("flat", EnvelopeWord::Flat)];
-    let envelope = section.choice("envelope", &envelopes, &["debezium"]);
+    let envelope = section.choice("envelope", &envelopes, &["debezium", "iggy"]);
     let format = [
         ("text", PayloadFormat::Text),
         ("bytea", PayloadFormat::Bytea),

@@ -1,0 +1,89 @@
+//! `--iggy-connectors`, which every command takes in place of `--config`, and `config convert`.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgMatches, Args, Command, value_parser};
+
+use super::{Exit, report};
+use crate::config::iggy_connectors::{self, Validated};
+use crate::config::{Config, RefusedSource};
+use crate::shard::snapshot::SourceFinding;
+use crate::status::{Condition, reason};
+
+const FLAG: &str = "iggy-connectors";
+
+#[derive(Debug, Args)]
+pub(super) struct ConvertArgs {
+    /// The file of Iggy's connectors runtime; the default is $IGGY_CONNECTORS_CONFIG_PATH
+    #[arg(long = FLAG, value_name = "FILE", num_args = 0..=1)]
+    runtime: Option<PathBuf>,
+}
+
+/// Adds the flag to every command that has `--config`.
+pub(super) fn add_flag(program: Command) -> Command {
+    change_configured(program, &|command| {
+        let help = "In place of --config: the file of Iggy's connectors runtime; without FILE, \
+                    $IGGY_CONNECTORS_CONFIG_PATH";
+        let has_admin = command.get_arguments().any(|it| it.get_id() == "admin");
+        let flag = Arg::new(FLAG).long(FLAG).value_name("FILE").help(help).num_args(0..=1);
+        let others = ["config"].into_iter().chain(has_admin.then_some("admin"));
+        command
+            .mut_arg("config", |config| config.required(false).required_unless_present(FLAG))
+            .arg(flag.value_parser(value_parser!(PathBuf)).conflicts_with_all(others))
+    })
+}
+
+/// Parses a command line. The flag sets `config` to a path that `Config::load` translates.
+pub(super) fn parse(program: Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let matches = program.clone().try_get_matches_from(arguments)?;
+    let mut last = &matches;
+    while let Some((_, next)) = last.subcommand() {
+        last = next;
+    }
+    if !last.ids().any(|id| id == FLAG) {
+        return Ok(matches);
+    }
+    let file = last.get_one::<PathBuf>(FLAG).cloned().unwrap_or_default();
+    // clap takes only a static default.
+    let path: &'static Path = Box::leak(iggy_connectors::marked(&file).into_boxed_path());
+    let default = |it: Command| it.mut_arg("config", |it| it.default_value(path.as_os_str()));
+    change_configured(program, &default).try_get_matches_from(arguments)
+}
+
+fn change_configured(command: Command, change: &dyn Fn(Command) -> Command) -> Command {
+    let command = command.mut_subcommands(|it| change_configured(it, change));
+    let is_configured = command.get_arguments().any(|it| it.get_id() == "config");
+    if is_configured { change(command) } else { command }
+}
+
+/// Prints the translation. It lacks the refused sources, which decide the exit code.
+pub(super) fn convert(args: &ConvertArgs) -> Exit {
+    let file = args.runtime.clone().unwrap_or_default();
+    let Validated { config, text, variables } = match iggy_connectors::load(&file, true) {
+        Ok(validated) => validated,
+        Err(errors) => return report::fail_config(false, &errors),
+    };
+    report::out("# Translated from the files of Iggy's connectors runtime. state_dir must exist.");
+    for name in variables {
+        report::out(&format!("# Needs the variable {name:?}."));
+    }
+    for source in &config.refused {
+        report::out(&format!("# The source {} is refused and left out.", source.key));
+    }
+    report::out(&format!("\n{}", text.expose()));
+    config.warnings.iter().for_each(|warning| report::complain(&format!("warning: {warning}")));
+    config.refusals().map_or(Exit::Ok, |errors| report::fail_config(false, &errors))
+}
+
+/// What status shows of the refused sources, from `since` on.
+pub(super) fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
+    let finding = |RefusedSource { key, errors }: &RefusedSource| {
+        let lines = errors.iter().map(|error| error.to_string().replace("\n  ", "; "));
+        let detail = lines.collect::<Vec<_>>().join(" | ").replace("to do:    ", "fix: ");
+        let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;
+        let condition = Condition { status, reason: code, detail, advice, since };
+        SourceFinding { source: key.clone(), topic: None, condition }
+    };
+    config.refused.iter().map(finding).collect()
+}

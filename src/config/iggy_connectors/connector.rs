@@ -1,0 +1,203 @@
+//! The keys that every connector file has: its identity, destination, routing and transforms.
+
+use std::path::Path;
+
+use super::directory::ConnectorFile;
+use super::environment::Environment;
+use super::input::{Findings, Input};
+use super::plugins::{self, Payload};
+use super::tree::{Item, Place, Value};
+use super::{DESTINATION, source_name, transforms};
+use crate::config::reader::words;
+use crate::config::routing::NAMING_KEYS;
+use crate::config::sources::background_refused;
+
+/// The keys of a `[[streams]]` entry that have no effect: batches are sized and timed by load.
+const UNUSED_STREAM_KEYS: &[&str] =
+    &["batch_length", "linger_time", "avro_schema_json", "avro_schema_path"];
+const SCHEMAS: &[&str] = &["json", "raw", "text", "avro", "proto", "flat_buffer"];
+
+/// A source of ours, as a plug-in's translation completes it.
+pub(super) struct Source {
+    pub name: String,
+    /// `[sources.<name>]`.
+    pub table: Item,
+    /// The cluster that a mirror reads.
+    pub upstream: Option<Item>,
+    /// The plug-in's `path`.
+    pub path: Item,
+    /// The `[[streams]]` entry.
+    pub stream: Option<Stream>,
+}
+
+pub(super) struct Stream {
+    pub stream: Item,
+    pub topic: Item,
+    pub schema: (&'static str, Place),
+}
+
+/// `None` if the connector is disabled. With errors in `findings`, the source is incomplete.
+pub(super) fn read(
+    file: ConnectorFile,
+    state_path: &Path,
+    environment: &Environment<'_>,
+    findings: &Findings,
+) -> Option<Source> {
+    let ConnectorFile { key, table, prefix, problem, .. } = file;
+    let place = table.place.clone();
+    let mut input = Input::new(environment, findings, table, Some(prefix.clone()));
+    findings.errors.borrow_mut().extend(problem);
+    let enabled = input.require("enabled", Input::typed);
+    input.rest.put("enabled", enabled);
+    if input.enabled("enabled", true).is_none() && findings.errors.borrow().is_empty() {
+        environment.take_prefix(&prefix);
+        return None;
+    }
+    let path = input.require("path", Input::filled).unwrap_or_else(|| place.item(""));
+    input.require("name", Input::text);
+    let mut config = input.table("plugin_config");
+    config.prefix = None;
+    for (key, item) in environment.take_prefix(&format!("{prefix}PLUGIN_CONFIG_")) {
+        config.rest.put(&key, item);
+    }
+    [&mut input, &mut config].into_iter().for_each(refuse_background);
+    let stream = read_streams(&mut input, &prefix);
+    let name = source_name(&key);
+    let mut source = Source { name, table: place.table(), upstream: None, path, stream };
+    let routing = config.take("routing");
+    let payload = plugins::translate(config, &mut source);
+    source.table.set("to", DESTINATION);
+    let state = state_path.join(format!("source_{key}.state"));
+    if environment.disk.read(&state) != Ok(None)
+        && environment.disk.read(&state) != Ok(Some("".into()))
+    {
+        let seen = format!("the position in {state:?} cannot be imported in this version");
+        let advice = "leave this source to Iggy's runtime, or move the file away to start anew";
+        findings.fail(&place, words(seen, "a source without saved state", advice));
+    }
+    let transforms = transforms::read(&input.table("transforms"));
+    check_schema(&source, payload, findings);
+    match payload {
+        Payload::Mirrored => refuse_on_a_mirror(routing, &transforms, findings),
+        _ => add_routing(&mut source, routing, applied(transforms, payload, findings)),
+    }
+    if let Some(place) = input.enabled("exactly_once", false) {
+        let advice = "leave this source to Iggy's runtime; repeats here keep their message ids";
+        findings.fail(&place, words("exactly_once is not available", "false", advice));
+    }
+    input.skip(&["plugin_config_format", "verbose", "benchmark"]);
+    input.finish();
+    Some(source)
+}
+
+/// Takes `send_mode` and `background` where they say how messages are sent.
+fn refuse_background(input: &mut Input<'_>) {
+    for key in ["send_mode", "background"] {
+        let Some(item) = input.rest.get(key) else { continue };
+        let is_asked = matches!(item.value, Value::Table(_))
+            || item.literal::<bool>() == Some(true)
+            || item.text().is_some_and(|text| text.eq_ignore_ascii_case("background"));
+        if is_asked {
+            input.findings.fail(&item.place, background_refused());
+            input.rest.remove(key);
+        }
+    }
+}
+
+/// The one entry of `[[streams]]`. As in Iggy, variables decide the length of the list.
+fn read_streams(input: &mut Input<'_>, prefix: &str) -> Option<Stream> {
+    let (environment, findings) = (input.environment, input.findings);
+    let mut entries = input.list("streams");
+    let mut variables = environment.with_prefix(&format!("{prefix}STREAMS_"));
+    variables.retain(|(_, item)| item.text() != Some(""));
+    if !variables.is_empty() {
+        entries.resize(1, input.place().child("streams").table());
+    }
+    let is_later = |name: &str| name.starts_with(|c: char| ('1'..='9').contains(&c));
+    let later = variables.iter().find(|(name, _)| is_later(name)).map(|(_, item)| item);
+    if let Some(second) = entries.get(1).or(later) {
+        let advice = "keep only the last entry, which is the one that Iggy sends to";
+        findings.fail(&second.place, words("several [[streams]]", "one", advice));
+        return None;
+    }
+    let prefix = Some(format!("{prefix}STREAMS_0_"));
+    let mut entry = Input::new(environment, findings, entries.pop()?, prefix);
+    refuse_background(&mut entry);
+    let [stream, topic] = ["stream", "topic"].map(|key| entry.require(key, Input::text));
+    let schema = entry.word("schema", SCHEMAS);
+    if let Some(item) = entry.take("partition_id") {
+        let advice = "remove the key; messages are then balanced over the partitions";
+        findings.fail(&item.place, words("a fixed partition is not available", "none", advice));
+    }
+    entry.skip(UNUSED_STREAM_KEYS);
+    entry.finish();
+    Some(Stream { stream: stream?, topic: topic?, schema })
+}
+
+/// Refuses a schema with which Iggy would send other bytes than the source produces.
+fn check_schema(source: &Source, payload: Payload, findings: &Findings) {
+    let Some(Stream { schema: (schema, place), .. }) = &source.stream else { return };
+    let said = match *schema {
+        "json" if payload == Payload::Text => words(
+            "the schema \"json\" for a text payload, which Iggy would send as a quoted string",
+            "\"text\"",
+            "set \"text\", and have the consumers read the text without quotes",
+        ),
+        "json" | "raw" | "text" => return,
+        _ => words(
+            format!("the schema {schema:?} is not available"),
+            "\"json\", \"text\" or \"raw\"",
+            "leave this source to Iggy's runtime, or have the consumers read JSON",
+        ),
+    };
+    findings.fail(place, said);
+}
+
+fn refuse_on_a_mirror(routing: Option<Item>, transforms: &[(String, Item)], findings: &Findings) {
+    for item in routing.iter().chain(transforms.iter().map(|(_, item)| item)) {
+        let seen = "transforms and routing are not available on a mirror";
+        findings.fail(&item.place, words(seen, "a plain copy", "remove the table"));
+    }
+}
+
+/// Iggy edits only the payloads that their source declares as JSON.
+fn applied(
+    mut transforms: Vec<(String, Item)>,
+    payload: Payload,
+    findings: &Findings,
+) -> Vec<(String, Item)> {
+    transforms.retain(|(name, item)| {
+        let is_applied = name == "route" || payload == Payload::Json;
+        if !is_applied {
+            let seen = "no effect, as in Iggy, because the payload is not declared as JSON";
+            let advice = "remove it; to apply it, move it to a file from `tidegate config convert`";
+            findings.warn(&item.place, words(seen, "a source of JSON", advice));
+        }
+        is_applied
+    });
+    transforms
+}
+
+/// The `[[streams]]` entry is the single destination, or the default of the routing.
+fn add_routing(source: &mut Source, mut routing: Option<Item>, mut all: Vec<(String, Item)>) {
+    let route = all.iter_mut().find(|(name, _)| name == "route").map(|(_, route)| route);
+    let naming = routing.as_mut().filter(|it| NAMING_KEYS.iter().any(|key| it.get(key).is_some()));
+    if let Some(Stream { stream, topic, .. }) = source.stream.take() {
+        let (table, keys) = match (route, naming) {
+            // A default topic would overrule `on_missing_destination`.
+            (Some(route), _) => (route, &["default_stream"][..]),
+            (None, Some(routing)) => (routing, &["default_stream", "default_topic"][..]),
+            (None, None) => (&mut source.table, &["stream", "topic"][..]),
+        };
+        for (key, item) in keys.iter().zip([stream, topic]) {
+            if table.get(key).is_none() {
+                table.put(key, item);
+            }
+        }
+    }
+    source.table.put("routing", routing);
+    if !all.is_empty() {
+        let place = Place { key: "transforms".to_owned(), ..all[0].1.place.clone() };
+        source.table.put("transforms", place.item(Value::Table(all)));
+    }
+}

@@ -1,0 +1,139 @@
+//! What the runtime sees besides its own file: variables, the working directory and other files.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use super::input::Findings;
+use super::tree::{Item, Place, Value};
+use crate::config::reader::{nearest, words};
+use crate::config::{SecretError, Secrets, SystemSecrets};
+use crate::secret::Secret;
+
+/// Begins every variable of the runtime.
+pub(super) const PREFIX: &str = "IGGY_CONNECTORS_";
+
+/// Read access to files. An error says why, without the path.
+pub(super) trait Disk {
+    /// `None` if there is no such file.
+    fn read(&self, path: &Path) -> Result<Option<Secret>, String>;
+    /// The names of the files directly in a directory.
+    fn list(&self, directory: &Path) -> Result<Vec<String>, String>;
+    fn is_file(&self, path: &Path) -> bool;
+}
+
+pub(super) struct Environment<'d> {
+    pub disk: &'d dyn Disk,
+    /// The working directory, at which relative paths start.
+    directory: PathBuf,
+    variables: BTreeMap<String, Item>,
+    /// The names that the translation has looked up, whether they are set or not.
+    asked: RefCell<BTreeSet<String>>,
+}
+
+impl<'d> Environment<'d> {
+    /// The variables of the process, and below them those of the `.env` file.
+    pub fn new(
+        disk: &'d dyn Disk,
+        directory: PathBuf,
+        variables: impl IntoIterator<Item = (String, String)>,
+        findings: &Findings,
+    ) -> Environment<'d> {
+        let mut environment =
+            Environment { disk, directory, variables: BTreeMap::new(), asked: RefCell::default() };
+        variables.into_iter().for_each(|variable| environment.add("environment", variable));
+        let file = match environment.variable("IGGY_CONNECTORS_ENV_PATH") {
+            Some(path) => path.text().map(|path| environment.absolute(path)),
+            None => {
+                let mut files = environment.directory.ancestors().map(|it| it.join(".env"));
+                files.find(|file| disk.is_file(file))
+            }
+        };
+        if let Some(file) = file
+            && let Err(seen) = environment.add_file(&file)
+        {
+            let said = words(seen, "lines of NAME=value", "correct the file, or remove it");
+            findings.warn(&Place::of_file(file.display()), said);
+        }
+        environment
+    }
+
+    /// As in Iggy, the variables before a malformed line count. The line may hold a secret.
+    fn add_file(&mut self, file: &Path) -> Result<(), String> {
+        let text = self.disk.read(file).map_err(|why| format!("the file {why}"))?;
+        let text = text.ok_or("the file does not exist")?;
+        let lines = text.expose().trim_start_matches('\u{feff}').as_bytes();
+        for (count, variable) in dotenvy::from_read_iter(lines).enumerate() {
+            let entry = count + 1;
+            let malformed = |_| format!("entry {entry} is malformed, and the rest is not read");
+            self.add(&file.display().to_string(), variable.map_err(malformed)?);
+        }
+        Ok(())
+    }
+
+    /// The first value of a name counts.
+    fn add(&mut self, origin: &str, (name, text): (String, String)) {
+        let place = Place { key: name.clone(), ..Place::of_file(origin) };
+        let value = Value::Variable { name: name.clone(), text: text.into() };
+        self.variables.entry(name).or_insert(Item { value, place });
+    }
+
+    /// A variable that is set and not empty.
+    pub fn variable(&self, name: &str) -> Option<Item> {
+        self.asked.borrow_mut().insert(name.to_owned());
+        self.variables.get(name).filter(|item| item.text() != Some("")).cloned()
+    }
+
+    /// The variables that begin with `prefix` in any case, by the rest of their name in lower case.
+    pub fn with_prefix(&self, prefix: &str) -> Vec<(String, Item)> {
+        let matching = self.variables.iter().filter_map(|(name, item)| {
+            Some((name.to_uppercase().strip_prefix(prefix)?.to_lowercase(), item.clone()))
+        });
+        matching.collect()
+    }
+
+    /// Like [`Environment::with_prefix`], and no variable among them is reported as unknown.
+    pub fn take_prefix(&self, prefix: &str) -> Vec<(String, Item)> {
+        let variables = self.with_prefix(prefix);
+        self.asked.borrow_mut().extend(variables.iter().map(|(_, it)| it.place.key.clone()));
+        variables
+    }
+
+    /// Warns of the runtime's variables that nothing has looked up.
+    pub fn warn_of_unknown(&self, findings: &Findings) {
+        let asked = self.asked.borrow();
+        let known: Vec<&str> = asked.iter().filter_map(|name| name.strip_prefix(PREFIX)).collect();
+        for (name, item) in self.variables.iter().filter(|(name, _)| !asked.contains(*name)) {
+            let Some(rest) = name.strip_prefix(PREFIX) else { continue };
+            let advice = match nearest(rest, &known) {
+                Some(near) => format!("did you mean {PREFIX}{near}? Otherwise unset it"),
+                None => "unset it".to_owned(),
+            };
+            let expected = "the name of a key of the runtime or of a connector";
+            findings.warn(&item.place, words("unknown variable, ignored", expected, advice));
+        }
+    }
+
+    pub fn absolute(&self, path: impl AsRef<Path>) -> PathBuf {
+        self.directory.join(path).components().collect()
+    }
+
+    /// The path that `item` names, which then holds in any working directory.
+    pub fn absolute_item(&self, item: &Item) -> Item {
+        item.place.item(&*self.absolute(item.text().unwrap_or_default()).to_string_lossy())
+    }
+}
+
+impl Secrets for Environment<'_> {
+    fn env(&self, name: &str) -> Result<String, SecretError> {
+        self.variables.get(name).and_then(Item::text).map(str::to_owned).ok_or(SecretError::Unset)
+    }
+
+    fn file(&self, path: &str) -> Result<String, SecretError> {
+        SystemSecrets.file(path)
+    }
+
+    fn private_file(&self, path: &str) -> Result<String, SecretError> {
+        SystemSecrets.private_file(path)
+    }
+}

@@ -1,0 +1,135 @@
+//! Gives the translation this process's files and variables.
+#![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use super::environment::{Disk, Environment};
+use super::input::Findings;
+use super::tree::{Item, Place};
+use super::validate::{self, Validated};
+use super::{directory, runtime, translate};
+use crate::config::admin::{AdminAccess, read_access};
+use crate::config::describe::{self, Node};
+use crate::config::load::read_bounded;
+use crate::config::reader::{Document, words};
+use crate::config::{Config, ConfigErrors};
+use crate::secret::Secret;
+
+/// Begins the path of a configuration that is a file of Iggy's runtime. The arguments of the
+/// released commands have a path and nothing else to tell the two kinds of file apart.
+const MARK: &str = "iggy-connectors:";
+/// The runtime's file if neither the command line nor a variable names one. It may be absent.
+const DEFAULT_FILE: &str = "core/connectors/runtime/config.toml";
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The path under which [`Config::load`] reads the runtime's `file`. An empty one is the default.
+pub(crate) fn marked(file: &Path) -> PathBuf {
+    let mut path = std::ffi::OsString::from(MARK);
+    path.push(file);
+    path.into()
+}
+
+/// The runtime's file, if `path` is [`marked`].
+pub(crate) fn unmarked(path: &Path) -> Option<&Path> {
+    use std::os::unix::ffi::OsStrExt;
+    let file = path.as_os_str().as_bytes().strip_prefix(MARK.as_bytes())?;
+    Some(Path::new(std::ffi::OsStr::from_bytes(file)))
+}
+
+/// The configuration of the runtime's `file`, and its text as a file of ours.
+pub(crate) fn load(file: &Path, credentials: bool) -> Result<Validated, ConfigErrors> {
+    let opened = Opened::new(file)?;
+    let translation = translate(opened.table, &opened.environment, opened.findings)?;
+    let validated = validate::validate(translation, &opened.environment, credentials)?;
+    let config = Config { file: Some(marked(&opened.path)), ..validated.config };
+    Ok(Validated { config, ..validated })
+}
+
+/// The effective configuration. It would be incomplete if a source is refused.
+pub(crate) fn read_effective(file: &Path) -> Result<Node, ConfigErrors> {
+    let Validated { config, text, .. } = load(file, true)?;
+    config.refusals().map_or(Ok(()), Err)?;
+    let environment = Opened::new(file)?.environment;
+    describe::effective(&Document::new(text.expose(), "translation", &environment, true))
+}
+
+/// Reads no connector file, so that a client works in any directory.
+pub(crate) fn read_admin_access(file: &Path) -> Result<Option<AdminAccess>, ConfigErrors> {
+    let Opened { table, environment, findings, .. } = Opened::new(file)?;
+    let root = runtime::read(table, &environment, &findings).root;
+    let text = Secret::from(root.node().toml());
+    let access = read_access(&Document::new(text.expose(), "translation", &environment, true));
+    access.map_err(|it| ConfigErrors::new(validate::relocate(&root, it.findings())))
+}
+
+/// The runtime's file and its environment.
+struct Opened {
+    /// Absolute, and a readable file.
+    path: PathBuf,
+    table: Item,
+    environment: Environment<'static>,
+    findings: Findings,
+}
+
+impl Opened {
+    fn new(file: &Path) -> Result<Opened, ConfigErrors> {
+        let findings = Findings::default();
+        let variables = std::env::vars_os()
+            .filter_map(|(name, text)| Some((name.into_string().ok()?, text.into_string().ok()?)));
+        let directory = std::env::current_dir().unwrap_or_default();
+        let environment = Environment::new(&SystemDisk, directory, variables, &findings);
+        let variable = environment.variable("IGGY_CONNECTORS_CONFIG_PATH");
+        let named = Some(file).filter(|file| !file.as_os_str().is_empty());
+        let named = named.or(variable.as_ref().and_then(Item::text).map(Path::new));
+        let default = [DEFAULT_FILE, "/dev/null"].map(Path::new);
+        let file = named.unwrap_or(if default[0].exists() { default[0] } else { default[1] });
+        let Some(table) = directory::parse(file, &environment, &findings) else {
+            let mut errors = findings.errors.take();
+            if errors.is_empty() {
+                let advice = "check the path after --iggy-connectors";
+                let said = words("the file does not exist", "the file of Iggy's runtime", advice);
+                errors.push(Place::of_file(file.display()).finding(said));
+            }
+            return Err(ConfigErrors::new(errors));
+        };
+        Ok(Opened { path: environment.absolute(file), table, environment, findings })
+    }
+}
+
+struct SystemDisk;
+
+impl Disk for SystemDisk {
+    fn read(&self, path: &Path) -> Result<Option<Secret>, String> {
+        match read_bounded(path, MAX_FILE_BYTES) {
+            Ok(Some(bytes)) => match str::from_utf8(&bytes) {
+                Ok(text) => Ok(Some(text.into())),
+                Err(_) => Err("is not UTF-8".to_owned()),
+            },
+            Ok(None) => Err(format!("is larger than {MAX_FILE_BYTES} bytes")),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot be read: {error}")),
+        }
+    }
+
+    fn list(&self, directory: &Path) -> Result<Vec<String>, String> {
+        let unreadable = |error| format!("cannot be read: {error}");
+        let mut names = Vec::new();
+        for entry in std::fs::read_dir(directory).map_err(unreadable)? {
+            let entry = entry.map_err(unreadable)?;
+            let path = entry.path();
+            match entry.file_name().into_string() {
+                Ok(name) if path.is_file() => names.push(name),
+                Err(name) if path.extension().is_some_and(|it| it == "toml") => {
+                    return Err(format!("has the file {name:?}, whose name is not UTF-8"));
+                }
+                _ => {}
+            }
+        }
+        Ok(names)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        path.is_file()
+    }
+}

@@ -1,0 +1,111 @@
+//! Translates the files and variables of Iggy's connectors runtime to a configuration of ours.
+//!
+//! `runtime` reads the runtime's file, `directory` chooses the connector files, and `connector` and
+//! `plugins` turn each into a source. They build a `tree` whose text the ordinary reader loads in
+//! `validate`, so everything that this mode does has a native key. Only `load` opens files.
+
+mod connector;
+mod directory;
+mod environment;
+mod input;
+mod load;
+mod plugins;
+mod runtime;
+#[cfg(test)]
+mod tests;
+mod transforms;
+mod tree;
+mod validate;
+
+pub(crate) use load::{load, marked, read_admin_access, read_effective, unmarked};
+pub(crate) use validate::Validated;
+
+use self::environment::Environment;
+use self::input::Findings;
+use self::tree::{Item, Place};
+use super::reader::words;
+use super::{ConfigError, ConfigErrors};
+use crate::batch::SourceKey;
+
+/// The name of the runtime's own cluster, to which every source sends.
+const DESTINATION: &str = "iggy";
+/// Leaves room for the prefix of [`upstream_cluster`] in a name of 64 bytes.
+const MAX_NAME_BYTES: usize = 59;
+
+/// A connector that does not run, because its configuration has errors.
+#[derive(Clone, Debug)]
+pub(crate) struct RefusedSource {
+    pub key: SourceKey,
+    /// At least one.
+    pub errors: Vec<ConfigError>,
+}
+
+struct Translation {
+    /// The top-level table of a file of ours.
+    root: Item,
+    refused: Vec<RefusedSource>,
+    warnings: Vec<ConfigError>,
+    config_dir: Place,
+}
+
+/// Translates the runtime's file and its connectors. Errors are those that stop every source.
+fn translate(
+    file: Item,
+    environment: &Environment<'_>,
+    findings: Findings,
+) -> Result<Translation, ConfigErrors> {
+    let runtime = runtime::read(file, environment, &findings);
+    let files =
+        runtime.config_dir.iter().flat_map(|it| directory::read(it, environment, &findings));
+    let files: Vec<_> = files.collect();
+    let errors = findings.errors.take();
+    if !errors.is_empty() {
+        return Err(ConfigErrors::new(errors));
+    }
+    let runtime::Runtime { mut root, config_dir, state_path, mut native_sources } = runtime;
+    let (mut sources, mut clusters) = (root.place.table(), root.place.table());
+    let mut refused: Vec<RefusedSource> = Vec::new();
+    for file in files {
+        let (name, own) = (source_name(&file.key), Findings::default());
+        let native = native_sources.remove(&name);
+        let Some(mut source) = connector::read(file, &state_path, environment, &own) else {
+            continue;
+        };
+        if let Some(other) = sources.get(&name) {
+            let seen = format!("this key and that of {} give the name {name}", other.place.file);
+            own.fail(&source.table.place, words(seen, "a name of its own", "change one key"));
+        }
+        clusters.put(&upstream_cluster(&name), source.upstream.take());
+        sources.put(&name, source.table);
+        sources.put(&name, native);
+        findings.warnings.borrow_mut().extend(own.warnings.take());
+        let errors = own.errors.take();
+        if !errors.is_empty() {
+            refused.push(RefusedSource { key: name.into(), errors });
+        }
+    }
+    environment.warn_of_unknown(&findings);
+    root.put("clusters", clusters);
+    root.put("sources", sources);
+    root.put("sources", native_sources);
+    let config_dir = config_dir.map(|it| it.place).unwrap_or_default();
+    Ok(Translation { root, refused, warnings: findings.warnings.take(), config_dir })
+}
+
+/// The key itself if it is a usable name, and else a readable part and a hash of it. The name
+/// depends on no other key, because it names the source's state files.
+fn source_name(key: &str) -> String {
+    let is_usable = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '_' | '-');
+    if key.len() <= MAX_NAME_BYTES && key.chars().all(is_usable) && !key.starts_with('-') {
+        return key.to_owned();
+    }
+    let chars = key.trim_start_matches('-').chars().map(|c| c.to_ascii_lowercase());
+    let readable = chars.map(|c| if is_usable(c) { c } else { '_' }).take(MAX_NAME_BYTES - 9);
+    let hash = twox_hash::XxHash32::oneshot(0, key.as_bytes());
+    format!("{}-{hash:08x}", readable.collect::<String>())
+}
+
+/// The name of the cluster that a mirror reads.
+fn upstream_cluster(source: &str) -> String {
+    format!("from_{source}")
+}

@@ -1,0 +1,87 @@
+//! Iggy's `postgres` source, which is `postgres_poll` or `postgres_cdc` by its `mode`.
+
+use super::{Input, Payload, Source};
+use crate::config::iggy_connectors::tree::{Item, Value};
+use crate::config::reader::words;
+
+const POLLING_KEYS: &[&str] = &[
+    "poll_interval",
+    "batch_size",
+    "tracking_column",
+    "primary_key_column",
+    "initial_offset",
+    "custom_query",
+    "delete_after_read",
+    "processed_column",
+    "payload_column",
+    "payload_format",
+    "include_metadata",
+    "snake_case_columns",
+];
+const CAPTURE_KEYS: &[&str] = &["replication_slot", "cdc_backend", "capture_operations"];
+/// One connection is used and retried without end, and Iggy itself ignores the last two.
+const UNUSED_KEYS: &[&str] =
+    &["max_connections", "max_retries", "retry_delay", "enable_wal_cdc", "publication_name"];
+
+pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+    let mode = config.require("mode", Input::text);
+    config.rest.put("mode", mode);
+    let is_capture = config.word("mode", &["polling", "cdc"]).0 == "cdc";
+    let table = &mut source.table;
+    table.set("kind", if is_capture { "postgres_cdc" } else { "postgres_poll" });
+    table.put("connection", config.require("connection_string", Input::text));
+    table.put("tables", config.require("tables", Input::typed));
+    let payload = if is_capture { capture(config, table) } else { polling(config, table) };
+    config.skip(if is_capture { POLLING_KEYS } else { CAPTURE_KEYS });
+    config.skip(UNUSED_KEYS);
+    payload
+}
+
+fn set_envelope(table: &mut Item) {
+    table.put("envelope", table.place.child("envelope").item("iggy"));
+}
+
+fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
+    if let ("pg_replicate", place) = config.word("cdc_backend", &["builtin", "pg_replicate"]) {
+        let said = words("pg_replicate is not available", "\"builtin\"", "remove the key");
+        config.findings.fail(&place, said);
+    }
+    if table.get("tables").is_some_and(|it| matches!(&it.value, Value::List(all) if all.is_empty()))
+    {
+        table.set("tables", "*");
+    }
+    table.put("slot", config.text_or("replication_slot", "iggy_slot"));
+    table.set("decoder", "test_decoding");
+    set_envelope(table);
+    let operations = ["INSERT", "UPDATE", "DELETE"].map(|it| config.place().item(it));
+    let operations = Value::List(operations.into());
+    table.put("capture_operations", config.typed_or("capture_operations", operations));
+    Payload::Json
+}
+
+fn polling(config: &mut Input<'_>, table: &mut Item) -> Payload {
+    table.put("poll_interval", config.interval("poll_interval", "10s", "10s"));
+    table.put("batch_size", config.typed_or("batch_size", 1000_u64));
+    table.put("tracking_column", config.text_or("tracking_column", "id"));
+    for key in ["primary_key_column", "initial_offset", "custom_query", "processed_column"] {
+        table.put(key, config.take(key));
+    }
+    for key in ["delete_after_read", "include_metadata", "snake_case_columns"] {
+        table.put(key, config.typed(key));
+    }
+    let Some(column) = config.filled("payload_column") else {
+        config.skip(&["payload_format"]);
+        set_envelope(table);
+        return Payload::Json;
+    };
+    table.put("payload_column", column);
+    let formats = ["json", "json_direct", "jsonb", "jsonb_direct", "bytea", "raw", "text"];
+    let (format, place) = config.word("payload_format", &formats);
+    let (format, payload) = match format {
+        "bytea" | "raw" => ("bytea", Payload::Raw),
+        "text" => ("text", Payload::Text),
+        _ => ("json_direct", Payload::Json),
+    };
+    table.put("payload_format", place.item(format));
+    payload
+}

@@ -1,0 +1,12 @@
+//! Iggy's `random` source, whose keys and defaults are those of `kind = "random"`.
+
+use super::{Input, Payload, Source};
+
+pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+    source.table.set("kind", "random");
+    source.table.put("interval", config.duration("interval", "1s", "1s"));
+    for key in ["messages_range", "payload_size", "max_count"] {
+        source.table.put(key, config.typed(key));
+    }
+    Payload::Json
+}

@@ -1,0 +1,157 @@
+//! The runtime's own file: the cluster, the state directory, the HTTP interface and the log.
+
+use std::path::{Path, PathBuf};
+
+use super::DESTINATION;
+use super::environment::{Environment, PREFIX};
+use super::input::{Findings, Input};
+use super::tree::{Item, Value};
+use crate::config::reader::words;
+
+/// Our state directory within Iggy's, whose own files stay as they are.
+const STATE_DIRECTORY: &str = "tidegate";
+const CORS_KEYS: &[&str] = &[
+    "allowed_methods",
+    "allowed_origins",
+    "allowed_headers",
+    "exposed_headers",
+    "allow_credentials",
+    "allow_private_network",
+];
+
+pub(super) struct Runtime {
+    /// `daemon`, `admin` and `clusters` of a file of ours.
+    pub root: Item,
+    /// `None` after an error.
+    pub config_dir: Option<Item>,
+    /// Iggy's state directory, as an absolute path.
+    pub state_path: PathBuf,
+    /// `[tidegate.sources]`, whose keys are added to those of the translation.
+    pub native_sources: Item,
+}
+
+pub(super) fn read(file: Item, environment: &Environment<'_>, findings: &Findings) -> Runtime {
+    let mut root = file.place.table();
+    let mut input = Input::new(environment, findings, file, Some(PREFIX.to_owned()));
+    let state = read_state(input.table("state"));
+    let state_path = environment.absolute(state.text().unwrap_or_default());
+    let mut daemon = root.place.table();
+    let state_dir = state_path.join(STATE_DIRECTORY);
+    daemon.put("state_dir", state.place.item(&*state_dir.to_string_lossy()));
+    let mut logging = input.table("logging");
+    daemon.set("log_format", logging.word("format", &["text", "json"]).0);
+    logging.finish();
+    root.put("daemon", daemon);
+    root.put("admin", read_http(input.table("http")));
+    let mut clusters = root.place.table();
+    clusters.put(DESTINATION, read_cluster(input.table("iggy")));
+    root.put("clusters", clusters);
+    read_telemetry(input.table("telemetry"));
+    let config_dir = read_provider(input.table("connectors"));
+    let mut native = input.table("tidegate");
+    let native_sources = native.table("sources").rest;
+    native.rest.entries().iter().for_each(|(key, item)| root.put(key, item.clone()));
+    input.finish();
+    Runtime { root, config_dir, state_path, native_sources }
+}
+
+/// The path of the state directory.
+fn read_state(mut state: Input<'_>) -> Item {
+    if let ("http", place) = state.word("storage", &["file", "http"]) {
+        let advice = "save each source's state as source_KEY.state in state.path, and set \"file\"";
+        let said = words("state behind HTTP is not available", "\"file\"", advice);
+        state.findings.fail(&place, said);
+    }
+    state.skip(&["http"]);
+    state.environment.take_prefix(&format!("{PREFIX}STATE_HTTP_"));
+    let path = state.text_or("path", "local_state");
+    state.finish();
+    path
+}
+
+/// The directory of the connector files.
+fn read_provider(mut connectors: Input<'_>) -> Option<Item> {
+    if let ("http", place) = connectors.word("config_type", &["local", "http"]) {
+        let advice = "save the active configurations as files, and set \"local\" and config_dir";
+        let said = words("the HTTP config provider is not available", "\"local\"", advice);
+        connectors.findings.fail(&place, said);
+        return None;
+    }
+    let directory = connectors.require("config_dir", Input::filled);
+    connectors.finish();
+    directory
+}
+
+fn read_cluster(mut iggy: Input<'_>) -> Item {
+    let mut cluster = iggy.place().table();
+    cluster.put("address", iggy.text_or("address", "localhost:8090"));
+    let login = ["username", "password"].map(|key| (key, iggy.text_or(key, "iggy")));
+    match iggy.filled("token") {
+        Some(token) => cluster.put("token", token_or_file(token, iggy.environment)),
+        None => login.into_iter().for_each(|(key, item)| cluster.put(key, item)),
+    }
+    let mut input = iggy.table("tls");
+    let ca_file = input.text_or("ca_file", "core/certs/iggy_ca_cert.pem");
+    let mut tls = input.place().table();
+    tls.put("ca_file", iggy.environment.absolute_item(&ca_file));
+    tls.put("domain", input.filled("domain"));
+    cluster.put("tls", input.enabled("enabled", false).map(|_| tls));
+    input.finish();
+    iggy.finish();
+    cluster
+}
+
+/// `file:PATH` stands for the content of a file, and `~` in it for the home directory.
+fn token_or_file(token: Item, environment: &Environment<'_>) -> Item {
+    let Some(path) = token.text().and_then(|text| text.strip_prefix("file:")) else { return token };
+    let home = environment.variable("HOME");
+    let path = match (path.strip_prefix("~/"), home.as_ref().and_then(Item::text)) {
+        (Some(rest), Some(home)) => Path::new(home).join(rest),
+        _ => PathBuf::from(path),
+    };
+    token.place.item(Value::File(environment.absolute(path).to_string_lossy().into_owned()))
+}
+
+/// `[admin]`, unless the interface is disabled.
+fn read_http(mut http: Input<'_>) -> Option<Item> {
+    let findings = http.findings;
+    let is_enabled = http.enabled("enabled", true).is_some();
+    let mut admin = http.place().table();
+    let address = http.text_or("address", "127.0.0.1:8081");
+    admin.put("listen", super::plugins::numeric_address(address));
+    admin.put("token", http.filled("api_key"));
+    let (mut metrics, mut tls, mut cors) =
+        (http.table("metrics"), http.table("tls"), http.table("cors"));
+    let endpoint = metrics.text_or("endpoint", "/metrics");
+    if metrics.enabled("enabled", false).is_some() && endpoint.text() != Some("/metrics") {
+        let said = words("metrics are served at /metrics only", "\"/metrics\"", "scrape that path");
+        findings.warn(&endpoint.place, said);
+    }
+    if let Some(place) = tls.enabled("enabled", false).filter(|_| is_enabled) {
+        let advice = "listen on loopback behind a proxy with TLS, and set false";
+        findings.fail(&place, words("the admin interface has no TLS", "false", advice));
+    }
+    if let Some(place) = cors.enabled("enabled", false).filter(|_| is_enabled) {
+        let advice = "add the headers in a proxy, and set false";
+        findings.warn(&place, words("the admin interface sends no CORS headers", "false", advice));
+    }
+    tls.skip(&["cert_file", "key_file"]);
+    cors.skip(CORS_KEYS);
+    [metrics, tls, cors, http].into_iter().for_each(Input::finish);
+    is_enabled.then_some(admin)
+}
+
+fn read_telemetry(mut telemetry: Input<'_>) {
+    if let Some(place) = telemetry.enabled("enabled", false) {
+        let advice = "collect the log from standard error and scrape /metrics, and set false";
+        let said = words("nothing is exported to OpenTelemetry", "false", advice);
+        telemetry.findings.warn(&place, said);
+    }
+    telemetry.skip(&["service_name"]);
+    for signal in ["logs", "traces"] {
+        let mut exporter = telemetry.table(signal);
+        exporter.skip(&["transport", "endpoint"]);
+        exporter.finish();
+    }
+    telemetry.finish();
+}

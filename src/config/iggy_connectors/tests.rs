@@ -1,0 +1,367 @@
+//! The translation of files in memory. Nothing here connects or listens.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::environment::Disk;
+use super::*;
+use crate::config::{Config, Credentials, FieldValue, Transform};
+use crate::secret::Secret;
+
+const RUNTIME: &str = "[connectors]\nconfig_dir = \"c\"\n";
+const RANDOM: &str = "libiggy_connector_random_source";
+
+/// Files by their path below the working directory `/w/d`, and variables.
+#[derive(Default)]
+struct Setup {
+    runtime: String,
+    files: BTreeMap<PathBuf, String>,
+    variables: Vec<(String, String)>,
+}
+
+impl Disk for Setup {
+    fn read(&self, path: &Path) -> Result<Option<Secret>, String> {
+        Ok(self.files.get(path).map(|text| text.as_str().into()))
+    }
+
+    fn list(&self, directory: &Path) -> Result<Vec<String>, String> {
+        let names = self.files.keys().filter_map(|path| path.strip_prefix(directory).ok());
+        Ok(names.map(|name| name.display().to_string()).collect())
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.files.contains_key(path)
+    }
+}
+
+impl Setup {
+    /// One random source with the key `good`.
+    fn new() -> Setup {
+        let text = connector("good", RANDOM, "").replace("\"t\"", "\"good\"");
+        Setup::default().file("c/good.toml", &text)
+    }
+
+    fn file(mut self, path: &str, text: &str) -> Setup {
+        self.files.insert(Path::new("/w/d").join(path), text.to_owned());
+        self
+    }
+
+    fn variable(mut self, name: &str, text: &str) -> Setup {
+        self.variables.push((format!("IGGY_CONNECTORS_{name}"), text.to_owned()));
+        self
+    }
+
+    fn runtime(self, text: &str) -> Setup {
+        Setup { runtime: text.to_owned(), ..self }
+    }
+
+    fn load(&self) -> Result<Validated, ConfigErrors> {
+        let findings = Findings::default();
+        let environment = Environment::new(self, "/w/d".into(), self.variables.clone(), &findings);
+        let file = Item::parse(&format!("{}\n{RUNTIME}", self.runtime), "config.toml")?;
+        validate::validate(translate(file, &environment, findings)?, &environment, true)
+    }
+
+    fn config(&self) -> Config {
+        self.load().unwrap_or_else(|errors| panic!("{errors}")).config
+    }
+
+    fn errors(&self) -> String {
+        self.load().err().expect("errors").to_string()
+    }
+
+    /// The translation, in which no source is refused.
+    fn toml(&self) -> toml::Table {
+        let Validated { config, text, .. } = self.load().unwrap_or_else(|it| panic!("{it}"));
+        assert_eq!(config.refusals(), None);
+        text.expose().parse().unwrap()
+    }
+}
+
+/// `more` begins on line 11, in the `[[streams]]` entry.
+fn connector(key: &str, path: &str, more: &str) -> String {
+    let key = toml::Value::from(key);
+    format!(
+        "type = \"source\"\nkey = {key}\nenabled = true\nversion = 0\nname = \"n\"\n\
+         path = \"{path}\"\n[[streams]]\nstream = \"s\"\ntopic = \"t\"\nschema = \"json\"\n{more}"
+    )
+}
+
+fn plugin(name: &str, config: &str) -> String {
+    let path = format!("../lib/libiggy_connector_{name}_source.so");
+    connector("x", &path, &format!("[plugin_config]\n{config}"))
+}
+
+/// Checks that the source `x` has these keys, among others.
+#[track_caller]
+fn assert_source(setup: &Setup, expected: &str) {
+    let source = &setup.toml()["sources"]["x"];
+    for (key, value) in expected.parse::<toml::Table>().unwrap() {
+        assert_eq!(source.get(&key), Some(&value), "{key} of {source}");
+    }
+}
+
+fn with(text: &str) -> Setup {
+    Setup::new().file("c/x.toml", text)
+}
+
+/// The errors of the source in `text`, beside which another one runs.
+#[track_caller]
+fn refusal(text: &str) -> String {
+    let config = with(text).config();
+    assert_eq!(config.sources().map(|it| &**it.0).collect::<Vec<_>>(), ["good"]);
+    config.refusals().expect("a refusal").to_string()
+}
+
+fn warnings(setup: &Setup) -> String {
+    setup.config().warnings.iter().map(|it| format!("{it}\n")).collect()
+}
+
+#[test]
+fn the_runtime_has_the_defaults_of_iggy() {
+    let config = Setup::new().config();
+    assert_eq!(config.daemon.state_dir, Path::new("/w/d/local_state/tidegate"));
+    assert_eq!(config.clusters["iggy"].addresses, ["localhost:8090"]);
+    assert_eq!(config.admin.unwrap().listen.to_string(), "127.0.0.1:8081");
+    assert_eq!(config.warnings, []);
+    assert!(Setup::new().runtime("http.enabled = false").config().admin.is_none());
+}
+
+#[test]
+fn a_variable_wins_over_the_env_file_which_wins_over_the_file() {
+    let lines = "IGGY_CONNECTORS_IGGY_USERNAME=dot\nIGGY_CONNECTORS_IGGY_PASSWORD=dot";
+    let setup = Setup::new()
+        .runtime("[iggy]\nusername = \"file\"\npassword = \"file\"\naddress = \"file.invalid:1\"")
+        .file("/w/.env", lines)
+        .variable("IGGY_PASSWORD", "0012345")
+        .variable("IGGY_ADDRESS", "");
+    let Validated { config, text, variables } = setup.load().unwrap();
+    let cluster = &config.clusters["iggy"];
+    let login = Credentials::Password { username: "dot".into(), password: "0012345".into() };
+    assert!(cluster.credentials.is(&login));
+    assert_eq!(cluster.addresses, ["file.invalid:1"]);
+    assert!(text.expose().contains("password = \"${env:IGGY_CONNECTORS_IGGY_PASSWORD}\""));
+    assert_eq!(variables, ["IGGY_CONNECTORS_IGGY_PASSWORD", "IGGY_CONNECTORS_IGGY_USERNAME"]);
+}
+
+#[test]
+fn variables_set_the_keys_of_a_connector() {
+    let setup = with(&connector("my-src", RANDOM, ""))
+        .variable("SOURCE_GOOD_ENABLED", "FALSE")
+        .variable("SOURCE_MY-SRC_STREAMS_0_TOPIC", "other")
+        .variable("SOURCE_MY-SRC_PLUGIN_CONFIG_MESSAGES_RANGE", "[3, 4]");
+    let sources = &setup.toml()["sources"];
+    assert_eq!(sources.get("good"), None);
+    assert_eq!(sources["my-src"]["messages_range"], toml::Value::from(vec![3, 4]));
+    let config = setup.config();
+    assert_eq!(config.routed[0].delivery.routing.bound.as_ref().unwrap().to_string(), "s/other");
+    assert_eq!(config.warnings, []);
+}
+
+#[test]
+fn the_active_version_runs_or_else_the_highest() {
+    let version = |number: u32| {
+        plugin("random", &format!("payload_size = {number}"))
+            .replace("version = 0", &format!("version = {number}"))
+    };
+    let both = || with(&version(10)).file("c/y.toml", &version(9)).file("c/.z.toml", "junk");
+    assert_source(&both(), "payload_size = 10");
+    let active = |text| both().file("c/.active_versions.toml", text);
+    assert_source(&active("[sources]\nx = 9"), "payload_size = 9");
+    let refused = |setup: Setup| setup.config().refusals().unwrap().to_string();
+    assert!(refused(active("[sources]\nx = 8")).starts_with("c/.active_versions.toml:2:1"));
+    assert!(refused(both().file("c/z.toml", &version(10))).contains("c/x.toml has the same key"));
+}
+
+#[test]
+fn what_cannot_be_honoured_refuses_its_source_alone() {
+    let random = |more| connector("x", RANDOM, more);
+    let mirror = "connection_string = \"iggy://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
+                  upstream_topic = \"b\"\n";
+    let delete = "[transforms.delete_fields]\nenabled = true\nfields = [\"a\"]";
+    for (text, expected) in [
+        (random("").replace("json", "avro"), "10:1: streams[0].schema: the schema \"avro\""),
+        (random("[[streams]]\nstream = \"a\""), "streams[1]: several [[streams]]"),
+        (random("send_mode = \"Background\""), "11:1: streams[0].send_mode: background sending"),
+        (random("[plugin_config.background]"), "plugin_config.background: background sending"),
+        (random("[transforms.avro_convert]"), "the transform avro_convert is not available"),
+        (random("partition_id = 1"), "a fixed partition"),
+        (format!("exactly_once = true\n{}", random("")), "1:1: exactly_once"),
+        (random("").replace("enabled = true", ""), "enabled: the key is missing"),
+        (plugin("iggy", &format!("{mirror}{delete}")), "not available on a mirror"),
+        (plugin("iggy", &format!("{mirror}include_user_headers = false")), "user headers"),
+    ] {
+        let refusal = refusal(&text);
+        assert!(refusal.starts_with("c/x.toml") && refusal.contains(expected), "{refusal}");
+    }
+}
+
+#[test]
+fn an_error_of_the_reader_names_the_place_that_the_user_wrote() {
+    let seen = refusal(&plugin("random", "messages_range = [5, 1]"));
+    assert!(seen.starts_with("c/x.toml:12:1: plugin_config.messages_range: [5, 1] is"), "{seen}");
+    let seen = refusal(&plugin("random", "routing.admission.mode = \"opn\""));
+    assert!(seen.starts_with("c/x.toml:12:19: plugin_config.routing.admission.mode"), "{seen}");
+    let seen = refusal(&plugin("random", "routing.max_destinations = 1"));
+    assert!(seen.contains("move the key to [plugin_config.routing.admission]"), "{seen}");
+    let mirror = "connection_string = \"iggy://u:hunter2@h:x\"\nupstream_stream = \"a\"\n\
+                  upstream_topic = \"b\"";
+    let seen = refusal(&plugin("iggy", mirror));
+    assert!(seen.starts_with("c/x.toml:12:1: plugin_config.connection_string"), "{seen}");
+    assert!(!seen.contains("hunter2"), "{seen}");
+    let seen = Setup::new().variable("IGGY_PASSWORD", "hunter2\nb").errors();
+    assert!(seen.starts_with("environment: IGGY_CONNECTORS_IGGY_PASSWORD: "), "{seen}");
+    assert!(!seen.contains("hunter2"), "{seen}");
+}
+
+#[test]
+fn errors_of_the_runtime_or_of_every_source_stop_the_start() {
+    let provider = Setup::new().variable("CONNECTORS_CONFIG_TYPE", "http");
+    assert!(provider.errors().contains("the HTTP config provider is not available"));
+    assert!(Setup::new().runtime("state.storage = \"http\"").errors().contains("state.storage"));
+    assert!(Setup::new().runtime("http.tls.enabled = true").errors().contains("has no TLS"));
+    assert!(with("password = hunter2").errors().starts_with("c/x.toml:1:"));
+    assert!(Setup::default().errors().contains("connectors.config_dir: no source is enabled"));
+    let only = Setup::default().file("c/x.toml", &plugin("random", "max_count = -1"));
+    assert!(only.errors().contains("plugin_config.max_count"));
+}
+
+#[test]
+fn what_iggy_ignores_is_a_warning() {
+    let config = "intervall = \"1s\"\ninterval = \"soon\"\n[transforms.add_fields]\n\
+                  fields = [{ key = \"a\", value.static = 1, note = 2 }]";
+    let sink = |key| format!("type = \"sink\"\nkey = \"{key}\"");
+    let setup = with(&plugin("random", config))
+        .file("c/a.toml", &sink("a"))
+        .file("c/b.toml", &sink("b"))
+        .runtime("iggy.adress = \"h:1\"")
+        .variable("SINK_A_ENABLED", "true")
+        .variable("IGGY_PASWORD", "hunter2");
+    let seen = warnings(&setup);
+    for part in [
+        "did you mean \"interval\"",
+        "did you mean \"address\"",
+        "did you mean IGGY_CONNECTORS_IGGY_PASSWORD?",
+        "plugin_config.interval: not a usable duration, so 1s applies",
+        "transforms.add_fields.fields[0].note: unknown key",
+        "sinks do not run here: \"a\", \"b\"",
+    ] {
+        assert!(seen.contains(part), "{part}: {seen}");
+    }
+    assert_eq!((setup.config().warnings.len(), seen.contains("hunter2")), (6, false));
+}
+
+#[test]
+fn the_streams_entry_is_the_default_of_a_route() {
+    let route = "routing.admission.max_destinations = 7\n[transforms.route]\nenabled = true\n\
+                 topic_field = \"title\"\nmapping = { Hello = \"greetings\" }";
+    let config = with(&plugin("random", route)).config();
+    let delivery = &config.routed[1].delivery;
+    assert_eq!(
+        delivery.literals().iter().map(|it| it.to_string()).collect::<String>(),
+        "s/greetings"
+    );
+    assert_eq!(delivery.routing.admission.max_destinations, 7);
+}
+
+#[test]
+fn the_table_tidegate_adds_native_keys() {
+    let native = "[tidegate]\ndaemon.shards = 1\nsources.x.max_in_flight_batches = 2\n\
+                  sources.good.auto_create = false";
+    let setup =
+        with(&plugin("random", "")).runtime(native).variable("SOURCE_GOOD_ENABLED", "false");
+    assert_source(&setup, "kind = \"random\"\nmax_in_flight_batches = 2");
+    assert_eq!(setup.toml()["daemon"]["shards"].as_integer(), Some(1));
+}
+
+#[test]
+fn a_mirror_has_its_own_upstream_cluster() {
+    let config = "connection_string = \"iggy+tcp://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
+                  upstream_topic = \"b\"\ninitial_offset = \"42\"";
+    assert_source(
+        &with(&plugin("iggy", config)),
+        "kind = \"iggy\"\nfrom = \"from_x\"\ninitial_offset = 42\n\
+         include = [{ stream = \"a\", topic = \"b\", to_stream = \"s\", to_topic = \"t\" }]",
+    );
+}
+
+#[test]
+fn a_native_source_cannot_send_in_the_background_either() {
+    for (kind, key) in [("iggy", "send_mode = \"background\""), ("random", "background = true")] {
+        let text = format!("[daemon]\nstate_dir = \".\"\n[sources.a]\nkind = {kind:?}\n{key}");
+        let errors = Config::parse(&text, "t", &crate::config::SystemSecrets).unwrap_err();
+        assert_eq!(errors.findings().len(), 1);
+        assert_eq!(errors.findings()[0].seen, "background sending is not available");
+    }
+}
+
+/// State files have these names, so they must never change.
+#[test]
+fn names_are_stable() {
+    assert_eq!(source_name("orders_2-a"), "orders_2-a");
+    assert_eq!(source_name("Shop.Orders"), "shop_orders-7d6d2740");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(19),
+        cases: 64,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn every_key_is_a_source_of_its_own(
+        keys in prop::collection::btree_set("[aA._é-]{1,3}|[a-b]{57,70}", 1..6),
+    ) {
+        let setup = keys.iter().enumerate().fold(Setup::default(), |setup, (index, key)| {
+            setup.file(&format!("c/{index}.toml"), &connector(key, RANDOM, ""))
+        });
+        prop_assert_eq!(setup.config().routed.len(), keys.len());
+    }
+
+    #[test]
+    fn text_stays_literal(text in r#"(\$|\$\{|\}|env:HOME|["'\\\n\x00é a]){0,8}"#) {
+        let value = toml::Value::from(text.as_str());
+        let more = format!("[[transforms.add_fields.fields]]\nkey = \"k\"\nvalue.static = {value}");
+        let config = with(&connector("x", RANDOM, &more)).config();
+        let [Transform::AddFields(fields)] = &config.routed[1].delivery.transforms[..] else {
+            panic!("{config:?}");
+        };
+        let FieldValue::Static(json) = &fields[0].value else { panic!("{config:?}") };
+        prop_assert_eq!(serde_json::from_str::<String>(json).unwrap(), text);
+    }
+
+    #[test]
+    fn any_value_of_any_key_gives_findings_in_the_files_of_the_user(
+        name in "random|iggy|postgres|http|elasticsearch|influxdb|other",
+        lines in prop::collection::btree_map(
+            "mode|tables|interval|routing|url|query|version|endpoints|listen_addr|initial_offset|\
+             connection_string|token|password|routing\\.by_table|payload_column",
+            r#""cdc"|"v3"|""|-1|1\.5|nan|true|\[\]|\[1, "a"\]|\[\{\}\]|\{ a = 1 \}|1979-05-27"#,
+            0..6,
+        ),
+    ) {
+        let lines: String = lines.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
+        let setup = with(&plugin(&name, &lines));
+        let setup = setup.variable("SOURCE_X_PLUGIN_CONFIG_TOKEN", "hunter2");
+        let findings = match setup.load() {
+            Ok(Validated { config, text, .. }) => {
+                prop_assert!(!text.expose().contains("hunter2"));
+                prop_assert_eq!(config.sources().count() + config.refused.len(), 2);
+                let errors = config.refused.into_iter().flat_map(|it| it.errors);
+                errors.chain(config.warnings).collect()
+            }
+            Err(errors) => {
+                prop_assert!(errors.to_string().starts_with("c/x.toml:1"), "{}", errors);
+                errors.findings().to_vec()
+            }
+        };
+        for finding in findings {
+            prop_assert!(["c/x.toml", "environment"].contains(&&*finding.file), "{}", finding);
+            prop_assert!(!finding.to_string().contains("hunter2"), "{}", finding);
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! A TOML tree in which every value knows where the user wrote it. The translation moves values
+//! from the trees of Iggy's files into one of ours, so an error in ours can name their place.
+
+use std::collections::BTreeMap;
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use crate::config::describe::{Entry, Node, Origin};
+use crate::config::reader::{Document, Words, dotted};
+use crate::config::{ConfigError, ConfigErrors, Position, SystemSecrets, secret};
+use crate::secret::Secret;
+
+/// A key in one of the user's files, or a variable.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Place {
+    pub file: String,
+    pub at: Option<Position>,
+    pub key: String,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Item {
+    pub value: Value,
+    pub place: Place,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Value {
+    /// A string in which `${` is literal.
+    Text(Secret),
+    /// A number or a boolean, as TOML writes it.
+    Literal(String),
+    /// The text of a variable. It is written as a reference, because it may be a secret.
+    Variable {
+        name: String,
+        text: Secret,
+    },
+    /// The content of the file with this absolute path.
+    File(String),
+    List(Vec<Item>),
+    /// In the order of the file.
+    Table(Vec<(String, Item)>),
+}
+
+impl Place {
+    pub fn of_file(file: impl ToString) -> Place {
+        Place { file: file.to_string(), ..Place::default() }
+    }
+
+    /// The place that an absent key of this table would have.
+    pub fn child(&self, key: &str) -> Place {
+        Place { key: dotted(&self.key, key), ..self.clone() }
+    }
+
+    pub fn finding(&self, Words { seen, expected, advice }: Words) -> ConfigError {
+        let Place { file, at, key } = self.clone();
+        ConfigError { file, at, key, seen, expected, advice }
+    }
+
+    pub fn item(&self, value: impl Into<Value>) -> Item {
+        Item { value: value.into(), place: self.clone() }
+    }
+
+    pub fn table(&self) -> Item {
+        self.item(Value::Table(Vec::new()))
+    }
+}
+
+impl From<&str> for Value {
+    fn from(text: &str) -> Value {
+        Value::Text(text.into())
+    }
+}
+
+impl From<bool> for Value {
+    fn from(value: bool) -> Value {
+        Value::Literal(value.to_string())
+    }
+}
+
+impl From<u64> for Value {
+    fn from(value: u64) -> Value {
+        Value::Literal(value.to_string())
+    }
+}
+
+impl Item {
+    /// The table that is the file `name`.
+    pub fn parse(text: &str, name: &str) -> Result<Item, ConfigErrors> {
+        let root = crate::config::parse_toml(&Document::new(text, name, &SystemSecrets, false))?;
+        let starts = text.match_indices('\n').map(|(at, _)| at + 1);
+        let file = ParsedFile { text, line_starts: [0].into_iter().chain(starts).collect() };
+        Ok(file.table(&root, Place::of_file(name)))
+    }
+
+    pub fn text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Text(text) | Value::Variable { text, .. } => Some(text.expose()),
+            _ => None,
+        }
+    }
+
+    /// The number or boolean that the item is, or that its variable spells.
+    pub fn literal<T: std::str::FromStr>(&self) -> Option<T> {
+        match self.clone().typed().value {
+            Value::Literal(text) => text.parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Gives a variable the type that Iggy guesses from its text.
+    pub fn typed(self) -> Item {
+        let Value::Variable { text, .. } = &self.value else { return self };
+        let text = text.expose();
+        let value = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            Some(list) => {
+                let element = |it| self.place.item(guess(it).unwrap_or_else(|| Value::from(it)));
+                Some(Value::List(elements(list).map(element).collect()))
+            }
+            None => guess(text),
+        };
+        Item { value: value.unwrap_or(self.value), place: self.place }
+    }
+
+    /// The entries of a table; any other value has none.
+    pub fn entries(&self) -> &[(String, Item)] {
+        if let Value::Table(entries) = &self.value { entries } else { &[] }
+    }
+
+    pub fn get(&self, key: &str) -> Option<&Item> {
+        self.entries().iter().find(|(name, _)| name == key).map(|(_, item)| item)
+    }
+
+    pub fn remove(&mut self, key: &str) -> Option<Item> {
+        let Value::Table(entries) = &mut self.value else { return None };
+        Some(entries.remove(entries.iter().position(|(name, _)| name == key)?).1)
+    }
+
+    /// Adds a key to a table. Two tables are merged, and any other value is replaced.
+    pub fn put(&mut self, key: &str, item: impl Into<Option<Item>>) {
+        let (Value::Table(entries), Some(item)) = (&mut self.value, item.into()) else { return };
+        let Some((_, old)) = entries.iter_mut().find(|(name, _)| name == key) else {
+            return entries.push((key.to_owned(), item));
+        };
+        match (matches!(old.value, Value::Table(_)), item.value) {
+            (true, Value::Table(more)) => more.into_iter().for_each(|(key, it)| old.put(&key, it)),
+            (_, value) => *old = Item { value, place: item.place },
+        }
+    }
+
+    /// Adds a value that the user did not write. Its place is that of the table.
+    pub fn set(&mut self, key: &str, value: impl Into<Value>) {
+        self.put(key, self.place.item(value));
+    }
+
+    /// Removes a key from the table under `table`.
+    pub fn remove_from(&mut self, table: &str, key: &str) -> Option<Item> {
+        let Value::Table(entries) = &mut self.value else { return None };
+        entries.iter_mut().find(|(name, _)| name == table)?.1.remove(key)
+    }
+
+    /// The item as our files write it.
+    pub fn node(&self) -> Node {
+        match &self.value {
+            Value::Literal(text) => Node::Literal(text.clone()),
+            Value::Variable { name, .. } if secret::is_variable_name(name) => {
+                Node::Text(format!("${{env:{name}}}"))
+            }
+            Value::Text(text) | Value::Variable { text, .. } => text.expose().into(),
+            Value::File(path) => Node::Text(format!("${{file:{path}}}")),
+            Value::List(items) => Node::List(items.iter().map(Item::node).collect()),
+            Value::Table(entries) => {
+                let entry = |(key, item): &(String, Item)| Entry {
+                    key: key.clone(),
+                    value: item.node(),
+                    origin: Origin::File,
+                };
+                Node::Table(entries.iter().map(entry).collect())
+            }
+        }
+    }
+
+    /// This item and all below it, by the paths that the reader gives them.
+    pub fn by_path(&self) -> BTreeMap<String, &Item> {
+        let (mut all, mut open) = (BTreeMap::new(), vec![(String::new(), self)]);
+        while let Some((path, item)) = open.pop() {
+            open.extend(item.entries().iter().map(|(key, it)| (dotted(&path, key), it)));
+            if let Value::List(items) = &item.value {
+                open.extend(items.iter().enumerate().map(|(at, it)| (format!("{path}[{at}]"), it)));
+            }
+            all.insert(path, item);
+        }
+        all
+    }
+}
+
+/// The boolean or number that `text` spells.
+fn guess(text: &str) -> Option<Value> {
+    let boolean = text.to_ascii_lowercase().parse::<bool>().map(|it| it.to_string());
+    let float = || text.parse::<f64>().ok().filter(|it| it.is_finite()).map(|it| format!("{it:?}"));
+    let integer = text.parse::<i128>().map(|it| it.to_string());
+    boolean.ok().or(integer.ok()).or_else(float).map(Value::Literal)
+}
+
+/// The elements of a list without its brackets. Double quotes protect a comma.
+fn elements(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    let parts = list.split(move |c: char| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    });
+    parts.map(str::trim).filter(|part| !part.is_empty()).map(|part| {
+        let inner = |quote: char| part.strip_prefix(quote)?.strip_suffix(quote);
+        inner('"').or_else(|| inner('\'')).unwrap_or(part)
+    })
+}
+
+struct ParsedFile<'t> {
+    text: &'t str,
+    line_starts: Vec<usize>,
+}
+
+impl ParsedFile<'_> {
+    fn place(&self, parent: &Place, key: String, offset: usize) -> Place {
+        let line = self.line_starts.partition_point(|start| *start <= offset);
+        let start = self.line_starts[line - 1];
+        let column = self.text.get(start..offset).map_or(0, |it| it.chars().count()) + 1;
+        Place { file: parent.file.clone(), at: Some(Position { line, column }), key }
+    }
+
+    fn table(&self, table: &DeTable<'_>, place: Place) -> Item {
+        let mut members: Vec<_> = table.iter().collect();
+        members.sort_by_key(|(name, _)| name.span().start);
+        let entries = members.into_iter().map(|(name, value)| {
+            let key = dotted(&place.key, name.get_ref());
+            let item = self.item(value, self.place(&place, key, name.span().start));
+            (name.get_ref().to_string(), item)
+        });
+        Item { value: Value::Table(entries.collect()), place }
+    }
+
+    // The TOML parser limits the nesting, and with it this recursion.
+    fn item(&self, value: &Spanned<DeValue<'_>>, place: Place) -> Item {
+        let value = match value.get_ref() {
+            DeValue::Table(table) => return self.table(table, place),
+            DeValue::String(text) => Value::from(&**text),
+            DeValue::Boolean(value) => Value::from(*value),
+            DeValue::Datetime(date) => Value::from(date.to_string().as_str()),
+            DeValue::Float(number) => Value::Literal(number.as_str().to_owned()),
+            DeValue::Integer(number) => Value::Literal(
+                i128::from_str_radix(number.as_str(), number.radix())
+                    .map_or_else(|_| number.to_string(), |number| number.to_string()),
+            ),
+            DeValue::Array(items) => {
+                let items = items.iter().enumerate().map(|(index, item)| {
+                    let key = format!("{}[{index}]", place.key);
+                    self.item(item, self.place(&place, key, item.span().start))
+                });
+                Value::List(items.collect())
+            }
+        };
+        Item { value, place }
+    }
+}

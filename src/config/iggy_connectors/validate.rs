@@ -1,0 +1,122 @@
+//! Has the ordinary reader load a translation. Its findings are moved to the user's own files, and
+//! a source with an error is left out, so that the others can run.
+
+use std::collections::BTreeMap;
+
+use super::tree::{Item, Value};
+use super::{RefusedSource, Translation, upstream_cluster};
+use crate::config::reader::{Document, words};
+use crate::config::{Config, ConfigError, ConfigErrors, Secrets};
+use crate::secret::Secret;
+
+/// A translation that the reader accepts.
+pub(crate) struct Validated {
+    pub config: Config,
+    /// A configuration file without the refused sources.
+    pub text: Secret,
+    /// The variables that `text` refers to.
+    pub variables: Vec<String>,
+}
+
+pub(super) fn validate(
+    translation: Translation,
+    secrets: &dyn Secrets,
+    credentials: bool,
+) -> Result<Validated, ConfigErrors> {
+    let Translation { mut root, mut refused, mut warnings, config_dir } = translation;
+    // Every round but the last removes a source.
+    loop {
+        for RefusedSource { key, .. } in &refused {
+            root.remove_from("sources", key);
+            root.remove_from("clusters", &upstream_cluster(key));
+        }
+        let sources = root.get("sources").map_or(&[][..], Item::entries);
+        let refusals = || refused.iter().flat_map(|it| it.errors.clone()).collect::<Vec<_>>();
+        if sources.is_empty() {
+            let advice = "add a file with type = \"source\" and enabled = true to the directory";
+            let none = config_dir.finding(words("no source is enabled", "at least one", advice));
+            return Err(ConfigErrors::new(if refused.is_empty() {
+                vec![none]
+            } else {
+                refusals()
+            }));
+        }
+        let text = Secret::from(root.node().toml());
+        let document = Document::new(text.expose(), "translation", secrets, credentials);
+        let errors = match crate::config::read(&document, |_| true) {
+            Ok(config) => {
+                warnings.extend(relocate(&root, &config.warnings));
+                let config = Config { warnings, refused, ..config };
+                return Ok(Validated { config, text: text.clone(), variables: variables(&root) });
+            }
+            Err(errors) => errors,
+        };
+        let relocated = relocate(&root, errors.findings());
+        let owners = errors.findings().iter().map(|error| {
+            sources.iter().map(|(name, _)| name).find(|name| is_about(name, &error.key))
+        });
+        let Some(owners) = owners.collect::<Option<Vec<&String>>>().filter(|it| !it.is_empty())
+        else {
+            return Err(ConfigErrors::new([relocated, refusals()].concat()));
+        };
+        let mut by_source: BTreeMap<&str, Vec<ConfigError>> = BTreeMap::new();
+        for (owner, error) in owners.into_iter().zip(relocated) {
+            by_source.entry(owner).or_default().push(error);
+        }
+        refused.extend(
+            by_source.into_iter().map(|(name, errors)| RefusedSource { key: name.into(), errors }),
+        );
+    }
+}
+
+/// Whether the key `path` of the translation belongs to `source`.
+fn is_about(source: &str, path: &str) -> bool {
+    let tables = [format!("sources.{source}"), format!("clusters.{}", upstream_cluster(source))];
+    let mut rests = tables.iter().filter_map(|table| path.strip_prefix(table.as_str()));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+fn variables(root: &Item) -> Vec<String> {
+    let names = root.by_path().into_values().filter_map(|item| match &item.value {
+        Value::Variable { name, .. } => Some(name.clone()),
+        _ => None,
+    });
+    names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
+/// Gives findings about the text of `root` the places of the values that they are about.
+pub(super) fn relocate(root: &Item, findings: &[ConfigError]) -> Vec<ConfigError> {
+    let items = root.by_path();
+    let relocated = findings.iter().map(|finding| {
+        let path = &finding.key;
+        // A missing key has the place of the nearest table around it.
+        let mut ends = [path.len()].into_iter().chain(path.rmatch_indices('.').map(|(at, _)| at));
+        let (item, rest) = ends
+            .find_map(|end| Some((*items.get(&path[..end])?, &path[end..])))
+            .unwrap_or((root, ""));
+        let mut place = item.place.clone();
+        place.key = format!("{}{rest}", place.key).trim_start_matches('.').to_owned();
+        let [seen, expected, advice] =
+            [&finding.seen, &finding.expected, &finding.advice].map(|text| reworded(text));
+        place.finding(words(seen, expected, advice))
+    });
+    relocated.collect()
+}
+
+/// A text without the line numbers of the translation, and with the tables of a connector file.
+fn reworded(text: &str) -> String {
+    let mut parts = text.split(" on line ");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    parts.for_each(|part| plain.push_str(part.trim_start_matches(|c: char| c.is_ascii_digit())));
+    let mut parts = plain.split("[sources.");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.find(['.', ']']).map_or("", |end| &part[end..]);
+        text.push_str(&match rest {
+            _ if rest.starts_with(".routing") => format!("[plugin_config{rest}"),
+            _ if rest.starts_with(".transforms") => format!("[{}", &rest[1..]),
+            _ => format!("[tidegate.sources.{part}"),
+        });
+    }
+    text
+}

@@ -1,0 +1,111 @@
+//! `--iggy-connectors` and `config convert` with the real binary, on files as Iggy's runtime has.
+
+use std::fs;
+use std::process::Command;
+
+use tidegate::batch::TopicName;
+
+use crate::support::stage::{got_in, limit};
+use crate::support::{Daemon, Home, Pair, eventually, unique_topic, when};
+
+/// A working directory with the runtime's file, a good source, a refused one and a sink.
+struct Rig {
+    home: Home,
+    pair: Pair,
+    topic: TopicName,
+}
+
+impl Rig {
+    fn new() -> Rig {
+        let rig = Rig { home: Home::new(), pair: Pair::start(), topic: unique_topic("switch") };
+        fs::create_dir(rig.home.path().join("connectors")).expect("created");
+        let (admin, iggy) = (rig.home.admin(), rig.pair.down.address());
+        rig.write(
+            "runtime.toml",
+            &format!(
+                "[http]\naddress = \"{admin}\"\n[iggy]\naddress = {iggy:?}\npassword = \"wrong\"\n\
+                 [connectors]\nconfig_dir = \"connectors\"\n\
+                 [tidegate]\nclusters.iggy.allow_untested_server = true\n"
+            ),
+        );
+        rig.write(".env", "IGGY_CONNECTORS_IGGY_PASSWORD=iggy\n");
+        rig.write("connectors/load.toml", &rig.source("load", "json"));
+        rig.write("connectors/typed.toml", &rig.source("typed", "avro"));
+        rig.write("connectors/out.toml", "type = \"sink\"\nkey = \"printer\"\n");
+        rig
+    }
+
+    fn source(&self, key: &str, schema: &str) -> String {
+        let TopicName { stream, topic } = &self.topic;
+        format!(
+            "type = \"source\"\nkey = {key:?}\nenabled = true\nversion = 3\nname = \"Load\"\n\
+             path = \"lib/libiggy_connector_random_source\"\n\
+             [[streams]]\nstream = {stream:?}\ntopic = {topic:?}\nschema = {schema:?}\n\
+             [plugin_config]\ninterval = \"10 ms\"\nmax_count = 20\n\
+             [transforms.add_fields]\nenabled = true\n\
+             fields = [{{ key = \"note\", value.static = \"${{env:HOME}}\" }}]\n"
+        )
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.home.path().join(name), text).expect("written");
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        command.current_dir(self.home.path()).args(line.split(' '));
+        command.env("IGGY_CONNECTORS_CONFIG_PATH", "runtime.toml");
+        command
+    }
+
+    /// The standard output of a command that must exit with `code`.
+    #[track_caller]
+    fn output(&self, line: &str, code: i32) -> String {
+        let output = self.command(line).output().expect("the binary");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    }
+}
+
+#[test]
+fn the_other_sources_run_beside_a_refused_one() {
+    let rig = Rig::new();
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors runtime.toml"), &rig.home);
+    let count = || rig.pair.down.topic(&rig.topic).map_or(0, |_| rig.pair.down.end(&rig.topic, 0));
+    eventually(limit(), "20 messages", || when(count() == 20));
+    for message in got_in(&*rig.pair.down, &rig.topic).concat() {
+        assert_eq!(message.payload["note"], "${env:HOME}");
+    }
+    daemon.says("the schema");
+    daemon.says("printer");
+    let refused = eventually(limit(), "the refusal", || {
+        Some(daemon.status()?["sources"][1].clone()).filter(|it| it["reason"] == "source_refused")
+    });
+    assert_eq!((&refused["key"], &refused["status"]), (&"typed".into(), &"Error".into()));
+    let shown = rig.output("status --iggy-connectors", 1);
+    assert!(shown.contains("connectors/typed.toml:10:1"), "{shown}");
+    assert!(shown.contains("tidegate run --iggy-connectors /"), "{shown}");
+    daemon.stop();
+    assert!(rig.home.path().join("local_state/tidegate/load.0.state").exists());
+    assert!(rig.output("state show --iggy-connectors runtime.toml", 0).contains("load"));
+}
+
+#[test]
+fn check_and_convert_fail_for_a_refused_source_and_create_nothing() {
+    let rig = Rig::new();
+    let said = rig.output("check --offline --iggy-connectors runtime.toml", 2);
+    assert!(said.contains("streams[0].schema on line 10 in connectors/typed.toml"), "{said}");
+    assert!(said.ends_with("\nruntime.toml: 1 finding\n"), "{said}");
+    assert!(rig.output("config convert", 2).contains("# The source typed is refused"));
+    fs::remove_file(rig.home.path().join("connectors/typed.toml")).expect("removed");
+    rig.output("check --iggy-connectors runtime.toml", 0);
+    let converted = rig.output("config convert --iggy-connectors runtime.toml", 0);
+    assert!(converted.contains("password = \"${env:IGGY_CONNECTORS_IGGY_PASSWORD}\""));
+    assert!(!rig.home.path().join("local_state").exists());
+
+    rig.write("tidegate.toml", &converted);
+    let mut native = rig.command("config show --config tidegate.toml");
+    let native = native.env("IGGY_CONNECTORS_IGGY_PASSWORD", "iggy").output().expect("the binary");
+    let translated = rig.output("config show --iggy-connectors runtime.toml", 0);
+    assert_eq!(String::from_utf8_lossy(&native.stdout), translated, "{native:?}");
+}
