@@ -298,6 +298,13 @@ fn a_native_source_cannot_send_in_the_background_either() {
     }
 }
 
+#[test]
+fn the_longest_back_off_is_at_least_the_first() {
+    let config = "connection_string = \"iggy://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
+                  upstream_topic = \"b\"\nretry_interval = \"2m\"";
+    assert_source(&with(&plugin("iggy", config)), "max_retry_interval = \"2m\"");
+}
+
 /// State files have these names, so they must never change.
 #[test]
 fn names_are_stable() {

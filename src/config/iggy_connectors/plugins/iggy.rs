@@ -1,6 +1,6 @@
 //! Iggy's `iggy` source: a mirror of one topic.
 
-use super::{Input, Payload, Source};
+use super::{Input, Payload, Source, put_retries};
 use crate::config::iggy_connectors::tree::{Item, Value};
 use crate::config::iggy_connectors::upstream_cluster;
 use crate::config::reader::words;
@@ -28,8 +28,8 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     }
     table.put("include", config.place().item(Value::List(vec![topic])));
     table.put("initial_offset", config.take("initial_offset").map(offset));
-    table.put("retry_interval", config.interval("retry_interval", "1s", "1s"));
-    table.put("max_retry_interval", config.interval("max_retry_interval", "60s", "1s"));
+    let first = config.interval("retry_interval", "1s", "1s");
+    put_retries(table, first, config.interval("max_retry_interval", "60s", "1s"));
     // Iggy's source sends to any partition of a topic that others may write to as well.
     table.set("partitions", "balanced");
     table.set("on_nonempty_destination", "append");

@@ -12,6 +12,7 @@ use super::connector::Source;
 use super::input::Input;
 use super::tree::Item;
 use crate::config::reader::words;
+use crate::config::value;
 
 /// The format that a source declares for its messages in Iggy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +28,12 @@ pub(super) enum Payload {
 type Translate = fn(&mut Input<'_>, &mut Source) -> Payload;
 
 /// By the `NAME` of the library `libiggy_connector_NAME_source`.
-const PLUGINS: &[(&str, Translate)] =
-    &[("iggy", iggy::translate), ("postgres", postgres::translate), ("random", random::translate)];
+#[rustfmt::skip]
+const PLUGINS: &[(&str, Translate)] = &[
+    ("iggy", iggy::translate),
+    ("postgres", postgres::translate),
+    ("random", random::translate),
+];
 
 pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
     let file = Path::new(source.path.text().unwrap_or_default()).file_name();
@@ -37,7 +42,8 @@ pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
     let name = name.and_then(|it| it.strip_suffix("_source"));
     let Some((_, translate)) = PLUGINS.iter().find(|(known, _)| name == Some(*known)) else {
         let advice = "leave this source to Iggy's runtime";
-        let said = words("this plug-in is not available", "iggy, postgres or random", advice);
+        let known = PLUGINS.iter().map(|it| it.0).collect::<Vec<_>>().join(", ");
+        let said = words("this plug-in is not available", format!("one of {known}"), advice);
         config.findings.fail(&source.path.place, said);
         return Payload::Json;
     };
@@ -45,6 +51,13 @@ pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
     config.skip(&["verbose_logging"]);
     config.finish();
     payload
+}
+
+/// Sets the first and the longest back-off. Unlike ours, Iggy's first may be the longer one.
+fn put_retries(table: &mut Item, first: Item, longest: Item) {
+    let [a, b] = [&first, &longest].map(|it| value::duration(it.text().unwrap_or_default()).ok());
+    table.put("retry_interval", first.clone());
+    table.put("max_retry_interval", if a > b { first } else { longest });
 }
 
 /// `localhost:PORT` as an IP address.

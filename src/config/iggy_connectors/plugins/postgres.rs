@@ -1,6 +1,6 @@
 //! Iggy's `postgres` source, which is `postgres_poll` or `postgres_cdc` by its `mode`.
 
-use super::{Input, Payload, Source};
+use super::{Input, Payload, Source, put_retries};
 use crate::config::iggy_connectors::tree::{Item, Value};
 use crate::config::reader::words;
 
@@ -21,7 +21,7 @@ const POLLING_KEYS: &[&str] = &[
 const CAPTURE_KEYS: &[&str] = &["replication_slot", "cdc_backend", "capture_operations"];
 /// One connection is used and retried without end, and Iggy itself ignores the last two.
 const UNUSED_KEYS: &[&str] =
-    &["max_connections", "max_retries", "retry_delay", "enable_wal_cdc", "publication_name"];
+    &["max_connections", "max_retries", "enable_wal_cdc", "publication_name"];
 
 pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
     let mode = config.require("mode", Input::text);
@@ -33,6 +33,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     table.put("tables", config.require("tables", Input::typed));
     let payload = if is_capture { capture(config, table) } else { polling(config, table) };
     config.skip(if is_capture { POLLING_KEYS } else { CAPTURE_KEYS });
+    put_retries(table, config.interval("retry_delay", "1s", "1s"), config.place().item("30s"));
     config.skip(UNUSED_KEYS);
     payload
 }
@@ -46,9 +47,13 @@ fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
         let said = words("pg_replicate is not available", "\"builtin\"", "remove the key");
         config.findings.fail(&place, said);
     }
-    if table.get("tables").is_some_and(|it| matches!(&it.value, Value::List(all) if all.is_empty()))
-    {
-        table.set("tables", "*");
+    if let Some(Item { value: Value::List(tables), place }) = table.get("tables").cloned() {
+        if tables.iter().filter_map(Item::text).any(|name| !name.contains('.')) {
+            let seen = "a name without a schema means public here, and any schema in Iggy";
+            let advice = "write \"schema.table\" for each table";
+            config.findings.warn(&place, words(seen, "names with their schema", advice));
+        }
+        table.put("tables", tables.is_empty().then(|| place.item("*")));
     }
     table.put("slot", config.text_or("replication_slot", "iggy_slot"));
     table.set("decoder", "test_decoding");
@@ -62,8 +67,12 @@ fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
 fn polling(config: &mut Input<'_>, table: &mut Item) -> Payload {
     table.put("poll_interval", config.interval("poll_interval", "10s", "10s"));
     table.put("batch_size", config.typed_or("batch_size", 1000_u64));
-    table.put("tracking_column", config.text_or("tracking_column", "id"));
-    for key in ["primary_key_column", "initial_offset", "custom_query", "processed_column"] {
+    let tracking = config.text_or("tracking_column", "id");
+    // Ours breaks ties, for which the table's own key is better than the tracking column again.
+    let key = config.text("primary_key_column").filter(|it| it.text() != tracking.text());
+    table.put("tracking_column", tracking);
+    table.put("primary_key_column", key);
+    for key in ["initial_offset", "custom_query", "processed_column"] {
         table.put(key, config.take(key));
     }
     for key in ["delete_after_read", "include_metadata", "snake_case_columns"] {
