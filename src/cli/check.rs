@@ -137,6 +137,7 @@ fn offline(
             }
             findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
             findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
+            findings.extend(import_findings(plan, files));
             findings.extend(plan.mirrors.iter().filter_map(|mirror| {
                 let why = refuse_routed_entries(&files.of(&mirror.key)).err()?;
                 let note = Finding::note(format!("sources.{}", mirror.key), why);
@@ -208,6 +209,18 @@ fn checkpoint_finding(plan: &RoutedPlan, files: &StateFiles) -> Option<Finding> 
         Ok((_, None)) => (Class::Warning, unused_slot?),
     };
     Some(Finding { class, ..Finding::note(format!("sources.{}", plan.delivery.key), seen) })
+}
+
+/// What a start would import, or why it would refuse to.
+fn import_findings(plan: &Config, files: &StateFiles) -> impl Iterator<Item = Finding> {
+    control::import::pending(plan, files).into_iter().map(|(source, import)| {
+        let (class, seen) = match import {
+            Ok(import) if import.is_passed_over => (Class::Warning, import.text),
+            Ok(import) => (Class::Note, import.text),
+            Err(why) => (Class::State, why),
+        };
+        Finding { class, ..Finding::note(format!("sources.{source}.import_state"), seen) }
+    })
 }
 
 fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {

@@ -307,7 +307,7 @@ fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     let files = files.of(&args.source);
     if let Some(topic) = &args.topic {
         let selection = Selection { topic, partition: args.partition };
-        return reset_some(args, &dir, &files, selection);
+        return reset_some(args, &plan, &dir, &files, selection);
     }
     let has_control = files.controlled().next().is_some();
     if (!files.is_empty() || has_control) && !args.yes {
@@ -317,6 +317,7 @@ fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
         let question = format!("Forget the positions of {source:?}, {count} file(s)?");
         confirm(&question, &names, stdin.is_terminal(), &mut stdin.lock())?;
     }
+    end_import(args, &plan)?;
     let moved = set_aside(&files).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
         Stop::Other(Exit::State, message)
@@ -337,6 +338,19 @@ fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     Ok(Exit::Ok)
 }
 
+/// Keeps the next start from taking the position in `import_state` for the one that is reset.
+fn end_import(args: &ResetArgs, plan: &Config) -> Result<(), Stop> {
+    let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
+    let Some(path) = plan.imports.get(source) else { return Ok(()) };
+    let marker = crate::control::import::mark(dir, source).map_err(|error| {
+        Stop::Other(Exit::State, format!("writing to {dir:?} failed: {error}; nothing was reset"))
+    })?;
+    if !args.json {
+        report::out(&format!("{source}: {path:?} is not imported unless {marker:?} is removed"));
+    }
+    Ok(())
+}
+
 /// What a source does at its next start without the positions in `files`.
 fn next_start(files: &StateFiles, source: &str) -> &'static str {
     if !files.newest_opaque(source).is_empty() {
@@ -353,6 +367,7 @@ fn next_start(files: &StateFiles, source: &str) -> &'static str {
 /// Resets one topic or partition of a source.
 fn reset_some(
     args: &ResetArgs,
+    plan: &Config,
     dir: &StateDir,
     files: &StateFiles,
     selection: Selection<'_>,
@@ -372,6 +387,7 @@ fn reset_some(
         let question = format!("Forget the positions of {what} of {source:?}?");
         confirm(&question, &names, stdin.is_terminal(), &mut stdin.lock())?;
     }
+    end_import(args, plan)?;
     forget::write(dir.path(), files, &rewrite.states).map_err(state_stop)?;
     control::write(dir.path(), files, &args.source, &kept).map_err(state_stop)?;
     if args.json {

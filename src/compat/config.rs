@@ -68,7 +68,18 @@ impl From<&Plan> for Config {
         let routed = captures.into_iter().map(routed).collect();
         let access = BTreeMap::new();
         let (mirrors, refused) = (sources, Vec::new());
-        Config { file: None, daemon, admin, clusters, access, mirrors, routed, warnings, refused }
+        Config {
+            file: None,
+            daemon,
+            admin,
+            clusters,
+            access,
+            imports: Default::default(),
+            mirrors,
+            routed,
+            warnings,
+            refused,
+        }
     }
 }
 

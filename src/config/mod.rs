@@ -114,6 +114,7 @@ pub(crate) fn read(
             admin,
             access: clusters.access.clone(),
             clusters: clusters.plans(),
+            imports: sources.imports,
             mirrors: sources.mirrors,
             routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
             warnings: doc.take_warnings(),

@@ -29,6 +29,8 @@ pub(crate) struct Config {
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
     /// By the same keys. The driver gets it through `ResolverThread::for_clusters`.
     pub access: BTreeMap<Arc<str>, AccessPlan>,
+    /// The `import_state` of each source that has one.
+    pub imports: BTreeMap<SourceKey, PathBuf>,
     /// The sources of `kind = "iggy"`, in key order.
     pub mirrors: Vec<Arc<MirrorPlan>>,
     /// The sources of every other kind, in key order.

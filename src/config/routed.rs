@@ -49,12 +49,17 @@ impl RoutedPlan {
 
     /// Which rows such a source reads, and how it writes them.
     pub fn rows(&self) -> Option<RowFormat<'_>> {
-        let Some(poll) = self.poll() else { return self.capture().map(|it| RowFormat::of(it)) };
+        let is_iggy = self.delivery.has_iggy_envelope;
+        let Some(poll) = self.poll() else {
+            return self.capture().map(|it| RowFormat { is_iggy, ..RowFormat::of(it) });
+        };
         Some(RowFormat {
             tables: Tables::List(poll.tables.clone()),
             envelope: &poll.envelope,
             include_metadata: poll.include_metadata,
             operation: "SELECT",
+            is_iggy,
+            written_tables: &poll.written_tables,
         })
     }
 }
@@ -66,13 +71,24 @@ pub(crate) struct RowFormat<'p> {
     pub include_metadata: bool,
     /// The `operation_type` of a new row.
     pub operation: &'static str,
+    /// The record is that of `envelope = "iggy"`.
+    pub is_iggy: bool,
+    /// The spelling of polled tables in the file.
+    pub written_tables: &'p [String],
 }
 
 impl RowFormat<'_> {
     pub fn of(capture: &CapturePlan) -> RowFormat<'_> {
         let CapturePlan { tables, envelope, include_metadata, .. } = capture;
         let (tables, include_metadata) = (tables.clone(), *include_metadata);
-        RowFormat { tables, envelope, include_metadata, operation: "INSERT" }
+        RowFormat {
+            tables,
+            envelope,
+            include_metadata,
+            operation: "INSERT",
+            is_iggy: false,
+            written_tables: &[],
+        }
     }
 }
 
@@ -91,6 +107,8 @@ pub(crate) struct DeliveryPlan {
     pub transforms: Vec<Transform>,
     /// Its messages are rows of tables.
     pub has_tables: bool,
+    /// `envelope = "iggy"`, a kind of record that the released [`EnvelopePlan`] cannot name.
+    pub has_iggy_envelope: bool,
     pub tests: Vec<Assertion>,
     /// Create streams and topics that are missing.
     pub auto_create: bool,
@@ -150,6 +168,7 @@ impl DeliveryPlan {
             on_row_moved: OnRowMoved::UpdateOnly,
             transforms: Vec::new(),
             has_tables: true,
+            has_iggy_envelope: false,
             tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
             auto_create: capture.auto_create,
             require_durable: capture.require_durable,

@@ -24,8 +24,10 @@ pub(crate) fn write(dir: &Path, source: &str, state: &ControlState) -> Result<()
     })
 }
 
-fn replace(file: &Path, image: &[u8]) -> io::Result<()> {
-    let temp = file.with_extension("control.tmp");
+/// The new file is durable once its directory is synced.
+pub(super) fn replace(file: &Path, image: &[u8]) -> io::Result<()> {
+    let mut temp = file.to_owned();
+    temp.as_mut_os_string().push(".tmp");
     remove(&temp)?;
     let mut open = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&temp)?;
     open.write_all(image)?;

@@ -15,6 +15,7 @@
 mod commands;
 pub(crate) mod control_file;
 mod foreign_nodes;
+pub(crate) mod import;
 pub(crate) mod large_slot;
 mod pauses;
 pub(crate) mod placement;
@@ -34,6 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
+use self::import::Refused;
 use self::large_slot::LargeSlot;
 use self::placement::{first_routed, first_topics, fullest, place};
 use self::provision::NewFeed;
@@ -203,8 +205,10 @@ pub(crate) fn run(
         for waker in options.stop {
             monoio::spawn(await_stop(control.clone(), waker));
         }
-        control.start_mirrors(config, files);
-        control.start_routed(config, files, &mut workers, &options.accept_gap)?;
+        let mut files = files.clone();
+        let refused = import::apply(config, &mut files);
+        control.start_mirrors(config, &files, &refused);
+        control.start_routed(config, &files, &refused, &mut workers, &options.accept_gap)?;
         if let Some((inbox, signal)) = options.commands {
             let control = control.clone();
             monoio::spawn(listen(signal, inbox, move |request| {
@@ -283,13 +287,15 @@ impl MirrorTopic {
 }
 
 impl Control {
-    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles) {
+    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles, refused: &Refused) {
         let mirrors = config.mirrors.iter().zip(first_topics(config));
         for (index, (plan, first_topic)) in mirrors.enumerate() {
             let source = Rc::new(provisioning::Source::new(plan.clone(), index, first_topic));
             self.mirrors.borrow_mut().push(source.clone());
             self.commands.restore_pause(self, &plan.key);
-            let saved = mirror_start(plan, first_topic, files, self.shards.count(), wall())
+            let saved = refused
+                .check(&plan.key)
+                .and_then(|()| mirror_start(plan, first_topic, files, self.shards.count(), wall()))
                 .and_then(|saved| self.set_aside(&plan.key, &saved.set_aside).map(|()| saved));
             match saved {
                 Ok(saved) => {
@@ -305,6 +311,7 @@ impl Control {
         &self,
         config: &Config,
         files: &StateFiles,
+        refused: &Refused,
         workers: &mut Workers,
         accept_gap: &[SourceKey],
     ) -> io::Result<()> {
@@ -314,7 +321,8 @@ impl Control {
         for (number, plan) in (first_routed(config)..).zip(&config.routed) {
             let (key, shard) = (&plan.delivery.key, place(number, 0, self.shards.count()));
             self.commands.restore_pause(self, key);
-            let spec = routed_start(plan, files).and_then(|saved| {
+            let saved = refused.check(key).and_then(|()| routed_start(plan, files));
+            let spec = saved.and_then(|saved| {
                 self.set_aside(key, &saved.set_aside)?;
                 if let Some(text) = saved.unused_slot(plan) {
                     tracing::warn!(source = %key, "{text}");

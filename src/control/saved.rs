@@ -321,6 +321,7 @@ mod tests {
             admin: None,
             clusters: Default::default(),
             access: Default::default(),
+            imports: Default::default(),
             mirrors: sources,
             routed: Vec::new(),
             warnings: Vec::new(),

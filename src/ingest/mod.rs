@@ -8,6 +8,7 @@ pub mod history;
 pub(crate) mod holes;
 pub(crate) mod http;
 pub mod iggy;
+pub(crate) mod import;
 pub(crate) mod io;
 pub(crate) mod pg_io;
 mod pg_session;
@@ -44,7 +45,11 @@ pub(crate) fn open(
                 }
             };
             let moves = RowMoves::of(&routed.delivery);
-            Box::new(PostgresCdc::new(id, plan.clone(), saved, accept_gap).with_moves(moves))
+            let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
+            if routed.delivery.has_iggy_envelope {
+                source.use_iggy_envelope();
+            }
+            Box::new(source.with_moves(moves))
         }
         SourcePlan::File(plan) => Box::new(file::Files::new(plan.clone(), saved)?),
         SourcePlan::PostgresPoll(plan) => {

@@ -61,6 +61,15 @@ impl Random {
     }
 }
 
+/// The checkpoint that keeps the count of Iggy's random source.
+pub(super) fn import(bytes: &[u8]) -> Result<Checkpoint, String> {
+    let [count] = super::import::decode(bytes)?.fields(["count"])?;
+    let count = Some(count.number()?)
+        .filter(|count| i64::try_from(*count).is_ok())
+        .ok_or_else(|| count.unexpected("a count below 2^63"))?;
+    Ok(FORMAT.encode(&State { seed: None, count }, count.to_string()))
+}
+
 impl Source for Random {
     fn mode(&self) -> SourceMode {
         SourceMode::Polling { destructive: false }

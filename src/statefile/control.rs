@@ -39,6 +39,21 @@ pub(crate) struct TopicStart {
     pub offsets: BTreeMap<u32, u64>,
 }
 
+impl TopicStart {
+    /// In place of an `initial_offset`, for offsets that come from `import_state`.
+    const IMPORTED: &str = "imported";
+
+    /// The topic's creation time is 0 until it is first seen. `initial_offset` applies to none of
+    /// its partitions, so one without an offset starts at its first message.
+    pub fn imported(offsets: BTreeMap<u32, u64>, seen_at: u64) -> TopicStart {
+        TopicStart { seen_at, found: Some((0, 0)), initial_offset: Self::IMPORTED.into(), offsets }
+    }
+
+    pub fn is_imported(&self) -> bool {
+        self.initial_offset == Self::IMPORTED
+    }
+}
+
 /// A stop with the status `Error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Stop {

@@ -23,4 +23,5 @@ mod route;
 mod service;
 #[path = "../support/mod.rs"]
 mod support;
+mod takeover;
 mod transforms;

@@ -22,6 +22,7 @@ pub const KEYS: &[&str] = &[
     "to",
     "include",
     "initial_offset",
+    "import_state",
     "partitions",
     "auto_create",
     "retry_interval",

@@ -7,10 +7,13 @@ pub(super) mod delivery;
 pub(crate) mod file;
 pub(crate) mod http;
 pub(super) mod iggy;
+mod import;
 pub(super) mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +23,7 @@ use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
 use super::reader::{Section, Words, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
 use super::value::{show_duration, show_size};
-use crate::batch::TopicName;
+use crate::batch::{SourceKey, TopicName};
 
 /// The settings that only one kind of routed source has.
 #[derive(Clone, Debug)]
@@ -64,6 +67,7 @@ pub(super) struct Sources {
     pub mirrors: Vec<Arc<MirrorPlan>>,
     /// Every readable entry of every `include`, for the checks across sources.
     pub edges: Vec<iggy::Edge>,
+    pub imports: BTreeMap<SourceKey, PathBuf>,
     pub routed: Vec<Routed>,
 }
 
@@ -106,14 +110,7 @@ pub(super) fn read(
         root.fail("sources", words("no source in it", "at least one source", advice));
     }
     for (key, section) in tables {
-        let named = is_source_key(key);
-        if !named {
-            section.fail_here(words(
-                "not a usable source name",
-                "1 to 64 of a-z, 0-9, '_' and '-': it becomes part of a file name",
-                "rename the table",
-            ));
-        }
+        let named = check_name(key, &section);
         if let Some(key) = background_key(&section) {
             section.fail(key, background_refused());
             continue;
@@ -123,6 +120,8 @@ pub(super) fn read(
         let expected = &format!("kind = {}", names.join(" or "));
         let advice = "add kind = \"iggy\" for a mirror, or \"postgres_cdc\" for a capture";
         section.require("kind", expected, advice);
+        let import = import::read(&section, is_available("import_state"));
+        sources.imports.extend(import.map(|path| (key.into(), path)));
         match section.choice("kind", &kinds, &later) {
             Some((kind, Some(read))) => {
                 let allows_transforms = is_available("transforms");
@@ -143,6 +142,7 @@ pub(super) fn read(
             None if section.has("kind") => {}
             Some((_, None)) | None => {
                 let plan = iggy::read(key, &section, clusters, &mut sources.edges);
+                plan.iter().for_each(|plan| import::check_mirror(&section, plan));
                 sources.mirrors.extend(plan.filter(|_| named).map(Arc::new));
             }
         }
@@ -163,6 +163,19 @@ pub(super) fn background_refused() -> Words {
         "direct sending: a position moves only after Iggy has acked its messages",
         "remove the key; sends are batched and overlap without it",
     )
+}
+
+/// Whether the source has a usable name.
+fn check_name(key: &str, section: &Section<'_>) -> bool {
+    let is_usable = is_source_key(key);
+    if !is_usable {
+        section.fail_here(words(
+            "not a usable source name",
+            "1 to 64 of a-z, 0-9, '_' and '-': it becomes part of a file name",
+            "rename the table",
+        ));
+    }
+    is_usable
 }
 
 fn is_source_key(key: &str) -> bool {

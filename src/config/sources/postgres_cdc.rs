@@ -41,8 +41,9 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let postgres = read_connection(section);
     let names = read_names(key, section);
     let tables = read_tables(section);
-    let envelope = read_envelope(section);
-    let operations = read_operations(section);
+    let (envelope, has_iggy_envelope) = read_envelope(table).unzip();
+    let has_iggy_envelope = has_iggy_envelope == Some(true);
+    let operations = read_operations(section, has_iggy_envelope);
     let routing = read_routing(section, tables.as_ref());
     let decoder = [("pgoutput", Decoder::PgOutput), ("test_decoding", Decoder::TestDecoding)];
     let decoder = policy(section, "decoder", &decoder);
@@ -54,9 +55,11 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
             section.fail(key, words("set for test_decoding", "pgoutput, which has it", advice));
         }
     }
-    let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref());
+    let binary =
+        binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), has_iggy_envelope);
     section.record("binary", Used::Value(binary.into()));
-    let delivery = delivery::read(table, KEYS, LATER, routing)?;
+    let delivery =
+        DeliveryPlan { has_iggy_envelope, ..delivery::read(table, KEYS, LATER, routing)? };
     moves::check_operations(section, &delivery, operations?);
     let (slot, publication) = names?;
     let capture = CapturePlan {
@@ -96,6 +99,7 @@ fn reads_text(
     section: &Section<'_>,
     routing: Option<&RoutingPlan>,
     envelope: Option<&EnvelopePlan>,
+    is_iggy: bool,
 ) -> bool {
     let by = routing.and_then(|routing| {
         let by = |key, is_read: bool| is_read.then_some(key);
@@ -105,7 +109,7 @@ fn reads_text(
             .or(by("routing.partition_by", routing.partition_by == PartitionBy::Identity))
     });
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
-    let Some(by) = by.or(column) else { return false };
+    let Some(by) = by.or(column).or(is_iggy.then_some("envelope = \"iggy\"")) else { return false };
     if section.boolean("binary") == Some(true) {
         let seen = format!("binary = true next to {by}, which reads values as text");
         let advice = "values come as text, the messages are the same; remove binary";
@@ -254,9 +258,17 @@ pub fn parse_table(text: &Text) -> Result<TableName, Words> {
         })
 }
 
-pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
-    let envelopes = [("record", EnvelopeWord::Record), ("flat", EnvelopeWord::Flat)];
-    let envelope = section.choice("envelope", &envelopes, &["debezium", "iggy"]);
+/// The envelope, and whether its record is that of Iggy's source.
+pub(super) fn read_envelope(table: &SourceTable<'_>) -> Option<(EnvelopePlan, bool)> {
+    let section = table.section;
+    let envelopes = [
+        ("record", EnvelopeWord::Record),
+        ("flat", EnvelopeWord::Flat),
+        ("iggy", EnvelopeWord::Iggy),
+    ];
+    // The released `Plan` has no place for the last one either.
+    let envelopes = &envelopes[..if table.allows_transforms { 3 } else { 2 }];
+    let envelope = section.choice("envelope", envelopes, &["debezium", "iggy"]);
     let format = [
         ("text", PayloadFormat::Text),
         ("bytea", PayloadFormat::Bytea),
@@ -275,7 +287,7 @@ pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
         let expected = "\"text\", \"bytea\", \"raw\", \"json_direct\" or \"jsonb\"";
         let advice = "add payload_format: what the column holds";
         section.require("payload_format", expected, advice)?;
-        return Some(EnvelopePlan::Column { column: column?, format: format? });
+        return Some((EnvelopePlan::Column { column: column?, format: format? }, false));
     }
     if section.has("payload_format") {
         let advice = "add payload_column, or remove payload_format";
@@ -285,8 +297,9 @@ pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
     }
     section.record_default("envelope", "record");
     match (section.has("envelope"), envelope) {
-        (false, _) | (_, Some(EnvelopeWord::Record)) => Some(EnvelopePlan::Record),
-        (_, Some(EnvelopeWord::Flat)) => Some(EnvelopePlan::Flat),
+        (false, _) | (_, Some(EnvelopeWord::Record)) => Some((EnvelopePlan::Record, false)),
+        (_, Some(EnvelopeWord::Iggy)) => Some((EnvelopePlan::Record, true)),
+        (_, Some(EnvelopeWord::Flat)) => Some((EnvelopePlan::Flat, false)),
         (true, None) => None,
     }
 }
@@ -295,6 +308,7 @@ pub(super) fn read_envelope(section: &Section<'_>) -> Option<EnvelopePlan> {
 enum EnvelopeWord {
     Record,
     Flat,
+    Iggy,
 }
 
 /// A column's name.
@@ -308,11 +322,14 @@ pub fn column(section: &Section<'_>, key: &str) -> Option<String> {
     None
 }
 
-fn read_operations(section: &Section<'_>) -> Option<Operations> {
+/// Iggy's source sends no TRUNCATE, so with its envelope that is no default.
+fn read_operations(section: &Section<'_>, is_iggy: bool) -> Option<Operations> {
     let example = "write capture_operations = [\"INSERT\", \"UPDATE\", \"DELETE\", \"TRUNCATE\"]";
-    section.record_default("capture_operations", vec!["INSERT", "UPDATE", "DELETE", "TRUNCATE"]);
+    let mut usual = vec!["INSERT", "UPDATE", "DELETE"];
+    usual.extend((!is_iggy).then_some("TRUNCATE"));
+    section.record_default("capture_operations", usual);
     if !section.has("capture_operations") {
-        return Some(Operations { insert: true, update: true, delete: true, truncate: true });
+        return Some(Operations { insert: true, update: true, delete: true, truncate: !is_iggy });
     }
     let texts = section.texts("capture_operations", example)?;
     let mut found = Operations { insert: false, update: false, delete: false, truncate: false };

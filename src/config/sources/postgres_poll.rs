@@ -49,6 +49,8 @@ const TABLES_EXAMPLE: &str = "write tables = [\"public.orders\"]";
 pub(crate) struct PollPlan {
     pub postgres: Arc<PostgresPlan>,
     pub tables: Vec<TableName>,
+    /// Their spelling in the file, by which Iggy's source names them in payloads and in its state.
+    pub written_tables: Vec<String>,
     pub tracking_column: String,
     /// Breaks ties of the tracking column. `None`: the table's primary key does.
     pub primary_key_column: Option<String>,
@@ -63,6 +65,7 @@ pub(crate) struct PollPlan {
     /// Only rows in which this column is not true are read. It is set unless they are deleted.
     pub processed_column: Option<String>,
     pub envelope: EnvelopePlan,
+    pub has_iggy_envelope: bool,
     pub include_metadata: bool,
     pub snake_case_columns: bool,
     pub numeric_as_string: bool,
@@ -85,7 +88,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let section = table.section;
     let postgres = read_connection(section);
     let tables = read_tables(section);
-    let envelope = read_envelope(section);
+    let envelope = read_envelope(table);
     let routing = read_routing(section, tables.clone().map(Tables::List).as_ref());
     let tracking_column = column(section, "tracking_column");
     let tracking_column = section.or("tracking_column", tracking_column, "id".to_owned());
@@ -102,11 +105,15 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let snake_case_columns = section.boolean_or("snake_case_columns", false);
     let numeric_as_string = read_numeric_as_string(section);
     let delivery = delivery::read(table, KEYS, &[], routing)?;
+    let ((envelope, has_iggy_envelope), tables) = (envelope?, tables?);
+    let delivery = DeliveryPlan { has_iggy_envelope, ..delivery };
+    let written = section.texts("tables", TABLES_EXAMPLE)?;
     let routing = &delivery.routing;
     let routed = [&routing.topic_column, &routing.stream_column, &routing.partition_key_column];
     let plan = PollPlan {
         postgres: Arc::new(postgres?),
-        tables: tables?,
+        tables,
+        written_tables: written.into_iter().map(|(_, text)| text.value).collect(),
         tracking_column,
         primary_key_column,
         poll_interval,
@@ -115,7 +122,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         custom_query,
         delete_after_read,
         processed_column,
-        envelope: envelope?,
+        envelope,
+        has_iggy_envelope,
         include_metadata,
         snake_case_columns,
         numeric_as_string,

@@ -14,8 +14,9 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
     let record = plan.rows().filter(|rows| matches!(rows.envelope, EnvelopePlan::Record));
     // The top-level keys that the next transform sees, while they are known.
-    let mut keys =
-        record.map(|rows| RECORD_KEYS[if rows.include_metadata { 0 } else { 3 }..].to_vec());
+    let mut keys = record.map(|rows| {
+        RECORD_KEYS[if rows.include_metadata || rows.is_iggy { 0 } else { 3 }..].to_vec()
+    });
     for transform in &plan.delivery.transforms {
         let Some(table) = tables.peek_table(transform.name()) else { continue };
         if let Transform::Route(route) = transform

@@ -29,7 +29,9 @@ impl Records {
     ) -> Records {
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial);
-        for start in state.starts.values_mut().filter(|it| it.initial_offset != setting) {
+        for start in
+            state.starts.values_mut().filter(|it| it.initial_offset != setting && !it.is_imported())
+        {
             let first_count = start.found.map_or(0, |(_, count)| count);
             start.offsets.retain(|partition, _| *partition >= first_count);
             start.initial_offset.clone_from(&setting);
@@ -54,7 +56,12 @@ impl Records {
     pub fn recall(&self, name: &TopicPlan, partition: u32) -> Option<MirrorEvent> {
         let start = self.start_of(name).and_then(|start| {
             let offset = *start.offsets.get(&partition)?;
-            Some(Start { created_at: start.found?.0, offset, seen_at: start.seen_at })
+            Some(Start {
+                created_at: start.found?.0,
+                offset,
+                seen_at: start.seen_at,
+                is_imported: start.is_imported(),
+            })
         });
         let stop = self.state.stops.get(&(pair(name), Some(partition)));
         let stop = stop.and_then(|stop| Some((stop.doubt?, stop.detail.clone())));
@@ -67,8 +74,15 @@ impl Records {
         name: &TopicPlan,
         created_at: u64,
     ) -> Option<UnixMicros> {
-        self.start_of(name)?.found.filter(|(known, _)| *known != created_at)?;
+        let start = self.state.starts.get_mut(&pair(name))?;
+        let is_imported = start.is_imported();
+        let (known, _) = start.found.as_mut().filter(|(known, _)| *known != created_at)?;
         self.is_unsaved = true;
+        // Imported offsets belong to the topic that is seen first.
+        if is_imported && *known == 0 {
+            *known = created_at;
+            return None;
+        }
         self.state.starts.remove(&pair(name)).map(|start| UnixMicros(start.seen_at))
     }
 

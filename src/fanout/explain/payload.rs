@@ -61,11 +61,17 @@ pub(super) fn of_row(
     let data = without_fields(row, stripped);
     Ok(match rows.envelope {
         EnvelopePlan::Flat => data,
-        EnvelopePlan::Record if !rows.include_metadata => {
+        EnvelopePlan::Record if !rows.include_metadata && !rows.is_iggy => {
             format!(r#"{{"data":{data},"old_data":null}}"#)
         }
         EnvelopePlan::Record => {
-            let (table, time) = (Value::from(table.to_string()), UnixMicros(IDENTITY.1));
+            let is_it = |name: &&String| TableName::parse(name).as_ref() == Ok(table);
+            let name = match rows.is_iggy {
+                true => rows.written_tables.iter().find(is_it).unwrap_or(&table.name).clone(),
+                false => table.to_string(),
+            };
+            let data = if rows.include_metadata { data } else { format!(r#"{{"data":{data}}}"#) };
+            let (table, time) = (Value::from(name), UnixMicros(IDENTITY.1));
             let head = format!(r#""table_name":{table},"operation_type":"{}""#, rows.operation);
             format!(r#"{{{head},"timestamp":"{time}","data":{data},"old_data":null}}"#)
         }

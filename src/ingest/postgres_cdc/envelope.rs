@@ -4,6 +4,7 @@
 //! record  {"table_name":"s.t","operation_type":"UPDATE","timestamp":"…Z",
 //!          "data":{…}|null,"old_data":{…}|null[,"unchanged":["a",…]]}
 //! flat    {…}  the new row; after DELETE what is known of the old one; {} after TRUNCATE
+//! iggy    as record, with the names and values of Iggy's own source
 //! column  the value of one column
 //! headers lsn: string, xid: uint64, commit_ts: uint64 (µs), table: string, op: string I U D T
 //! ```
@@ -13,6 +14,7 @@
 //! of a transaction, table and operation share is written once and copied.
 
 mod column;
+mod iggy;
 mod size;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,7 @@ mod tests;
 use std::borrow::Cow;
 
 pub(super) use self::column::put_bytea;
+pub(crate) use self::iggy::IggyRows;
 use super::relation::RelationColumn;
 use super::row::{Op, Row, TxHead};
 use crate::config::EnvelopePlan;
@@ -55,6 +58,16 @@ pub struct Envelope {
     options: EnvelopeOptions,
     values: ValueOptions,
     common: Common,
+    writer: Writer,
+    iggy: Option<IggyRows>,
+}
+
+/// Which function writes a payload. One byte decides, so that a format costs the others nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Writer {
+    Record,
+    Flat,
+    Other,
 }
 
 /// The parts that all rows of one transaction, table and operation share.
@@ -165,7 +178,18 @@ impl Envelope {
     /// Creates an envelope with these options.
     pub fn new(options: EnvelopeOptions) -> Envelope {
         let values = ValueOptions { numeric_as_string: options.numeric_as_string };
-        Envelope { options, values, common: Common::default() }
+        let writer = match options.form {
+            EnvelopePlan::Record => Writer::Record,
+            EnvelopePlan::Flat => Writer::Flat,
+            EnvelopePlan::Column { .. } => Writer::Other,
+        };
+        Envelope { options, values, common: Common::default(), writer, iggy: None }
+    }
+
+    /// Writes records as Iggy's source does for these rows, if there are any.
+    pub(crate) fn with_iggy(self, iggy: Option<IggyRows>) -> Envelope {
+        let writer = if iggy.is_some() { Writer::Other } else { self.writer };
+        Envelope { writer, iggy, ..self }
     }
 
     /// Appends the payload of a row without the columns of index `strip`, ascending. After an
@@ -180,11 +204,15 @@ impl Envelope {
         if let Some(least) = self.too_large(out, row, strip) {
             return Ok(Rendered::TooLarge { least });
         }
-        let odd_values = match &self.options.form {
-            EnvelopePlan::Record => self.record(out, row, strip),
-            EnvelopePlan::Flat => self.flat(out, row, strip),
-            EnvelopePlan::Column { column, format } => {
-                return self.column(out, row, column, *format);
+        let odd_values = match self.writer {
+            Writer::Record => self.record(out, row, strip),
+            Writer::Flat => self.flat(out, row, strip),
+            Writer::Other => {
+                if let EnvelopePlan::Column { column, format } = &self.options.form {
+                    return self.column(out, row, column, *format);
+                }
+                self.iggy_record(out, row, strip);
+                0
             }
         };
         Ok(Rendered::Payload { odd_values })
@@ -252,9 +280,12 @@ impl Envelope {
         encode_typed(headers, "op", KIND_STRING, letter.as_bytes());
         head.clear();
         head.push(b'{');
-        if self.options.include_metadata {
+        if self.options.include_metadata || self.iggy.is_some() {
             head.extend_from_slice(b"\"table_name\":");
-            head.extend_from_slice(&row.relation.table_json);
+            match &self.iggy {
+                None => head.extend_from_slice(&row.relation.table_json),
+                Some(rows) => rows.put_table(head, row),
+            }
             head.extend_from_slice(b",\"operation_type\":\"");
             head.extend_from_slice(operation.as_bytes());
             head.extend_from_slice(b"\",\"timestamp\":\"");

@@ -6,6 +6,7 @@ use crate::config::{EnvelopePlan, PollPlan, Tables};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres_cdc::envelope::IggyRows;
 use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
 use crate::ingest::postgres_cdc::source::errors::unroutable;
 use crate::ingest::postgres_cdc::{
@@ -66,6 +67,8 @@ impl RowEncoder {
         let kept = fields.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
         let route =
             route.with_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
+        let mut names = plan.tables.iter().zip(&plan.written_tables);
+        let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.table);
         Ok(RowEncoder {
             description: description.to_vec(),
             ids,
@@ -75,7 +78,8 @@ impl RowEncoder {
                 form: plan.envelope.clone(),
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
-            }),
+            })
+            .with_iggy(written.map(|(_, name)| IggyRows::Polled(name.clone()))),
             is_kept,
             key_columns: layout.identity.key_columns.clone(),
             tuple: TupleBuilder::new(),
@@ -192,6 +196,7 @@ fn relation(
         }
         let key = layout.primary_key.iter().any(|column| column == name);
         let is_needed = key
+            || plan.has_iggy_envelope
             || plan.custom_query.is_some()
             || plan.routing_columns.iter().any(|column| column == name)
             || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);

@@ -19,6 +19,16 @@ impl Key {
         Key(wire)
     }
 
+    /// A tracking value whose rows may be unsent. It is followed by NULL, which no row's key has.
+    pub fn imported(text: &str) -> Key {
+        let Key(wire) = Key::of([text]);
+        Key([&wire[..], &(-1_i32).to_be_bytes()].concat())
+    }
+
+    pub fn is_imported(&self) -> bool {
+        Values::new(&self.0).nth(1) == Some(None)
+    }
+
     /// Overwrites `key` without allocating.
     #[inline]
     pub fn set(key: &mut Option<Key>, wire: &[u8]) {
@@ -37,7 +47,7 @@ impl Key {
     }
 
     pub fn texts(&self) -> Vec<String> {
-        texts(&self.0).collect()
+        texts(&self.0).take(if self.is_imported() { 1 } else { usize::MAX }).collect()
     }
 }
 

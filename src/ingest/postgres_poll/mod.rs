@@ -9,6 +9,7 @@ pub(crate) mod check;
 mod committer;
 mod encoder;
 mod history;
+pub(crate) mod import;
 mod key;
 mod progress;
 mod scan;
@@ -249,11 +250,15 @@ impl PostgresPoll {
         let all: Vec<_> = self.tables.iter().map(|it| (&it.name, it.progress.describe())).collect();
         [0, 1].map(|which| {
             let parts = all.iter().map(|(name, texts)| format!("{name} {}", texts[which]));
-            let mut text = parts.collect::<Vec<_>>().join("; ").replace(char::is_control, "?");
-            text.truncate(text.floor_char_boundary(MAX_POSITION_TEXT));
-            text
+            position_text(&parts.collect::<Vec<_>>())
         })
     }
+}
+
+fn position_text(tables: &[String]) -> String {
+    let mut text = tables.join("; ").replace(char::is_control, "?");
+    text.truncate(text.floor_char_boundary(MAX_POSITION_TEXT));
+    text
 }
 
 impl Source for PostgresPoll {

@@ -90,6 +90,15 @@ impl Progress {
         SavedTable { name, identity, floor, journal, history }
     }
 
+    /// The table is found for the first time. An imported floor stays, unless rows are consumed.
+    pub fn adopt(&mut self, identity: Identity) {
+        if self.floor().is_some() && !identity.is_destructive() {
+            self.identity = identity;
+        } else {
+            self.reset(identity);
+        }
+    }
+
     /// Starts over under another identity.
     pub fn reset(&mut self, identity: Identity) {
         let base = self.journal_end();

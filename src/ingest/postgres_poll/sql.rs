@@ -109,7 +109,9 @@ fn unread(statement: &mut Statement, layout: &Layout, low: Option<&Key>) -> Stri
     let mut terms: Vec<String> =
         layout.key.iter().map(|it| format!("{} IS NOT NULL", column(it))).collect();
     terms.extend(layout.processed.as_ref().map(unprocessed));
-    terms.extend(low.map(|low| statement.compare(&order(layout), ">", low)));
+    let may_tie = layout.key.len() > 1 && !layout.tracking().is("is_unique");
+    let above = if may_tie && low.is_some_and(Key::is_imported) { ">=" } else { ">" };
+    terms.extend(low.map(|low| statement.compare(&order(layout), above, low)));
     format!("WHERE {}", terms.join(" AND "))
 }
 

@@ -170,7 +170,7 @@ impl Table {
         }
         let (old, new) = (&self.progress.identity, layout.identity.clone());
         if old.oid == 0 {
-            self.progress.reset(new);
+            self.progress.adopt(new);
         } else if *old != new {
             let cause = if (old.system_id, old.database) != (new.system_id, new.database) {
                 "it is on another server or in another database"

@@ -15,6 +15,8 @@ pub(crate) enum MirrorEvent {
 pub(crate) struct Start {
     /// The creation time of the upstream topic that `offset` belongs to.
     pub created_at: u64,
+    /// Everything below the offset was copied by Iggy's connector.
+    pub is_imported: bool,
     pub offset: u64,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.
     pub seen_at: u64,

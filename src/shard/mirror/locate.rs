@@ -76,6 +76,7 @@ impl StartSearch {
         let is_latest = initial_offset(parts) == InitialOffset::Latest;
         let fixed = parts.history.start.take();
         Ok(Some(match fixed.filter(|it| it.created_at == parts.history.created_at()) {
+            Some(fixed) if fixed.is_imported && fixed.offset > 0 => fixed.offset,
             Some(fixed) if is_latest && fixed.offset > 0 => {
                 (parts.history.start, self.checking) = (Some(fixed), Some((fixed, found)));
                 parts.poll(ctx, Purpose::Locate, PollFrom::First, 1);

@@ -13,6 +13,7 @@ use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres_cdc::envelope::IggyRows;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::{
     Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, Timelines,
@@ -86,6 +87,10 @@ impl RowEncoder {
             without_payload: 0,
             warned: HashSet::new(),
         }
+    }
+
+    pub fn use_iggy_envelope(&mut self) {
+        self.renderer.envelope = self.renderer.envelope.clone().with_iggy(Some(IggyRows::Captured));
     }
 
     pub fn set_ids(&mut self, ids: RowIds) {

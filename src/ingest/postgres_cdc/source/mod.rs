@@ -143,6 +143,10 @@ impl PostgresCdc {
         PostgresCdc { moves: Some(moves), ..self }
     }
 
+    pub fn use_iggy_envelope(&mut self) {
+        self.inner.encoder.use_iggy_envelope();
+    }
+
     fn is_streaming(&self) -> bool {
         matches!(self.phase, Phase::Streaming)
     }

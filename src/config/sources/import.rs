@@ -1,0 +1,41 @@
+//! `import_state`: the state file of Iggy's connectors runtime that a new source continues from.
+
+use std::path::PathBuf;
+
+use crate::config::plan::{MirrorPlan, Partitions};
+use crate::config::reader::{Section, words};
+
+const KEY: &str = "import_state";
+
+/// `is_available` is false for the released `Plan`, which has no place for the key.
+pub(super) fn read(section: &Section<'_>, is_available: bool) -> Option<PathBuf> {
+    let path = section.text(KEY)?.value;
+    let said = if !is_available {
+        words("not available through this interface", "no such key", "use the tidegate program")
+    } else if path.trim().is_empty() || path.contains('\0') {
+        words("not a path", "a file such as \"local_state/source_orders.state\"", "name the file")
+    } else {
+        return Some(path.into());
+    };
+    section.fail(KEY, said);
+    None
+}
+
+/// Iggy's connector copies one topic and mixes its partitions, and an import continues that copy.
+pub(super) fn check_mirror(section: &Section<'_>, plan: &MirrorPlan) {
+    let said = if !section.has(KEY) {
+        return;
+    } else if plan.topics.len() > 1 {
+        let seen = format!("one state for {} topics", plan.topics.len());
+        words(seen, "one entry in include", "give each topic a source of its own")
+    } else if plan.partitions != Partitions::Balanced {
+        words(
+            "an import into a mirror that preserves partitions",
+            "partitions = \"balanced\", as in the copy that Iggy's connector has made",
+            "add that, or remove import_state and copy into a new topic",
+        )
+    } else {
+        return;
+    };
+    section.fail(KEY, said);
+}

@@ -1,0 +1,195 @@
+//! `import_state`: turns a state file of Iggy's connectors runtime into a source's own state.
+//!
+//! The import is written before any source starts, and the start then reads it like any other
+//! state. The marker `<source>.imported` outlives that state, so that a reset or a lost file does
+//! not bring the old position back. The runtime's file is only read.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::control_file;
+use crate::batch::SourceKey;
+use crate::config::{Config, MirrorPlan};
+use crate::ingest::import::{checkpoint, mirror_offsets};
+use crate::shard::driver::clock::wall;
+use crate::statefile::control::{self, ControlState, TopicStart};
+use crate::statefile::inspect::file_name;
+use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
+use crate::statefile::{SourceState, StateFile, StateFiles};
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// What the next start does about the `import_state` of a source that has no state.
+pub(crate) struct Import {
+    /// The same in words.
+    pub text: String,
+    /// The source starts as new although the file has a position.
+    pub is_passed_over: bool,
+    content: Option<Content>,
+}
+
+enum Content {
+    Checkpoint(Checkpoint),
+    Starts(ControlState),
+    /// Upstream keeps the position.
+    Nothing,
+}
+
+/// The import of each source that has `import_state` and no state, or why it cannot start.
+pub(crate) fn pending<'c>(
+    config: &'c Config,
+    files: &StateFiles,
+) -> Vec<(&'c SourceKey, Result<Import, String>)> {
+    let is_new = |source: &str| files.of(source).is_empty() && files.control(source).is_empty();
+    let imports = config.imports.iter().filter(|(source, _)| is_new(source));
+    let import = |(source, path): (&'c SourceKey, &PathBuf)| {
+        let refusal = |why| {
+            format!(
+                "import_state {path:?} cannot be imported: {why}; correct the path or the file, \
+                 or remove import_state to start as new"
+            )
+        };
+        (source, examine(config, source, path).map_err(refusal))
+    };
+    imports.map(import).collect()
+}
+
+fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, String> {
+    let marker = marker(&config.daemon.state_dir, source);
+    if marker.try_exists().map_err(|error| format!("{marker:?}: {error}"))? {
+        let text = format!(
+            "{path:?} is not imported, because the source was imported or reset before, and it \
+             starts as new; remove {marker:?} to import it"
+        );
+        return Ok(Import { text, is_passed_over: true, content: None });
+    }
+    let bytes = read(path).map_err(|error| error.to_string())?;
+    if bytes.is_empty() {
+        let text = format!("{path:?} is absent or empty, so the source starts as new");
+        return Ok(Import { text, is_passed_over: false, content: None });
+    }
+    let (content, position) = match config.mirrors.iter().find(|plan| plan.key == *source) {
+        Some(plan) => mirror_starts(plan, mirror_offsets(&bytes)?),
+        None => {
+            let plan = config.routed.iter().find(|plan| plan.delivery.key == *source);
+            match checkpoint(plan.ok_or("there is no such source")?, &bytes)? {
+                Some(Checkpoint::Opaque(saved)) => {
+                    let position = saved.display.clone();
+                    (Content::Checkpoint(Checkpoint::Opaque(saved)), position)
+                }
+                _ => (Content::Nothing, "that of the replication slot".into()),
+            }
+        }
+    };
+    let text = format!("the source continues from {path:?}; position: {position}");
+    Ok(Import { text, is_passed_over: false, content: Some(content) })
+}
+
+fn mirror_starts(plan: &MirrorPlan, offsets: BTreeMap<u32, u64>) -> (Content, String) {
+    let parts = offsets.iter().map(|(id, offset)| format!("partition {id} at offset {offset}"));
+    let position = parts.collect::<Vec<_>>().join(", ");
+    if offsets.is_empty() {
+        return (Content::Nothing, "initial_offset, because nothing was copied".into());
+    }
+    let start = TopicStart::imported(offsets, wall().0);
+    let topics = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
+    let starts = topics.map(|topic| (topic, start.clone())).collect();
+    (Content::Starts(ControlState { starts, ..ControlState::default() }), position)
+}
+
+/// The bytes of the file, and none if it is absent.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    // The type is checked first, because opening a FIFO blocks.
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+        Ok(meta) if !meta.is_file() => Err(io::Error::other("it is not a regular file")),
+        Ok(meta) if meta.len() > MAX_FILE_BYTES => Err(io::Error::other(format!(
+            "it has {} bytes, expected at most {MAX_FILE_BYTES}",
+            meta.len()
+        ))),
+        Ok(_) => fs::read(path),
+    }
+}
+
+/// The sources whose import has failed, each with the cause.
+pub(super) struct Refused(BTreeMap<SourceKey, String>);
+
+impl Refused {
+    pub fn check(&self, source: &str) -> Result<(), String> {
+        self.0.get(source).cloned().map_or(Ok(()), Err)
+    }
+}
+
+/// Saves every pending import and adds it to `files`.
+pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Refused {
+    let mut refused = BTreeMap::new();
+    for (source, import) in pending(config, files) {
+        let saved = import.and_then(|Import { text, is_passed_over, content }| {
+            if let Some(content) = content {
+                save(&config.daemon.state_dir, source, content, files)
+                    .map_err(|error| format!("the imported state cannot be saved: {error}"))?;
+            }
+            Ok((text, is_passed_over))
+        });
+        match saved {
+            Ok((text, true)) => tracing::warn!(%source, "import_state: {text}"),
+            Ok((text, false)) => tracing::info!(%source, "import_state: {text}"),
+            Err(why) => drop(refused.insert(source.clone(), why)),
+        }
+    }
+    Refused(refused)
+}
+
+/// The marker comes last: a crash before it must not leave a source without its position.
+fn save(
+    dir: &Path,
+    source: &SourceKey,
+    content: Content,
+    files: &mut StateFiles,
+) -> io::Result<()> {
+    match content {
+        Content::Nothing => return Ok(()),
+        Content::Starts(starts) => {
+            let (path, image) = (dir.join(control::file_name(source)), starts.encode());
+            control_file::replace(&path, &image)?;
+            files.add_control(source, path.display().to_string(), Ok(&image));
+        }
+        Content::Checkpoint(checkpoint) => {
+            let (saved_at, feeds, captures) = (wall().0, Vec::new(), Vec::new());
+            let state = SourceState {
+                source: source.clone(),
+                shard: 0,
+                generation: 1,
+                saved_at,
+                feeds,
+                captures,
+            };
+            let entry = RoutedState { delivery: DeliveryState::default(), checkpoint };
+            let path = dir.join(file_name(source, 0));
+            let (name, image) =
+                (path.display().to_string(), StateFile::new(state, [entry]).encode());
+            // A checkpoint beyond the limits of the format must not reach the disk.
+            files.add(source, 0, name, Ok(&image));
+            if let Some(error) = files.last().and_then(|file| file.state.as_ref().err()) {
+                return Err(io::Error::other(error.to_string()));
+            }
+            control_file::replace(&path, &image)?;
+        }
+    }
+    File::open(dir)?.sync_all()?;
+    mark(dir, source).map(drop)
+}
+
+/// Keeps later starts from importing. Returns the path of the marker.
+pub(crate) fn mark(dir: &Path, source: &str) -> io::Result<PathBuf> {
+    let marker = marker(dir, source);
+    control_file::replace(&marker, b"")?;
+    File::open(dir)?.sync_all().map(|()| marker)
+}
+
+fn marker(dir: &Path, source: &str) -> PathBuf {
+    dir.join(format!("{source}.imported"))
+}

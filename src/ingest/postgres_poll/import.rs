@@ -1,0 +1,44 @@
+//! The checkpoint that continues after the offsets of Iggy's Postgres source.
+//!
+//! That source keeps a tracking value alone, and may have stopped among rows that share it. Such
+//! rows are read again. A destructive source takes no offset: every row that is still there or
+//! unmarked is unsent, also below the offset.
+
+use super::key::{Key, MAX_KEY_BYTES};
+use super::position_text;
+use super::progress::{FORMAT, SavedTable};
+use crate::config::{PollPlan, TableName};
+use crate::ingest::import::postgres_offsets;
+use crate::statefile::routed::Checkpoint;
+
+pub(crate) fn import(plan: &PollPlan, bytes: &[u8]) -> Result<Checkpoint, String> {
+    let mut offsets = postgres_offsets(bytes)?;
+    let (mut saved, mut parts) = (Vec::new(), Vec::new());
+    if plan.is_destructive() {
+        return Ok(FORMAT.encode(&saved, "the rows that are not deleted or marked".into()));
+    }
+    for (table, written) in plan.tables.iter().zip(&plan.written_tables) {
+        let is_it = |name: &&String| TableName::parse(name).as_ref() == Ok(table);
+        let name = offsets.keys().find(|name| *name == written).or(offsets.keys().find(is_it));
+        let Some(offset) = name.cloned().and_then(|name| offsets.remove(&name)) else {
+            parts.push(format!("{table} has no offset"));
+            continue;
+        };
+        let floor = Key::imported(&offset);
+        if floor.wire_len() > MAX_KEY_BYTES || offset.contains('\0') {
+            return Err(format!(
+                "the offset of {table} has {} bytes, expected a key of at most {MAX_KEY_BYTES} \
+                 without NUL",
+                offset.len()
+            ));
+        }
+        parts.push(format!("{table} ({offset})"));
+        saved.push(SavedTable {
+            name: table.to_string(),
+            floor: Some(floor),
+            ..SavedTable::default()
+        });
+    }
+    parts.extend(offsets.keys().map(|name| format!("{name} is not in tables")));
+    Ok(FORMAT.encode(&saved, position_text(&parts)))
+}
