@@ -10,6 +10,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use super::STUCK_AFTER;
 use super::derive::Deriver;
 use super::ledger::{Change, Rates, Totals};
+use super::runtime::RuntimeApi;
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan};
 use crate::shard::snapshot::{
@@ -35,6 +36,8 @@ pub(crate) struct Daemon {
     pub requests: RequestCounts,
     /// The sources that have a route transform.
     pub routes: BTreeMap<SourceKey, RouteTransform>,
+    /// Set with `iggy_api`.
+    pub runtime: Option<Arc<RuntimeApi>>,
 }
 
 impl Daemon {
@@ -51,7 +54,8 @@ impl Daemon {
         let (version, pid) = (env!("CARGO_PKG_VERSION"), std::process::id());
         let webhooks = config.routed.iter().filter_map(RoutedPlan::http);
         let requests = webhooks.map(|plan| (plan.key.clone(), Arc::default())).collect();
-        Daemon { version, pid, started_at: wall_clock().0, shards, sources, requests, routes }
+        let (started_at, runtime) = (wall_clock().0, RuntimeApi::new(config).map(Arc::new));
+        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime }
     }
 }
 

@@ -98,6 +98,7 @@ impl Collector for Exposition {
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
+        super::runtime::metrics::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
         self.encode_process(&mut out)
     }
@@ -294,7 +295,12 @@ impl Out<'_> {
         Ok(())
     }
 
-    fn plain_gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) -> fmt::Result {
+    pub(super) fn plain_gauge(
+        &mut self,
+        name: &str,
+        help: &str,
+        value: impl EncodeGaugeValue,
+    ) -> fmt::Result {
         self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 }

@@ -24,6 +24,7 @@ pub(crate) mod report;
 mod routed_metrics;
 mod routed_report;
 mod routes;
+mod runtime;
 mod server;
 
 pub use crate::compat::paths::admin::*;

@@ -1,6 +1,6 @@
 //! The routed sources in `/metrics`.
 //!
-//! The `iggy_connector_*` metrics have the names and the label `connector_key` of Iggy's connector
+//! The `iggy_connector_*` metrics have the label `connector_key`, as in Iggy's connector
 //! runtime; the others have the label `source`. A destination is never a label.
 
 use std::fmt;
@@ -23,7 +23,9 @@ pub(super) fn encode_routed(view: &Overview, now: Now, out: &mut Out<'_>) -> fmt
         .iter()
         .filter_map(|source| Some((&*source.info.key, source.routed.as_ref()?)))
         .collect();
-    encode_routing(&feeds, out)?;
+    let in_iggy = |source| view.info.runtime.as_ref()?.key_of(source);
+    let connectors = feeds.iter().map(|&(key, feed)| (in_iggy(key).unwrap_or(key), feed));
+    encode_routing(&connectors.collect::<Vec<_>>(), out)?;
     encode_progress(&feeds, now, out)?;
     encode_counters(&feeds, out)?;
     encode_requests(view, out)?;
@@ -199,7 +201,7 @@ fn source(key: &str) -> [(&'static str, &str); 1] {
 }
 
 /// Each bucket's upper bound in seconds and its non-cumulative count.
-fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
+pub(super) fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
     let bounds = Latency::BOUNDS_MS.iter().map(|millis| *millis as f64 / 1e3);
     bounds.chain([f64::INFINITY]).zip(latency.counts).collect()
 }

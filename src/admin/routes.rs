@@ -2,7 +2,7 @@
 //!
 //! Reads need no token on loopback or a Unix socket. Commands need the bearer token of `[admin]`.
 //! On other addresses, every route but `/livez` and the console's files needs it. A refused request
-//! changes nothing.
+//! changes nothing. [`Access`] has what `iggy_api` adds to these rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,7 @@ use super::console;
 use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
+use super::runtime::{self, Access, RuntimeApi};
 use crate::config::{AdminToken, RouteTransform};
 use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::mailbox::ChannelSender;
@@ -65,6 +66,7 @@ pub(super) struct Shared {
     pub token: Option<AdminToken>,
     /// Callers may come from other machines.
     pub is_exposed: bool,
+    pub runtime: Option<Arc<RuntimeApi>>,
 }
 
 /// Builds the router.
@@ -82,9 +84,10 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/sources/{key}/route-mapping", get(route_mapping))
         .route("/sources/{key}/pause", plain_command(Action::Pause))
         .route("/sources/{key}/resume", plain_command(Action::Resume))
-        .route("/sources/{key}/restart", plain_command(Action::Restart))
+        .route("/sources/{key}/restart", post(restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
         .merge(console::routes())
+        .merge(if shared.runtime.is_some() { runtime::routes() } else { Router::new() })
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -100,10 +103,20 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
     let orders = !reads && is_command(path);
     let is_public = reads && (path == "/livez" || console::serves(path));
     let is_open = if shared.is_exposed { is_public } else { !orders };
-    if is_open {
+    let access = shared.runtime.as_ref().map(|_| Access::of(request.method(), path));
+    let takes_key = shared.runtime.as_ref().is_some_and(|api| api.key.is_some())
+        && access != Some(Access::IgnoresKey);
+    let needs_key = takes_key && access == Some(Access::NeedsKey);
+    if access == Some(Access::Public)
+        || (is_open && !needs_key)
+        || (takes_key && runtime::has_key(&shared, request.headers()))
+    {
         return next.run(request).await;
     }
     let Some(token) = &shared.token else {
+        if takes_key {
+            return runtime::unauthorized();
+        }
         let text = "nothing can be changed here: set token in [admin] and restart".to_owned();
         return refusal(StatusCode::FORBIDDEN, text);
     };
@@ -112,6 +125,9 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     if bearer.is_some_and(|(_, shown)| token.matches(shown)) {
         return next.run(request).await;
+    }
+    if needs_key {
+        return runtime::unauthorized();
     }
     let text = "this needs the header authorization: Bearer <token of [admin]>".to_owned();
     let mut response = refusal(StatusCode::UNAUTHORIZED, text);
@@ -194,17 +210,32 @@ async fn abandon_batch(
     }
 }
 
-/// A command without parameters; a body would be a misunderstanding.
+/// A caller with the `api_key` names the source by its key in Iggy, and gets the runtime's reply.
+async fn restart(
+    State(shared): State<Arc<Shared>>,
+    Path(key): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    if runtime::has_key(&shared, &headers) {
+        return runtime::restart(&shared, &key).await;
+    }
+    without_body(&shared, &key, Action::Restart, body).await
+}
+
 fn plain_command(action: Action) -> MethodRouter<Arc<Shared>> {
     post(async move |State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body| {
-        match body {
-            Err(rejection) => unread(&rejection),
-            Ok(body) if body.is_empty() || body == "{}" => command(&shared, &key, action).await,
-            Ok(_) => {
-                refusal(StatusCode::BAD_REQUEST, "this takes no body; nothing was changed".into())
-            }
-        }
+        without_body(&shared, &key, action, body).await
     })
+}
+
+/// A command without parameters; a body would be a misunderstanding.
+async fn without_body(shared: &Shared, key: &str, action: Action, body: Body) -> Response {
+    match body {
+        Err(rejection) => unread(&rejection),
+        Ok(body) if body.is_empty() || body == "{}" => command(shared, key, action).await,
+        Ok(_) => refusal(StatusCode::BAD_REQUEST, "this takes no body; nothing was changed".into()),
+    }
 }
 
 fn unread(rejection: &BytesRejection) -> Response {
@@ -213,14 +244,26 @@ fn unread(rejection: &BytesRejection) -> Response {
 }
 
 async fn command(shared: &Shared, key: &str, action: Action) -> Response {
+    match send_command(shared, key, action).await {
+        Ok(done) => json(StatusCode::OK, &Done { source: key, done }),
+        Err((status, text)) => refusal(status, text),
+    }
+}
+
+/// Returns what was done, or the status and the text of the refusal.
+pub(super) async fn send_command(
+    shared: &Shared,
+    key: &str,
+    action: Action,
+) -> Result<String, (StatusCode, String)> {
     let (reply, answered) = oneshot::channel::<Answer>();
     let reply = Box::new(move |answer| drop(reply.send(answer)));
     if shared.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {
         let text = "too many orders wait; nothing was changed, try again".to_owned();
-        return refusal(StatusCode::SERVICE_UNAVAILABLE, text);
+        return Err((StatusCode::SERVICE_UNAVAILABLE, text));
     }
     match tokio::time::timeout(COMMAND_TIMEOUT, answered).await {
-        Ok(Ok(Ok(done))) => json(StatusCode::OK, &Done { source: key, done }),
+        Ok(Ok(Ok(done))) => Ok(done),
         Ok(Ok(Err(refused))) => {
             let status = match refused {
                 Refused::Unknown(_) => StatusCode::NOT_FOUND,
@@ -228,12 +271,12 @@ async fn command(shared: &Shared, key: &str, action: Action) -> Response {
                 Refused::Unsuited(_) => StatusCode::UNPROCESSABLE_ENTITY,
                 Refused::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             };
-            refusal(status, refused.to_string())
+            Err((status, refused.to_string()))
         }
-        Ok(Err(_)) => refusal(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping".into()),
+        Ok(Err(_)) => Err((StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping".into())),
         Err(_) => {
             let text = "no answer yet: the order is under way; see /status".to_owned();
-            refusal(StatusCode::GATEWAY_TIMEOUT, text)
+            Err((StatusCode::GATEWAY_TIMEOUT, text))
         }
     }
 }
@@ -267,14 +310,14 @@ fn refusal(status: StatusCode, error: String) -> Response {
     json(status, &Refusal { error, paths: PATHS, orders: ORDERS })
 }
 
-fn json(status: StatusCode, body: &impl Serialize) -> Response {
+pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     match serde_json::to_string_pretty(body) {
         Ok(text) => answer(status, "application/json", text + "\n"),
         Err(error) => answer(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{error}\n")),
     }
 }
 
-fn answer(status: StatusCode, content_type: &'static str, body: String) -> Response {
+pub(super) fn answer(status: StatusCode, content_type: &'static str, body: String) -> Response {
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store")];
     (status, headers, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
 }

@@ -99,7 +99,8 @@ pub fn start(
     let bound = Bound::bind(&plan.listen).map_err(explain)?;
     let address = bound.address()?;
     let is_exposed = !address.is_local();
-    let shared = Shared { board, orders, token: plan.token.clone(), is_exposed };
+    let runtime = board.overview().info.runtime.clone();
+    let shared = Shared { board, orders, token: plan.token.clone(), is_exposed, runtime };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {

@@ -40,7 +40,7 @@ pub(super) fn findings(config: &Config, running: bool) -> Vec<Finding> {
 
 fn exposure(plan: &HttpPlan) -> Option<Finding> {
     let (key, seen) = match (&plan.token, &plan.signature) {
-        _ if plan.listener.address.is_loopback() => return None,
+        _ if plan.listener.address.is_loopback() || plan.path.is_none() => return None,
         (None, None) => ("allow_unauthenticated", "anyone who reaches the port can send messages"),
         (Some(_), _) if plan.listener.tls.is_none() => {
             ("token", "without tls, the token crosses the network in clear text")

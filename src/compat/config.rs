@@ -72,6 +72,7 @@ impl From<&Plan> for Config {
             file: None,
             daemon,
             admin,
+            iggy_api: None,
             clusters,
             access,
             imports: Default::default(),

@@ -12,7 +12,7 @@ use super::plan::AdminPlan;
 use super::reader::{Document, Section, short, words};
 use crate::secret::Secret;
 
-pub(super) const ADMIN_KEYS: &[&str] = &["listen", "token"];
+pub(super) const ADMIN_KEYS: &[&str] = &["listen", "token", "iggy_api", "api_key"];
 
 const LISTEN_EXPECTED: &str =
     "a loopback address and port, such as \"127.0.0.1:8099\", or \"unix:/path\"";
@@ -102,7 +102,7 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
     }
     let token = token.map(|token| AdminToken::new(token.expose()));
     let listen = listen?;
-    if !listen.is_local() && token.is_none() {
+    if !listen.is_local() && token.is_none() && !section.has("api_key") {
         section.fail(
             "listen",
             words(

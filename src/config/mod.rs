@@ -24,6 +24,7 @@ mod crossing;
 mod daemon;
 pub(crate) mod describe;
 mod error;
+mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
 pub mod plan;
@@ -43,6 +44,7 @@ use toml::de::DeTable;
 
 use reader::{Words, words};
 
+pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_effective, read_file};
 pub(crate) use reader::Document;
@@ -99,6 +101,7 @@ pub(crate) fn read(
     root.refuse_unknown(TABLES, &[]);
     let daemon = daemon::read_daemon(doc, &root);
     let admin = admin::read_admin(&root);
+    let iggy_api = iggy_api::read(&root, is_available("iggy_api"));
     let clusters = clusters::read(&root, is_available("tls"));
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
     let mut sources = sources::read(&root, &clusters, drain_timeout, is_available);
@@ -112,6 +115,7 @@ pub(crate) fn read(
             file: None,
             daemon,
             admin,
+            iggy_api,
             access: clusters.access.clone(),
             clusters: clusters.plans(),
             imports: sources.imports,

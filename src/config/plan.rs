@@ -26,6 +26,8 @@ pub(crate) struct Config {
     pub daemon: DaemonPlan,
     /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
+    /// `None` unless the admin interface also answers as Iggy's connectors runtime.
+    pub iggy_api: Option<super::IggyApi>,
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
     /// By the same keys. The driver gets it through `ResolverThread::for_clusters`.
     pub access: BTreeMap<Arc<str>, AccessPlan>,

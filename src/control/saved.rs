@@ -319,6 +319,7 @@ mod tests {
             file: None,
             daemon,
             admin: None,
+            iggy_api: None,
             clusters: Default::default(),
             access: Default::default(),
             imports: Default::default(),

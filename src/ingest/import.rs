@@ -20,6 +20,7 @@ const MAX_DEPTH: usize = 32;
 pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Checkpoint>, String> {
     refuse_exactly_once(bytes)?;
     match &routed.source {
+        SourcePlan::Http(_) => super::http::import::import(bytes).map(Some),
         SourcePlan::PostgresCdc(_) => postgres_offsets(bytes).map(|_| None),
         SourcePlan::PostgresPoll(plan) => {
             super::postgres_poll::import::import(plan, bytes).map(Some)

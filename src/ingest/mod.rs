@@ -34,7 +34,7 @@ pub(crate) fn open(
     accept_gap: bool,
 ) -> Result<Box<dyn source::Source>, CheckpointError> {
     Ok(match &routed.source {
-        SourcePlan::Http(plan) => Box::new(http::Http::open(&plan.key, saved)?),
+        SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::PostgresCdc(plan) => {
             let saved = match saved {
                 None => None,

@@ -4,13 +4,14 @@
 //! or delivery, so the simulator can play its part.
 
 use super::file::io::{FileEvent, FileRequest};
-use super::http::{HttpEvent, HttpReply, RequestId};
+use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
 
 /// From a source to its worker.
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
     File(FileRequest),
     Http(RequestId, HttpReply),
+    Listener(ListenerUpdate),
 }
 
 /// From a worker to its source.

@@ -226,7 +226,9 @@ fn with_its_secrets_put_back_the_output_loads_to_the_same_plan() {
     for text in starters.chain([EVERY_TABLE.to_owned()]) {
         let shown = show(&text).toml();
         let path = if text == EVERY_TABLE { "path = \"/hunter2x" } else { "path = \"/events" };
-        let restored = shown.replace("path = \"***", path).replace("***", SECRET);
+        let id = format!("endpoint_id = \"{}", "0".repeat(32));
+        let restored = shown.replace("endpoint_id = \"***", &id);
+        let restored = restored.replace("path = \"***", path).replace("***", SECRET);
         let (before, after) = (plan(&text), plan(&restored));
         let difference = before.lines().zip(after.lines()).find(|(one, other)| one != other);
         assert!(before == after, "{difference:?}\n{shown}");

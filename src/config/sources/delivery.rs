@@ -17,6 +17,7 @@ pub const KEYS: &[&str] = &[
     "stream",
     "topic",
     "auto_create",
+    "iggy_connector",
     "commit_failure_threshold",
     "commit_stop_grace",
     "degraded_after",

@@ -1,8 +1,9 @@
 //! `[sources.<key>]` of `kind = "http"`: a path that accepts webhooks.
 //!
-//! [`listener`] reads the keys that the sources of one address share, and [`signature`] the table
-//! `signature`.
+//! [`listener`] reads the keys that the sources of one address share, [`signature`] the table
+//! `signature`, and [`endpoints`] the secret paths.
 
+pub(crate) mod endpoints;
 pub(crate) mod listener;
 pub(crate) mod signature;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderName, PROXY_AUTHORIZATION};
 
+use self::endpoints::Endpoints;
 use self::listener::ListenerPlan;
 use self::signature::SignaturePlan;
 use super::{SourcePlan, SourceTable, delivery};
@@ -35,6 +37,10 @@ pub const KEYS: &[&str] = &[
     "ack_timeout",
     "forward_headers",
     "id_header",
+    "endpoints",
+    "iggy_api",
+    "include_http_metadata",
+    "instance_name",
 ];
 
 /// The largest `max_body_bytes`, well below Iggy's frame limit.
@@ -50,8 +56,13 @@ pub(crate) struct HttpPlan {
     /// The key in `[sources.<key>]`.
     pub key: SourceKey,
     pub listener: ListenerPlan,
-    /// Compared byte for byte with the path of a request.
-    pub path: String,
+    /// Compared byte for byte with the path of a request. `token` and `signature` guard only this.
+    pub path: Option<String>,
+    pub endpoints: Endpoints,
+    /// Bodies, replies and `/health` are those of Iggy's `http` source.
+    pub iggy_api: bool,
+    /// With `include_http_metadata`, the name that each message carries.
+    pub instance_name: Option<String>,
     pub token: Option<AdminToken>,
     pub signature: Option<SignaturePlan>,
     /// The limit of a body after decompression.
@@ -66,11 +77,24 @@ pub(crate) struct HttpPlan {
     pub id_header: Option<HeaderName>,
 }
 
+impl HttpPlan {
+    /// Whether the source may have secret paths, judged without its checkpoint.
+    pub fn has_endpoints(&self) -> bool {
+        self.iggy_api || !self.endpoints.active.is_empty()
+    }
+}
+
 pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
     let delivery = delivery::read(table, KEYS, &[], read_payload_routing(section));
     let listener = listener::read(section);
-    check_authentication(section, listener.as_ref());
+    let iggy_api = section.boolean_or("iggy_api", false);
+    let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));
+    check_authentication(section, listener.as_ref().filter(|_| has_path));
+    for key in ["token", "signature"].into_iter().filter(|key| !has_path && section.has(key)) {
+        let advice = "set path, or give each endpoint its auth_type and auth_secret";
+        section.warn(key, words("it guards only path, which is not set", "a path", advice));
+    }
     let timeout = |key| section.interval_or(key, Duration::from_secs(10));
     let body_bytes = section.size_in("max_body_bytes", 1..=MAX_BODY_BYTES);
     let id_header = section.text("id_header");
@@ -84,7 +108,10 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         ack_timeout: timeout("ack_timeout"),
         forward_headers: read_forward_headers(section),
         id_header: id_header.and_then(|name| published_header(section, "id_header", &name)),
-        path: read_path(section)?,
+        endpoints: endpoints::read(section),
+        iggy_api,
+        instance_name: read_instance_name(section, table.key),
+        path: if has_path { Some(read_path(section)?) } else { None },
         listener: listener?,
     };
     Some((delivery?, SourcePlan::Http(Arc::new(plan))))
@@ -104,6 +131,16 @@ fn check_authentication(section: &Section<'_>, listener: Option<&ListenerPlan>) 
         );
         section.fail("listen", said);
     }
+}
+
+fn read_instance_name(section: &Section<'_>, source: &str) -> Option<String> {
+    let name = section.text("instance_name").map(|name| name.value);
+    let name = section.or("instance_name", name, source.to_owned());
+    if !(1..=255).contains(&name.len()) {
+        let said = words(format!("{} bytes", name.len()), "1 to 255 bytes", "change the name");
+        section.fail("instance_name", said);
+    }
+    section.boolean_or("include_http_metadata", false).then_some(name)
 }
 
 fn read_path(section: &Section<'_>) -> Option<String> {

@@ -32,6 +32,7 @@ pub const KEYS: &[&str] = &[
     "discovery_interval",
     "degraded_after",
     "commit_failure_threshold",
+    "iggy_connector",
     "verify_checksums",
     "max_batch_bytes",
     "on_offset_expired",

@@ -11,6 +11,8 @@
 
 mod acks;
 mod body;
+pub(crate) mod import;
+mod registry;
 #[cfg(test)]
 mod tests;
 
@@ -20,14 +22,17 @@ use bytes::Bytes;
 
 use self::acks::AckTracker;
 use self::body::Messages;
+use self::registry::{Registry, empty_checkpoint};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, CheckpointFormat, Durable, Input, Polled, Source, SourceError,
-    SourceStatus, Stop, Unsealed,
+    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
+    Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::SourceMode;
 use crate::config::budget::FEED_SHARE;
+use crate::config::http::HttpPlan;
+use crate::config::http::endpoints::EndpointPlan;
 use crate::fanout::admission::Reason;
 use crate::fanout::route::BoundRoute;
 use crate::fanout::writer::Refusal;
@@ -35,7 +40,6 @@ use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
 
-const FORMAT: CheckpointFormat = CheckpointFormat { kind: "http", version: 1 };
 /// What status shows in place of a position.
 const NO_POSITION: &str = "none";
 /// The largest body that needs no [`HttpEvent::Reserve`]. The connection limit bounds their sum.
@@ -90,6 +94,15 @@ pub(crate) enum HttpReply {
     Unavailable(String),
 }
 
+/// What a source tells its listener, apart from replies.
+#[derive(Debug)]
+pub(crate) enum ListenerUpdate {
+    /// The secret paths to serve. Sent once.
+    Endpoints(Vec<EndpointPlan>),
+    /// Whether the source takes requests.
+    Serving(bool),
+}
+
 /// The webhook source.
 #[derive(Default)]
 pub(crate) struct Http {
@@ -107,6 +120,12 @@ pub(crate) struct Http {
     /// retries during an outage neither fill the buffers nor arrive as duplicates afterwards.
     deferred: Vec<(RequestId, Submission)>,
     acks: AckTracker,
+    /// The secret paths, until the listener is told.
+    unannounced: Option<Vec<EndpointPlan>>,
+    /// The imported and the revoked endpoints, if there are any.
+    registry: Option<Checkpoint>,
+    /// The listener serves `/health`.
+    reports_health: bool,
 }
 
 impl Http {
@@ -115,10 +134,32 @@ impl Http {
         Http { id_seed: twox_hash::XxHash3_64::oneshot(key.as_bytes()), ..Http::default() }
     }
 
-    /// Like [`Http::new`], but refuses the checkpoint of another kind of source.
-    pub fn open(key: &str, saved: Option<&Checkpoint>) -> Result<Http, CheckpointError> {
-        saved.map(|saved| FORMAT.decode::<()>(saved)).transpose()?;
-        Ok(Http::new(key))
+    /// The source of `plan`, with the endpoints in its checkpoint.
+    pub fn open(plan: &HttpPlan, saved: Option<&Checkpoint>) -> Result<Http, CheckpointError> {
+        let mut registry = Registry::decode(saved)?;
+        let endpoints = registry.merge(&plan.endpoints);
+        // A revocation that does not fit into the state file holds while it is configured.
+        let checkpoint = registry.encode().or_else(|| saved.cloned());
+        Ok(Http {
+            unannounced: (plan.has_endpoints() || !registry.is_empty()).then_some(endpoints),
+            registry: checkpoint.filter(|_| !registry.is_empty()),
+            reports_health: plan.iggy_api,
+            ..Http::new(&plan.key)
+        })
+    }
+
+    /// Gives the listener the secret paths, also if the source starts paused.
+    fn announce(&mut self, cx: &mut SourceCtx<'_>) {
+        if let Some(endpoints) = self.unannounced.take() {
+            cx.request(update(ListenerUpdate::Endpoints(endpoints)));
+            cx.actions.extend(self.registry.is_some().then_some(Action::SaveNow));
+        }
+    }
+
+    fn report_health(&self, cx: &mut SourceCtx<'_>) {
+        if self.reports_health {
+            cx.request(update(ListenerUpdate::Serving(self.stopped.is_none())));
+        }
     }
 
     fn handle_request(&mut self, cx: &mut SourceCtx<'_>, id: RequestId, event: HttpEvent) {
@@ -211,6 +252,8 @@ impl Source for Http {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         (self.route, self.stopped) = (Some(cx.batch.bind_fixed()), None);
+        self.announce(cx);
+        self.report_health(cx);
         cx.request(Action::Report(reason::RUNNING, String::new()));
         Ok(())
     }
@@ -256,6 +299,7 @@ impl Source for Http {
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        self.announce(cx);
         self.reply_acked(cx);
         Ok(())
     }
@@ -267,6 +311,7 @@ impl Source for Http {
             Stop::Fail => "the source has stopped with an error",
         };
         (self.route, self.stopped) = (None, Some(why));
+        self.report_health(cx);
         let submitted = self.submitted.drain(..).chain(self.deferred.drain(..)).map(|(id, _)| id);
         let waiting: Vec<_> = submitted.chain(self.reserving.drain(..).map(|(id, _)| id)).collect();
         for id in waiting {
@@ -299,9 +344,9 @@ impl Source for Http {
 
     fn acked(&mut self, _: BatchId) {}
 
-    /// Empty; the entry exists for the feed's counters.
+    /// Without saved endpoints it is empty, and the entry exists for the feed's counters.
     fn checkpoint(&mut self) -> Checkpoint {
-        FORMAT.encode(&(), NO_POSITION.into())
+        self.registry.clone().unwrap_or_else(empty_checkpoint)
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
@@ -312,6 +357,10 @@ impl Source for Http {
         let (position, durable_position) = (NO_POSITION.into(), NO_POSITION.into());
         SourceStatus { position, durable_position, slot: None, files: None }
     }
+}
+
+fn update(update: ListenerUpdate) -> Action {
+    Action::Worker(WorkerRequest::Listener(update))
 }
 
 fn reply(id: RequestId, reply: HttpReply) -> Action {

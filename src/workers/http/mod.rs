@@ -11,6 +11,7 @@ mod body;
 mod connection;
 mod endpoint;
 mod exchange;
+mod paths;
 mod pool;
 mod reply;
 mod server;
@@ -29,6 +30,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use self::endpoint::Endpoint;
 use self::exchange::PortCell;
+use self::paths::Paths;
 use self::server::{Message, Server};
 use super::Port;
 use crate::batch::SourceKey;
@@ -44,8 +46,8 @@ const BACKLOG: i32 = 1024;
 
 /// Every listener of the daemon. To drop it after the shards writes the last replies.
 pub(crate) struct Listeners {
-    /// The port of each source, and the inbox of its listener.
-    sources: BTreeMap<SourceKey, (PortCell, UnboundedSender<Message>)>,
+    /// The port of each source, the inbox of its listener, and its number there.
+    sources: BTreeMap<SourceKey, (PortCell, UnboundedSender<Message>, usize)>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -63,13 +65,15 @@ impl Listeners {
 
     /// Connects a source to its listener.
     pub fn connect(&self, source: &SourceKey, port: Port) -> WorkerHandle {
-        let (cell, inbox) = self.sources[source].clone();
+        let (cell, inbox, number) = self.sources[source].clone();
         assert!(cell.set(port).is_ok(), "a source is connected once");
         // A request gets at most two replies, which bounds the channel.
         Box::new(move |request| {
-            if let WorkerRequest::Http(id, reply) = request {
-                let _ = inbox.send(Message::Reply(id, reply));
-            }
+            let _ = match request {
+                WorkerRequest::Http(id, reply) => inbox.send(Message::Reply(id, reply)),
+                WorkerRequest::Listener(update) => inbox.send(Message::Update(number, update)),
+                _ => Ok(()),
+            };
         })
     }
 
@@ -83,13 +87,12 @@ impl Listeners {
         })?;
         let address = socket.local_addr()?;
         let (sender, inbox) = unbounded_channel();
-        let mut endpoints = hashbrown::HashMap::new();
+        let mut paths = Paths::default();
         for &source in sources {
             let key = &source.key;
             let (port, counts) = (PortCell::default(), counts.get(key).cloned());
             let endpoint = Endpoint::new(source.clone(), port.clone(), counts.unwrap_or_default());
-            endpoints.insert(source.path.clone(), endpoint);
-            self.sources.insert(key.clone(), (port, sender.clone()));
+            self.sources.insert(key.clone(), (port, sender.clone(), paths.add(endpoint)));
             tracing::info!(source = %key, %address, tls = tls.is_some(), "webhook listener");
         }
         // A local runtime cannot move between threads, so its thread reports a failure to build it.
@@ -105,7 +108,7 @@ impl Listeners {
             match parts {
                 Ok((runtime, socket)) => {
                     drop(failure);
-                    runtime.block_on(Server::new(plan, tls, endpoints).run(socket, inbox));
+                    runtime.block_on(Server::new(plan, tls, paths).run(socket, inbox));
                 }
                 Err(error) => drop(failure.send(error)),
             }
@@ -117,7 +120,7 @@ impl Listeners {
 
 impl Drop for Listeners {
     fn drop(&mut self) {
-        for (_, inbox) in self.sources.values() {
+        for (_, inbox, _) in self.sources.values() {
             let _ = inbox.send(Message::Stop);
         }
         for thread in self.threads.drain(..) {

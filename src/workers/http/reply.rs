@@ -81,6 +81,15 @@ pub(super) fn delivered(messages: u32) -> Response {
     json(StatusCode::OK, body)
 }
 
+/// [`delivered`] in the words of Iggy's `http` source.
+pub(super) fn queued() -> Response {
+    json(StatusCode::OK, Bytes::from_static(b"{\"status\":\"queued\"}"))
+}
+
+pub(super) fn healthy() -> Response {
+    json(StatusCode::OK, Bytes::from_static(b"{\"status\":\"ok\"}"))
+}
+
 fn json(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;

@@ -1,18 +1,19 @@
 //! The thread of one listener: accepts connections, serves HTTP/1.1 on each, and passes the
 //! replies of the sources to the requests that wait for them.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
-use hyper::Request;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -22,12 +23,12 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 
 use super::connection::{Connection, Observed, Phase};
-use super::endpoint::Endpoint;
 use super::exchange::Pending;
+use super::paths::Paths;
 use super::pool::Pool;
-use super::reply::{self, Rejection, Response};
+use super::reply::{Rejection, Response};
 use crate::config::http::listener::ListenerPlan;
-use crate::ingest::http::HttpReply;
+use crate::ingest::http::{HttpReply, ListenerUpdate};
 
 /// Connections beyond `max_connections` that are kept until they have been answered 503.
 const MAX_SURPLUS_CONNECTIONS: usize = 64;
@@ -46,27 +47,33 @@ const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// What other threads send to a listener.
 pub(super) enum Message {
     Reply(u64, HttpReply),
+    /// From the source with this number in [`Paths`].
+    Update(usize, ListenerUpdate),
     /// The shards have ended, so every reply is in front of this message.
     Stop,
+}
+
+/// The other end of a connection.
+#[derive(Clone, Copy)]
+struct Peer {
+    address: IpAddr,
+    /// The connection is beyond `max_connections`.
+    is_surplus: bool,
 }
 
 pub(super) struct Server {
     plan: ListenerPlan,
     tls: Option<TlsAcceptor>,
-    /// By path.
-    endpoints: HashMap<String, Endpoint>,
+    paths: RefCell<Paths>,
     pending: Pending,
     connections: Rc<Pool>,
 }
 
 impl Server {
-    pub fn new(
-        plan: ListenerPlan,
-        tls: Option<TlsAcceptor>,
-        endpoints: HashMap<String, Endpoint>,
-    ) -> Rc<Server> {
+    pub fn new(plan: ListenerPlan, tls: Option<TlsAcceptor>, paths: Paths) -> Rc<Server> {
+        let (paths, pending) = (RefCell::new(paths), Pending::default());
         let connections = Pool::new(plan.max_connections);
-        Rc::new(Server { plan, tls, endpoints, pending: Pending::default(), connections })
+        Rc::new(Server { plan, tls, paths, pending, connections })
     }
 
     /// Serves until [`Message::Stop`], and then until the replies are written.
@@ -75,8 +82,12 @@ impl Server {
         // A task, since the runtime polls for I/O before each turn of its main future.
         let server = self.clone();
         let dispatching = spawn_local(async move {
-            while let Some(Message::Reply(id, reply)) = inbox.recv().await {
-                server.pending.handle_reply(id, reply);
+            while let Some(message) = inbox.recv().await {
+                match message {
+                    Message::Reply(id, reply) => server.pending.handle_reply(id, reply),
+                    Message::Update(source, it) => server.paths.borrow_mut().update(source, it),
+                    Message::Stop => break,
+                }
             }
         });
         let _ = dispatching.await;
@@ -93,11 +104,12 @@ impl Server {
         let mut next_log = Instant::now();
         loop {
             match socket.accept().await {
-                Ok((stream, _)) => {
+                Ok((stream, from)) => {
                     let is_surplus = !self.connections.make_room() && surplus.make_room();
                     let pool = if is_surplus { &surplus } else { &self.connections };
                     let connection = Rc::new(Connection::new(&self.plan));
-                    let serve = self.clone().serve(stream, connection.clone(), is_surplus);
+                    let peer = Peer { address: from.ip(), is_surplus };
+                    let serve = self.clone().serve(stream, connection.clone(), peer);
                     pool.spawn(connection, serve);
                 }
                 Err(error) => {
@@ -118,22 +130,17 @@ impl Server {
     }
 
     /// Errors of a connection are not logged: any client could repeat them at will.
-    async fn serve(
-        self: Rc<Self>,
-        mut stream: TcpStream,
-        connection: Rc<Connection>,
-        is_surplus: bool,
-    ) {
+    async fn serve(self: Rc<Self>, mut stream: TcpStream, connection: Rc<Connection>, peer: Peer) {
         let _ = stream.set_nodelay(true);
         let served = connection.supervise(async {
             let Some(tls) = &self.tls else {
-                return self.serve_http(&mut stream, &connection, is_surplus).await;
+                return self.serve_http(&mut stream, &connection, peer).await;
             };
             // Boxed, so that a connection without TLS does not pay for the size of its state.
             Box::pin(async {
                 if let Ok(stream) = tls.accept(&mut stream).await {
                     connection.enter(Phase::Head);
-                    self.serve_http(stream, &connection, is_surplus).await;
+                    self.serve_http(stream, &connection, peer).await;
                 }
             })
             .await;
@@ -149,15 +156,15 @@ impl Server {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         connection: &Connection,
-        is_surplus: bool,
+        peer: Peer,
     ) {
-        let service = service_fn(|request| self.answer(request, connection, is_surplus));
+        let service = service_fn(|request| self.answer(request, connection, peer));
         let _ = http1::Builder::new()
             .header_read_timeout(None)
             .max_header_size(self.plan.max_header_bytes)
             .max_buf_size(self.plan.max_header_bytes.max(MIN_BUFFER_BYTES))
             .max_headers(MAX_HEADERS)
-            .keep_alive(!is_surplus)
+            .keep_alive(!peer.is_surplus)
             .half_close(true)
             .serve_connection(TokioIo::new(Observed { stream, connection }), service)
             .await;
@@ -167,17 +174,24 @@ impl Server {
         &self,
         request: Request<Incoming>,
         connection: &Connection,
-        is_surplus: bool,
+        peer: Peer,
     ) -> Result<Response, Infallible> {
         let (head, body) = request.into_parts();
         let mut unread = Some(body).filter(|body| !body.is_end_stream());
-        let endpoint = self.endpoints.get(head.uri.path());
-        let outcome = match endpoint {
-            None => Err(Rejection::Path),
-            Some(_) if is_surplus => Err(Rejection::unavailable("max_connections is reached")),
-            Some(endpoint) => endpoint.deliver(head, &mut unread, connection, &self.pending).await,
+        let is_probe =
+            matches!(head.method, Method::GET | Method::HEAD) && head.uri.path() == "/health";
+        let health = is_probe.then(|| self.paths.borrow().health()).flatten();
+        let found = self.paths.borrow().find(head.uri.path());
+        let endpoint = found.as_ref().ok().filter(|_| health.is_none()).cloned();
+        let outcome = match (health, found) {
+            (Some(health), _) => Ok(health),
+            (_, Err(rejection)) => Err(rejection),
+            _ if peer.is_surplus => Err(Rejection::unavailable("max_connections is reached")),
+            (_, Ok(endpoint)) => {
+                endpoint.deliver(head, peer.address, &mut unread, connection, &self.pending).await
+            }
         };
-        let mut response = outcome.map_or_else(Rejection::into_response, reply::delivered);
+        let mut response = outcome.unwrap_or_else(Rejection::into_response);
         if unread.is_some() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }

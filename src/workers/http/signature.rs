@@ -1,4 +1,4 @@
-//! Verifies the HMAC-SHA256 signature of a request, over the body as it was sent.
+//! Verifies the HMAC signature of a request, over the body as it was sent.
 //!
 //! | scheme | headers | signed text |
 //! |---|---|---|
@@ -20,7 +20,7 @@ use super::reply::Rejection;
 use crate::config::http::signature::{Encoding, GITHUB_PREFIX, Scheme, SignaturePlan};
 use crate::time::UnixMicros;
 
-type Tag = [u8; 32];
+type Tag = Vec<u8>;
 
 /// The scheme and the key of one source.
 pub(super) struct Verifier {
@@ -37,14 +37,18 @@ pub(super) struct Claim {
 
 impl Verifier {
     pub fn new(plan: &SignaturePlan) -> Verifier {
-        Verifier { scheme: plan.scheme.clone(), key: hmac::Key::new(hmac::HMAC_SHA256, &plan.key) }
+        let algorithm = match plan.scheme {
+            Scheme::BodySha1 { .. } => hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+            _ => hmac::HMAC_SHA256,
+        };
+        Verifier { scheme: plan.scheme.clone(), key: hmac::Key::new(algorithm, &plan.key) }
     }
 
     /// Parses the signature headers and checks their timestamp against `now`.
     pub fn claim(&self, headers: &HeaderMap, now: UnixMicros) -> Result<Claim, Rejection> {
         let mut hmac = hmac::Context::with_key(&self.key);
         let mut sign = |parts: &[&str]| parts.iter().for_each(|part| hmac.update(part.as_bytes()));
-        let (name, tags): (&str, Vec<Tag>) = match &self.scheme {
+        let (name, mut tags): (&str, Vec<Tag>) = match &self.scheme {
             Scheme::Body { header, prefix, encoding } => {
                 let value = text(headers, header.as_str())?;
                 let value = match prefix {
@@ -55,6 +59,10 @@ impl Verifier {
                     header.as_str(),
                     value.and_then(|tag| decode(tag, *encoding)).into_iter().collect(),
                 )
+            }
+            Scheme::BodySha1 { header, prefix } => {
+                let value = text(headers, header.as_str())?.strip_prefix(prefix.as_str());
+                (header.as_str(), Vec::from_iter(value.and_then(|tag| decode(tag, Encoding::Hex))))
             }
             Scheme::Stripe { replay_window } => {
                 let name = "stripe-signature";
@@ -78,6 +86,7 @@ impl Verifier {
                 (name, tags.collect())
             }
         };
+        tags.retain(|tag| tag.len() == self.key.algorithm().digest_algorithm().output_len());
         if tags.is_empty() {
             return Err(Rejection::Signature(format!("the header {name} holds no signature")));
         }
@@ -90,7 +99,7 @@ impl Claim {
     pub fn verify(mut self, body: &[u8]) -> Result<(), Rejection> {
         self.hmac.update(body);
         let right = self.hmac.sign();
-        let matches = self.tags.iter().map(|tag| right.as_ref().ct_eq(tag));
+        let matches = self.tags.iter().map(|tag| right.as_ref().ct_eq(tag.as_slice()));
         if matches.fold(Choice::from(0), |any, is_equal| any | is_equal).into() {
             return Ok(());
         }
@@ -118,16 +127,15 @@ fn check_timestamp(time: &str, window: Duration, now: UnixMicros) -> Result<(), 
 }
 
 fn decode(text: &str, encoding: Encoding) -> Option<Tag> {
-    let bytes = match encoding {
-        Encoding::Base64 => STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()?,
+    match encoding {
+        Encoding::Base64 => STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok(),
         Encoding::Hex => {
             let digit = |byte: &u8| char::from(*byte).to_digit(16);
             let byte =
                 |pair: &[u8]| u8::try_from(digit(&pair[0])? << 4 | digit(pair.get(1)?)?).ok();
-            text.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?
+            text.as_bytes().chunks(2).map(byte).collect()
         }
-    };
-    bytes.try_into().ok()
+    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! `kind = "http"` with the real binary: a daemon, a broker, and a sender that writes raw HTTP.
 
 mod delivery;
+mod endpoints;
 mod limits;
 mod requests;
 mod routing;
+mod runtime_api;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

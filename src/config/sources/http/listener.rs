@@ -1,5 +1,6 @@
 //! The keys of a webhook source that belong to its address, and the checks across sources.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -167,7 +168,13 @@ pub(in crate::config) fn check_sharing(
                 let said = words(seen, "the same address or another port", advice);
                 return address.overlaps(theirs).then_some(("listen", said));
             }
-            if plan.path == other.path {
+            let ids: BTreeSet<_> = other.endpoints.active.iter().map(|it| it.id.expose()).collect();
+            if plan.endpoints.active.iter().any(|it| ids.contains(it.id.expose())) {
+                let seen = format!("{first} has the same endpoint_id on \"{address}\"");
+                let said = words(seen, "each id once on a listener", "remove one of the entries");
+                return Some(("endpoints", said));
+            }
+            if plan.path.is_some() && plan.path == other.path {
                 let seen = format!("{first} has the same path on \"{address}\"");
                 let expected = "a path of its own for each source of a listener";
                 return Some(("path", words(seen, expected, "change one of the paths")));

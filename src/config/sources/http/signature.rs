@@ -17,10 +17,10 @@ use crate::secret::wiped;
 pub const KEYS: [&[&str]; 3] =
     [&["scheme", "secret"], &["replay_window"], &["header", "prefix", "encoding"]];
 
-const GITHUB_HEADER: HeaderName = HeaderName::from_static("x-hub-signature-256");
+pub(super) const GITHUB_HEADER: HeaderName = HeaderName::from_static("x-hub-signature-256");
 pub(crate) const GITHUB_PREFIX: &str = "sha256=";
 
-/// How the sender signs a request. Every scheme uses HMAC-SHA256.
+/// How the sender signs a request. Every scheme but one uses HMAC-SHA256.
 #[derive(Clone)]
 pub(crate) struct SignaturePlan {
     pub scheme: Scheme,
@@ -36,6 +36,11 @@ pub(crate) enum Scheme {
         header: HeaderName,
         prefix: Option<String>,
         encoding: Encoding,
+    },
+    /// The "hmac-sha1" of an endpoint: the body alone, in hexadecimal.
+    BodySha1 {
+        header: HeaderName,
+        prefix: String,
     },
     Stripe {
         replay_window: Duration,

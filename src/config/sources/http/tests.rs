@@ -33,7 +33,8 @@ fn assert_refused(sources: &[&str], words: &str) {
 #[test]
 fn the_defaults_are_the_documented_ones() {
     let plan = parse(&[LOCAL]).unwrap();
-    assert_eq!((&*plan.path, plan.max_body_bytes, plan.ack_timeout.as_secs()), ("/", 1 << 20, 10));
+    assert_eq!(plan.path.as_deref(), Some("/"));
+    assert_eq!((plan.max_body_bytes, plan.ack_timeout.as_secs()), (1 << 20, 10));
     assert_eq!((plan.listener.max_connections, plan.listener.max_header_bytes), (1024, 16 << 10));
 }
 
@@ -83,6 +84,20 @@ fn wrong_values_are_refused_without_showing_a_secret() {
     ] {
         assert_refused(&[&format!("{LOCAL}\n{keys}")], words);
     }
+}
+
+#[test]
+fn endpoints_are_checked_and_open_no_other_path() {
+    let id = format!("endpoint_id = \"{}\"", "5".repeat(32));
+    let with = |entries: &str| format!("listen = \"192.0.2.1:8100\"\nendpoints = [{entries}]");
+    let plain = with(&format!("{{ {id} }}"));
+    let plan = parse(&[&plain, &with("")]).unwrap();
+    assert!(plan.path.is_none() && !format!("{plan:?}").contains("5555"));
+    assert_refused(&[&plain, &plain], "the same endpoint_id");
+    assert_refused(&[&format!("{plain}\npath = \"/a\"")], "allow_unauthenticated");
+    assert_refused(&[&with("{ endpoint_id = \"hunter2\" }")], "32 of 0-9");
+    assert_refused(&[&with(&format!("{{ {id}, auth_type = \"bearer\" }}"))], "auth_secret");
+    assert_refused(&[&with(&format!("{{ {id} }}, {{ {id}, revoked = true }}"))], "each id once");
 }
 
 #[test]

@@ -1,0 +1,160 @@
+//! The sources as connectors of Iggy's runtime: its statuses, its counts and its JSON.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::host::HostUsage;
+use crate::admin::board::{Overview, SourceOverview};
+use crate::batch::{SourceKey, TopicName};
+use crate::config::{AdminToken, Config, IggyConnector};
+use crate::status::Status;
+use crate::time::Now;
+
+/// What the configuration contributes to the runtime's routes.
+#[derive(Clone, Debug)]
+pub(crate) struct RuntimeApi {
+    pub key: Option<AdminToken>,
+    /// The identity of each source, and its configured destinations.
+    sources: BTreeMap<SourceKey, (IggyConnector, Vec<TopicName>)>,
+}
+
+impl RuntimeApi {
+    /// `None` without `iggy_api`.
+    pub fn new(config: &Config) -> Option<RuntimeApi> {
+        let api = config.iggy_api.as_ref()?;
+        let mirrors = config.mirrors.iter().map(|plan| {
+            (&plan.key, plan.topics.iter().map(|it| it.downstream.clone()).collect::<Vec<_>>())
+        });
+        let routed = config.routed.iter().map(|plan| {
+            let routing = &plan.delivery.routing;
+            let fixed = routing.bound.as_ref().or(routing.default.as_ref());
+            (&plan.delivery.key, Vec::from_iter(fixed.cloned()))
+        });
+        let sources = mirrors.chain(routed).filter_map(|(key, topics)| {
+            Some((key.clone(), (api.connectors.get(key)?.clone(), topics)))
+        });
+        Some(RuntimeApi { key: api.api_key.clone(), sources: sources.collect() })
+    }
+
+    /// The key that `source` has in Iggy.
+    pub fn key_of(&self, source: &str) -> Option<&str> {
+        self.sources.get(source).map(|(identity, _)| identity.key.as_str())
+    }
+}
+
+pub(super) struct Connector<'v> {
+    /// Its place in the list, from 1.
+    id: usize,
+    identity: &'v IggyConnector,
+    topics: &'v [TopicName],
+    pub source: &'v SourceOverview,
+}
+
+/// Every configured source; none without `iggy_api`.
+pub(super) fn connectors(view: &Overview) -> impl Iterator<Item = Connector<'_>> {
+    view.sources.iter().enumerate().filter_map(move |(index, source)| {
+        let (identity, topics) = view.info.runtime.as_ref()?.sources.get(&source.info.key)?;
+        Some(Connector { id: index + 1, identity, topics, source })
+    })
+}
+
+impl<'v> Connector<'v> {
+    pub fn key(&self) -> &'v str {
+        &self.identity.key
+    }
+
+    /// The runtime has no status for a source that retries: it stays `running`.
+    fn status(&self) -> &'static str {
+        match self.source.condition.status {
+            Status::Starting => "starting",
+            Status::Running | Status::Degraded => "running",
+            Status::Stopping => "stopping",
+            Status::Stopped => "stopped",
+            Status::Error => "error",
+        }
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.status() == "running"
+    }
+
+    /// Messages that Iggy has acked.
+    pub fn sent(&self) -> u64 {
+        self.source.totals.messages
+    }
+
+    /// Messages that were dropped for lack of a destination.
+    pub fn filtered(&self) -> u64 {
+        self.source.routed.as_ref().map_or(0, |it| it.snapshot.outlet.rejected.unmatched_drop)
+    }
+
+    /// A message counts once it is sent or filtered.
+    pub fn produced(&self) -> u64 {
+        self.sent().saturating_add(self.filtered())
+    }
+
+    pub fn errors(&self) -> u64 {
+        self.source.totals.errors
+    }
+
+    /// A row of `/sources`.
+    pub fn info(&self) -> Value {
+        let IggyConnector { key, name, path, version, .. } = self.identity;
+        let mut info = json!({
+            "id": self.id, "key": key, "name": name, "path": path, "enabled": true,
+            "status": self.status(),
+        });
+        if let Some(version) = version {
+            info["config_version"] = json!(version);
+        }
+        let condition = &self.source.condition;
+        if matches!(condition.status, Status::Degraded | Status::Error) {
+            let message = format!("{}: {}", condition.reason, condition.detail);
+            info["last_error"] = json!({ "message": message, "timestamp": condition.since });
+        }
+        info
+    }
+
+    /// `/sources/{key}`.
+    pub fn details(&self) -> Value {
+        let schema = &self.identity.schema;
+        let stream = |name: &TopicName| {
+            let (stream, topic) = (&*name.stream, &*name.topic);
+            json!({ "stream": stream, "topic": topic, "schema": schema })
+        };
+        let mut details = self.info();
+        details["streams"] = self.topics.iter().map(stream).collect();
+        details
+    }
+}
+
+/// `/stats`.
+pub(super) fn stats(view: &Overview, now: Now, usage: HostUsage) -> Value {
+    let daemon = &view.info;
+    let row = |it: Connector<'_>| {
+        json!({
+            "key": it.key(), "name": it.identity.name, "connector_type": "source",
+            "version": daemon.version, "status": it.status(), "enabled": true,
+            "messages_produced": it.produced(), "messages_sent": it.sent(),
+            "messages_filtered": it.filtered(), "errors": it.errors(),
+        })
+    };
+    let rows: Vec<Value> = connectors(view).map(row).collect();
+    json!({
+        "connectors_runtime_version": daemon.version,
+        "process_id": daemon.pid,
+        "cpu_usage": usage.process_cpu,
+        "total_cpu_usage": usage.host_cpu,
+        "memory_usage": usage.resident_bytes,
+        "total_memory": usage.total_bytes,
+        "available_memory": usage.available_bytes,
+        "run_time": now.wall.0.saturating_sub(daemon.started_at),
+        "start_time": daemon.started_at,
+        "sources_total": rows.len(),
+        "sources_running": connectors(view).filter(Connector::is_running).count(),
+        "sinks_total": 0,
+        "sinks_running": 0,
+        "connectors": rows,
+    })
+}

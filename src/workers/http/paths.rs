@@ -1,0 +1,86 @@
+//! The paths of one listener: the `path` of each source, and the secret paths `/e/<id>`.
+//!
+//! A source reports its secret paths once it has read its checkpoint, which may revoke some.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::endpoint::Endpoint;
+use super::reply::{self, Rejection, Response};
+use crate::ingest::http::ListenerUpdate;
+
+const SECRET_PREFIX: &str = "/e/";
+
+#[derive(Default)]
+pub(super) struct Paths {
+    named: HashMap<String, Arc<Endpoint>>,
+    /// By id. The standard hasher is keyed, so the time of a lookup reveals no part of an id.
+    secret: std::collections::HashMap<String, Arc<Endpoint>>,
+    sources: Vec<SourceState>,
+}
+
+struct SourceState {
+    endpoint: Arc<Endpoint>,
+    /// It will report secret paths, and has not yet.
+    is_loading: bool,
+    is_serving: bool,
+}
+
+impl Paths {
+    /// Adds a source, and returns its number for [`Paths::update`].
+    pub fn add(&mut self, endpoint: Endpoint) -> usize {
+        let endpoint = Arc::new(endpoint);
+        self.named.extend(endpoint.plan.path.clone().map(|path| (path, endpoint.clone())));
+        let is_loading = endpoint.plan.has_endpoints();
+        self.sources.push(SourceState { endpoint, is_loading, is_serving: false });
+        self.sources.len() - 1
+    }
+
+    pub fn update(&mut self, source: usize, update: ListenerUpdate) {
+        let state = &mut self.sources[source];
+        let plans = match update {
+            ListenerUpdate::Serving(is_serving) => return state.is_serving = is_serving,
+            ListenerUpdate::Endpoints(plans) => plans,
+        };
+        state.is_loading = false;
+        for plan in plans {
+            let mut endpoint = Arc::new(state.endpoint.for_secret_path(&plan));
+            // The choice must not depend on which source starts first.
+            if let Some(other) = self.secret.get(plan.id.expose()) {
+                let (one, two) = (endpoint.plan.key.clone(), &other.plan.key);
+                tracing::warn!(%one, %two, "two sources have one endpoint; the first by name wins");
+                if *two < one {
+                    endpoint = other.clone();
+                }
+            }
+            self.secret.insert(plan.id.expose().to_owned(), endpoint);
+        }
+    }
+
+    /// An unknown, a revoked and an expired endpoint get the same rejection.
+    pub fn find(&self, path: &str) -> Result<Arc<Endpoint>, Rejection> {
+        if let Some(endpoint) = self.named.get(path) {
+            return Ok(endpoint.clone());
+        }
+        let id = path.strip_prefix(SECRET_PREFIX).ok_or(Rejection::Path)?;
+        match self.secret.get(id).filter(|endpoint| !endpoint.has_expired()) {
+            Some(endpoint) => Ok(endpoint.clone()),
+            // A sender retries after 503, but may give up after 404.
+            None if self.sources.iter().any(|source| source.is_loading) => {
+                Err(Rejection::unavailable("a source has not loaded its endpoints"))
+            }
+            None => Err(Rejection::Path),
+        }
+    }
+
+    /// The reply to `GET /health`, which exists if a source has `iggy_api`.
+    pub fn health(&self) -> Option<Response> {
+        let mut sources = self.sources.iter().filter(|it| it.endpoint.plan.iggy_api).peekable();
+        sources.peek()?;
+        Some(match sources.any(|source| source.is_serving) {
+            true => reply::healthy(),
+            false => Rejection::unavailable("no source takes requests").into_response(),
+        })
+    }
+}
