@@ -68,12 +68,8 @@ pub(super) fn read(
     let payload = plugins::translate(config, &mut source);
     source.table.set("to", DESTINATION);
     let state = state_path.join(format!("source_{key}.state"));
-    if environment.disk.read(&state) != Ok(None)
-        && environment.disk.read(&state) != Ok(Some("".into()))
-    {
-        let seen = format!("the position in {state:?} cannot be imported in this version");
-        let advice = "leave this source to Iggy's runtime, or move the file away to start anew";
-        findings.fail(&place, words(seen, "a source without saved state", advice));
+    if source.table.get("import_state").is_none() {
+        source.table.set("import_state", &*state.to_string_lossy());
     }
     let transforms = transforms::read(&input.table("transforms"));
     check_schema(&source, payload, findings);

@@ -289,6 +289,34 @@ fn a_mirror_has_its_own_upstream_cluster() {
 }
 
 #[test]
+fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
+    let postgres = |more: &str| {
+        let connection = "connection_string = \"postgres://u:p@db.invalid/d?sslmode=disable\"";
+        with(&plugin("postgres", &format!("{connection}\n{more}")))
+    };
+    assert_source(
+        &postgres("mode = \"polling\"\ntables = [\"a\"]"),
+        "kind = \"postgres_poll\"\npoll_interval = \"10s\"\nbatch_size = 1000\n\
+         envelope = \"iggy\"\nimport_state = \"/w/d/local_state/source_x.state\"",
+    );
+    assert_source(
+        &postgres("mode = \"polling\"\ntables = [\"a\"]\npayload_column = \"body\""),
+        "payload_format = \"json_direct\"",
+    );
+    assert_source(
+        &postgres("mode = \"cdc\"\ntables = []\npayload_column = \"ignored\""),
+        "kind = \"postgres_cdc\"\ntables = \"*\"\nslot = \"iggy_slot\"\n\
+         decoder = \"test_decoding\"\nenvelope = \"iggy\"",
+    );
+    let routed = "mode = \"cdc\"\ntables = [\"a\"]\nrouting.topic_column = \"type\"";
+    assert_source(
+        &postgres(routed),
+        "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\" }",
+    );
+    assert!(warnings(&postgres(routed)).contains("a name without a schema"));
+}
+
+#[test]
 fn a_native_source_cannot_send_in_the_background_either() {
     for (kind, key) in [("iggy", "send_mode = \"background\""), ("random", "background = true")] {
         let text = format!("[daemon]\nstate_dir = \".\"\n[sources.a]\nkind = {kind:?}\n{key}");
