@@ -19,6 +19,8 @@ const SCHEMAS: &[&str] = &["json", "raw", "text", "avro", "proto", "flat_buffer"
 
 /// A source of ours, as a plug-in's translation completes it.
 pub(super) struct Source {
+    /// The key in Iggy.
+    pub key: String,
     pub name: String,
     /// `[sources.<name>]`.
     pub table: Item,
@@ -43,7 +45,7 @@ pub(super) fn read(
     environment: &Environment<'_>,
     findings: &Findings,
 ) -> Option<Source> {
-    let ConnectorFile { key, table, prefix, problem, .. } = file;
+    let ConnectorFile { key, version, table, prefix, problem } = file;
     let place = table.place.clone();
     let mut input = Input::new(environment, findings, table, Some(prefix.clone()));
     findings.errors.borrow_mut().extend(problem);
@@ -54,7 +56,11 @@ pub(super) fn read(
         return None;
     }
     let path = input.require("path", Input::filled).unwrap_or_else(|| place.item(""));
-    input.require("name", Input::text);
+    let mut identity = place.table();
+    identity.set("key", key.as_str());
+    identity.put("name", input.require("name", Input::text));
+    identity.put("path", path.clone());
+    identity.set("version", version);
     let mut config = input.table("plugin_config");
     config.prefix = None;
     for (key, item) in environment.take_prefix(&format!("{prefix}PLUGIN_CONFIG_")) {
@@ -62,11 +68,14 @@ pub(super) fn read(
     }
     [&mut input, &mut config].into_iter().for_each(refuse_background);
     let stream = read_streams(&mut input, &prefix);
+    identity.put("schema", stream.as_ref().map(|it| it.schema.1.item(it.schema.0)));
     let name = source_name(&key);
-    let mut source = Source { name, table: place.table(), upstream: None, path, stream };
+    let mut source =
+        Source { key: key.clone(), name, table: place.table(), upstream: None, path, stream };
     let routing = config.take("routing");
     let payload = plugins::translate(config, &mut source);
     source.table.set("to", DESTINATION);
+    source.table.put("iggy_connector", identity);
     let state = state_path.join(format!("source_{key}.state"));
     if source.table.get("import_state").is_none() {
         source.table.set("import_state", &*state.to_string_lossy());

@@ -74,7 +74,7 @@ impl<'d> Environment<'d> {
     /// The first value of a name counts.
     fn add(&mut self, origin: &str, (name, text): (String, String)) {
         let place = Place { key: name.clone(), ..Place::of_file(origin) };
-        let value = Value::Variable { name: name.clone(), text: text.into() };
+        let value = Value::Variable { name: name.clone(), prefix: "", text: text.into() };
         self.variables.entry(name).or_insert(Item { value, place });
     }
 

@@ -1,11 +1,12 @@
 //! The runtime's own file: the cluster, the state directory, the HTTP interface and the log.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::DESTINATION;
 use super::environment::{Environment, PREFIX};
 use super::input::{Findings, Input};
-use super::tree::{Item, Value};
+use super::tree::{Item, Place, Value};
 use crate::config::reader::words;
 
 /// Our state directory within Iggy's, whose own files stay as they are.
@@ -118,8 +119,7 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
     let is_enabled = http.enabled("enabled", true).is_some();
     let mut admin = http.place().table();
     let address = http.text_or("address", "127.0.0.1:8081");
-    admin.put("listen", super::plugins::numeric_address(address));
-    admin.put("token", http.filled("api_key"));
+    let key = http.filled("api_key");
     let (mut metrics, mut tls, mut cors) =
         (http.table("metrics"), http.table("tls"), http.table("cors"));
     let endpoint = metrics.text_or("endpoint", "/metrics");
@@ -127,10 +127,11 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
         let said = words("metrics are served at /metrics only", "\"/metrics\"", "scrape that path");
         findings.warn(&endpoint.place, said);
     }
-    if let Some(place) = tls.enabled("enabled", false).filter(|_| is_enabled) {
-        let advice = "listen on loopback behind a proxy with TLS, and set false";
-        findings.fail(&place, words("the admin interface has no TLS", "false", advice));
-    }
+    let tls_place = tls.enabled("enabled", false);
+    admin.put("listen", is_enabled.then(|| listen(address, key.is_some(), tls_place, findings)));
+    admin.set("iggy_api", true);
+    admin.put("api_key", key.clone());
+    admin.put("token", key);
     if let Some(place) = cors.enabled("enabled", false).filter(|_| is_enabled) {
         let advice = "add the headers in a proxy, and set false";
         findings.warn(&place, words("the admin interface sends no CORS headers", "false", advice));
@@ -139,6 +140,25 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
     cors.skip(CORS_KEYS);
     [metrics, tls, cors, http].into_iter().for_each(Input::finish);
     is_enabled.then_some(admin)
+}
+
+/// The address, or its port on loopback if others would reach it without a key or without TLS.
+fn listen(address: Item, has_key: bool, tls: Option<Place>, findings: &Findings) -> Item {
+    let address = super::plugins::numeric_address(address);
+    let parsed = address.text().and_then(|text| text.parse::<SocketAddr>().ok());
+    let port = parsed.filter(|it| !it.ip().is_loopback()).map(|it| it.port());
+    if let Some(place) = tls {
+        let seen = "the admin interface has no TLS, so it serves plain HTTP on loopback only";
+        findings.warn(&place, words(seen, "false", "put a proxy with TLS in front of it"));
+    } else if port.is_some() && !has_key {
+        let seen = "without a key, the admin interface listens on 127.0.0.1 only";
+        let advice = "set http.api_key or IGGY_CONNECTORS_HTTP_API_KEY";
+        findings.warn(&address.place, words(seen, "a key for an address off loopback", advice));
+    } else {
+        return address;
+    }
+    let local = port.map(|port| address.place.item(format!("127.0.0.1:{port}").as_str()));
+    local.unwrap_or(address)
 }
 
 fn read_telemetry(mut telemetry: Input<'_>) {

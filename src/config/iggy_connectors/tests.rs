@@ -222,7 +222,6 @@ fn errors_of_the_runtime_or_of_every_source_stop_the_start() {
     let provider = Setup::new().variable("CONNECTORS_CONFIG_TYPE", "http");
     assert!(provider.errors().contains("the HTTP config provider is not available"));
     assert!(Setup::new().runtime("state.storage = \"http\"").errors().contains("state.storage"));
-    assert!(Setup::new().runtime("http.tls.enabled = true").errors().contains("has no TLS"));
     assert!(with("password = hunter2").errors().starts_with("c/x.toml:1:"));
     assert!(Setup::default().errors().contains("connectors.config_dir: no source is enabled"));
     let only = Setup::default().file("c/x.toml", &plugin("random", "max_count = -1"));
@@ -265,6 +264,37 @@ fn the_streams_entry_is_the_default_of_a_route() {
         "s/greetings"
     );
     assert_eq!(delivery.routing.admission.max_destinations, 7);
+}
+
+#[test]
+fn the_admin_interface_is_reachable_only_with_a_key_that_needs_no_tls() {
+    for (more, listen, warning) in [
+        ("api_key = \"k\"", "0.0.0.0:81", ""),
+        ("", "127.0.0.1:81", "without a key"),
+        ("api_key = \"k\"\ntls.enabled = true", "127.0.0.1:81", "has no TLS"),
+    ] {
+        let setup = Setup::new().runtime(&format!("[http]\naddress = \"0.0.0.0:81\"\n{more}"));
+        assert_eq!(setup.config().admin.unwrap().listen.to_string(), listen);
+        assert!(warnings(&setup).contains(warning));
+    }
+}
+
+#[test]
+fn a_webhook_keeps_its_path_and_its_endpoints_and_its_body() {
+    let keys = "listen_addr = \"0.0.0.0:82\"\nmanagement_token = \"hunter2\"\n\
+                endpoints = [{ endpoint_id = \"0123456789abcdef0123456789abcdef\" }]\n\
+                [transforms.delete_fields]\nenabled = true\nfields = [\"a\"]";
+    let setup = with(&plugin("http", keys)).variable("SOURCE_X_PLUGIN_CONFIG_TOPIC_PATH", "t");
+    assert_source(
+        &setup,
+        "path = \"/topics/${env:IGGY_CONNECTORS_SOURCE_X_PLUGIN_CONFIG_TOPIC_PATH}\"\n\
+         endpoints = [{ endpoint_id = \"0123456789abcdef0123456789abcdef\" }]\n\
+         include_http_metadata = true\ninstance_name = \"x\"\niggy_api = true",
+    );
+    assert_eq!(setup.toml()["sources"]["x"].get("transforms"), None);
+    let seen = warnings(&setup);
+    assert!(seen.contains("anyone who reaches") && seen.contains("/admin/endpoints"), "{seen}");
+    assert!(seen.contains("delete_fields: no effect") && !seen.contains("hunter2"), "{seen}");
 }
 
 #[test]

@@ -34,6 +34,8 @@ pub(super) enum Value {
     /// The text of a variable. It is written as a reference, because it may be a secret.
     Variable {
         name: String,
+        /// The start of `text` that is ours, and not the variable's.
+        prefix: &'static str,
         text: Secret,
     },
     /// The content of the file with this absolute path.
@@ -123,6 +125,15 @@ impl Item {
         Item { value: value.unwrap_or(self.value), place: self.place }
     }
 
+    /// The string with `prefix` in front.
+    pub fn prefixed(self, prefix: &'static str) -> Item {
+        let text = Secret::from(format!("{prefix}{}", self.text().unwrap_or_default()));
+        self.place.item(match self.value {
+            Value::Variable { name, .. } => Value::Variable { name, prefix, text },
+            _ => Value::Text(text),
+        })
+    }
+
     /// The entries of a table; any other value has none.
     pub fn entries(&self) -> &[(String, Item)] {
         if let Value::Table(entries) = &self.value { entries } else { &[] }
@@ -164,8 +175,8 @@ impl Item {
     pub fn node(&self) -> Node {
         match &self.value {
             Value::Literal(text) => Node::Literal(text.clone()),
-            Value::Variable { name, .. } if secret::is_variable_name(name) => {
-                Node::Text(format!("${{env:{name}}}"))
+            Value::Variable { name, prefix, .. } if secret::is_variable_name(name) => {
+                Node::Text(format!("{prefix}${{env:{name}}}"))
             }
             Value::Text(text) | Value::Variable { text, .. } => text.expose().into(),
             Value::File(path) => Node::Text(format!("${{file:{path}}}")),

@@ -2,6 +2,7 @@
 //!
 //! Each writes out Iggy's defaults, so that a change of ours does not change a translated source.
 
+mod http;
 mod iggy;
 mod postgres;
 mod random;
@@ -30,6 +31,7 @@ type Translate = fn(&mut Input<'_>, &mut Source) -> Payload;
 /// By the `NAME` of the library `libiggy_connector_NAME_source`.
 #[rustfmt::skip]
 const PLUGINS: &[(&str, Translate)] = &[
+    ("http", http::translate),
     ("iggy", iggy::translate),
     ("postgres", postgres::translate),
     ("random", random::translate),
