@@ -61,6 +61,8 @@ impl Daemon {
 
 /// The `kind` of a mirror; every other kind is routed.
 pub(crate) const MIRROR: &str = "iggy";
+/// The `kind` of a connector that is left out of a translated configuration.
+pub(super) const REFUSED: &str = "refused";
 
 /// A source as the configuration describes it. It holds no password.
 #[derive(Clone, Debug)]
@@ -103,7 +105,7 @@ impl From<&RoutedPlan> for ConfiguredSource {
 
 impl From<&RefusedSource> for ConfiguredSource {
     fn from(source: &RefusedSource) -> ConfiguredSource {
-        let (key, kind, guarantee) = (source.key.clone(), "refused", "at_least_once");
+        let (key, kind, guarantee) = (source.key.clone(), REFUSED, "at_least_once");
         let (from, to, advisor) = Default::default();
         ConfiguredSource { key, kind, from, to, guarantee, topics: 0, advisor }
     }

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::STATUS_SCHEMA;
 use super::abandon;
-use super::board::Board;
+use super::board::{Board, ConfiguredSource, REFUSED};
 use super::connectors::{connector, connectors, destinations};
 use super::console;
 use super::metrics::{Exposition, TextFormat};
@@ -256,6 +256,11 @@ pub(super) async fn send_command(
     key: &str,
     action: Action,
 ) -> Result<String, (StatusCode, String)> {
+    let is_refused = |it: &ConfiguredSource| *it.key == *key && it.kind == REFUSED;
+    if shared.board.overview().info.sources.iter().any(is_refused) {
+        let text = format!("the file of {key:?} is refused; correct it and restart the daemon");
+        return Err((StatusCode::CONFLICT, text));
+    }
     let (reply, answered) = oneshot::channel::<Answer>();
     let reply = Box::new(move |answer| drop(reply.send(answer)));
     if shared.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {

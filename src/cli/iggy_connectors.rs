@@ -78,7 +78,7 @@ pub(super) fn convert(args: &ConvertArgs) -> Exit {
 
 /// What status shows of the refused sources, from `since` on.
 pub(super) fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
-    let finding = |RefusedSource { key, errors }: &RefusedSource| {
+    let finding = |RefusedSource { key, errors, .. }: &RefusedSource| {
         let lines = errors.iter().map(|error| error.to_string().replace("\n  ", "; "));
         let detail = lines.collect::<Vec<_>>().join(" | ").replace("to do:    ", "fix: ");
         let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;

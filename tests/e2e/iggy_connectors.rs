@@ -25,7 +25,7 @@ impl Rig {
             &format!(
                 "[http]\naddress = \"{admin}\"\n[iggy]\naddress = {iggy:?}\npassword = \"wrong\"\n\
                  [connectors]\nconfig_dir = \"connectors\"\n\
-                 [tidegate]\nclusters.iggy.allow_untested_server = true\n"
+                 [tidegate]\nadmin.token = \"t\"\nclusters.iggy.allow_untested_server = true\n"
             ),
         );
         rig.write(".env", "IGGY_CONNECTORS_IGGY_PASSWORD=iggy\n");
@@ -82,9 +82,12 @@ fn the_other_sources_run_beside_a_refused_one() {
         Some(daemon.status()?["sources"][1].clone()).filter(|it| it["reason"] == "source_refused")
     });
     assert_eq!((&refused["key"], &refused["status"]), (&"typed".into(), &"Error".into()));
+    rig.output("restart --iggy-connectors runtime.toml typed", 1);
     let shown = rig.output("status --iggy-connectors", 1);
     assert!(shown.contains("connectors/typed.toml:10:1"), "{shown}");
     assert!(shown.contains("tidegate run --iggy-connectors /"), "{shown}");
+    let listed = daemon.get("/sources/typed").expect("an answer").1;
+    assert!(listed.contains("\"error\"") && listed.contains("source_refused"), "{listed}");
     daemon.stop();
     assert!(rig.home.path().join("local_state/tidegate/load.0.state").exists());
     assert!(rig.output("state show --iggy-connectors runtime.toml", 0).contains("load"));

@@ -34,7 +34,10 @@ impl RuntimeApi {
         let sources = mirrors.chain(routed).filter_map(|(key, topics)| {
             Some((key.clone(), (api.connectors.get(key)?.clone(), topics)))
         });
-        Some(RuntimeApi { key: api.api_key.clone(), sources: sources.collect() })
+        let refused = config.refused.iter();
+        let refused =
+            refused.filter_map(|it| Some((it.key.clone(), (it.identity.clone()?, Vec::new()))));
+        Some(RuntimeApi { key: api.api_key.clone(), sources: sources.chain(refused).collect() })
     }
 
     /// The key that `source` has in Iggy.

@@ -24,7 +24,7 @@ use self::environment::Environment;
 use self::input::Findings;
 use self::tree::{Item, Place};
 use super::reader::words;
-use super::{ConfigError, ConfigErrors};
+use super::{ConfigError, ConfigErrors, IggyConnector};
 use crate::batch::SourceKey;
 
 /// The name of the runtime's own cluster, to which every source sends.
@@ -38,6 +38,8 @@ pub(crate) struct RefusedSource {
     pub key: SourceKey,
     /// At least one.
     pub errors: Vec<ConfigError>,
+    /// What the runtime's routes show of it, once it is left out of the translation.
+    pub identity: Option<IggyConnector>,
 }
 
 struct Translation {
@@ -81,7 +83,7 @@ fn translate(
         findings.warnings.borrow_mut().extend(own.warnings.take());
         let errors = own.errors.take();
         if !errors.is_empty() {
-            refused.push(RefusedSource { key: name.into(), errors });
+            refused.push(RefusedSource { key: name.into(), errors, identity: None });
         }
     }
     environment.warn_of_unknown(&findings);

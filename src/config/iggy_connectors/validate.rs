@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::tree::{Item, Value};
 use super::{RefusedSource, Translation, upstream_cluster};
 use crate::config::reader::{Document, words};
-use crate::config::{Config, ConfigError, ConfigErrors, Secrets};
+use crate::config::{Config, ConfigError, ConfigErrors, IggyConnector, Secrets};
 use crate::secret::Secret;
 
 /// A translation that the reader accepts.
@@ -26,8 +26,10 @@ pub(super) fn validate(
     let Translation { mut root, mut refused, mut warnings, config_dir } = translation;
     // Every round but the last removes a source.
     loop {
-        for RefusedSource { key, .. } in &refused {
-            root.remove_from("sources", key);
+        for RefusedSource { key, identity, .. } in &mut refused {
+            if let Some(source) = root.remove_from("sources", key) {
+                *identity = identity_of(key, &source);
+            }
             root.remove_from("clusters", &upstream_cluster(key));
         }
         let sources = root.get("sources").map_or(&[][..], Item::entries);
@@ -63,10 +65,26 @@ pub(super) fn validate(
         for (owner, error) in owners.into_iter().zip(relocated) {
             by_source.entry(owner).or_default().push(error);
         }
-        refused.extend(
-            by_source.into_iter().map(|(name, errors)| RefusedSource { key: name.into(), errors }),
-        );
+        refused.extend(by_source.into_iter().map(|(name, errors)| RefusedSource {
+            key: name.into(),
+            errors,
+            identity: None,
+        }));
     }
+}
+
+/// The reader has not accepted this source, so its name stands in for a key that is not plain.
+fn identity_of(name: &str, source: &Item) -> Option<IggyConnector> {
+    let table = source.get("iggy_connector")?;
+    let text = |key: &str| table.get(key).and_then(Item::text).map(str::to_owned);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    Some(IggyConnector {
+        key: text("key").filter(|key| key.chars().all(is_plain)).unwrap_or_else(|| name.to_owned()),
+        name: text("name").unwrap_or_default(),
+        path: text("path").unwrap_or_default(),
+        version: table.get("version").and_then(Item::literal),
+        schema: text("schema"),
+    })
 }
 
 /// Whether the key `path` of the translation belongs to `source`.
