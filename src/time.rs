@@ -1,9 +1,13 @@
 //! Time as a value, and the Gregorian calendar. Nothing here reads a clock: the driver passes the
 //! time in with each event.
 
+mod timestamp;
+
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
+
+pub(crate) use self::timestamp::Timestamp;
 
 /// Milliseconds of a monotonic clock, counted from the start of the shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

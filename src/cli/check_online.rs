@@ -11,6 +11,7 @@ mod alias;
 mod database;
 mod files;
 mod judge;
+mod poller;
 mod rights;
 mod routed;
 mod survey;
@@ -67,6 +68,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         judge::source(source, &survey, saved.as_deref(), &control, running, &mut findings);
     }
     for source in &plan.routed {
+        findings.extend(poller::finding(source));
         findings.extend(files::findings(source));
         findings.extend(routed::findings(source, &survey, running));
     }

@@ -12,7 +12,6 @@ pub mod check_online;
 mod config_command;
 mod confirm;
 mod exit;
-mod http_client;
 mod iggy_connectors;
 pub mod log;
 pub mod loopback;

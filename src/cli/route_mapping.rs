@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use ureq::{Agent, Error};
 
-use super::http_client;
 use super::report::{Class, Finding};
 use crate::config::{Config, MappingUrl, RoutedPlan, SystemSecrets};
+use crate::workers::http_client;
 
 /// The largest mapping document, bytes.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;

@@ -55,6 +55,11 @@ pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
 pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
+pub(crate) use sources::poller::elasticsearch::SearchPlan;
+pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};
+#[cfg(test)]
+pub(crate) use sources::poller::tests::parse as parse_poller;
+pub(crate) use sources::poller::{PollerPlan, Upstream};
 pub(crate) use sources::postgres_poll::custom_query::Token as QueryToken;
 pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;

@@ -12,6 +12,7 @@ pub(crate) mod import;
 pub(crate) mod io;
 pub(crate) mod pg_io;
 mod pg_session;
+pub(crate) mod poller;
 pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
@@ -35,6 +36,7 @@ pub(crate) fn open(
 ) -> Result<Box<dyn source::Source>, CheckpointError> {
     Ok(match &routed.source {
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
+        SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
         SourcePlan::PostgresCdc(plan) => {
             let saved = match saved {
                 None => None,

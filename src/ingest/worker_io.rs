@@ -5,10 +5,12 @@
 
 use super::file::io::{FileEvent, FileRequest};
 use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
+use super::poller::io::{Answer, Query};
 
 /// From a source to its worker.
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
+    Poller(Query),
     File(FileRequest),
     Http(RequestId, HttpReply),
     Listener(ListenerUpdate),
@@ -17,6 +19,7 @@ pub(crate) enum WorkerRequest {
 /// From a worker to its source.
 #[derive(Debug)]
 pub(crate) enum WorkerEvent {
+    Poller(Answer),
     File(FileEvent),
     Http(RequestId, HttpEvent),
 }

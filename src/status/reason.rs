@@ -189,6 +189,18 @@ reasons! {
     SOURCE_REFUSED = Error "source_refused",
         "correct what the detail names, then restart the daemon with `tidegate run --config \
          <config>`";
+    /// A polled server gives no complete reply.
+    SERVER_UNREACHABLE = Degraded "upstream_unreachable",
+        "bring the server back, or correct url, ca_file or timeout; retried by itself";
+    /// A polled server refuses the query, or its reply is partial or malformed.
+    QUERY_FAILED = Degraded "query_failed",
+        "correct what the detail names, on the server or in the source's keys; nothing is \
+         skipped, and the query is retried by itself";
+    /// The reply for a single row exceeds `max_reply_bytes`.
+    REPLY_TOO_LARGE = Error "reply_too_large",
+        "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and restart the daemon with \
+         `tidegate run --config <config>`; or leave the row out in the query, and restart the \
+         daemon with `tidegate run --config <config>`";
     /// A capture is checking its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.

@@ -12,6 +12,8 @@
 
 pub(crate) mod file;
 pub(crate) mod http;
+pub(crate) mod http_client;
+pub(crate) mod poller;
 
 use std::io;
 
@@ -35,6 +37,7 @@ impl Workers {
     /// Connects a source to its worker, if its kind has one.
     pub fn connect(&mut self, plan: &RoutedPlan, port: Port) -> io::Result<Option<WorkerHandle>> {
         match &plan.source {
+            SourcePlan::Poller(plan) => poller::start(plan.clone(), port).map(Some),
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
             _ => Ok(None),

@@ -15,7 +15,8 @@ use ureq::http::Request;
 use super::model::{Destination, Report, Text};
 use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
 use super::{Error, unix};
-use crate::cli::{Exit, http_client};
+use crate::cli::Exit;
+use crate::workers::http_client;
 
 /// From the connect to the last byte. The daemon answers a command within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,6 +6,7 @@
 //! | capture | bytes of WAL between the position and the server's end |
 //! | file | bytes of the followed files that are not acked |
 //! | polling | zero rows if the last poll of every table found none, and else unknown |
+//! | Elasticsearch, InfluxDB | zero rows if the last page was not full and is acked |
 //! | webhook, random | bytes that were accepted and are not acked; nothing waits upstream |
 //! | any other | not measured |
 
@@ -46,7 +47,7 @@ impl Lag {
         let (unit, amount) = match &*source.kind {
             "iggy" => (Some(Unit::Messages), totals.lag_messages),
             "postgres_cdc" => (Some(Unit::WalBytes), totals.lag_bytes),
-            "postgres_poll" => (Some(Unit::Rows), age.map(|_| 0)),
+            "postgres_poll" | "elasticsearch" | "influxdb" => (Some(Unit::Rows), age.map(|_| 0)),
             "file" => {
                 let backlog = routed.and_then(|it| Some(it.files.as_ref()?.backlog_bytes));
                 (Some(Unit::FileBytes), backlog)

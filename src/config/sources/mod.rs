@@ -8,6 +8,7 @@ pub(crate) mod file;
 pub(crate) mod http;
 pub(super) mod iggy;
 mod import;
+pub(crate) mod poller;
 pub(super) mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
@@ -17,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::poller::{elasticsearch, influxdb};
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
@@ -28,6 +30,7 @@ use crate::batch::{SourceKey, TopicName};
 /// The settings that only one kind of routed source has.
 #[derive(Clone, Debug)]
 pub(crate) enum SourcePlan {
+    Poller(Arc<poller::PollerPlan>),
     File(Arc<file::FilePlan>),
     Http(Arc<http::HttpPlan>),
     PostgresCdc(Arc<CapturePlan>),
@@ -39,14 +42,14 @@ pub(crate) enum SourcePlan {
 /// tables that `config init` writes.
 const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
     ("iggy", None, include_str!("templates/iggy.toml")),
+    ("elasticsearch", Some(elasticsearch::read), include_str!("templates/elasticsearch.toml")),
+    ("influxdb", Some(influxdb::read), include_str!("templates/influxdb.toml")),
     ("postgres_cdc", Some(postgres_cdc::read), include_str!("templates/postgres_cdc.toml")),
     ("postgres_poll", Some(postgres_poll::read), include_str!("templates/postgres_poll.toml")),
     ("random", Some(random::read), include_str!("templates/random.toml")),
     ("http", Some(http::read), include_str!("templates/http.toml")),
     ("file", Some(file::read), include_str!("templates/file.toml")),
 ];
-/// Kinds that are reported as not available, instead of unknown.
-const LATER_KINDS: &[&str] = &["elasticsearch", "influxdb"];
 
 /// Reads one routed source; `None` if it has errors.
 type ReadRouted = fn(&SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)>;
@@ -95,8 +98,7 @@ pub(super) fn read(
         .iter()
         .map(|kind| (kind.0, (kind.0, kind.1)))
         .partition(|(name, _)| is_available(name));
-    let later: Vec<&str> =
-        withheld.iter().map(|kind| &kind.0).chain(LATER_KINDS).copied().collect();
+    let later: Vec<&str> = withheld.iter().map(|kind| kind.0).collect();
     let tables = match root.table("sources") {
         Some(section) => section.tables(),
         None if root.has("sources") => return sources,

@@ -8,7 +8,7 @@ use super::read_all;
 use crate::config::reader::{Section, words};
 
 /// The value of `key` as JSON. References in strings are replaced, and a date becomes a string.
-pub(super) fn read(section: &Section<'_>, key: &str) -> Option<String> {
+pub(in crate::config) fn read(section: &Section<'_>, key: &str) -> Option<String> {
     convert(section, key, section.value(key)?)
 }
 

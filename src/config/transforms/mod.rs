@@ -5,7 +5,7 @@
 //! of Iggy's connectors, and [`json`] turns their TOML values into JSON.
 
 pub(super) mod fields;
-mod json;
+pub(super) mod json;
 pub(super) mod lint;
 pub(super) mod mapping;
 pub(super) mod route;

@@ -1,17 +1,23 @@
-//! The settings of every HTTP client of the command line.
+//! The settings of every HTTP client.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::pki_types::CertificateDer;
 use ureq::Agent;
 use ureq::config::Config;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// A client that talks to the named host alone: it follows no redirect and uses no proxy. The
 /// host's certificate authorities are loaded only if it `may_use_tls`.
-pub(super) fn config(timeout: Duration, may_use_tls: bool) -> Config {
+pub(crate) fn config(timeout: Duration, may_use_tls: bool) -> Config {
     let roots = may_use_tls.then(|| rustls_native_certs::load_native_certs().certs);
-    let roots = roots.iter().flatten().map(|der| Certificate::from_der(der).to_owned());
+    config_with_roots(timeout, &roots.unwrap_or_default())
+}
+
+/// As [`config`], for a client that trusts these authorities only.
+pub(super) fn config_with_roots(timeout: Duration, roots: &[CertificateDer<'_>]) -> Config {
+    let roots = roots.iter().map(|der| Certificate::from_der(der).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots))
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -1,0 +1,32 @@
+//! Asks the server of an Elasticsearch or InfluxDB source for its first row.
+
+use crate::cli::report::{Class, Finding};
+use crate::config::{RoutedPlan, SourcePlan};
+use crate::ingest::poller::probe;
+use crate::ingest::source::SourceError;
+use crate::workers::poller::Client;
+
+pub(super) fn finding(source: &RoutedPlan) -> Option<Finding> {
+    let SourcePlan::Poller(plan) = &source.source else { return None };
+    let (class, seen, advice) = match probe(plan, |query| Client::new(plan.clone()).fetch(query)) {
+        Ok(true) => return None,
+        Ok(false) => {
+            let advice = "if the server has rows, correct the query and the name of the time field";
+            (Class::Note, "the query finds no row".to_owned(), advice)
+        }
+        Err(SourceError::Retry(reason, detail)) => {
+            let advice = "start the server, or correct url, ca_file, the credentials or the query";
+            (Class::Peer, format!("{}: {detail}", reason.code), advice)
+        }
+        Err(SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail)) => {
+            (Class::Other, format!("{}: {detail}", reason.code), "change the key that is named")
+        }
+    };
+    Some(Finding {
+        class,
+        subject: format!("sources.{}", source.delivery.key),
+        seen,
+        expected: "a reply with the first row".to_owned(),
+        advice: advice.to_owned(),
+    })
+}

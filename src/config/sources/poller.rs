@@ -1,0 +1,145 @@
+//! `[sources.<key>]` of the kinds that poll a server over HTTP: the keys that they share.
+
+pub(crate) mod elasticsearch;
+pub(crate) mod influxdb;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ureq::http::Uri;
+
+use self::elasticsearch::SearchPlan;
+use self::influxdb::InfluxPlan;
+use super::{MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery};
+use crate::config::DeliveryPlan;
+use crate::config::reader::{Section, words};
+use crate::config::routing::read_payload_routing;
+use crate::secret::Secret;
+
+pub const KEYS: &[&str] = &["url", "ca_file", "timeout", "batch_size", "lag", "max_reply_bytes"];
+
+/// The most hits that Elasticsearch returns by default.
+const MAX_BATCH_SIZE: u32 = 10_000;
+const MIN_REPLY_BYTES: u64 = 4 << 10;
+const MAX_NAME_BYTES: usize = 1024;
+
+/// Which server a source polls, and how.
+#[derive(Debug)]
+pub(crate) struct PollerPlan {
+    /// Without login, query and final slash.
+    pub url: String,
+    /// `None` for the system's authorities.
+    pub ca_file: Option<PathBuf>,
+    pub login: Option<Login>,
+    /// The limit for one request, from the name lookup to the end of the reply.
+    pub timeout: Duration,
+    /// The pause after a page that is not full.
+    pub interval: Duration,
+    pub batch_size: u32,
+    /// A row is read once its timestamp is this old.
+    pub lag: Duration,
+    pub max_reply_bytes: u64,
+    pub upstream: Upstream,
+}
+
+/// The `Authorization` header.
+#[derive(Debug)]
+pub(crate) struct Login {
+    pub scheme: &'static str,
+    /// What follows the scheme.
+    pub credentials: Secret,
+    /// The password or token as it was configured.
+    pub secret: Secret,
+}
+
+/// The settings that only one kind has.
+#[derive(Debug)]
+pub(crate) enum Upstream {
+    Elasticsearch(SearchPlan),
+    Influx(InfluxPlan),
+}
+
+/// What the reader of one kind has found.
+struct Kind {
+    keys: &'static [&'static str],
+    interval: Duration,
+    default_batch_size: u32,
+    login: Option<Login>,
+    /// `None` if it has errors.
+    upstream: Option<Upstream>,
+}
+
+fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan)> {
+    let section = table.section;
+    let url = read_url(section);
+    let ca_file = read_name(section, "ca_file").map(PathBuf::from);
+    if ca_file.is_some() && url.as_ref().is_some_and(|url| !url.starts_with("https:")) {
+        let advice = "write the url with https://, or remove ca_file";
+        section.fail("ca_file", words("a ca_file for a url without TLS", "an https url", advice));
+    }
+    let timeout = section.interval_or("timeout", Duration::from_secs(10));
+    let batch_size = section.count_or("batch_size", MAX_BATCH_SIZE, kind.default_batch_size);
+    let lag = section.duration_or("lag", Duration::from_secs(5));
+    let bytes = section.size_in("max_reply_bytes", MIN_REPLY_BYTES..=MAX_BATCH_BYTES);
+    let max_reply_bytes = section.bytes_or("max_reply_bytes", bytes, 8 << 20);
+    let keys = [KEYS, kind.keys].concat();
+    let delivery = delivery::read(table, &keys, &[], read_payload_routing(section))?;
+    let plan = PollerPlan {
+        url: url?,
+        ca_file,
+        login: kind.login,
+        timeout,
+        interval: kind.interval,
+        batch_size,
+        lag,
+        max_reply_bytes,
+        upstream: kind.upstream?,
+    };
+    Some((delivery, SourcePlan::Poller(Arc::new(plan))))
+}
+
+/// A finding never quotes the URL, which may hold a password.
+fn read_url(section: &Section<'_>) -> Option<String> {
+    let expected = "http:// or https://, a host, and optionally a port and a path";
+    section.require("url", expected, "add the server's url")?;
+    let text = section.text("url")?.value;
+    let (seen, advice) = if text.contains('@') {
+        ("a URL with a login", "move the credentials to their own keys")
+    } else if text.contains(['?', '#']) {
+        ("a URL with a query or a fragment", "remove what follows the path")
+    } else if let Some(url) = parse_url(&text) {
+        return Some(url);
+    } else {
+        ("not an HTTP URL", "write it like \"https://db.example.com:9200\"")
+    };
+    section.fail("url", words(seen, expected, advice));
+    None
+}
+
+fn parse_url(text: &str) -> Option<String> {
+    let uri: Uri = text.parse().ok()?;
+    let scheme = uri.scheme_str().filter(|it| ["http", "https"].contains(it))?;
+    let authority = uri.authority().filter(|it| !it.host().is_empty())?;
+    let is_port_valid = authority.as_str() == authority.host() || authority.port().is_some();
+    is_port_valid.then(|| format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')))
+}
+
+/// The name of an index, a field, a database or a file.
+fn read_name(section: &Section<'_>, key: &str) -> Option<String> {
+    let name = section.text(key)?.value;
+    let seen = if name.trim_matches(['.', ' ']).is_empty() {
+        "an empty name, or one of dots and blanks"
+    } else if name.len() > MAX_NAME_BYTES {
+        "a name that is too long"
+    } else if name.contains(char::is_control) {
+        "a name with control characters"
+    } else {
+        return Some(name);
+    };
+    section.fail(key, words(seen, format!("a name of 1 to {MAX_NAME_BYTES} bytes"), "correct it"));
+    None
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

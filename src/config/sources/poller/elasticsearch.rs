@@ -1,0 +1,76 @@
+//! `[sources.<key>]` of `kind = "elasticsearch"`: the index, the query and the order.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::{Kind, Login, Upstream, read_name};
+use crate::config::DeliveryPlan;
+use crate::config::reader::{Section, words};
+use crate::config::sources::{SourcePlan, SourceTable};
+use crate::config::transforms::json;
+use crate::secret::Secret;
+
+pub const KEYS: &[&str] = &[
+    "index",
+    "query",
+    "timestamp_field",
+    "tiebreaker_field",
+    "polling_interval",
+    "username",
+    "password",
+];
+
+/// Which documents are read, and in which order.
+#[derive(Clone, Debug)]
+pub(crate) struct SearchPlan {
+    /// Names, aliases or patterns, separated by commas.
+    pub index: String,
+    /// A JSON object in the query DSL.
+    pub query: String,
+    pub timestamp_field: String,
+    pub tiebreaker_field: String,
+}
+
+pub(in crate::config::sources) fn read(
+    table: &SourceTable<'_>,
+) -> Option<(DeliveryPlan, SourcePlan)> {
+    let section = table.section;
+    section.require("index", "the index, alias or pattern to read", "add index = \"…\"");
+    let field = |key, default: &str| section.or(key, read_name(section, key), default.to_owned());
+    let timestamp_field = field("timestamp_field", "@timestamp");
+    let tiebreaker_field = field("tiebreaker_field", "_id");
+    if tiebreaker_field == timestamp_field || ["_doc", "_score"].contains(&&*tiebreaker_field) {
+        let seen = "a field that gives equal timestamps no lasting order";
+        let said = words(seen, "a field that is unique in its index", "name such a field, or _id");
+        section.fail("tiebreaker_field", said);
+    }
+    let query = section.table("query").and_then(|_| json::read(section, "query"));
+    let query = query.unwrap_or_else(|| r#"{"match_all":{}}"#.to_owned());
+    let plan = |index| SearchPlan { index, query, timestamp_field, tiebreaker_field };
+    let kind = Kind {
+        keys: KEYS,
+        interval: section.interval_or("polling_interval", Duration::from_secs(10)),
+        default_batch_size: 100,
+        login: read_login(section),
+        upstream: read_name(section, "index").map(plan).map(Upstream::Elasticsearch),
+    };
+    super::read(table, kind)
+}
+
+fn read_login(section: &Section<'_>) -> Option<Login> {
+    if section.has("username") || section.has("password") {
+        for key in ["username", "password"] {
+            section.require(key, "both username and password, or neither", "add the key");
+        }
+    }
+    let (username, secret) = (read_name(section, "username"), section.credential("password"));
+    let (username, secret) = (username?, secret?);
+    if username.contains(':') {
+        let said = words("a name with a colon", "a name for basic authentication", "correct it");
+        section.fail("username", said);
+    }
+    let pair = Secret::from(format!("{username}:{}", secret.expose()));
+    Some(Login { scheme: "Basic", credentials: STANDARD.encode(pair.expose()).into(), secret })
+}

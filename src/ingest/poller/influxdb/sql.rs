@@ -1,0 +1,59 @@
+//! The JSON lines of InfluxDB 3: one object for each row. Values keep the server's text.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+
+use super::{Point, Record, hash_cells, time_of};
+use crate::config::{CellFormat, InfluxPlan};
+use crate::ingest::poller::dialect::bad_reply;
+use crate::ingest::source::SourceError;
+
+type Cells<'a> = BTreeMap<String, &'a RawValue>;
+
+/// A line that holds an object.
+pub(super) struct Line<'a>(&'a [u8]);
+
+pub(super) fn parse<'a>(
+    body: &'a [u8],
+    cursor_field: &str,
+) -> Result<Vec<Point<Line<'a>>>, SourceError> {
+    let point = |line: &'a [u8]| {
+        let cells: Cells<'_> = serde_json::from_slice(line)
+            .map_err(|error| bad_reply(format_args!("not JSON lines: {error}")))?;
+        let time = time_of(cells.get(cursor_field).map(|it| text(it)).as_deref(), cursor_field)?;
+        // A column that is added to the table later is null in this row.
+        let present = cells.iter().map(|(name, value)| (name.as_str(), value.get()));
+        let hash = hash_cells(present.filter(|(_, value)| *value != "null"));
+        Ok(Point { table: 0, time, hash, record: Line(line) })
+    };
+    let lines = body.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    lines.filter(|line| !line.is_empty()).map(point).collect()
+}
+
+impl Line<'_> {
+    fn cells(&self) -> Cells<'_> {
+        serde_json::from_slice(self.0).expect("the line was parsed before")
+    }
+}
+
+impl Record for Line<'_> {
+    fn whole(&self, plan: &InfluxPlan) -> Vec<u8> {
+        if plan.include_metadata {
+            return self.0.to_vec();
+        }
+        let mut cells = self.cells();
+        cells.remove(&plan.cursor_field);
+        serde_json::to_vec(&cells).expect("the keys are strings")
+    }
+
+    fn cell(&self, column: &str, format: CellFormat) -> Option<String> {
+        let value = *self.cells().get(column)?;
+        Some(if format == CellFormat::Json { value.get().to_owned() } else { text(value) })
+    }
+}
+
+/// The content of a string, or the JSON of any other value.
+fn text(value: &RawValue) -> String {
+    serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
+}

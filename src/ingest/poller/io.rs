@@ -1,0 +1,32 @@
+//! What a polling source and its worker send to each other: one request at a time, and its answer.
+
+/// A POST of JSON to the configured server.
+#[derive(Debug)]
+pub(crate) struct Query {
+    /// What follows the configured URL, percent-encoded.
+    pub path: String,
+    pub accept: &'static str,
+    pub body: String,
+}
+
+/// How a [`Query`] has ended. No text in it holds a secret.
+#[derive(Debug)]
+pub(crate) enum Answer {
+    /// The whole body of a reply with status 200.
+    Body(Vec<u8>),
+    /// The body exceeds `max_reply_bytes`.
+    TooLarge,
+    /// Any other status, with the start of its body.
+    Refused(u16, String),
+    /// There was no complete reply, for this cause.
+    Failed(String),
+}
+
+/// Encodes a name for a path or a query string. Commas and asterisks stay, for index patterns.
+pub(super) fn percent_encoded(name: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~,*".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    name.bytes().map(encode).collect()
+}

@@ -1,0 +1,122 @@
+//! The thread that performs the HTTP requests of a polling source, and decides nothing.
+
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use ureq::Agent;
+
+use super::{Port, http_client};
+use crate::config::PollerPlan;
+use crate::ingest::poller::io::{Answer, Query};
+use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::mailbox::WorkerHandle;
+
+/// The wait before an answer is offered again to a full mailbox.
+const RESEND_AFTER: Duration = Duration::from_millis(1);
+/// The bytes that are read of a refusal.
+const MAX_REFUSAL_BYTES: u64 = 4 << 10;
+const MAX_CA_FILE_BYTES: u64 = 4 << 20;
+
+/// Starts the thread. It ends after the handle is dropped, and nothing waits for its last request.
+pub(super) fn start(plan: Arc<PollerPlan>, port: Port) -> io::Result<WorkerHandle> {
+    let (sender, queries) = crossbeam_channel::unbounded();
+    let thread = std::thread::Builder::new().name("tidegate-poller".to_owned());
+    thread.spawn(move || serve(Client::new(plan), &queries, &port))?;
+    Ok(Box::new(move |request| {
+        if let WorkerRequest::Poller(query) = request {
+            sender.send(query).expect("the thread runs while the handle exists");
+        }
+    }))
+}
+
+fn serve(mut client: Client, queries: &Receiver<Query>, port: &Port) {
+    for query in queries {
+        let mut event = WorkerEvent::Poller(client.fetch(&query));
+        while let Err(returned) = port.send(event) {
+            // The source sends no query before it has this answer.
+            if let Err(RecvTimeoutError::Disconnected) = queries.recv_timeout(RESEND_AFTER) {
+                return;
+            }
+            event = returned;
+        }
+    }
+}
+
+/// The connection to one server.
+pub(crate) struct Client {
+    plan: Arc<PollerPlan>,
+    /// Dropped after a failure, so that the next request reads `ca_file` again.
+    agent: Option<Agent>,
+}
+
+impl Client {
+    pub fn new(plan: Arc<PollerPlan>) -> Client {
+        Client { plan, agent: None }
+    }
+
+    pub fn fetch(&mut self, query: &Query) -> Answer {
+        let agent = match self.agent.take().map_or_else(|| self.connect(), Ok) {
+            Ok(agent) => agent,
+            Err(why) => return Answer::Failed(why),
+        };
+        match self.post(&agent, query) {
+            Ok(answer) => {
+                self.agent = Some(agent);
+                answer
+            }
+            Err(ureq::Error::Timeout(_)) => {
+                Answer::Failed(format!("no complete reply within {:?}", self.plan.timeout))
+            }
+            Err(error) => Answer::Failed(self.masked(error.to_string())),
+        }
+    }
+
+    fn connect(&self) -> Result<Agent, String> {
+        let PollerPlan { url, timeout, .. } = &*self.plan;
+        let Some(path) = &self.plan.ca_file else {
+            return Ok(http_client::config(*timeout, url.starts_with("https:")).into());
+        };
+        let roots = read_roots(path).map_err(|error| format!("ca_file cannot be used: {error}"))?;
+        Ok(http_client::config_with_roots(*timeout, &roots).into())
+    }
+
+    fn post(&self, agent: &Agent, query: &Query) -> Result<Answer, ureq::Error> {
+        let mut request = agent
+            .post(format!("{}{}", self.plan.url, query.path))
+            .header("Content-Type", "application/json")
+            .header("Accept", query.accept);
+        if let Some(login) = &self.plan.login {
+            let value = format!("{} {}", login.scheme, login.credentials.expose());
+            request = request.header("Authorization", value);
+        }
+        let reply = request.send(query.body.as_bytes())?;
+        let (status, limit) = (reply.status().as_u16(), self.plan.max_reply_bytes);
+        let (reader, mut body) = (reply.into_body().into_reader(), Vec::new());
+        if status != 200 {
+            // The status says enough if the body breaks off.
+            let _ = reader.take(MAX_REFUSAL_BYTES).read_to_end(&mut body);
+            return Ok(Answer::Refused(status, self.masked(String::from_utf8_lossy(&body).into())));
+        }
+        reader.take(limit + 1).read_to_end(&mut body)?;
+        Ok(if body.len() as u64 > limit { Answer::TooLarge } else { Answer::Body(body) })
+    }
+
+    /// A server may quote the credentials that it refuses.
+    fn masked(&self, text: String) -> String {
+        let secrets = self.plan.login.iter().flat_map(|it| [&it.credentials, &it.secret]);
+        secrets.fold(text, |text, secret| text.replace(secret.expose(), "***"))
+    }
+}
+
+fn read_roots(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let mut pem = Vec::new();
+    std::fs::File::open(path)?.take(MAX_CA_FILE_BYTES).read_to_end(&mut pem)?;
+    let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let roots = roots.ok().filter(|roots| !roots.is_empty());
+    roots.ok_or_else(|| io::Error::other("expected certificates in PEM, 4MiB at most"))
+}

@@ -1,0 +1,65 @@
+//! `kind = "elasticsearch"` against a real OpenSearch, which `scripts/opensearch` starts.
+
+use std::ops::Range;
+
+use serde_json::{Value, json};
+
+use super::Rig;
+use crate::support::unique;
+
+fn put(url: &str, content_type: &str, body: &str) {
+    let agent = ureq::Agent::from(ureq::Agent::config_builder().proxy(None).build());
+    let mut reply = agent.put(url).content_type(content_type).send(body).expect("a reply");
+    let reply = reply.body_mut().read_to_string().expect("a body");
+    assert!(!reply.contains("\"errors\":true"), "{reply}");
+}
+
+/// Writes each document under its index and id.
+fn write(url: &str, documents: impl IntoIterator<Item = (String, u64, Value)>) {
+    let lines = documents.into_iter().map(|(index, id, document)| {
+        format!("{}\n{document}\n", json!({ "index": { "_index": index, "_id": id.to_string() } }))
+    });
+    put(&format!("{url}/_bulk?refresh=true"), "application/x-ndjson", &lines.collect::<String>());
+}
+
+#[test]
+#[ignore = "needs a server: run scripts/opensearch"]
+fn ties_across_shards_and_indices_are_delivered_once() {
+    let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
+    for kind in ["date", "date_nanos"] {
+        let (rig, name) = (Rig::new(), unique("events").to_lowercase());
+        let index = |number: u64| format!("{name}-{}", number % 2);
+        let mappings = json!({ "properties": { "event.at": { "type": kind } } });
+        let settings = json!({ "number_of_shards": 2, "number_of_replicas": 0 });
+        let body = json!({ "settings": settings, "mappings": mappings }).to_string();
+        (0..2).for_each(|it| put(&format!("{url}/{}", index(it)), "application/json", &body));
+        // Both indices have the same ids, and 20 documents have each timestamp.
+        let wanted = |numbers: Range<u64>| {
+            numbers.map(|n| {
+                let at = format!("2020-01-01T00:00:{:02}.123456789Z", n / 20);
+                (index(n), n / 2, json!({ "event": { "at": at }, "value": n, "level": 1 }))
+            })
+        };
+        write(&url, wanted(0..60));
+        let others = [
+            json!({ "level": 1 }),
+            json!({ "level": 1, "event": { "at": "2200-01-01T00:00:00Z" } }),
+            json!({ "level": 2, "event": { "at": "2020-01-01T00:00:00Z" } }),
+        ];
+        write(&url, others.into_iter().zip(1_000..).map(|(it, id)| (index(0), id, it)));
+        let keys = format!(
+            "kind = 'elasticsearch'\nurl = '{url}'\nindex = '{name}-*'\nbatch_size = 7\n\
+             lag = '1s'\npolling_interval = '200ms'\ntimeout = '1m'\n\
+             query = {{ term = {{ level = 1 }} }}\n"
+        );
+        rig.configure(&keys);
+        let (code, said) = rig.check();
+        assert!(code != 0 && said.contains("must map timestamp_field"), "{said}");
+        rig.configure(&format!("{keys}timestamp_field = 'event.at'"));
+        let daemon = rig.start();
+        rig.assert_delivered(&daemon, 60);
+        daemon.stop();
+        write(&url, wanted(60..100));
+        rig.assert_delivered(&rig.start(), 100);
+    }
+}
