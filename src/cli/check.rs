@@ -116,6 +116,7 @@ fn offline(
     findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
+    findings.extend(plan.routed.iter().flat_map(super::plugin::findings));
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
     if let Err(error) = control::plan_shards(plan, files.as_deref().unwrap_or_default()) {

@@ -18,6 +18,7 @@ pub mod loopback;
 mod manual;
 mod notify;
 mod outages;
+mod plugin;
 mod remote;
 pub mod report;
 pub mod route;
@@ -86,6 +87,9 @@ enum LaterCommand {
     Completions(manual::CompletionsArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),
+    /// Run a plug-in for the daemon
+    #[command(hide = true)]
+    PluginHost(plugin::HostArgs),
     #[command(flatten)]
     Remote(remote::RemoteCommand),
 }
@@ -96,6 +100,7 @@ impl LaterCommand {
             Self::Config(command) => with_logs(level, command.json(), || command.run()),
             Self::Completions(args) => manual::completions(&args, command_line()).into(),
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
+            Self::PluginHost(args) => plugin::host(&args, level),
             Self::Remote(command) => with_logs(level, command.json(), || command.run()),
         }
     }

@@ -37,6 +37,11 @@ impl CommitPolicy {
         CommitPolicy { mode, threshold, degraded_after, backoff, failing: None }
     }
 
+    /// A plug-in's mode is known only once it is loaded.
+    pub fn set_mode(&mut self, mode: SourceMode) {
+        self.mode = mode;
+    }
+
     pub fn may_commit(&self, now: Millis) -> bool {
         self.failing.is_none() || self.retry_at().is_some_and(|at| at <= now)
     }

@@ -55,6 +55,7 @@ pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
 pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
+pub(crate) use sources::plugin::{Abi, PluginPlan};
 pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};
 #[cfg(test)]

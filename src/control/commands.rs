@@ -133,7 +133,7 @@ impl AdminCommands {
         };
         let routed = control.routed.borrow();
         let RoutedSource { plan, feed } = routed.get(key).ok_or_else(|| unsuited("a mirror"))?;
-        if plan.capture().is_none() {
+        if plan.capture().is_none() && plan.kind != "plugin" {
             return Err(unsuited(&format!("of kind {:?}", plan.kind)));
         }
         let target = feed.as_ref().ok().and_then(|feed| Some((*feed, control.home(*feed)?)));

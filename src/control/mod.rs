@@ -170,7 +170,7 @@ pub(crate) fn run(
     files: &StateFiles,
     options: ControlOptions,
 ) -> Result<(Ended, Vec<ShardStatus>), StartError> {
-    let mut workers = Workers::start(config, &options.requests)?;
+    let mut workers = Workers::start(config, &options.requests, &options.cpus)?;
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;

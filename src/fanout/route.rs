@@ -333,6 +333,18 @@ impl Router {
         Ok(self.with_transforms(BoundRoute { place, meant, key, stripped, columns }))
     }
 
+    /// The route of a message that names its destination. With `key`, column 0 has its key.
+    pub(super) fn bind_own(
+        &self,
+        table: &mut Destinations,
+        to: &TopicName,
+        key: Option<KeyEncoding>,
+    ) -> BoundRoute {
+        let route = BoundRoute::fixed(self.admit(table, to), Some(to));
+        let key = key.map_or(Key::None, |encoding| Key::Column { index: 0, encoding });
+        self.with_transforms(BoundRoute { key, ..route })
+    }
+
     fn with_transforms(&self, route: BoundRoute) -> BoundRoute {
         let Some(transforms) = self.transforms.clone() else { return route };
         BoundRoute { place: Place::Transformed(Box::new(route.clone()), transforms), ..route }

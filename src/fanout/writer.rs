@@ -14,6 +14,8 @@ use super::producer::refused::{Description, Unverified, remark};
 use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
 use super::transform::Prepared;
+use crate::batch::TopicName;
+use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
 use crate::iggy_wire::build::encode_header;
 
@@ -119,6 +121,11 @@ impl<'a> BatchWriter<'a> {
     /// The route of messages that have neither a table nor columns.
     pub fn bind_fixed(&mut self) -> BoundRoute {
         self.bind(("", ""), &[]).expect("only a table that had columns can lose one")
+    }
+
+    /// The route of a message that names its destination. With `key`, column 0 has its key.
+    pub fn bind_own(&mut self, to: &TopicName, key: Option<KeyEncoding>) -> BoundRoute {
+        self.producer.router.bind_own(&mut self.producer.table, to, key)
     }
 
     /// For the routing columns that a source saves, its warnings, and the send window.

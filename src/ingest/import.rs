@@ -27,6 +27,7 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
             super::postgres_poll::import::import(plan, bytes).map(Some)
         }
         SourcePlan::Random(_) => super::random::import(bytes).map(Some),
+        SourcePlan::Plugin(plan) => super::plugin::import::import(plan, bytes).map(Some),
         _ => Err(format!("a source of kind {:?} cannot import a state", routed.kind)),
     }
 }

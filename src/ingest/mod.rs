@@ -12,6 +12,7 @@ pub(crate) mod import;
 pub(crate) mod io;
 pub(crate) mod pg_io;
 mod pg_session;
+pub(crate) mod plugin;
 pub(crate) mod poller;
 pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
@@ -58,5 +59,8 @@ pub(crate) fn open(
             Box::new(postgres_poll::PostgresPoll::new(id, plan.clone(), saved)?)
         }
         SourcePlan::Random(plan) => Box::new(random::Random::new(plan.clone(), saved)?),
+        SourcePlan::Plugin(plan) => {
+            Box::new(plugin::Plugin::new(plan.clone(), &routed.delivery, saved)?)
+        }
     })
 }

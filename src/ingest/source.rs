@@ -27,7 +27,7 @@ pub(crate) const MAX_INPUT: u64 = 64 * 1024 * 1024 + 64 * 1024;
 
 /// An upstream whose messages are routed to Iggy topics.
 pub(crate) trait Source: Any + Send {
-    /// Fixed by code. Selects the policy for a failing [`Source::commit`].
+    /// Fixed by code, before the first commit. Selects the policy for a failing [`Source::commit`].
     fn mode(&self) -> SourceMode;
 
     /// Connects and continues after the last sealed batch. Called again after each stop.

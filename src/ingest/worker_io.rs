@@ -5,6 +5,7 @@
 
 use super::file::io::{FileEvent, FileRequest};
 use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
+use super::plugin::io::{PluginAnswer, PluginCall, Session};
 use super::poller::io::{Answer, Query};
 
 /// From a source to its worker.
@@ -14,6 +15,7 @@ pub(crate) enum WorkerRequest {
     File(FileRequest),
     Http(RequestId, HttpReply),
     Listener(ListenerUpdate),
+    Plugin(Session, PluginCall),
 }
 
 /// From a worker to its source.
@@ -22,4 +24,5 @@ pub(crate) enum WorkerEvent {
     Poller(Answer),
     File(FileEvent),
     Http(RequestId, HttpEvent),
+    Plugin(Session, PluginAnswer),
 }

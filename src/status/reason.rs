@@ -288,6 +288,21 @@ reasons! {
     /// A polled table has waited for an open transaction for `degraded_after`.
     TRANSACTION_OPEN = Degraded "transaction_open",
         "let the transaction that the detail names end; resumes by itself";
+    /// A plug-in's library does not implement the configured ABI.
+    INCOMPATIBLE_ABI = Error "incompatible_abi",
+        "put a library that is built for this ABI at path, then run `tidegate restart --config \
+         <config> <source>`";
+    /// A plug-in has crashed, hung, sent what cannot be delivered, or refused its configuration.
+    PLUGIN_FAILED = Error "plugin_failed",
+        "correct what the detail and the log name, then run `tidegate restart --config <config> \
+         <source>`; the plug-in continues at its saved state";
+    /// A call of a plug-in has returned an error.
+    PLUGIN_RETRYING = Degraded "plugin_retrying",
+        "see the plug-in's error in the detail; retried by itself from the saved state";
+    /// A plug-in does not know the version of its saved state.
+    PLUGIN_STATE_VERSION = Error "plugin_state_version",
+        "put back the library that saved the state, or set on_state_mismatch = \"reset\" to start \
+         over, and restart the daemon";
     /// An operator paused the source.
     PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
     /// The pause marker file cannot be read.

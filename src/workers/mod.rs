@@ -13,6 +13,7 @@
 pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod http_client;
+pub(crate) mod plugin;
 pub(crate) mod poller;
 
 use std::io;
@@ -26,12 +27,14 @@ use crate::status::requests::RequestCounts;
 /// The workers of one run. They stop when this is dropped, after the shards have ended.
 pub(crate) struct Workers {
     listeners: http::Listeners,
+    /// The CPUs of the shards.
+    pinned: Vec<u16>,
 }
 
 impl Workers {
     /// Acquires what several sources share. An error refuses the start.
-    pub fn start(config: &Config, requests: &RequestCounts) -> io::Result<Workers> {
-        Ok(Workers { listeners: http::Listeners::start(config, requests)? })
+    pub fn start(config: &Config, requests: &RequestCounts, cpus: &[u16]) -> io::Result<Workers> {
+        Ok(Workers { listeners: http::Listeners::start(config, requests)?, pinned: cpus.to_vec() })
     }
 
     /// Connects a source to its worker, if its kind has one.
@@ -40,6 +43,9 @@ impl Workers {
             SourcePlan::Poller(plan) => poller::start(plan.clone(), port).map(Some),
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
+            SourcePlan::Plugin(plan) => {
+                plugin::start(plan.clone(), self.pinned.clone(), port).map(Some)
+            }
             _ => Ok(None),
         }
     }

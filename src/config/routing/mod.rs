@@ -83,6 +83,42 @@ pub(super) fn read_payload_routing(section: &Section<'_>) -> Option<RoutingPlan>
     read_table(section, &routing, None)
 }
 
+/// The routing of a plug-in, whose messages name their destinations unless the file does.
+pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> {
+    if route_table(section).is_some() || DESTINATION_KEYS.iter().any(|key| section.has(key)) {
+        return read_payload_routing(section);
+    }
+    let routing = routing_table(section)?;
+    let mut of_rows = DERIVING_KEYS.iter().filter(|key| !key.starts_with("default_"));
+    if let Some(key) = of_rows.find(|key| routing.has(key)) {
+        let expected = "messages that name their own destination and partition";
+        routing.fail(key, words("the source has no columns or tables", expected, "remove the key"));
+        return None;
+    }
+    let (default, topic_defaults) = (read_defaults(&routing), read_topic_defaults(&routing));
+    let (admission, missing) = (read_admission(&routing), read_missing(&routing, &routing));
+    let plan = RoutingPlan {
+        bound: None,
+        topic_column: None,
+        stream_column: None,
+        strip: false,
+        partition_key_column: None,
+        partition_key_encoding: KeyEncoding::Bytes,
+        partition_by: PartitionBy::Balanced,
+        by_table: Vec::new(),
+        topic_defaults,
+        breaker: read_breaker(&routing),
+        startup_prewarm_deadline: read_prewarm(&routing),
+        default: default?,
+        admission: admission?,
+        on_missing_destination: missing?,
+    };
+    check_missing(&routing, &plan, "the routing");
+    check_admitted(section, &routing, &plan);
+    check_cap(&routing, &plan, plan.literals().len());
+    Some(plan)
+}
+
 /// The routing of a source with `tables`; `None` if it has errors.
 pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Option<RoutingPlan> {
     read_table(section, &routing_table(section)?, tables)

@@ -8,6 +8,7 @@ pub(crate) mod file;
 pub(crate) mod http;
 pub(super) mod iggy;
 mod import;
+pub(crate) mod plugin;
 pub(crate) mod poller;
 pub(super) mod postgres_cdc;
 pub(crate) mod postgres_poll;
@@ -36,6 +37,7 @@ pub(crate) enum SourcePlan {
     PostgresCdc(Arc<CapturePlan>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
+    Plugin(Arc<plugin::PluginPlan>),
 }
 
 /// Every value of `kind`, with the reader of a routed source (`None` for the mirror) and the
@@ -49,6 +51,7 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
     ("random", Some(random::read), include_str!("templates/random.toml")),
     ("http", Some(http::read), include_str!("templates/http.toml")),
     ("file", Some(file::read), include_str!("templates/file.toml")),
+    ("plugin", Some(plugin::read), include_str!("templates/plugin.toml")),
 ];
 
 /// Reads one routed source; `None` if it has errors.

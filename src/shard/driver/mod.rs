@@ -28,6 +28,7 @@ pub(crate) mod log_limit;
 mod login;
 pub(crate) mod notify;
 pub mod pg;
+pub(crate) mod plugin;
 mod probe;
 pub mod queue;
 pub mod resolve;

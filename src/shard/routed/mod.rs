@@ -345,6 +345,7 @@ impl RoutedFeed {
         if self.policy.may_commit(ctx.now.mono)
             && let Some(durable) = self.runner.delivery.barrier.begin_commit()
         {
+            self.policy.set_mode(self.runner.source.mode());
             self.runner.call(ctx, |source, cx| source.commit(cx, durable));
             self.handle_committed(ctx);
         }

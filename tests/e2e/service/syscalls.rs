@@ -23,11 +23,12 @@ fn confined(file: &str) -> Command {
     command
 }
 
-/// Runs a mirror, a file source and a webhook source to an orderly stop, and returns the I/O
-/// driver that ran. `command` ends with the program.
+/// Runs a mirror, a file source, a webhook source and a plug-in to an orderly stop, and returns the
+/// I/O driver that ran. `command` ends with the program.
 fn works(mut command: Command) -> String {
     let (home, pair, hooks) = (Home::new(), Pair::start(), Port::hold());
-    let [mirrored, lines, posted] = ["mirrored", "lines", "posted"].map(unique_topic);
+    let [mirrored, lines, posted, plugged] = ["mirror", "lines", "post", "plug"].map(unique_topic);
+    let library = crate::plugin::compile(&home, "SOUND");
     let workload = Workload::new(1);
     let messages: Vec<_> = (0..100).map(|number| workload.message(0, number, 9_000)).collect();
     pair.up.create_topic(&mirrored, 1);
@@ -39,10 +40,13 @@ fn works(mut command: Command) -> String {
     let config = format!(
         "{}[sources.lines]\nkind = \"file\"\nto = \"down\"\npaths = [{log:?}]\n\
          stream = {:?}\ntopic = \"events\"\n\
+         [sources.plug]\nkind = \"plugin\"\nabi = \"iggy\"\nto = \"down\"\npath = {library:?}\n\
+         stream = {:?}\ntopic = \"events\"\n\
          [sources.hooks]\nkind = \"http\"\nto = \"down\"\nlisten = \"{}\"\npath = \"/in\"\n\
          stream = {:?}\ntopic = \"events\"\n",
         Config::between(up, pair.down.address()).topic(&mirrored).text(&home),
         lines.stream,
+        plugged.stream,
         hooks.address(),
         posted.stream,
     );
@@ -52,10 +56,10 @@ fn works(mut command: Command) -> String {
     command.env("NOTIFY_SOCKET", notify);
 
     let mut daemon = Daemon::start_command(command, &home, &[]);
-    eventually(limit(), "the mirror's and the file's messages", || {
+    eventually(limit(), "the messages of the mirror, the file and the plug-in", || {
         daemon.assert_running();
         let count = |topic| pair.down.topic(topic).map_or(0, |_| pair.down.total(topic, 1));
-        when(count(&mirrored) == 100 && count(&lines) >= 2)
+        when(count(&mirrored) == 100 && count(&lines) >= 2 && count(&plugged) == 3)
     });
     eventually(limit(), "an accepted webhook", || {
         daemon.assert_running();

@@ -1,0 +1,267 @@
+//! `kind = "plugin"` with the real binary and real shared libraries.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use tidegate::batch::TopicName;
+
+use crate::support::stage::{Got, got_in, limit};
+use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, eventually, throughout, when};
+
+const BOUND: &str = "stream = \"scripted\"\ntopic = \"a\"\n";
+const ONLY_A: &str = "routing.admission.mode = \"denylist\"\n\
+                      routing.admission.denylist = [{ stream = \"scripted\", topic = \"b\" }]\n";
+
+/// The directory with the examples of `tidegate-source`.
+static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
+    let usual = || Path::new(env!("CARGO_TARGET_TMPDIR")).join("plugins");
+    if let Some(built) = std::env::var_os("TIDEGATE_TEST_PLUGINS") {
+        return built.into();
+    }
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args("build --locked --offline --profile unoptimized -p tidegate-source".split(' '));
+    cargo.args(["--examples", "--target-dir"]).arg(usual()).current_dir(env!("CARGO_MANIFEST_DIR"));
+    let built = cargo.output().expect("cargo");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    usual().join("unoptimized/examples")
+});
+
+/// Builds `iggy_plugin.c` with a macro.
+pub fn compile(home: &Home, define: &str) -> PathBuf {
+    let library = home.path().join(format!("{define}.so"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/iggy_plugin.c");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-pthread", source, "-D", define, "-o"]).arg(&library);
+    assert!(cc.status().expect("cc").success());
+    library
+}
+
+struct Rig {
+    home: Home,
+    pair: Pair,
+}
+
+impl Rig {
+    fn new() -> Rig {
+        Rig { home: Home::new(), pair: Pair::start() }
+    }
+
+    fn configure(&self, library: &Path, keys: &str) {
+        let text = format!(
+            "[daemon]\nstate_dir = {:?}\n[admin]\nlisten = \"{}\"\ntoken = {ADMIN_TOKEN:?}\n\
+             [clusters.down]\naddress = {:?}\nusername = \"iggy\"\npassword = \"iggy\"\n\
+             allow_untested_server = true\n[sources.p]\nkind = \"plugin\"\nto = \"down\"\n\
+             path = {library:?}\nretry_interval = \"50ms\"\n{keys}\n",
+            self.home.state_dir(),
+            self.home.admin(),
+            self.pair.down.address(),
+        );
+        fs::write(self.home.config_file(), text).expect("written");
+    }
+
+    fn start(&self, library: &Path, keys: &str) -> Daemon {
+        self.configure(library, keys);
+        Daemon::start_written(&self.home, &[])
+    }
+
+    fn scripted(&self, mode: &str, keys: &str) -> Daemon {
+        let dir = self.home.path();
+        let keys = format!("{keys}\nplugin_config.dir = {dir:?}\nplugin_config.mode = {mode:?}");
+        self.start(&EXAMPLES.join("libscripted.so"), &keys)
+    }
+
+    fn put(&self, name: &str, text: &str) {
+        let partial = self.home.path().join("partial");
+        fs::write(&partial, text).expect("written");
+        fs::rename(partial, self.home.path().join(name)).expect("renamed");
+    }
+
+    fn remove(&self, name: &str) {
+        fs::remove_file(self.home.path().join(name)).expect("removed");
+    }
+
+    fn calls(&self) -> String {
+        fs::read_to_string(self.home.path().join("calls")).unwrap_or_default().replace('\n', ",")
+    }
+
+    fn wait_for_calls(&self, calls: &str) {
+        eventually(limit(), calls, || when(self.calls().contains(calls)));
+    }
+
+    fn messages(&self, stream: &str, topic: &str, count: usize) -> Vec<Got> {
+        let topic = TopicName::new(stream, topic);
+        eventually(limit(), &format!("{count} messages in {topic}"), || {
+            self.pair.down.topic(&topic)?;
+            Some(got_in(&*self.pair.down, &topic).concat()).filter(|all| all.len() >= count)
+        })
+    }
+
+    fn check(&self) -> (i32, String) {
+        let config = self.home.config_file().display().to_string();
+        let (code, out, _) = self.home.run(&["check", "--offline", "--config", &config]);
+        (code, out)
+    }
+}
+
+/// Waits until the source has this reason and its detail these words.
+fn shows(daemon: &Daemon, reason: &str, words: &str) {
+    eventually(limit(), &format!("{reason}: {words}"), || {
+        let feed = daemon.status()?["sources"][0]["routed"].clone();
+        when(feed["reason"] == reason && feed["detail"].as_str()?.contains(words))
+    });
+}
+
+fn runs(daemon: &Daemon) {
+    eventually(limit(), "running", || when(daemon.status()?["sources"][0]["status"] == "Running"));
+}
+
+fn restart(daemon: &Daemon) {
+    assert!(daemon.order("/sources/p/restart").expect("an answer").0 < 300);
+}
+
+#[test]
+fn the_example_routes_and_its_state_is_foreign_to_another_version() {
+    let rig = Rig::new();
+    for limit in [150, 250] {
+        let keys = format!("plugin_config.limit = {limit}");
+        let daemon = rig.start(&EXAMPLES.join("libcounter.so"), &keys);
+        rig.messages("numbers", "odd", limit / 2);
+        daemon.stop();
+    }
+    let even = rig.messages("numbers", "even", 125);
+    assert!(even.iter().map(|it| it.payload["number"].as_u64()).eq((0..250).step_by(2).map(Some)));
+
+    let daemon = rig.scripted("polling", "");
+    shows(&daemon, "plugin_state_version", "has version 1, expected 2");
+    daemon.stop();
+    let daemon = rig.scripted("polling", "on_state_mismatch = \"reset\"");
+    runs(&daemon);
+    assert_eq!(rig.calls(), "open 0,");
+}
+
+#[test]
+fn a_batch_that_is_delivered_in_part_is_never_committed_and_keeps_its_ids() {
+    let rig = Rig::new();
+    rig.put("batch-1", "a one\nb two");
+    for count in [1, 2] {
+        let daemon = rig.scripted("cdc", ONLY_A);
+        rig.messages("scripted", "a", count);
+        shows(&daemon, "destination_refused", "");
+        daemon.kill();
+    }
+    assert_eq!(rig.calls(), "open 0,poll 1,open 0,poll 1,");
+    let sent = rig.messages("scripted", "a", 2);
+    assert_eq!((sent[0].id, &sent[0].headers["from"].1[..]), (sent[1].id, &b"script"[..]));
+
+    let daemon = rig.scripted("cdc", ONLY_A);
+    rig.messages("scripted", "a", 3);
+    let body = r#"{"oldest": "0/0", "through": "current", "confirm": "p"}"#;
+    let (code, text) = daemon.post("/sources/p/cdc/abandon-batch", body).expect("an answer");
+    assert_eq!(code, 200, "{text}");
+    rig.wait_for_calls("poll 1,abandon 1,commit 1,");
+}
+
+#[test]
+fn a_failed_save_never_commits() {
+    let rig = Rig::new();
+    let daemon = rig.scripted("cdc", BOUND);
+    runs(&daemon);
+    // A directory cannot be replaced by a file.
+    let state = rig.home.state_dir().join("p.0.state");
+    eventually(limit(), "a directory in place of the state", || {
+        let _ = fs::remove_file(&state);
+        fs::create_dir(&state).ok()
+    });
+    rig.put("batch-1", "- one");
+    rig.messages("scripted", "a", 1);
+    throughout(Duration::from_secs(1), "no commit", || rig.calls() == "open 0,poll 1,");
+    assert_eq!(daemon.status().expect("status")["sources"][0]["routed"]["durable_position"], "0/0");
+    fs::remove_dir(&state).expect("removed");
+    rig.wait_for_calls("open 0,poll 1,commit 1,");
+}
+
+#[test]
+fn a_failed_commit_follows_the_mode_and_is_repeated_after_a_start() {
+    let rig = Rig::new();
+    rig.put("on-commit", "fail");
+    rig.put("batch-1", "- one");
+    let daemon = rig.scripted("cdc", BOUND);
+    rig.wait_for_calls("poll 1,commit 1,commit 1,commit 1,");
+    daemon.kill();
+    rig.remove("on-commit");
+    let daemon = rig.scripted("opaque", BOUND);
+    runs(&daemon);
+    rig.put("on-commit", "fail");
+    rig.put("batch-2", "- two");
+    shows(&daemon, "commit_failed", "the scripted failure of commit");
+    assert!(rig.calls().ends_with("open 1,commit 1,poll 2,commit 2,"), "{}", rig.calls());
+}
+
+#[test]
+fn a_fault_stops_the_source_and_a_restart_continues_at_its_state() {
+    let rig = Rig::new();
+    rig.put("batch-1", "- one");
+    let daemon = rig.scripted("polling", BOUND);
+    rig.wait_for_calls("commit 1,");
+    rig.put("on-poll", "crash");
+    rig.put("batch-2", "b two");
+    shows(&daemon, "plugin_failed", "poll ended its process");
+    rig.put("on-poll", "fail");
+    restart(&daemon);
+    shows(&daemon, "plugin_retrying", "the scripted failure of poll");
+    rig.remove("on-poll");
+    shows(&daemon, "plugin_failed", "names its own destination");
+    rig.put("batch-2", "- two");
+    restart(&daemon);
+    let sent: Vec<_> = rig.messages("scripted", "a", 2).into_iter().map(|it| it.raw).collect();
+    assert_eq!(sent, [b"one", b"two"]);
+    daemon.stop();
+
+    rig.put("on-open", "hang");
+    let daemon = rig.scripted("polling", &format!("{BOUND}call_timeout = \"1s\""));
+    shows(&daemon, "plugin_failed", "did not return within call_timeout");
+    daemon.stop();
+    let daemon = rig.scripted("polling", &format!("{BOUND}plugin_config.delete_after_read = true"));
+    shows(&daemon, "plugin_failed", "plugin_config sets delete_after_read");
+}
+
+#[test]
+fn a_plugin_of_iggy_is_acked_and_continues_at_its_state() {
+    let rig = Rig::new();
+    let (library, keys) = (compile(&rig.home, "SOUND"), format!("{BOUND}abi = \"iggy\"\n"));
+    let daemon = rig.start(&library, &keys);
+    daemon.says("result 0 for 3");
+    daemon.kill();
+    let (code, out) = rig.check();
+    assert!(code == 0 && out.contains("during its poll can lose it in a crash"), "{out}");
+    let daemon = rig.start(&library, &format!("{keys}idle_timeout = \"500ms\""));
+    shows(&daemon, "plugin_failed", "no batch within idle_timeout");
+    let sent: Vec<_> = rig.messages("scripted", "a", 3).into_iter().map(|it| it.raw).collect();
+    assert_eq!(sent, [b"1", b"2", b"3"]);
+}
+
+#[test]
+fn other_versions_and_garbage_are_refused() {
+    let rig = Rig::new();
+    for (define, abi, reason, words, is_found_by_check) in [
+        ("OLD", "iggy", "incompatible_abi", "Iggy's of 0.8", true),
+        ("SOUND", "tidegate", "incompatible_abi", "expected Tidegate's version 1", true),
+        ("NATIVE=7", "tidegate", "incompatible_abi", "7, expected Tidegate's version 1", false),
+        ("NATIVE=1", "tidegate", "plugin_failed", "cannot be decoded", false),
+        ("TRAILING", "iggy", "plugin_failed", "1 trailing bytes", false),
+    ] {
+        let daemon = rig.start(&compile(&rig.home, define), &format!("{BOUND}abi = {abi:?}"));
+        shows(&daemon, reason, words);
+        daemon.stop();
+        let (code, out) = rig.check();
+        assert_eq!(
+            (code == 2, out.contains(words)),
+            (is_found_by_check, is_found_by_check),
+            "{out}"
+        );
+        fs::remove_file(rig.home.state_dir().join("p.0.state")).expect("removed");
+    }
+}
