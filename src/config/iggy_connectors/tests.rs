@@ -308,6 +308,34 @@ fn the_table_tidegate_adds_native_keys() {
 }
 
 #[test]
+fn elasticsearch_imports_the_state_file_that_iggy_would_read() {
+    let search = |state: &str| {
+        let keys = "url = \"http://es.invalid:1\"\nindex = \"i\"\nquery.term.a = \"${b}\"";
+        with(&plugin("elasticsearch", &format!("{keys}\nstate.enabled = true\n{state}")))
+            .file("connector_states/elasticsearch_source_2.json", "{}")
+    };
+    assert_source(
+        &search("state.state_id = \"elasticsearch_source_2\""),
+        "kind = \"elasticsearch\"\npolling_interval = \"10s\"\nquery.term.a = \"$${b}\"\n\
+         import_state = \"/w/d/connector_states/elasticsearch_source_2.json\"",
+    );
+    assert!(search("").config().refusals().unwrap().to_string().contains("set state_id"));
+}
+
+#[test]
+fn influxdb_keeps_its_query_and_its_token_stays_in_the_environment() {
+    let keys = "version = \"v3\"\nurl = \"http://db.invalid:1\"\ndb = \"d\"\nmax_retries = 9\n\
+                query = \"SELECT * FROM m WHERE time > '$cursor' ORDER BY time LIMIT $limit\"";
+    let setup = with(&plugin("influxdb", keys)).variable("SOURCE_X_PLUGIN_CONFIG_TOKEN", "123");
+    assert_source(
+        &setup,
+        "kind = \"influxdb\"\nbatch_size = 500\nmax_retry_interval = \"5s\"\n\
+         token = \"${env:IGGY_CONNECTORS_SOURCE_X_PLUGIN_CONFIG_TOKEN}\"",
+    );
+    assert_eq!(warnings(&setup), "");
+}
+
+#[test]
 fn a_mirror_has_its_own_upstream_cluster() {
     let config = "connection_string = \"iggy+tcp://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
                   upstream_topic = \"b\"\ninitial_offset = \"42\"";

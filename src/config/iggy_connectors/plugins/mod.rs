@@ -2,8 +2,10 @@
 //!
 //! Each writes out Iggy's defaults, so that a change of ours does not change a translated source.
 
+mod elasticsearch;
 mod http;
 mod iggy;
+mod influxdb;
 mod postgres;
 mod random;
 
@@ -31,8 +33,10 @@ type Translate = fn(&mut Input<'_>, &mut Source) -> Payload;
 /// By the `NAME` of the library `libiggy_connector_NAME_source`.
 #[rustfmt::skip]
 const PLUGINS: &[(&str, Translate)] = &[
+    ("elasticsearch", elasticsearch::translate),
     ("http", http::translate),
     ("iggy", iggy::translate),
+    ("influxdb", influxdb::translate),
     ("postgres", postgres::translate),
     ("random", random::translate),
 ];

@@ -1,0 +1,51 @@
+//! Iggy's `elasticsearch` source, which may keep its position in a JSON file of its own.
+
+use super::{Input, Payload, Source};
+use crate::config::iggy_connectors::tree::Item;
+use crate::config::reader::words;
+
+pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+    let table = &mut source.table;
+    table.set("kind", "elasticsearch");
+    for key in ["url", "index"] {
+        table.put(key, config.require(key, Input::text));
+    }
+    match ["username", "password"].map(|key| config.text(key)) {
+        [Some(half), None] | [None, Some(half)] => {
+            let said = words("no effect alone", "username and password", "add the other key");
+            config.findings.warn(&half.place, said);
+        }
+        [username, password] => {
+            table.put("username", username);
+            table.put("password", password);
+        }
+    }
+    table.put("polling_interval", config.interval("polling_interval", "10s", "10s"));
+    table.put("batch_size", config.typed_or("batch_size", 100_u64));
+    table.put("timestamp_field", config.text("timestamp_field"));
+    table.put("query", config.take("query"));
+    table.put("import_state", own_state_file(config.table("state")));
+    config.skip(&["scroll_timeout"]);
+    Payload::Json
+}
+
+/// The file that overrides the runtime's state in Iggy, if there is one.
+fn own_state_file(mut state: Input<'_>) -> Option<Item> {
+    let (environment, findings) = (state.environment, state.findings);
+    let base = state.table("storage_config").text_or("base_path", "./connector_states");
+    let (enabled, id) = (state.enabled("enabled", false), state.text("state_id"));
+    state.skip(&["storage_type", "auto_save_interval", "tracked_fields"]);
+    state.finish();
+    let (place, directory) = (enabled?, environment.absolute(base.text()?));
+    if let Some(id) = id {
+        let file = directory.join(format!("{}.json", id.text()?));
+        return environment.disk.is_file(&file).then(|| id.place.item(&*file.to_string_lossy()));
+    }
+    // Iggy numbers these files in the order in which it happens to load its connectors.
+    let names = environment.disk.list(&directory).ok()?;
+    let name = names.iter().filter(|name| name.starts_with("elasticsearch_source_")).min()?;
+    let seen = format!("{directory:?} has state files such as {name:?}, and no key names one");
+    let advice = "set state_id to the name of this source's file, without .json";
+    findings.fail(&place, words(seen, "state_id", advice));
+    None
+}
