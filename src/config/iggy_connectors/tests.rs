@@ -254,6 +254,21 @@ fn what_iggy_ignores_is_a_warning() {
 }
 
 #[test]
+fn any_other_library_is_hosted_with_its_configuration() {
+    let other = |more| with(&connector("x", "far/libmine", more));
+    let setup = other("[plugin_config]\nverbose_logging = true")
+        .file("libmine.so", "")
+        .variable("SOURCE_X_PLUGIN_CONFIG_LIMIT", "5");
+    assert_source(
+        &setup,
+        "kind = \"plugin\"\nabi = \"iggy\"\npath = \"/w/d/libmine.so\"\n\
+         plugin_config = { verbose_logging = true, limit = 5 }",
+    );
+    assert_source(&other(""), "path = \"/w/d/far/libmine.so\"");
+    assert_eq!(other("").toml()["sources"]["x"].get("plugin_config"), None);
+}
+
+#[test]
 fn the_streams_entry_is_the_default_of_a_route() {
     let route = "routing.admission.max_destinations = 7\n[transforms.route]\nenabled = true\n\
                  topic_field = \"title\"\nmapping = { Hello = \"greetings\" }";

@@ -3,6 +3,7 @@
 //! Each writes out Iggy's defaults, so that a change of ours does not change a translated source.
 
 mod elasticsearch;
+mod hosted;
 mod http;
 mod iggy;
 mod influxdb;
@@ -14,7 +15,6 @@ use std::path::Path;
 use super::connector::Source;
 use super::input::Input;
 use super::tree::Item;
-use crate::config::reader::words;
 use crate::config::value;
 
 /// The format that a source declares for its messages in Iggy.
@@ -47,11 +47,7 @@ pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
     let name = stem.strip_prefix("lib").unwrap_or(stem).strip_prefix("iggy_connector_");
     let name = name.and_then(|it| it.strip_suffix("_source"));
     let Some((_, translate)) = PLUGINS.iter().find(|(known, _)| name == Some(*known)) else {
-        let advice = "leave this source to Iggy's runtime";
-        let known = PLUGINS.iter().map(|it| it.0).collect::<Vec<_>>().join(", ");
-        let said = words("this plug-in is not available", format!("one of {known}"), advice);
-        config.findings.fail(&source.path.place, said);
-        return Payload::Json;
+        return hosted::translate(config, source);
     };
     let payload = translate(&mut config, source);
     config.skip(&["verbose_logging"]);
