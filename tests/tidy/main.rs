@@ -110,7 +110,7 @@ fn every_file_says_briefly_what_it_is() {
 fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
     const PURE: [&str; 19] = [
         "src/batch.rs",
-        "src/time.rs",
+        "src/time",
         "src/iggy_wire/",
         "src/pg_wire/",
         "src/ingest/",

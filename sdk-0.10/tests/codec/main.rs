@@ -3,5 +3,5 @@
 
 mod iggy_wire;
 #[allow(dead_code, reason = "the codec needs only its timestamps")]
-#[path = "../../../src/time.rs"]
+#[path = "../../../src/time/mod.rs"]
 mod time;
