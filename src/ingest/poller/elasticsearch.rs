@@ -40,8 +40,10 @@ impl fmt::Display for Cursor {
 
 pub(super) struct Search {
     plan: SearchPlan,
-    /// The `sort` of every request.
+    /// The `sort` that a cursor is saved for.
     sort: String,
+    /// The same order, with every `date` converted to nanoseconds.
+    sort_by_nanos: String,
 }
 
 #[derive(Deserialize)]
@@ -85,8 +87,20 @@ struct Hit<'a> {
 impl Search {
     pub fn new(plan: &SearchPlan) -> Search {
         let fields = [plan.timestamp_field.as_str(), plan.tiebreaker_field.as_str(), "_index"];
-        let sort = json!(fields.map(|field| json!({ field: "asc" }))).to_string();
-        Search { plan: plan.clone(), sort }
+        let mut keys = json!(fields.map(|field| json!({ field: "asc" })));
+        let sort = keys.to_string();
+        keys[0][fields[0]] = json!({ "order": "asc", "numeric_type": "date_nanos" });
+        Search { plan: plan.clone(), sort, sort_by_nanos: keys.to_string() }
+    }
+
+    /// Milliseconds sort before any nanoseconds, so a cursor in nanoseconds would skip the indices
+    /// that map a `date`. They are converted only then, because a time before 1970 cannot be.
+    fn sort_after(&self, cursor: &Cursor) -> &str {
+        let is_nanos = |(time, values): (Timestamp, &str)| {
+            time.0 > 0 && values.starts_with(&format!("[{},", time.0))
+        };
+        let after = cursor.time.zip(self.after(cursor));
+        if after.is_some_and(is_nanos) { &self.sort_by_nanos } else { &self.sort }
     }
 
     /// The cursor's `search_after`, if it was saved for this order.
@@ -112,7 +126,7 @@ impl Dialect for Search {
         let field = self.plan.timestamp_field.as_str();
         let filter = format!("[{},{}]", self.plan.query, json!({ "range": { field: range } }));
         let after = after.map(|values| format!(r#","search_after":{values}"#)).unwrap_or_default();
-        let (size, sort) = (bounds.size, &self.sort);
+        let (size, sort) = (bounds.size, self.sort_after(cursor));
         let page = format!(r#""size":{size},"track_total_hits":false,"sort":{sort}{after}"#);
         let options = "allow_partial_search_results=false&allow_no_indices=false";
         Query {

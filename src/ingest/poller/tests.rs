@@ -103,6 +103,21 @@ fn a_search_in_another_order_starts_again_at_the_saved_time() {
 }
 
 #[test]
+fn a_search_after_nanoseconds_sorts_every_index_by_nanoseconds() {
+    let mut search = search_of(&routed(SEARCH));
+    let nanos = json!({ "order": "asc", "numeric_type": "date_nanos" });
+    let millis = 1_600_000_000_000_i64;
+    for (time, order) in [(0, json!("asc")), (millis, json!("asc")), (millis * 1_000_000, nanos)] {
+        let (mut cursor, mut hit) = (Default::default(), hit("a"));
+        hit["sort"][0] = time.into();
+        read(&mut search, &mut cursor, search_reply(&[hit]).to_string()).unwrap();
+        let body: Value = serde_json::from_str(&search.query(&cursor, BOUNDS).body).unwrap();
+        assert_eq!(body["sort"][0]["@timestamp"], order);
+        assert_eq!(body["search_after"][0], time);
+    }
+}
+
+#[test]
 fn partial_and_unusable_search_results_are_errors() {
     let mut search = search_of(&routed(SEARCH));
     for (pointer, value, cause) in [
@@ -138,6 +153,15 @@ fn flux_rows_have_the_payload_of_iggy_with_the_annotated_types() {
     expected["row"] = json!({ "_time": time, "_value": value });
     assert_eq!(payloads(&format!("{FLUX}include_metadata = false"))[1], expected);
     assert_eq!(points(&format!("{FLUX}payload_column = '_value'"), CSV).unwrap(), ["1.5", value]);
+}
+
+#[test]
+fn flux_numbers_keep_their_digits() {
+    for cell in ["94.12909190429909", "18446744073709551615", "-7", "\"NaN\"", "\"+Inf\""] {
+        let payloads = points(FLUX, &CSV.replace("1.5", cell)).unwrap();
+        let (_, rest) = payloads[0].split_once("\"value\":").unwrap();
+        assert_eq!(rest.split([',', '}']).next(), Some(cell));
+    }
 }
 
 #[test]

@@ -122,8 +122,10 @@ fn documents_pass_tls_partial_results_the_reply_limit_and_a_restart() {
     wait_for_words(&daemon, &["query_failed", "partial results"]);
     is_partial.store(false, SeqCst);
     wait_for_words(&daemon, &["reply_too_large", "max_reply_bytes = 4096"]);
+    let delivered = || got_in(&*rig.pair.down, &rig.topic).concat().len();
+    eventually(limit(), "the documents before it", || when(delivered() >= 20));
     daemon.stop();
-    assert_eq!(got_in(&*rig.pair.down, &rig.topic).concat().len(), 20);
+    assert_eq!(delivered(), 20);
     rig.configure(&format!("{keys}max_reply_bytes = '60MiB'"));
     rig.assert_delivered(&rig.start(), 30);
 }

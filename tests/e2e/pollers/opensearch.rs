@@ -63,3 +63,29 @@ fn ties_across_shards_and_indices_are_delivered_once() {
         rig.assert_delivered(&rig.start(), 100);
     }
 }
+
+#[test]
+#[ignore = "needs a server: run scripts/opensearch"]
+fn indices_with_both_types_of_timestamp_skip_nothing() {
+    let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
+    let (rig, name) = (Rig::new(), unique("mixed").to_lowercase());
+    let index = |number: u64| format!("{name}-{}", number % 2);
+    for (number, kind) in (0..).zip(["date_nanos", "date"]) {
+        let body = json!({ "mappings": { "properties": { "@timestamp": { "type": kind } } } });
+        put(&format!("{url}/{}", index(number)), "application/json", &body.to_string());
+    }
+    let document = |n: u64| {
+        let at = format!("2020-01-01T00:00:{:02}.123Z", n / 4);
+        (index(n), n, json!({ "@timestamp": at, "value": n }))
+    };
+    write(&url, [document(0)]);
+    rig.configure(&format!(
+        "kind = 'elasticsearch'\nurl = '{url}'\nindex = '{name}-*'\nbatch_size = 3\n\
+         polling_interval = '200ms'\ntimeout = '1m'"
+    ));
+    let daemon = rig.start();
+    rig.assert_delivered(&daemon, 1);
+    daemon.stop();
+    write(&url, (1..30).map(document));
+    rig.assert_delivered(&rig.start(), 30);
+}

@@ -115,7 +115,11 @@ fn typed(cell: &str, datatype: Option<&str>) -> Value {
     let value = match datatype {
         _ if cell.is_empty() => Some(Value::Null),
         Some("boolean") => cell.parse().ok().map(Value::Bool),
-        Some("long" | "unsignedLong" | "double") => cell.parse::<Number>().ok().map(Value::Number),
+        Some("long" | "unsignedLong" | "double") => {
+            // The JSON parser can change the last digit of a float.
+            let whole = cell.parse::<Number>().ok().filter(|number| !number.is_f64());
+            whole.or_else(|| Number::from_f64(cell.parse().ok()?)).map(Value::Number)
+        }
         _ => None,
     };
     value.unwrap_or_else(|| cell.into())
