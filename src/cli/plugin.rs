@@ -55,7 +55,7 @@ pub(super) fn findings(source: &RoutedPlan) -> Vec<Finding> {
         ..note("path", error.to_string())
     });
     let seen = "Iggy's plug-ins declare no mode: one that deletes upstream data during its poll \
-                can lose it in a crash";
+                can lose it in a crash, a stop or a restart";
     let undeclared = (plan.abi == Abi::Iggy).then(|| Finding {
         class: Class::Warning,
         advice: "make sure that the plug-in deletes or marks data only after the ack".into(),

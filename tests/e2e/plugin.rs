@@ -118,6 +118,12 @@ fn runs(daemon: &Daemon) {
     eventually(limit(), "running", || when(daemon.status()?["sources"][0]["status"] == "Running"));
 }
 
+fn has_saved(daemon: &Daemon, position: &str) {
+    eventually(limit(), position, || {
+        when(daemon.status()?["sources"][0]["routed"]["durable_position"] == position)
+    });
+}
+
 fn restart(daemon: &Daemon) {
     assert!(daemon.order("/sources/p/restart").expect("an answer").0 < 300);
 }
@@ -125,10 +131,11 @@ fn restart(daemon: &Daemon) {
 #[test]
 fn the_example_routes_and_its_state_is_foreign_to_another_version() {
     let rig = Rig::new();
-    for limit in [150, 250] {
+    for (limit, batches) in [(150, "2"), (250, "3")] {
         let keys = format!("plugin_config.limit = {limit}");
         let daemon = rig.start(&EXAMPLES.join("libcounter.so"), &keys);
         rig.messages("numbers", "odd", limit / 2);
+        has_saved(&daemon, batches);
         daemon.stop();
     }
     let even = rig.messages("numbers", "even", 125);
@@ -158,29 +165,55 @@ fn a_batch_that_is_delivered_in_part_is_never_committed_and_keeps_its_ids() {
 
     let daemon = rig.scripted("cdc", ONLY_A);
     rig.messages("scripted", "a", 3);
-    let body = r#"{"oldest": "0/0", "through": "current", "confirm": "p"}"#;
-    let (code, text) = daemon.post("/sources/p/cdc/abandon-batch", body).expect("an answer");
-    assert_eq!(code, 200, "{text}");
+    shows(&daemon, "destination_refused", "");
+    let config = rig.home.config_file().display().to_string();
+    let (code, _, text) =
+        rig.home.run(&["abandon-batch", "p", "--oldest", "0/0", "--yes", "--config", &config]);
+    assert_eq!(code, 0, "{text}");
     rig.wait_for_calls("poll 1,abandon 1,commit 1,");
 }
 
 #[test]
 fn a_failed_save_never_commits() {
     let rig = Rig::new();
+    // The save that records the topic must not be the one that fails, because polling would stop.
+    rig.put("batch-1", "- one");
     let daemon = rig.scripted("cdc", BOUND);
-    runs(&daemon);
+    has_saved(&daemon, "0/1");
     // A directory cannot be replaced by a file.
     let state = rig.home.state_dir().join("p.0.state");
     eventually(limit(), "a directory in place of the state", || {
         let _ = fs::remove_file(&state);
         fs::create_dir(&state).ok()
     });
-    rig.put("batch-1", "- one");
-    rig.messages("scripted", "a", 1);
-    throughout(Duration::from_secs(1), "no commit", || rig.calls() == "open 0,poll 1,");
-    assert_eq!(daemon.status().expect("status")["sources"][0]["routed"]["durable_position"], "0/0");
+    rig.put("batch-2", "- two");
+    rig.messages("scripted", "a", 2);
+    throughout(Duration::from_secs(1), "no commit", || rig.calls().ends_with("commit 1,poll 2,"));
+    has_saved(&daemon, "0/1");
     fs::remove_dir(&state).expect("removed");
-    rig.wait_for_calls("open 0,poll 1,commit 1,");
+    rig.wait_for_calls("poll 2,commit 2,");
+}
+
+#[test]
+fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitions() {
+    let (rig, topic) = (Rig::new(), TopicName::new("scripted", "a"));
+    rig.pair.down.create_topic(&topic, 3);
+    rig.put("on-commit", "fail");
+    rig.put("batch-1", "");
+    rig.put("batch-2", "a#2 {\"x\":1,\"n\":2}\na#0 {\"n\":0}\n#0 unnamed");
+    let keys = "routing.admission.on_admission_failure = \"drop\"\n\
+                transforms.delete_fields = { enabled = true, fields = [\"x\"] }";
+    let daemon = rig.scripted("polling", keys);
+    rig.wait_for_calls("open 0,poll 1,commit 1,commit 1,commit 1,");
+    assert!(daemon.order("/sources/p/pause").expect("an answer").0 < 300);
+    shows(&daemon, "paused", "");
+    rig.remove("on-commit");
+    throughout(Duration::from_millis(500), "no poll", || !rig.calls().contains("poll 2"));
+    assert!(daemon.order("/sources/p/resume").expect("an answer").0 < 300);
+    rig.wait_for_calls("commit 1,poll 2,commit 2,");
+    let payloads = |got: Vec<Got>| got.iter().map(|it| it.payload.to_string()).collect();
+    let sent: Vec<String> = got_in(&*rig.pair.down, &topic).into_iter().map(payloads).collect();
+    assert_eq!(sent, [r#"{"n":0}"#, "", r#"{"n":2}"#]);
 }
 
 #[test]
@@ -232,6 +265,8 @@ fn a_fault_stops_the_source_and_a_restart_continues_at_its_state() {
 fn a_plugin_of_iggy_is_acked_and_continues_at_its_state() {
     let rig = Rig::new();
     let (library, keys) = (compile(&rig.home, "SOUND"), format!("{BOUND}abi = \"iggy\"\n"));
+    rig.put("source_p.state", "1");
+    let keys = format!("{keys}import_state = {:?}\n", rig.home.path().join("source_p.state"));
     let daemon = rig.start(&library, &keys);
     daemon.says("result 0 for 3");
     daemon.kill();
@@ -239,8 +274,8 @@ fn a_plugin_of_iggy_is_acked_and_continues_at_its_state() {
     assert!(code == 0 && out.contains("during its poll can lose it in a crash"), "{out}");
     let daemon = rig.start(&library, &format!("{keys}idle_timeout = \"500ms\""));
     shows(&daemon, "plugin_failed", "no batch within idle_timeout");
-    let sent: Vec<_> = rig.messages("scripted", "a", 3).into_iter().map(|it| it.raw).collect();
-    assert_eq!(sent, [b"1", b"2", b"3"]);
+    let sent: Vec<_> = rig.messages("scripted", "a", 2).into_iter().map(|it| it.raw).collect();
+    assert_eq!(sent, [b"2", b"3"]);
 }
 
 #[test]

@@ -117,9 +117,12 @@ fn fatal(text: &str) -> Reply {
 
 fn config<S: Source>(json: &str) -> Result<S::Config, Reply> {
     serde_json::from_str(json).map_err(|error| {
-        // The error quotes a string of the wrong type, which may be a secret.
+        // The error quotes a refused value, which may be a secret. Names of keys are kept.
         let mut text = error.to_string();
-        if let (Some(first), Some(last)) = (text.find('"'), text.rfind('"')) {
+        let has_value = text.starts_with("invalid ") || text.starts_with("unknown variant");
+        let end = text.rfind(", expected ").filter(|_| has_value).unwrap_or(text.len());
+        let quotes: &[char] = if has_value { &['"', '`'] } else { &['"'] };
+        if let (Some(first), Some(last)) = (text[..end].find(quotes), text[..end].rfind(quotes)) {
             text.replace_range(first..=last, "\"…\"");
         }
         Reply::Fatal(format!("plugin_config is refused: {text}"))

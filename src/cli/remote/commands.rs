@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::Error;
 use super::client::Client;
-use super::model::{Report, Source};
+use super::model::{Report, Routed, Source};
 use super::tables::span;
 use super::target::TargetArgs;
 use crate::cli::confirm::confirm;
@@ -96,7 +96,14 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
 }
 
 fn oldest_held(source: &Source) -> Option<Lsn> {
-    lsn(source.capture.as_ref()?.pending.oldest.as_ref()?).ok()
+    let Routed { pending, position, .. } = source.routed()?;
+    let of_plugin = (is_cdc_plugin(source) && pending.batches > 0).then_some(position);
+    lsn(pending.oldest.as_ref().or(of_plugin)?).ok()
+}
+
+/// Only a plug-in of mode `Cdc` shows its position as an LSN.
+fn is_cdc_plugin(source: &Source) -> bool {
+    *source.kind == *"plugin" && source.routed().is_some_and(|it| lsn(&it.position).is_ok())
 }
 
 /// Sends a command and waits until status shows its effect, so that a `tidegate status` that
@@ -140,11 +147,12 @@ impl Loss {
     ) -> Result<Loss, Error> {
         let Source { key, kind, condition, .. } = source;
         let refuse = |exit, why: String| Error::Other(exit, format!("{why}; nothing was changed"));
-        if **kind != *"postgres_cdc" {
-            let why = format!("{key} is of kind {kind}, and only postgres_cdc abandons batches");
+        if **kind != *"postgres_cdc" && !is_cdc_plugin(source) {
+            let able = "only postgres_cdc and plug-ins of mode Cdc abandon batches";
+            let why = format!("{key} is of kind {kind}, and {able}");
             return Err(refuse(Exit::Usage, why));
         }
-        let pending = source.capture.as_ref().map(|capture| &capture.pending);
+        let pending = source.routed().map(|routed| &routed.pending);
         let Some((pending, oldest)) = pending.zip(oldest_held(source)) else {
             return Err(refuse(Exit::Findings, format!("{key} holds no rows")));
         };
@@ -173,7 +181,10 @@ impl Loss {
         lines
             .extend((!condition.detail.is_empty()).then(|| format!("seen:  {}", condition.detail)));
         lines.push(held);
-        lines.push(format!("lost:  the unacked rows of the transactions from {oldest}: {range}"));
+        lines.push(match is_cdc_plugin(source) {
+            true => format!("lost:  the unacked messages of the poll after {oldest}"),
+            false => format!("lost:  the unacked rows of the transactions from {oldest}: {range}"),
+        });
         Ok(Loss { oldest, through, lines })
     }
 }

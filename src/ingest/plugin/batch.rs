@@ -145,3 +145,20 @@ impl writer::Message for Outgoing {
         format!("plug-in message {:032x}", self.message.id.unwrap_or(0))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fanout::partition::{PartitionRequest, hash, wish};
+
+    #[test]
+    fn own_ids_and_keys_are_kept_and_equal_messages_get_different_ids() {
+        let mut messages = vec![Message::new("x"); 3];
+        (messages[0].id, messages[1].id) = (Some(9), Some(0));
+        let batch = Batch::new(&Position::default(), messages, None);
+        let ids: Vec<_> = batch.messages.iter().filter_map(|it| it.id).collect();
+        assert!(ids[0] == 9 && ids[1] != 0 && ids[1] != ids[2], "{ids:?}");
+        let (encoding, text) = key_of(&Partitioning::Key(vec![0, 0xff])).unwrap();
+        assert_eq!(wish(encoding, &text), PartitionRequest::Hash(hash(&[0, 0xff])));
+    }
+}

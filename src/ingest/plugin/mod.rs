@@ -421,7 +421,9 @@ impl Source for Plugin {
             _ if self.mode != SourceMode::Cdc => Err("the plug-in's mode is not Cdc".into()),
             _ if self.is_stopped => Err("the source is not running".into()),
             _ if oldest != position => Err(format!("the position is {}", self.show(position))),
-            _ if through.is_some() => Err("a plug-in abandons only through \"current\"".into()),
+            _ if through.is_some_and(|through| through != position) => {
+                Err("a plug-in holds one batch, so abandon through \"current\"".into())
+            }
             Some(batch) if self.phase == Phase::Ready => Ok(batch.end.state.clone()),
             _ => Err("no batch is waiting for its delivery".into()),
         };
@@ -449,5 +451,40 @@ mod tests {
         assert_eq!((it.seed, it.batches, it.messages), (Some(7), 3, 300));
         assert_eq!(it.state, Some(vec![1, 9]));
         assert!(Position::decode(&saved, Abi::Iggy).is_err());
+    }
+
+    #[test]
+    fn a_refused_configuration_shows_no_value() {
+        #[derive(Deserialize)]
+        enum Login {
+            Password(#[expect(dead_code, reason = "only decoded")] String),
+        }
+        struct Refusing;
+        impl tidegate_source::Source for Refusing {
+            type Config = Login;
+            type State = ();
+            const STATE_VERSION: u32 = 1;
+            fn mode(_: &Login) -> Mode {
+                Mode::Opaque
+            }
+            fn open(_: Login, _: Option<&()>) -> tidegate_source::Result<Refusing> {
+                Ok(Refusing)
+            }
+            fn poll(&mut self) -> tidegate_source::Result<Option<(Vec<Message>, ())>> {
+                Ok(None)
+            }
+            fn commit(&mut self, _: &()) -> tidegate_source::Result<()> {
+                Ok(())
+            }
+        }
+        for (json, words) in
+            [(r#"{"Password":271828}"#, "expected a string"), (r#""271828""#, "`Password`")]
+        {
+            let request = tidegate_source::abi::Request::Mode(json.into());
+            let request = postcard::to_allocvec(&request).unwrap();
+            let reply = tidegate_source::abi::serve::<Refusing>(&Default::default(), &request);
+            let Ok(Reply::Fatal(text)) = wire::reply(&reply) else { panic!("accepted") };
+            assert!(text.contains(words) && !text.contains("271828"), "{text}");
+        }
     }
 }
