@@ -104,8 +104,9 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
     let is_public = reads && (path == "/livez" || console::serves(path));
     let is_open = if shared.is_exposed { is_public } else { !orders };
     let access = shared.runtime.as_ref().map(|_| Access::of(request.method(), path));
-    let takes_key = shared.runtime.as_ref().is_some_and(|api| api.key.is_some())
-        && access != Some(Access::IgnoresKey);
+    let key = shared.runtime.as_ref().and_then(|api| api.key.as_ref());
+    let key = key.filter(|_| access != Some(Access::IgnoresKey));
+    let takes_key = key.is_some();
     let needs_key = takes_key && access == Some(Access::NeedsKey);
     if access == Some(Access::Public)
         || (is_open && !needs_key)
@@ -113,20 +114,18 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
     {
         return next.run(request).await;
     }
-    let Some(token) = &shared.token else {
-        if takes_key {
-            return runtime::unauthorized();
-        }
+    if shared.token.is_none() && !takes_key {
         let text = "nothing can be changed here: set token in [admin] and restart".to_owned();
         return refusal(StatusCode::FORBIDDEN, text);
-    };
+    }
     let shown = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer = shown.and_then(|value| value.split_once(' '));
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-    if bearer.is_some_and(|(_, shown)| token.matches(shown)) {
+    // The commands and the console send the key as a bearer token.
+    if bearer.is_some_and(|(_, shown)| shared.token.iter().chain(key).any(|it| it.matches(shown))) {
         return next.run(request).await;
     }
-    if needs_key {
+    if needs_key || (shared.token.is_none() && request.headers().contains_key("api-key")) {
         return runtime::unauthorized();
     }
     let text = "this needs the header authorization: Bearer <token of [admin]>".to_owned();

@@ -87,7 +87,7 @@ pub(super) fn read_access(doc: &Document<'_>) -> Result<Option<AdminAccess>, Con
         return Err(doc.take_errors());
     }
     let Some((section, listen)) = section.zip(listen) else { return Ok(None) };
-    let token = section.credential("token");
+    let token = section.credential(if section.has("token") { "token" } else { "api_key" });
     let token = doc.take_errors().findings().first().map_or(Ok(token), |it| Err(it.seen.clone()));
     Ok(Some(AdminAccess { listen, token }))
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use tidegate::batch::TopicName;
 
 use crate::support::stage::{got_in, limit};
-use crate::support::{Daemon, Home, Pair, eventually, unique_topic, when};
+use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, eventually, unique_topic, when};
 
 /// A working directory with the runtime's file, a good source, a refused one and a sink.
 struct Rig {
@@ -91,6 +91,24 @@ fn the_other_sources_run_beside_a_refused_one() {
     daemon.stop();
     assert!(rig.home.path().join("local_state/tidegate/load.0.state").exists());
     assert!(rig.output("state show --iggy-connectors runtime.toml", 0).contains("load"));
+}
+
+#[test]
+fn the_api_key_restarts_a_source_and_opens_no_other_command() {
+    let rig = Rig::new();
+    let runtime = fs::read_to_string(rig.home.path().join("runtime.toml")).expect("read");
+    let runtime = runtime.replace("admin.token = \"t\"\n", "");
+    rig.write(
+        "runtime.toml",
+        &runtime.replace("[http]", &format!("[http]\napi_key = {ADMIN_TOKEN:?}")),
+    );
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors"), &rig.home);
+    eventually(limit(), "a status", || daemon.status());
+    assert_eq!(daemon.order("/sources/load/restart").expect("an answer").0, 200);
+    assert_eq!(daemon.order("/sources/load/cdc/abandon-batch").expect("an answer").0, 403);
+    let said = rig.command("pause --iggy-connectors runtime.toml load").output().expect("run");
+    assert!(String::from_utf8_lossy(&said.stderr).contains("set token in [admin]"), "{said:?}");
+    daemon.stop();
 }
 
 #[test]

@@ -130,8 +130,7 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
     let tls_place = tls.enabled("enabled", false);
     admin.put("listen", is_enabled.then(|| listen(address, key.is_some(), tls_place, findings)));
     admin.set("iggy_api", true);
-    admin.put("api_key", key.clone());
-    admin.put("token", key);
+    admin.put("api_key", key);
     if let Some(place) = cors.enabled("enabled", false).filter(|_| is_enabled) {
         let advice = "add the headers in a proxy, and set false";
         findings.warn(&place, words("the admin interface sends no CORS headers", "false", advice));
