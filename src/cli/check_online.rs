@@ -22,6 +22,7 @@ use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
 pub use crate::compat::paths::cli_check_online::*;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
+use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -45,7 +46,13 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);
         (saved.filter(|_| !running), members.unwrap_or_default())
     });
-    let saved = SavedPositions { mirrors: mirrors.clone(), captures: captures.collect() };
+    let imports = import::pending(plan, files).into_iter();
+    let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
+    let saved = SavedPositions {
+        mirrors: mirrors.clone(),
+        captures: captures.collect(),
+        imported_slots: imports.map(|(source, _)| source.clone()).collect(),
+    };
     let surveyed = Runtimes::new(IoDriver::Epoll)
         .build()
         .and_then(|(mut runtime, _)| runtime.block_on(Survey::take(plan, saved)));

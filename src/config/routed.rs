@@ -109,6 +109,8 @@ pub(crate) struct DeliveryPlan {
     pub has_tables: bool,
     /// `envelope = "iggy"`, a kind of record that the released [`EnvelopePlan`] cannot name.
     pub has_iggy_envelope: bool,
+    /// Iggy's connector has read the slot, so it must exist. A start that imports sets this.
+    pub has_imported_slot: bool,
     pub tests: Vec<Assertion>,
     /// Create streams and topics that are missing.
     pub auto_create: bool,
@@ -169,6 +171,7 @@ impl DeliveryPlan {
             transforms: Vec::new(),
             has_tables: true,
             has_iggy_envelope: false,
+            has_imported_slot: false,
             tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
             auto_create: capture.auto_create,
             require_durable: capture.require_durable,

@@ -4,14 +4,16 @@
 //! state. The marker `<source>.imported` outlives that state, so that a reset or a lost file does
 //! not bring the old position back. The runtime's file is only read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::control_file;
 use crate::batch::SourceKey;
-use crate::config::{Config, MirrorPlan};
+use crate::config::{Config, MirrorPlan, RoutedPlan, SourcePlan};
+use crate::ingest::http::import::revocations;
 use crate::ingest::import::{checkpoint, mirror_offsets};
 use crate::shard::driver::clock::wall;
 use crate::statefile::control::{self, ControlState, TopicStart};
@@ -33,8 +35,16 @@ pub(crate) struct Import {
 enum Content {
     Checkpoint(Checkpoint),
     Starts(ControlState),
-    /// Upstream keeps the position.
+    /// The replication slot keeps the position.
+    Slot,
     Nothing,
+}
+
+impl Import {
+    /// The source continues a replication slot, which must therefore exist.
+    pub fn needs_slot(&self) -> bool {
+        matches!(self.content, Some(Content::Slot))
+    }
 }
 
 /// The import of each source that has `import_state` and no state, or why it cannot start.
@@ -58,30 +68,34 @@ pub(crate) fn pending<'c>(
 
 fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, String> {
     let marker = marker(&config.daemon.state_dir, source);
+    let routed = config.routed.iter().find(|plan| plan.delivery.key == *source);
+    let bytes = || read(path).map_err(|error| error.to_string());
     if marker.try_exists().map_err(|error| format!("{marker:?}: {error}"))? {
-        let text = format!(
+        let mut text = format!(
             "{path:?} is not imported, because the source was imported or reset before, and it \
              starts as new; remove {marker:?} to import it"
         );
-        return Ok(Import { text, is_passed_over: true, content: None });
+        // Iggy's files still list a revoked endpoint, which would accept requests again.
+        let is_webhook = routed.is_some_and(|plan| matches!(plan.source, SourcePlan::Http(_)));
+        let revoked = if is_webhook { revocations(&bytes()?)? } else { None };
+        text.extend(revoked.as_ref().map(|_| "; the endpoints that it revokes stay revoked"));
+        let content = revoked.map(Content::Checkpoint);
+        return Ok(Import { text, is_passed_over: true, content });
     }
-    let bytes = read(path).map_err(|error| error.to_string())?;
+    let bytes = bytes()?;
     if bytes.is_empty() {
         let text = format!("{path:?} is absent or empty, so the source starts as new");
         return Ok(Import { text, is_passed_over: false, content: None });
     }
     let (content, position) = match config.mirrors.iter().find(|plan| plan.key == *source) {
         Some(plan) => mirror_starts(plan, mirror_offsets(&bytes)?),
-        None => {
-            let plan = config.routed.iter().find(|plan| plan.delivery.key == *source);
-            match checkpoint(plan.ok_or("there is no such source")?, &bytes)? {
-                Some(Checkpoint::Opaque(saved)) => {
-                    let position = saved.display.clone();
-                    (Content::Checkpoint(Checkpoint::Opaque(saved)), position)
-                }
-                _ => (Content::Nothing, "that of the replication slot".into()),
+        None => match checkpoint(routed.ok_or("there is no such source")?, &bytes)? {
+            Some(Checkpoint::Opaque(saved)) => {
+                let position = saved.display.clone();
+                (Content::Checkpoint(Checkpoint::Opaque(saved)), position)
             }
-        }
+            _ => (Content::Slot, "that of the replication slot".into()),
+        },
     };
     let text = format!("the source continues from {path:?}; position: {position}");
     Ok(Import { text, is_passed_over: false, content: Some(content) })
@@ -114,19 +128,35 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The sources whose import has failed, each with the cause.
-pub(super) struct Refused(BTreeMap<SourceKey, String>);
+/// What the imports mean for the start of each source, apart from the saved state.
+#[derive(Default)]
+pub(super) struct Imports {
+    /// The sources whose import has failed, each with the cause.
+    refused: BTreeMap<SourceKey, String>,
+    /// The captures that continue a slot of Iggy's connector.
+    slots: BTreeSet<SourceKey>,
+}
 
-impl Refused {
+impl Imports {
     pub fn check(&self, source: &str) -> Result<(), String> {
-        self.0.get(source).cloned().map_or(Ok(()), Err)
+        self.refused.get(source).cloned().map_or(Ok(()), Err)
+    }
+
+    /// The plan with which the source opens.
+    pub fn plan(&self, plan: &RoutedPlan) -> RoutedPlan {
+        let mut plan = plan.clone();
+        if self.slots.contains(&plan.delivery.key) {
+            Arc::make_mut(&mut plan.delivery).has_imported_slot = true;
+        }
+        plan
     }
 }
 
 /// Saves every pending import and adds it to `files`.
-pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Refused {
-    let mut refused = BTreeMap::new();
+pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Imports {
+    let mut imports = Imports::default();
     for (source, import) in pending(config, files) {
+        imports.slots.extend(import.as_ref().is_ok_and(Import::needs_slot).then(|| source.clone()));
         let saved = import.and_then(|Import { text, is_passed_over, content }| {
             if let Some(content) = content {
                 save(&config.daemon.state_dir, source, content, files)
@@ -137,10 +167,10 @@ pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Refused {
         match saved {
             Ok((text, true)) => tracing::warn!(%source, "import_state: {text}"),
             Ok((text, false)) => tracing::info!(%source, "import_state: {text}"),
-            Err(why) => drop(refused.insert(source.clone(), why)),
+            Err(why) => drop(imports.refused.insert(source.clone(), why)),
         }
     }
-    Refused(refused)
+    imports
 }
 
 /// The marker comes last: a crash before it must not leave a source without its position.
@@ -151,7 +181,7 @@ fn save(
     files: &mut StateFiles,
 ) -> io::Result<()> {
     match content {
-        Content::Nothing => return Ok(()),
+        Content::Slot | Content::Nothing => return Ok(()),
         Content::Starts(starts) => {
             let (path, image) = (dir.join(control::file_name(source)), starts.encode());
             control_file::replace(&path, &image)?;

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
-use self::import::Refused;
+use self::import::Imports;
 use self::large_slot::LargeSlot;
 use self::placement::{first_routed, first_topics, fullest, place};
 use self::provision::NewFeed;
@@ -206,9 +206,9 @@ pub(crate) fn run(
             monoio::spawn(await_stop(control.clone(), waker));
         }
         let mut files = files.clone();
-        let refused = import::apply(config, &mut files);
-        control.start_mirrors(config, &files, &refused);
-        control.start_routed(config, &files, &refused, &mut workers, &options.accept_gap)?;
+        let imports = import::apply(config, &mut files);
+        control.start_mirrors(config, &files, &imports);
+        control.start_routed(config, &files, &imports, &mut workers, &options.accept_gap)?;
         if let Some((inbox, signal)) = options.commands {
             let control = control.clone();
             monoio::spawn(listen(signal, inbox, move |request| {
@@ -287,13 +287,13 @@ impl MirrorTopic {
 }
 
 impl Control {
-    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles, refused: &Refused) {
+    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles, imports: &Imports) {
         let mirrors = config.mirrors.iter().zip(first_topics(config));
         for (index, (plan, first_topic)) in mirrors.enumerate() {
             let source = Rc::new(provisioning::Source::new(plan.clone(), index, first_topic));
             self.mirrors.borrow_mut().push(source.clone());
             self.commands.restore_pause(self, &plan.key);
-            let saved = refused
+            let saved = imports
                 .check(&plan.key)
                 .and_then(|()| mirror_start(plan, first_topic, files, self.shards.count(), wall()))
                 .and_then(|saved| self.set_aside(&plan.key, &saved.set_aside).map(|()| saved));
@@ -311,7 +311,7 @@ impl Control {
         &self,
         config: &Config,
         files: &StateFiles,
-        refused: &Refused,
+        imports: &Imports,
         workers: &mut Workers,
         accept_gap: &[SourceKey],
     ) -> io::Result<()> {
@@ -321,14 +321,14 @@ impl Control {
         for (number, plan) in (first_routed(config)..).zip(&config.routed) {
             let (key, shard) = (&plan.delivery.key, place(number, 0, self.shards.count()));
             self.commands.restore_pause(self, key);
-            let saved = refused.check(key).and_then(|()| routed_start(plan, files));
+            let saved = imports.check(key).and_then(|()| routed_start(plan, files));
             let spec = saved.and_then(|saved| {
                 self.set_aside(key, &saved.set_aside)?;
                 if let Some(text) = saved.unused_slot(plan) {
                     tracing::warn!(source = %key, "{text}");
                 }
-                let (spec, refused) =
-                    saved.open(self.next_feed_id(), plan, accept_gap.contains(key))?;
+                let (id, plan) = (self.next_feed_id(), imports.plan(plan));
+                let (spec, refused) = saved.open(id, &plan, accept_gap.contains(key))?;
                 if let Some(why) = refused {
                     let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
                     tracing::warn!(source = %key, why, "{text}");

@@ -52,6 +52,9 @@ pub(crate) fn open(
             if routed.delivery.has_iggy_envelope {
                 source.use_iggy_envelope();
             }
+            if routed.delivery.has_imported_slot {
+                source.use_imported_slot();
+            }
             Box::new(source.with_moves(moves))
         }
         SourcePlan::File(plan) => Box::new(file::Files::new(plan.clone(), saved)?),

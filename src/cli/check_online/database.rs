@@ -46,14 +46,15 @@ pub(super) async fn ask(
     plan: Arc<CapturePlan>,
     moves: Option<RowMoves>,
     (saved, members): (Option<CaptureState>, Membership),
+    is_imported: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
     let mut sessions = match Sessions::open(&plan, resolver).await {
         Ok(sessions) => sessions,
         Err(cause) => return Database::Unusable(cause),
     };
-    let mut database =
-        sessions.all_questions(Setup::new(options(&plan, saved)).with_moves(moves)).await;
+    let setup = Setup::new(options(&plan, saved)).with_moves(moves);
+    let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput
         && findings.iter().all(|it| it.level < Level::Wait)

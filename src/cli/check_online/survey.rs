@@ -26,6 +26,8 @@ pub(super) struct SavedPositions {
     pub mirrors: Vec<Option<Vec<FeedState>>>,
     /// Capture positions.
     pub captures: Vec<(Option<CaptureState>, Membership)>,
+    /// The captures that continue a slot of Iggy's connector.
+    pub imported_slots: Vec<SourceKey>,
 }
 
 /// The replies of all clusters and databases.
@@ -102,11 +104,13 @@ impl Survey {
             let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);
             asked.push((key, monoio::spawn(asking)));
         }
-        let mut databases = Vec::new();
+        let (mut databases, imported_slots) = (Vec::new(), saved.imported_slots);
         for (capture, saved) in plan.captures().zip(saved.captures) {
             let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
             let moves = source.map(|source| RowMoves::of(&source.delivery));
-            let asking = database::ask(capture.clone(), moves, saved, resolver.clone());
+            let is_imported = imported_slots.contains(&capture.key);
+            let asking =
+                database::ask(capture.clone(), moves, saved, is_imported, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

@@ -103,6 +103,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         transforms: Vec::new(),
         has_tables: false,
         has_iggy_envelope: false,
+        has_imported_slot: false,
         tests: Vec::new(),
         key: key.into(),
         to: to?.1?,

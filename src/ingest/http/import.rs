@@ -17,6 +17,22 @@ use crate::statefile::routed::Checkpoint;
 /// The checkpoint with the registered and the revoked endpoints. An active endpoint that came from
 /// Iggy's configuration is left out: it exists for as long as the configuration lists it.
 pub(crate) fn import(bytes: &[u8]) -> Result<Checkpoint, String> {
+    encode(&read(bytes)?)
+}
+
+/// The checkpoint with the revoked endpoints alone, if there are any.
+pub(crate) fn revocations(bytes: &[u8]) -> Result<Option<Checkpoint>, String> {
+    let mut registry = if bytes.is_empty() { Registry::default() } else { read(bytes)? };
+    registry.registered.clear();
+    (!registry.is_empty()).then(|| encode(&registry)).transpose()
+}
+
+fn encode(registry: &Registry) -> Result<Checkpoint, String> {
+    let count = registry.registered.len() + registry.revoked.len();
+    registry.encode().ok_or_else(|| format!("its {count} endpoints take more than 1 MiB"))
+}
+
+fn read(bytes: &[u8]) -> Result<Registry, String> {
     let [endpoints] = decode(bytes)?.fields(["endpoints"])?;
     let entries = endpoints.value.as_map().ok_or_else(|| endpoints.unexpected("a map"))?;
     let mut registry = Registry::default();
@@ -25,8 +41,7 @@ pub(crate) fn import(bytes: &[u8]) -> Result<Checkpoint, String> {
             format!("endpoint {number} has an unusable {field}; expected {expected}")
         })?;
     }
-    let count = entries.len();
-    registry.encode().ok_or_else(|| format!("its {count} endpoints take more than 1 MiB"))
+    Ok(registry)
 }
 
 fn add(registry: &mut Registry, key: &Value, entry: &Value) -> Result<(), Invalid> {

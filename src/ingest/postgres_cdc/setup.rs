@@ -58,6 +58,7 @@ pub use watch::Watch;
 pub struct Setup {
     options: SetupOptions,
     moves: Option<RowMoves>,
+    is_imported: bool,
     state: State,
     server: Option<Server>,
     identity: Option<Identity>,
@@ -101,6 +102,7 @@ impl Setup {
         Setup {
             options,
             moves: None,
+            is_imported: false,
             state: State::Server,
             server: None,
             identity: None,
@@ -120,6 +122,11 @@ impl Setup {
     /// Also judges whether rows can move, and whether their old values are known.
     pub(crate) fn with_moves(self, moves: Option<RowMoves>) -> Setup {
         Setup { moves, ..self }
+    }
+
+    /// Refuses to create a slot that Iggy's connector has read.
+    pub(crate) fn with_imported_slot(self, is_imported: bool) -> Setup {
+        Setup { is_imported, ..self }
     }
 
     /// The domains of the columns that were queried.
@@ -255,6 +262,9 @@ impl Setup {
             resume::slot(&self.options, self.slot.as_ref(), wal_end, known).unzip();
         self.gap = gap.flatten().or(self.gap.take());
         found.extend(finding);
+        if self.is_imported && self.slot.is_none() && self.options.saved.is_none() {
+            found.push(resume::imported_slot_missing(&self.options));
+        }
         let active = self.slot.as_ref().and_then(|slot| judge::active(slot, &self.options));
         let limit = server.sender_timeout.unwrap_or(Duration::from_secs(60));
         let limit = limit.saturating_add(self.options.active_slack);

@@ -144,7 +144,16 @@ fn imported_endpoints_and_revocations_outlast_the_old_file() {
     assert!(shown.contains("2 imported and 1 revoked endpoints"), "{shown}");
     assert!(!shown.contains("hunter2") && !shown.contains(&id(1)), "{shown}");
 
-    rig.configure(&[("hooks", "/events", &(keys + &entry(1, "revoked = true")))]);
+    rig.configure(&[("hooks", "/events", &(keys.clone() + &entry(1, "revoked = true")))]);
+    let daemon = rig.start();
+    post(&rig, 1, old).assert(404, "");
+    daemon.stop();
+
+    // A reset drops the registered endpoints, and revives none that Iggy has revoked.
+    std::fs::write(&file, entries.concat()).unwrap();
+    rig.configure(&[("hooks", "/events", &keys)]);
+    assert_eq!(rig.run(&["state", "reset", "--source", "hooks", "--yes"]).0, 0);
     let _daemon = rig.start();
     post(&rig, 1, old).assert(404, "");
+    post(&rig, 2, "").assert(404, "");
 }

@@ -16,6 +16,8 @@ fn import(stage: &mut Stage, offsets: &[(&str, &str)]) {
 fn polling(sql: &str, keys: &str) -> Stage {
     let mut stage = Stage::new(sql, &format!("{BOUND}\npoll_interval = \"50ms\"\n{keys}"));
     stage.kind = "postgres_poll";
+    // A send that times out is repeated, and these tests count messages.
+    stage.cluster.clear();
     stage
 }
 
@@ -93,6 +95,22 @@ fn polled_rows_have_the_payload_of_iggys_source() {
 }
 
 #[test]
+fn a_slot_that_iggys_source_has_read_is_not_created_unasked() {
+    let keys = format!("{BOUND}\ndecoder = \"test_decoding\"\ntables = \"*\"");
+    let mut stage = Stage::new("create table t (id int primary key)", &keys);
+    import(&mut stage, &[]);
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "slot_missing");
+    daemon.stop();
+    let (code, said) = super::run(&stage.home, &["check"]);
+    assert!(code != 0 && said.contains("the slot of the connector in import_state"), "{said}");
+    let mut daemon = stage.start_accepting();
+    stage.reason(&mut daemon, "");
+    daemon.says("slot_missing");
+    daemon.stop();
+}
+
+#[test]
 fn a_slot_of_iggys_source_is_continued_with_its_payload() {
     let sql = "create schema s; create table s.t (id int primary key, ok bool, n numeric, \
                j jsonb, a int[], tz timestamptz, b bytea, bits bit(3), big text); \
@@ -100,6 +118,7 @@ fn a_slot_of_iggys_source_is_continued_with_its_payload() {
     let keys =
         format!("{BOUND}\ndecoder = \"test_decoding\"\nslot = \"iggy_slot\"\ntables = \"*\"");
     let mut stage = Stage::new(sql, &keys);
+    stage.cluster.clear();
     import(&mut stage, &[]);
     for statement in [
         "select pg_create_logical_replication_slot('iggy_slot', 'test_decoding')",

@@ -136,6 +136,21 @@ pub fn slot(options: &SetupOptions, slot: Option<&Slot>, wal_end: Lsn, gap_known
     refuse_or_accept(finding, options.accept_gap, gap)
 }
 
+/// Iggy's state file has no LSN, so what is missing cannot be recorded as a gap.
+pub fn imported_slot_missing(options: &SetupOptions) -> Finding {
+    let finding = Finding::refusal(
+        "slot_missing",
+        format!("there is no slot {:?}", options.slot),
+        "the slot of the connector in import_state: a new one lacks the changes since it stopped",
+        "correct the name of the slot or of the server; or start without those changes, with \
+         `tidegate run --config <config> --accept-gap=<source>`",
+    );
+    match options.accept_gap {
+        true => Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding },
+        false => finding,
+    }
+}
+
 /// Refuses a gap, or records it with a warning if the operator accepts it.
 fn refuse_or_accept(finding: Finding, accept_gap: bool, gap: Gap) -> Verdict {
     if !accept_gap {

@@ -147,6 +147,10 @@ impl PostgresCdc {
         self.inner.encoder.use_iggy_envelope();
     }
 
+    pub fn use_imported_slot(&mut self) {
+        self.inner.slot.is_imported = true;
+    }
+
     fn is_streaming(&self) -> bool {
         matches!(self.phase, Phase::Streaming)
     }
@@ -158,7 +162,8 @@ impl PostgresCdc {
         }
         let mut options = self.inner.slot.setup_options();
         options.binary = self.plan.binary && !self.inner.errors.needs_text;
-        let setup = Box::new(Setup::new(options).with_moves(self.moves.clone()));
+        let setup = Setup::new(options).with_moves(self.moves.clone());
+        let setup = Box::new(setup.with_imported_slot(self.inner.slot.is_imported));
         let from = self.inner.slot.position().end_lsn;
         self.phase = Phase::SettingUp { setup, from, timer: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));

@@ -33,6 +33,8 @@ pub(super) struct Slot {
     has_position: bool,
     /// The operator accepts missing changes, at the first set-up only.
     accept_gap: bool,
+    /// Iggy's connector has read the slot, so it must exist even without a position.
+    pub is_imported: bool,
     /// The end LSN in the latest checkpoint, and in the one on disk.
     saving: Lsn,
     durable: Lsn,
@@ -57,6 +59,7 @@ impl Slot {
             was_empty: false,
             has_position,
             accept_gap,
+            is_imported: false,
             saving: durable,
             durable,
         }
