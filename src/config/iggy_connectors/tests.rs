@@ -377,6 +377,10 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
         "payload_format = \"json_direct\"",
     );
     assert_source(
+        &postgres("mode = \"polling\"\ntables = [\"a\"]\nprimary_key_column = \"id\""),
+        "tracking_column = \"id\"\nprimary_key_column = \"id\"",
+    );
+    assert_source(
         &postgres("mode = \"cdc\"\ntables = []\npayload_column = \"ignored\""),
         "kind = \"postgres_cdc\"\ntables = \"*\"\nslot = \"iggy_slot\"\n\
          decoder = \"test_decoding\"\nenvelope = \"iggy\"",

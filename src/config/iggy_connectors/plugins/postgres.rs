@@ -67,11 +67,9 @@ fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
 fn polling(config: &mut Input<'_>, table: &mut Item) -> Payload {
     table.put("poll_interval", config.interval("poll_interval", "10s", "10s"));
     table.put("batch_size", config.typed_or("batch_size", 1000_u64));
-    let tracking = config.text_or("tracking_column", "id");
-    // Ours breaks ties, for which the table's own key is better than the tracking column again.
-    let key = config.text("primary_key_column").filter(|it| it.text() != tracking.text());
-    table.put("tracking_column", tracking);
-    table.put("primary_key_column", key);
+    table.put("tracking_column", config.text_or("tracking_column", "id"));
+    // Iggy's default is the tracking column. Ours is the table's key, which also breaks ties.
+    table.put("primary_key_column", config.text("primary_key_column"));
     for key in ["initial_offset", "custom_query", "processed_column"] {
         table.put(key, config.take(key));
     }
