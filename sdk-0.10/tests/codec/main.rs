@@ -2,6 +2,6 @@
 //! crates. The files of the codec are compiled here as they are, without the rest of Tidegate.
 
 mod iggy_wire;
-#[allow(dead_code, reason = "the codec needs only its timestamps")]
+#[allow(dead_code, unused_imports, reason = "the codec needs only its timestamps")]
 #[path = "../../../src/time/mod.rs"]
 mod time;
