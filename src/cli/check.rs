@@ -54,6 +54,7 @@ pub fn run(args: &CheckArgs) -> Exit {
     };
     let holder = statedir::holder(dir);
     findings.extend(offline(&plan, &files, holder));
+    findings.extend(plan.routed.iter().flat_map(|it| super::plugin::findings(it, args.offline)));
     if !args.offline {
         let files = files.unwrap_or_default();
         findings.extend(check_online::check(&plan, &files, holder.is_some()));
@@ -116,7 +117,6 @@ fn offline(
     findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
-    findings.extend(plan.routed.iter().flat_map(super::plugin::findings));
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
     if let Err(error) = control::plan_shards(plan, files.as_deref().unwrap_or_default()) {

@@ -43,14 +43,15 @@ pub(super) fn host(args: &HostArgs, level: Option<&str>) -> ExitCode {
     })
 }
 
-/// What a source's library shows without being loaded.
-pub(super) fn findings(source: &RoutedPlan) -> Vec<Finding> {
+/// What a source's library shows without being loaded. Offline, an absent one is only a warning,
+/// because the file may be meant for another host.
+pub(super) fn findings(source: &RoutedPlan, is_offline: bool) -> Vec<Finding> {
     let SourcePlan::Plugin(plan) = &source.source else { return Vec::new() };
     let note = |key: &str, seen: String| {
         Finding::note(format!("sources.{}.{key}", source.delivery.key), seen)
     };
     let unusable = inspect(plan).err().map(|error| Finding {
-        class: Class::Config,
+        class: if is_offline && !plan.path.exists() { Class::Warning } else { Class::Config },
         advice: "name a library that is built for this ABI, or change abi".into(),
         ..note("path", error.to_string())
     });

@@ -56,7 +56,9 @@ fn the_starter_file_of_every_kind_passes_check() {
             // `check` binds a webhook's address, and another program may have this port.
             std::fs::write(dir.join("checked.toml"), text.replace(":8100", ":0")).unwrap();
             let checked = output(dir, "check --offline --config checked.toml");
-            assert_eq!(checked, "checked.toml: ok\n", "{kind}");
+            // The one warning is for the library that a plug-in's file names.
+            assert_eq!(checked.starts_with("warning: sources.custom.path"), kind == "plugin");
+            assert_eq!(checked == "checked.toml: ok\n", kind != "plugin", "{checked}");
         }
     }
 }
