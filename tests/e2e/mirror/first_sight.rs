@@ -72,8 +72,10 @@ fn latest_is_fixed_before_the_destination_takes_anything() {
         let mut daemon = rig.start();
         (0..2).for_each(|partition| assert_copied_from(&rig, &rig.topic, partition, (20, foreign)));
         ready(&mut daemon);
+        // The control thread drops a start once a snapshot shows the partition's own entry.
+        let control_file = rig.home.state_dir().join("mirror.control");
+        eventually(limit(), "the removal of the starts", || when(!control_file.exists()));
         daemon.stop();
-        assert!(!rig.home.state_dir().join("mirror.control").exists());
     });
 }
 
