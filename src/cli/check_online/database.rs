@@ -12,7 +12,7 @@ use crate::ingest::postgres_cdc::setup::{
 };
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::{catalog, sql};
-use crate::pg_wire::query::Rows;
+use crate::pg_wire::query::{Rows, quote_literal};
 use crate::pg_wire::{Lsn, ServerError, money};
 use crate::shard::driver::pg::link::{PgLink, PgLinkError};
 use crate::shard::driver::resolve::Resolver;
@@ -41,12 +41,12 @@ struct Sessions {
 }
 
 /// Queries the database. `saved` holds the position to resume from, if any, and the publication's
-/// members.
+/// members. `is_iggy` is true for a capture with Iggy's envelope.
 pub(super) async fn ask(
     plan: Arc<CapturePlan>,
     moves: Option<RowMoves>,
     (saved, members): (Option<CaptureState>, Membership),
-    is_imported: bool,
+    (is_imported, is_iggy): (bool, bool),
     resolver: Rc<Resolver>,
 ) -> Database {
     let mut sessions = match Sessions::open(&plan, resolver).await {
@@ -61,8 +61,43 @@ pub(super) async fn ask(
     {
         findings.extend(missing_members(&plan, members, &mut sessions.query).await);
     }
+    if let Database::Judged(findings) = &mut database
+        && is_iggy
+    {
+        findings.extend(namesakes(&plan.tables, &mut sessions.query).await);
+    }
     sessions.close().await;
     database
+}
+
+/// Iggy's source reads a name without a schema in every schema, and a capture only in `public`.
+async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
+    let Tables::List(listed) = tables else { return None };
+    let names = listed.iter().filter(|table| table.schema == "public");
+    let names: Vec<String> = names.map(|table| quote_literal(&table.name)).collect();
+    let sql = format!(
+        "SELECT schemaname, tablename FROM pg_catalog.pg_tables \
+         WHERE tablename = ANY (ARRAY[{}]::pg_catalog.name[]) ORDER BY 1, 2",
+        names.join(", ")
+    );
+    let results = match answer(link, PgCommand::Query(sql)).await {
+        Ok(Ok(results)) => results,
+        Ok(Err(error)) => return Some(Finding::of_error("asking about other schemas", &error)),
+        Err(why) => return Some(Finding::new(Level::Wait, "query_failed", why, "", "check again")),
+    };
+    let unlisted = |row: &Vec<Option<String>>| match row.as_slice() {
+        [Some(schema), Some(name)] if !tables.includes(schema, name) => {
+            Some(format!("{schema}.{name}"))
+        }
+        _ => None,
+    };
+    let found: Vec<String> = results.iter().flat_map(|it| &it.rows).filter_map(unlisted).collect();
+    let seen = format!(
+        "not captured: {}; Iggy's source sends these if `tables` has the name without a schema",
+        found.join(", ")
+    );
+    let advice = "add them to `tables` before the first start, if consumers need their rows";
+    (!found.is_empty()).then(|| Finding::new(Level::Warning, "other_schema", seen, "", advice))
 }
 
 /// A start creates the publication of listed tables, and set-up has judged those.

@@ -109,8 +109,9 @@ impl Survey {
             let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
             let moves = source.map(|source| RowMoves::of(&source.delivery));
             let is_imported = imported_slots.contains(&capture.key);
-            let asking =
-                database::ask(capture.clone(), moves, saved, is_imported, resolver.clone());
+            let is_iggy = source.and_then(|source| source.rows()).is_some_and(|it| it.is_iggy);
+            let of_iggy = (is_imported, is_iggy);
+            let asking = database::ask(capture.clone(), moves, saved, of_iggy, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

@@ -111,6 +111,17 @@ fn a_slot_that_iggys_source_has_read_is_not_created_unasked() {
 }
 
 #[test]
+fn check_names_the_tables_of_other_schemas_that_iggys_source_would_send() {
+    let sql = "create schema a; create schema b; create table t (id int primary key); \
+               create table a.t (like t including all); create table b.t (like t including all)";
+    let keys = format!("{BOUND}\ndecoder = \"test_decoding\"\ntables = [\"t\", \"b.t\"]");
+    let stage = Stage::new(sql, &keys);
+    stage.streaming().stop();
+    let (code, said) = super::run(&stage.home, &["check"]);
+    assert!(code == 0 && said.contains("not captured: a.t; Iggy's source"), "{said}");
+}
+
+#[test]
 fn a_slot_of_iggys_source_is_continued_with_its_payload() {
     let sql = "create schema s; create table s.t (id int primary key, ok bool, n numeric, \
                j jsonb, a int[], tz timestamptz, b bytea, bits bit(3), big text); \
