@@ -80,10 +80,9 @@ async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
          WHERE tablename = ANY (ARRAY[{}]::pg_catalog.name[]) ORDER BY 1, 2",
         names.join(", ")
     );
-    let results = match answer(link, PgCommand::Query(sql)).await {
-        Ok(Ok(results)) => results,
-        Ok(Err(error)) => return Some(Finding::of_error("asking about other schemas", &error)),
-        Err(why) => return Some(Finding::new(Level::Wait, "query_failed", why, "", "check again")),
+    let results = match rows_or_finding(link, sql, "asking about other schemas").await {
+        Ok(results) => results,
+        Err(finding) => return Some(*finding),
     };
     let unlisted = |row: &Vec<Option<String>>| match row.as_slice() {
         [Some(schema), Some(name)] if !tables.includes(schema, name) => {
@@ -109,13 +108,26 @@ async fn missing_members(
     if plan.tables != Tables::All {
         return None;
     }
-    let rows = match answer(link, PgCommand::Query(members.sql(&plan.publication))).await {
-        Ok(Ok(rows)) => rows,
-        Ok(Err(error)) => return Some(Finding::of_error("asking about the publication", &error)),
-        Err(why) => return Some(Finding::new(Level::Wait, "query_failed", why, "", "check again")),
+    let sql = members.sql(&plan.publication);
+    let rows = match rows_or_finding(link, sql, "asking about the publication").await {
+        Ok(rows) => rows,
+        Err(finding) => return Some(*finding),
     };
     let review = members.review(&rows, (&plan.publication, &plan.tables), Lsn::INVALID);
     review.map_or_else(Some, |review| review.finding)
+}
+
+/// Runs a query. A failure becomes a finding, which names the `activity`.
+async fn rows_or_finding(
+    link: &mut PgLink,
+    sql: String,
+    activity: &str,
+) -> Result<Vec<Rows>, Box<Finding>> {
+    Err(Box::new(match answer(link, PgCommand::Query(sql)).await {
+        Ok(Ok(rows)) => return Ok(rows),
+        Ok(Err(error)) => Finding::of_error(activity, &error),
+        Err(why) => Finding::new(Level::Wait, "query_failed", why, "", "check again"),
+    }))
 }
 
 /// Asks about each table of a polling source.

@@ -16,6 +16,7 @@ use super::model::{Destination, Report, Text};
 use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
 use super::{Error, unix};
 use crate::cli::Exit;
+use crate::ingest::poller::io::percent_encoded;
 use crate::workers::http_client;
 
 /// From the connect to the last byte. The daemon answers a command within 10 s.
@@ -202,9 +203,5 @@ impl Client {
 
 /// One segment of a URL's path.
 fn segment(text: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
+    percent_encoded(text, b"-_")
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use twox_hash::XxHash3_128;
 
 use super::dialect::{Bounds, Dialect, Page, Row, bad_reply, quoted};
-use super::io::{Query, percent_encoded};
+use super::io::{NAME_SIGNS, Query, percent_encoded};
 use crate::config::SearchPlan;
 use crate::ingest::source::{CheckpointFormat, SourceError};
 use crate::status::reason;
@@ -130,7 +130,7 @@ impl Dialect for Search {
         let page = format!(r#""size":{size},"track_total_hits":false,"sort":{sort}{after}"#);
         let options = "allow_partial_search_results=false&allow_no_indices=false";
         Query {
-            path: format!("/{}/_search?{options}", percent_encoded(&self.plan.index)),
+            path: format!("/{}/_search?{options}", percent_encoded(&self.plan.index, NAME_SIGNS)),
             accept: "application/json",
             body: format!(r#"{{{page},"query":{{"bool":{{"filter":{filter}}}}}}}"#),
         }

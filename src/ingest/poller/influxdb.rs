@@ -19,7 +19,7 @@ use serde_json::json;
 use twox_hash::XxHash3_128;
 
 use super::dialect::{Bounds, Dialect, Page, Row, quoted};
-use super::io::{Query, percent_encoded};
+use super::io::{NAME_SIGNS, Query, percent_encoded};
 use crate::config::{CellFormat, InfluxPlan, InfluxVersion};
 use crate::ingest::source::{CheckpointFormat, SourceError};
 use crate::status::reason;
@@ -162,7 +162,8 @@ impl Dialect for Influx {
         let query = self.plan.render(from, self.limit(cursor, bounds) as u64);
         let (path, accept, body) = match self.plan.version {
             InfluxVersion::V2 => {
-                let path = format!("/api/v2/query?org={}", percent_encoded(&self.plan.scope));
+                let path =
+                    format!("/api/v2/query?org={}", percent_encoded(&self.plan.scope, NAME_SIGNS));
                 let dialect = json!({ "annotations": ["datatype", "group", "default"] });
                 (path, "application/csv", json!({ "query": query, "dialect": dialect }))
             }

@@ -22,11 +22,14 @@ pub(crate) enum Answer {
     Failed(String),
 }
 
-/// Encodes a name for a path or a query string. Commas and asterisks stay, for index patterns.
-pub(super) fn percent_encoded(name: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~,*".contains(&byte) {
+/// The signs that a name keeps in a URL. An index pattern needs its commas and asterisks.
+pub(super) const NAME_SIGNS: &[u8] = b"-._~,*";
+
+/// Percent-encodes every byte apart from letters, digits and `kept`.
+pub(crate) fn percent_encoded(text: &str, kept: &[u8]) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || kept.contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),
     };
-    name.bytes().map(encode).collect()
+    text.bytes().map(encode).collect()
 }
