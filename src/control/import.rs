@@ -25,7 +25,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// What the next start does about the `import_state` of a source that has no state.
 pub(crate) struct Import {
-    /// The same in words.
+    /// The outcome as a sentence, for the log and for `check`.
     pub text: String,
     /// The source starts as new although the file has a position.
     pub is_passed_over: bool,

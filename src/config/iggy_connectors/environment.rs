@@ -92,7 +92,7 @@ impl<'d> Environment<'d> {
         matching.collect()
     }
 
-    /// Like [`Environment::with_prefix`], and no variable among them is reported as unknown.
+    /// Returns the variables with this prefix, and excludes them from the warning of unknown ones.
     pub fn take_prefix(&self, prefix: &str) -> Vec<(String, Item)> {
         let variables = self.with_prefix(prefix);
         self.asked.borrow_mut().extend(variables.iter().map(|(_, it)| it.place.key.clone()));

@@ -90,7 +90,8 @@ impl Progress {
         SavedTable { name, identity, floor, journal, history }
     }
 
-    /// The table is found for the first time. An imported floor stays, unless rows are consumed.
+    /// Records the table's identity at its first lookup. An imported offset is kept, unless the
+    /// source deletes or marks rows: such a source starts from the first remaining row.
     pub fn adopt(&mut self, identity: Identity) {
         if self.floor().is_some() && !identity.is_destructive() {
             self.identity = identity;

@@ -178,7 +178,8 @@ impl Iggy {
 
     fn close(&mut self) -> Reply {
         self.pending = None;
-        // Closing waits for the polling to end, so no callback may wait from here on.
+        // The plug-in's `close` waits for its polling task, which may be blocked in our callback.
+        // Discarding all further events releases it.
         std::thread::spawn(|| EVENTS.1.iter().for_each(drop));
         if std::mem::take(&mut self.is_open) {
             // SAFETY: no pointers, and this thread is not inside a callback.
