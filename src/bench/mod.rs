@@ -97,7 +97,7 @@ pub(crate) fn add_options(bench: clap::Command) -> clap::Command {
 /// The values of those arguments.
 pub(crate) fn options(bench: &ArgMatches) -> Result<RelayOptions, clap::Error> {
     Ok(match bench.subcommand() {
-        Some(("relay", matches)) => RelayOptions::from_arg_matches(matches)?,
+        Some(("relay", matches)) => RelayOptions::read(matches)?,
         Some(("idle" | "latency", matches)) => {
             RelayOptions { brokers: Brokers::from_arg_matches(matches)?, ..RelayOptions::default() }
         }

@@ -15,7 +15,7 @@ use super::drain::now;
 use super::error::BenchError;
 use super::joined;
 use super::producer::Producer;
-use super::relay::{Destination, Setting, Side, Upstream, Who};
+use super::relay::{Destination, Overrides, Setting, Side, Upstream, Who};
 use super::wait::Waiter;
 use crate::loopback::ServerVersion;
 
@@ -49,10 +49,11 @@ impl Pace {
         who: Who,
         upstream: &Upstream,
         setting: &Setting,
+        overrides: Overrides,
         waiter: &Waiter,
     ) -> Result<Latencies, BenchError> {
         let mut destination = upstream.destination()?;
-        let mut side = Side::start(who, upstream, &destination, setting)?;
+        let mut side = Side::start_with(who, upstream, &destination, setting, overrides)?;
         // One message through every partition shows that the copier is running.
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);

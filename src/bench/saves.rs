@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, text_report};
 use super::pace::{Latencies, histogram};
-use super::relay::{RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
+use super::relay::{Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
 use super::wait::Waiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
 use crate::bench::flags;
@@ -126,7 +126,13 @@ fn under_load(args: &CommitArgs, waiter: &Waiter) -> Result<Run, BenchError> {
     let mut upstream = Upstream::open(LOAD, None, Duration::ZERO)?;
     upstream.fill(AHEAD)?;
     let mut destination = upstream.destination()?;
-    let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
+    let mut side = Side::start_with(
+        Who::Ours,
+        &upstream,
+        &destination,
+        &setting,
+        Overrides::shards(&setting),
+    )?;
     let mut copied = || Ok::<u64, BenchError>(destination.acked()?.messages);
     side.until(waiter, "the mirror to copy", || Ok(copied()? > 0))?;
     let (result, before, after) = std::thread::scope(|scope| {

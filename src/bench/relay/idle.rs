@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::brokers::Upstream;
-use super::side::{Side, Who};
+use super::side::{Overrides, Side, Who};
 use super::{Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
@@ -88,14 +88,13 @@ fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
 /// One run: the share of a core, and peak memory in bytes.
 fn measure(args: &IdleArgs, brokers: Brokers, waiter: &Waiter) -> Result<(f64, u64), BenchError> {
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
-    let feeds = args.topics.saturating_mul(args.partitions);
-    let budget = Shape { partitions: feeds, ..shape.clone() };
-    let setting = Setting { shape: budget, shards: args.shards, ..Setting::usual() };
+    let setting = Setting { shape: shape.clone(), shards: args.shards, ..Setting::usual() };
+    let overrides = Overrides::shards(&setting);
     let mut upstream =
         Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics);
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     let mut destination = upstream.destination()?;
-    let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
+    let mut side = Side::start_with(Who::Ours, &upstream, &destination, &setting, overrides)?;
     let what = "one message of every partition";
     side.until(waiter, what, || Ok(destination.acked()?.messages >= expected))?;
     side.rest(waiter, SETTLE)?;

@@ -17,7 +17,8 @@ pub mod strain;
 
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use serde_json::{Value, json};
 
 pub(crate) use self::brokers::Brokers;
@@ -25,6 +26,7 @@ pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
 use self::figures::{Column, Figures, Run};
+pub(crate) use self::side::Overrides;
 pub use self::side::{Side, Who};
 use super::client::Endpoint;
 use super::error::BenchError;
@@ -74,7 +76,8 @@ pub struct RelayArgs {
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub partitions: u32,
-    /// Shards of the mirror
+    /// Shards of the mirror and threads of the peer. Unless given, a mirror of one partition keeps
+    /// the daemon's default, because only one shard has work
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub shards: u16,
@@ -88,8 +91,9 @@ pub struct RelayArgs {
     /// Whether tidegate verifies the checksum of every message
     #[arg(long, value_enum, ignore_case = true, default_value_t = Switch::On)]
     pub verify: Switch,
-    /// max_batch_bytes of the source
-    #[arg(long, value_name = "BYTES", default_value_t = 8 << 20,
+    /// max_batch_bytes of the source. Unless given, the key is not set, and the peer copy polls
+    /// 8 MiB
+    #[arg(long, value_name = "BYTES", default_value_t = 8 << 20, hide_default_value = true,
           value_parser = flags::bytes::<u64>(4_096..=60 << 20))]
     pub max_batch_bytes: u64,
     /// A real server to read from: `[user:password@]host:port`
@@ -129,6 +133,12 @@ pub(crate) struct RelayOptions {
     /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
     #[arg(long)]
     pub tls: bool,
+    /// The command line has no `--shards`.
+    #[arg(skip)]
+    pub omits_shards: bool,
+    /// The command line has no `--max-batch-bytes`.
+    #[arg(skip)]
+    pub omits_batch_bytes: bool,
 }
 
 /// One side of the comparison.
@@ -140,6 +150,25 @@ struct Copier {
 }
 
 impl RelayOptions {
+    /// Reads the arguments, and notes which of those in [`RelayArgs`] were left out.
+    pub fn read(matches: &ArgMatches) -> Result<RelayOptions, clap::Error> {
+        let omits = |id| matches.value_source(id) != Some(ValueSource::CommandLine);
+        Ok(RelayOptions {
+            omits_shards: omits("shards"),
+            omits_batch_bytes: omits("max_batch_bytes"),
+            ..RelayOptions::from_arg_matches(matches)?
+        })
+    }
+
+    /// The keys that the command line sets. Several partitions always get a stated number of
+    /// shards, so that the peer has as many threads.
+    fn overrides(self, setting: &Setting) -> Overrides {
+        let shards = (!self.omits_shards || setting.shape.partitions > 1).then_some(setting.shards);
+        let sizes =
+            if self.omits_batch_bytes { Overrides::default() } else { Overrides::all(setting) };
+        Overrides { shards, ..sizes }
+    }
+
     /// The other side, or why these arguments do not go together.
     fn peer(self, args: &RelayArgs) -> Result<Option<Copier>, String> {
         let peer = |who, brokers| Ok(Some(Copier { who, column: Column::Peer, brokers }));
@@ -246,7 +275,7 @@ pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
     match options.peer(args) {
         Ok(peer) => {
             let ours = Copier { who: Who::Ours, column: Column::Ours, brokers: options.brokers };
-            finish(args.json, perform(args, options.tls, ours, peer))
+            finish(args.json, perform(args, options, ours, peer))
         }
         Err(why) => report::fail(args.json, Exit::Usage, &why),
     }
@@ -254,11 +283,11 @@ pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
 
 fn perform(
     args: &RelayArgs,
-    tls: bool,
+    options: RelayOptions,
     ours: Copier,
     peer: Option<Copier>,
 ) -> Result<String, BenchError> {
-    let bench = Bench::prepare(args, tls)?;
+    let bench = Bench::prepare(args, options)?;
     let machine = machine(args, &bench, ours, peer);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
     let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
@@ -290,8 +319,10 @@ fn perform(
 }
 
 /// The settings shared by all runs.
+#[derive(Clone)]
 struct Bench {
     setting: Setting,
+    overrides: Overrides,
     real: Option<(Endpoint, Endpoint)>,
     round_trip: Duration,
     tls: bool,
@@ -301,7 +332,8 @@ struct Bench {
 }
 
 impl Bench {
-    fn prepare(args: &RelayArgs, tls: bool) -> Result<Bench, BenchError> {
+    fn prepare(args: &RelayArgs, options: RelayOptions) -> Result<Bench, BenchError> {
+        let tls = options.tls;
         let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
         let usual = (USUAL_BYTES / u64::from(args.size.max(1))).min(USUAL_MESSAGES);
         let messages = match args.duration {
@@ -313,14 +345,16 @@ impl Bench {
             let server = server.clone()?;
             Some(Endpoint { tls: server.tls.or(tls.then(Default::default)), ..server })
         };
+        let setting = Setting {
+            shape,
+            shards: args.shards,
+            verify: args.verify == Switch::On,
+            max_batch_bytes: args.max_batch_bytes,
+            ..Setting::usual()
+        };
         Ok(Bench {
-            setting: Setting {
-                shape,
-                shards: args.shards,
-                verify: args.verify == Switch::On,
-                max_batch_bytes: args.max_batch_bytes,
-                ..Setting::usual()
-            },
+            overrides: options.overrides(&setting),
+            setting,
             real: real(&args.up).zip(real(&args.down)),
             tls,
             round_trip: Duration::from_millis(args.round_trip),
@@ -341,7 +375,8 @@ impl Bench {
     /// One run, from the start of a process to its end.
     fn measure(&self, who: Who, upstream: &mut Upstream) -> Result<Run, BenchError> {
         let mut destination = upstream.destination()?;
-        let mut side = Side::start(who, upstream, &destination, &self.setting)?;
+        let mut side =
+            Side::start_with(who, upstream, &destination, &self.setting, self.overrides)?;
         let begun = Instant::now();
         let expected = upstream.messages();
         // Count and time of the first and of the latest observed progress.
@@ -393,7 +428,7 @@ impl Bench {
             Upstream::open_on(side.brokers, shape, None, self.round_trip)?.with_tls(self.tls)?;
         let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
-        pace.through(side.who, &upstream, &self.setting, &self.waiter)
+        pace.through(side.who, &upstream, &self.setting, self.overrides, &self.waiter)
     }
 }
 
@@ -409,6 +444,7 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "verify": name_of(args.verify),
         "max_batch_bytes": args.max_batch_bytes,
         "max_buffered_bytes": bench.setting.buffers(),
+        "left_at_default": bench.overrides.unset(),
         "round_trip_ms": args.round_trip,
         "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
@@ -417,4 +453,39 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "peer_server_version": peer.map(version),
         "latency_seconds": args.latency,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn overrides(flags: &str) -> Overrides {
+        let command = RelayOptions::augment_args(RelayArgs::augment_args(clap::Command::new("r")));
+        let matches = command.try_get_matches_from(format!("r {flags}").split_whitespace());
+        let matches = matches.unwrap();
+        let args = RelayArgs::from_arg_matches(&matches).unwrap();
+        let Shape { size, record, .. } = Setting::usual().shape;
+        let setting = Setting {
+            shape: Shape { size, record, partitions: args.partitions },
+            shards: args.shards,
+            max_batch_bytes: args.max_batch_bytes,
+            ..Setting::usual()
+        };
+        RelayOptions::read(&matches).unwrap().overrides(&setting)
+    }
+
+    #[test]
+    fn a_key_is_set_only_if_its_flag_is_given() {
+        assert_eq!(overrides(""), Overrides::default());
+        assert_eq!(overrides("--shards 1").shards, Some(1));
+        assert_eq!(overrides("--partitions 8").shards, Some(1), "as many threads as the peer");
+        let stated = overrides("--max-batch-bytes 8MiB");
+        assert_eq!((stated.max_batch_bytes, stated.unset()), (Some(8 << 20), vec!["shards"]));
+    }
+
+    #[test]
+    fn a_library_caller_sets_every_key() {
+        let setting = Setting::usual();
+        assert_eq!(RelayOptions::default().overrides(&setting), Overrides::all(&setting));
+    }
 }

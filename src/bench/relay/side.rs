@@ -41,6 +41,40 @@ impl Who {
     }
 }
 
+/// The sizing keys in the daemon's configuration. A key that is `None` keeps its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Overrides {
+    pub shards: Option<u16>,
+    pub max_batch_bytes: Option<u64>,
+    pub max_buffered_bytes: Option<u64>,
+}
+
+impl Overrides {
+    /// Sets every key as in `setting`.
+    pub fn all(setting: &Setting) -> Overrides {
+        Overrides {
+            shards: Some(setting.shards),
+            max_batch_bytes: Some(setting.max_batch_bytes),
+            max_buffered_bytes: Some(setting.buffers()),
+        }
+    }
+
+    /// Sets only the number of shards.
+    pub fn shards(setting: &Setting) -> Overrides {
+        Overrides { shards: Some(setting.shards), ..Overrides::default() }
+    }
+
+    /// The keys that keep their default.
+    pub fn unset(self) -> Vec<&'static str> {
+        let keys = [
+            ("shards", self.shards.is_none()),
+            ("max_batch_bytes", self.max_batch_bytes.is_none()),
+            ("max_buffered_bytes", self.max_buffered_bytes.is_none()),
+        ];
+        keys.into_iter().filter_map(|(key, is_unset)| is_unset.then_some(key)).collect()
+    }
+}
+
 /// A running copier.
 pub struct Side {
     who: Who,
@@ -57,10 +91,21 @@ impl Side {
         destination: &Destination,
         setting: &Setting,
     ) -> Result<Side, BenchError> {
+        Side::start_with(who, upstream, destination, setting, Overrides::all(setting))
+    }
+
+    /// The same, but the daemon is sized by `overrides` instead of `setting`.
+    pub(crate) fn start_with(
+        who: Who,
+        upstream: &Upstream,
+        destination: &Destination,
+        setting: &Setting,
+        overrides: Overrides,
+    ) -> Result<Side, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let command = match who {
             Who::Ours => {
-                let text = config(upstream, destination, setting, &dir.state_dir());
+                let text = config(upstream, destination, setting, overrides, &dir.state_dir());
                 let file = dir.write_private("tidegate.toml", &text);
                 let file = file.map_err(BenchError::machine("a configuration file"))?;
                 let mut command =
@@ -122,7 +167,7 @@ fn this_program() -> Result<PathBuf, BenchError> {
 }
 
 /// Finds the SDK peer next to this program or in cargo's directory for examples.
-fn sdk_program() -> Result<PathBuf, BenchError> {
+pub(super) fn sdk_program() -> Result<PathBuf, BenchError> {
     let own = this_program()?;
     let dir = own.parent().unwrap_or(Path::new("."));
     let places = [dir.to_owned(), dir.join("examples")];
@@ -159,26 +204,25 @@ fn config(
     upstream: &Upstream,
     destination: &Destination,
     setting: &Setting,
+    overrides: Overrides,
     state_dir: &Path,
 ) -> String {
     let text = |value: &str| toml::Value::from(value).to_string();
-    let mut config = format!(
-        "[daemon]\nstate_dir = {}\nshards = {}\nlog_format = \"text\"\n\
-         max_buffered_bytes = \"{}\"\n\n",
-        text(&state_dir.display().to_string()),
-        setting.shards,
-        setting.buffers(),
-    );
+    let size = |bytes: u64| text(&bytes.to_string());
+    let line = |key: &str, value: Option<String>| {
+        value.map(|value| format!("{key} = {value}\n")).unwrap_or_default()
+    };
+    let state_dir = text(&state_dir.display().to_string());
+    let mut config = format!("[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n");
+    config += &line("shards", overrides.shards.map(|shards| shards.to_string()));
+    config += &line("max_buffered_bytes", overrides.max_buffered_bytes.map(size));
     config += &upstream.endpoint().config_table("upstream");
     config += &destination.endpoint().config_table("downstream");
-    config += &format!(
-        "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n\
-         verify_checksums = {}\nmax_batch_bytes = \"{}\"\n",
-        setting.verify, setting.max_batch_bytes,
-    );
-    if let Some(interval) = setting.state_interval {
-        config += &format!("state_interval = \"{}s\"\n", interval.as_secs());
-    }
+    config += "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n";
+    config += &line("verify_checksums", (!setting.verify).then(|| "false".to_owned()));
+    config += &line("max_batch_bytes", overrides.max_batch_bytes.map(size));
+    let seconds = |interval: Duration| text(&format!("{}s", interval.as_secs()));
+    config += &line("state_interval", setting.state_interval.map(seconds));
     config += "include = [\n";
     let stream = text(upstream.stream());
     for (from, to) in upstream.pairs(destination) {
@@ -206,10 +250,31 @@ mod tests {
             };
             let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO).unwrap();
             let destination = upstream.destination().unwrap();
-            let text = config(&upstream, &destination, &setting, Path::new("/tmp"));
+            let overrides = Overrides::all(&setting);
+            let text = config(&upstream, &destination, &setting, overrides, Path::new("/tmp"));
             let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
             assert_eq!(plan.sources.len(), 1);
             assert!(!plan.sources[0].verify_checksums && plan.warnings.is_empty());
+            assert_eq!(plan.sources[0].max_batch_bytes, 1 << 20);
+            assert_eq!(plan.daemon.max_buffered_bytes, setting.buffers());
         }
+    }
+
+    #[test]
+    fn without_overrides_the_configuration_tunes_nothing() {
+        let setting = Setting::usual();
+        let upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO).unwrap();
+        let destination = upstream.destination().unwrap();
+        let text = config(&upstream, &destination, &setting, Overrides::default(), Path::new("/"));
+        let file: toml::Table = text.parse().unwrap();
+        let keys = |table: &toml::Value| {
+            let mut keys: Vec<_> = table.as_table().unwrap().keys().cloned().collect();
+            keys.sort();
+            keys
+        };
+        assert_eq!(keys(&file["daemon"]), ["log_format", "state_dir"]);
+        assert_eq!(keys(&file["sources"]["bench"]), ["from", "include", "kind", "to"]);
+        let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).unwrap();
+        assert!(plan.sources[0].verify_checksums);
     }
 }

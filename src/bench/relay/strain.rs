@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::brokers::Upstream;
 use super::figures::Run;
-use super::side::{Side, Who};
+use super::side::{Overrides, Side, Who};
 use super::{Bench, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
@@ -129,11 +129,14 @@ fn turns(
     waiter: &Waiter,
 ) -> Result<Figures, BenchError> {
     let filled = |setting: Setting| {
+        let is_far = args.strain == Strain::Far;
         let bench = Bench {
             tls: false,
+            // The bound of `far` is computed from `max_batch_bytes`.
+            overrides: if is_far { Overrides::all(&setting) } else { Overrides::shards(&setting) },
             setting,
             real: None,
-            round_trip: if args.strain == Strain::Far { ROUND_TRIP } else { Duration::ZERO },
+            round_trip: if is_far { ROUND_TRIP } else { Duration::ZERO },
             messages: args.messages,
             duration: None,
             waiter: waiter.clone(),
@@ -176,12 +179,13 @@ fn compared(strain: Strain, easy: &[Run], strained: &[Run]) -> Figures {
 /// Measures the peak memory of a mirror whose destination stalls during the copy.
 fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
     let setting = setting(STALLED_PARTITIONS, RECORD);
+    let overrides = Overrides { max_batch_bytes: None, ..Overrides::all(&setting) };
     let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
     let expected = upstream.fill(args.messages)?;
     let mut peaks = Vec::new();
     for _ in 0..args.runs {
         let mut destination = upstream.destination()?;
-        let mut side = Side::start(Who::Ours, &upstream, &destination, &setting)?;
+        let mut side = Side::start_with(Who::Ours, &upstream, &destination, &setting, overrides)?;
         let first = expected / 8;
         side.until(waiter, "the copy", || Ok(destination.acked()?.messages >= first))?;
         destination.stand_still(true);
