@@ -10,7 +10,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
-use iggy_binary_protocol::{WireEncode, WireIdentifier, WireName};
+use iggy_binary_protocol::requests::topics::DeleteTopicRequest;
+use iggy_binary_protocol::{Operation, WireEncode, WireIdentifier, WireName};
 
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::build::{Message, build_record};
@@ -21,8 +22,9 @@ use crate::shard::driver::{access::Tls, tls};
 
 /// A server that is silent for this long counts as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Operation byte.
-const OP_DELETE_STREAM: u8 = 130;
+/// Operation bytes.
+const OP_DELETE_STREAM: u8 = Operation::DeleteStream as u8;
+const OP_DELETE_TOPIC: u8 = Operation::DeleteTopic as u8;
 
 /// A server's address and credentials. `Debug` does not show the password.
 #[derive(Clone, PartialEq, Eq)]
@@ -149,6 +151,10 @@ impl fmt::Debug for Endpoint {
     }
 }
 
+fn identifier(name: &str) -> io::Result<WireIdentifier> {
+    WireName::new(name).map(WireIdentifier::String).map_err(io::Error::other)
+}
+
 impl Client {
     /// Connects and logs in.
     pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
@@ -187,21 +193,30 @@ impl Client {
 
     /// Deletes a stream and its topics. Consumes the client, because the request bypasses
     /// [`Session`].
-    pub fn delete_stream(mut self, stream: &str) -> io::Result<()> {
-        let name = WireName::new(stream).map_err(io::Error::other)?;
-        let body = DeleteStreamRequest { stream_id: WireIdentifier::String(name) }.to_bytes();
+    pub fn delete_stream(self, stream: &str) -> io::Result<()> {
+        let request = DeleteStreamRequest { stream_id: identifier(stream)? };
+        self.send_last(OP_DELETE_STREAM, &request.to_bytes())
+    }
+
+    /// The same for one topic.
+    pub(super) fn delete_topic(self, stream: &str, topic: &str) -> io::Result<()> {
+        let (stream_id, topic_id) = (identifier(stream)?, identifier(topic)?);
+        self.send_last(OP_DELETE_TOPIC, &DeleteTopicRequest { stream_id, topic_id }.to_bytes())
+    }
+
+    fn send_last(mut self, operation: u8, body: &[u8]) -> io::Result<()> {
         let header = RequestHeader {
             size: u32::try_from(HEADER_LEN + body.len()).map_err(io::Error::other)?,
             client: self.id,
             request_checksum: 0,
             request: 1 << 61,
-            operation: OP_DELETE_STREAM,
+            operation,
             // The server uses the connection's session; this field only must not be 0.
             session: 1,
             code: 0,
         };
         self.socket.write_all(&header.encode())?;
-        self.socket.write_all(&body)?;
+        self.socket.write_all(body)?;
         // Any reply means that the server is done.
         self.socket.read_exact(&mut [0; HEADER_LEN])
     }

@@ -303,6 +303,8 @@ fn a_mirror_and_the_copying_peer_are_measured_and_the_report_is_the_documented_o
             assert_eq!(machine[name], value, "{machine:#}");
         }
         assert_eq!((&machine["verify"], &machine["peer"]), (&verify.into(), &"copy".into()));
+        let unset = serde_json::json!(["max_batch_bytes", "max_buffered_bytes"]);
+        assert_eq!(machine["left_at_default"], unset);
         assert!(machine["kernel"].as_str().is_some_and(|kernel| !kernel.is_empty()));
         check_relay_side(&report["ours"], 500.0);
         check_relay_side(&report["peer"], 500.0);
@@ -388,16 +390,63 @@ fn servers_that_are_named_are_used_and_nothing_is_left_on_them() {
     }
 }
 
-#[test]
-fn the_official_client_is_a_peer_where_its_program_is() {
-    let own = Path::new(env!("CARGO_BIN_EXE_tidegate"));
-    let program = own.with_file_name("examples").join("sdk_relay");
+/// Whether the SDK peer is built; otherwise reports `test` as skipped. `scripts/test` builds the
+/// peer and then selects these tests by the start of their names. `cargo test` does not build it.
+fn has_sdk_peer(test: &str) -> bool {
+    let program = Path::new(env!("CARGO_BIN_EXE_tidegate")).with_file_name("examples/sdk_relay");
     if !program.is_file() {
-        // `scripts/test` builds it, `cargo test` does not.
         let why =
             format!("no {}: cargo build -p tidegate-sdk --example sdk_relay", program.display());
-        return crate::support::skipped("the_official_client_is_a_peer_where_its_program_is", &why);
+        crate::support::skipped(test, &why);
     }
+    program.is_file()
+}
+
+#[test]
+fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
+    if !has_sdk_peer("the_official_client_is_a_peer_in_the_matrix_and_its_chart") {
+        return;
+    }
+    let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a port"));
+    let [up, down] = [&servers[0], &servers[1]].map(Server::address);
+    let dir = scratch();
+    let line = format!("relay --matrix --messages 2000 --runs 1 --up {up} --down {down}");
+    let report = report(&dir, &line);
+    assert_eq!(keys(&report), ["machine", "missed", "note", "rows", "runs", "skipped", "table"]);
+    let rows = report["rows"].as_array().expect("a list");
+    // One CPU cannot run the row of two shards.
+    assert_eq!(rows.len(), if report["machine"]["cpus"] == 1 { 11 } else { 12 }, "{report:#}");
+    let table = report["table"].as_str().expect("text");
+    assert_eq!(table.lines().count(), 2 + rows.len(), "{table}");
+    assert_eq!(report["missed"], table.matches("**").count() / 2, "{table}");
+    for row in rows {
+        let size = number(&row["size"]);
+        assert_eq!(row["messages"], if row["size"] == 100 { 12_000 } else { 2_000 });
+        check_relay_side(&row["ours"], size);
+        check_relay_side(&row["peer"], size);
+        let rate = |side: &str| number(&row[side]["messages_per_second"]);
+        let (ratio, expected) = (&row["ratio"]["rate_over_peer"], rate("ours") / rate("peer"));
+        assert!((number(&ratio["value"]) - expected).abs() <= 0.002 + expected * 0.01, "{row:#}");
+    }
+    let (input, output) = (dir.path().join("matrix.json"), dir.path().join("speed.svg"));
+    std::fs::write(&input, report.to_string()).expect("a file");
+    let mut chart = Command::new("/usr/bin/python3");
+    chart.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/chart")).args([&input, &output]);
+    assert!(chart.status().expect("python3").success());
+    let chart = std::fs::read_to_string(output).expect("a chart");
+    for row in rows.iter().filter(|row| row["against"] == "sdk") {
+        let (work, cpu) = (&row["work"], number(&row["ratio"]["peer_cpu_over_ours"]["value"]));
+        let labels = [work.as_str().expect("text").to_owned(), format!("{cpu:.2}×")];
+        assert!(labels.iter().all(|label| chart.contains(&format!(">{label}<"))), "{chart}");
+    }
+}
+
+#[test]
+fn the_official_client_is_a_peer_where_its_program_is() {
+    if !has_sdk_peer("the_official_client_is_a_peer_where_its_program_is") {
+        return;
+    }
+    let own = Path::new(env!("CARGO_BIN_EXE_tidegate"));
     let dir = scratch();
     let small = "relay --size 100 --record 100 --partitions 2 --messages 30000 --runs 1 \
                  --peer sdk --latency 1";
@@ -408,14 +457,16 @@ fn the_official_client_is_a_peer_where_its_program_is() {
     let alone = dir.path().join("tidegate");
     // A file that a fork of this process has open for writing could not be run.
     assert!(Command::new("cp").arg(own).arg(&alone).status().expect("cp").success());
-    let output = Command::new(&alone)
-        .args(["bench", "relay", "--peer", "sdk", "--messages", "1000", "--runs", "1"])
-        .env("TMPDIR", dir.path())
-        .output()
-        .expect("the binary");
-    let words = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{words}");
-    assert!(words.contains("--example sdk_relay"), "{words}");
+    for flags in ["--peer sdk", "--matrix"] {
+        let output = Command::new(&alone)
+            .args(format!("bench relay {flags} --messages 1000 --runs 1").split(' '))
+            .env("TMPDIR", dir.path())
+            .output()
+            .expect("the binary");
+        let words = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{words}");
+        assert!(words.contains("--example sdk_relay") && !words.contains("row 1"), "{words}");
+    }
 }
 
 #[test]

@@ -291,6 +291,15 @@ impl Drop for Upstream {
     }
 }
 
+impl Drop for Destination {
+    /// Frees the disk of a real server for the next run.
+    fn drop(&mut self) {
+        let DestinationEnd::Real { endpoint, stream, .. } = &self.end else { return };
+        // A topic that remains is deleted with its stream.
+        let _ = Client::connect(endpoint).and_then(|it| it.delete_topic(stream, &self.topic));
+    }
+}
+
 impl Destination {
     /// Its topic.
     pub fn topic(&self) -> &str {
@@ -419,6 +428,10 @@ mod tests {
         assert_eq!(control.dump(&stream, Upstream::TOPIC, 1, 0, 99).unwrap().len(), 8);
         let mut destination = upstream.destination().unwrap();
         assert_eq!(destination.acked().unwrap().messages, 0);
+        let topic = destination.topic().to_owned();
+        assert!(brokers[1].control().end(&stream, &topic, 0).is_ok());
+        drop(destination);
+        assert!(brokers[1].control().end(&stream, &topic, 0).is_err(), "a run deletes its copy");
         drop(upstream);
         assert!(control.end(&stream, Upstream::TOPIC, 0).is_err(), "nothing is left behind");
     }

@@ -89,6 +89,23 @@ impl Figures {
         if column == Column::Ours { &mut self.ours } else { &mut self.theirs }
     }
 
+    fn runs(&self, column: Column) -> &Runs {
+        if column == Column::Ours { &self.ours } else { &self.theirs }
+    }
+
+    pub fn megabytes_per_second(&self, column: Column) -> Spread {
+        self.runs(column).megabytes_per_second(self.size)
+    }
+
+    pub fn cpu_per_gb(&self, column: Column) -> Spread {
+        self.runs(column).cpu_per_gb(self.size)
+    }
+
+    /// All figures of one side.
+    pub fn side_json(&self, column: Column) -> Value {
+        self.runs(column).json(self.size)
+    }
+
     /// Rate and CPU time of tidegate relative to the peer.
     fn ratios(&self) -> Option<(f64, f64)> {
         self.peer?;
@@ -119,11 +136,10 @@ impl Figures {
             let side = |runs: &Runs| or_dash(runs.latency(percent));
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
-        let size = f64::from(self.size);
         let lines = [
             line("messages a second", 0, &Runs::rate),
-            line("MB a second", 1, &|runs| runs.rate().times(size / 1e6)),
-            line("CPU s per GB", 3, &|runs| runs.cpu_per_million().times(1e3 / size.max(1.0))),
+            line("MB a second", 1, &|runs| runs.megabytes_per_second(self.size)),
+            line("CPU s per GB", 3, &|runs| runs.cpu_per_gb(self.size)),
             line("CPU s per million messages", 3, &Runs::cpu_per_million),
             line("messages a send", 0, &Runs::messages_per_send),
             line("largest memory, MiB", 1, &Runs::memory),
@@ -157,6 +173,14 @@ impl Runs {
         self.spread(Run::cpu_per_million)
     }
 
+    fn megabytes_per_second(&self, size: u32) -> Spread {
+        self.rate().times(f64::from(size) / 1e6)
+    }
+
+    fn cpu_per_gb(&self, size: u32) -> Spread {
+        self.cpu_per_million().times(1e3 / f64::from(size.max(1)))
+    }
+
     fn messages_per_send(&self) -> Spread {
         self.spread(|run| run.messages as f64 / run.sends.max(1) as f64)
     }
@@ -170,18 +194,16 @@ impl Runs {
     }
 
     fn json(&self, size: u32) -> Value {
-        let size = f64::from(size);
-        let (rate, cpu) = (self.rate(), self.cpu_per_million());
         let mut side = json!({
             "p50_us": self.latency(50.0),
             "p99_us": self.latency(99.0),
             "peak_memory_mib": rounded(self.memory().median),
             "messages_per_send": self.messages_per_send().median.round(),
         });
-        rate.add_to(&mut side, "messages_per_second");
-        rate.times(size / 1e6).add_to(&mut side, "megabytes_per_second");
-        cpu.times(1e3 / size.max(1.0)).add_to(&mut side, "cpu_seconds_per_gb");
-        cpu.add_to(&mut side, "cpu_seconds_per_million");
+        self.rate().add_to(&mut side, "messages_per_second");
+        self.megabytes_per_second(size).add_to(&mut side, "megabytes_per_second");
+        self.cpu_per_gb(size).add_to(&mut side, "cpu_seconds_per_gb");
+        self.cpu_per_million().add_to(&mut side, "cpu_seconds_per_million");
         side
     }
 }

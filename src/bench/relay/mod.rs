@@ -12,6 +12,7 @@ mod certificate;
 mod copy;
 mod figures;
 pub mod idle;
+mod matrix;
 mod side;
 pub mod strain;
 
@@ -133,6 +134,13 @@ pub(crate) struct RelayOptions {
     /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
     #[arg(long)]
     pub tls: bool,
+    /// Compare default settings with both peers at each size and distance that has a target, and
+    /// print a Markdown table. It takes minutes; --messages (1,000,000) scales every row
+    #[arg(long, conflicts_with_all = [
+        "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
+        "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
+    ])]
+    pub matrix: bool,
     /// The command line has no `--shards`.
     #[arg(skip)]
     pub omits_shards: bool,
@@ -272,6 +280,9 @@ pub fn run(args: &RelayArgs) -> Exit {
 }
 
 pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
+    if options.matrix {
+        return finish(args.json, matrix::perform(args));
+    }
     match options.peer(args) {
         Ok(peer) => {
             let ours = Copier { who: Who::Ours, column: Column::Ours, brokers: options.brokers };
@@ -318,8 +329,12 @@ fn perform(
     })
 }
 
+/// The limit of a wait for this many messages.
+fn wait_limit(messages: u64) -> Duration {
+    Duration::from_secs(WAIT + messages / SLOWEST)
+}
+
 /// The settings shared by all runs.
-#[derive(Clone)]
 struct Bench {
     setting: Setting,
     overrides: Overrides,
@@ -340,7 +355,7 @@ impl Bench {
             Some(_) => AHEAD_BYTES / (shape.record_bytes() / u64::from(args.record)).max(1),
             None => args.messages.unwrap_or(usual),
         };
-        let limit = Duration::from_secs(WAIT + messages / SLOWEST + args.duration.unwrap_or(0));
+        let limit = wait_limit(messages) + Duration::from_secs(args.duration.unwrap_or(0));
         let real = |server: &Option<Endpoint>| {
             let server = server.clone()?;
             Some(Endpoint { tls: server.tls.or(tls.then(Default::default)), ..server })
@@ -459,10 +474,13 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
 mod tests {
     use super::*;
 
-    fn overrides(flags: &str) -> Overrides {
+    fn parse(flags: &str) -> Result<ArgMatches, clap::Error> {
         let command = RelayOptions::augment_args(RelayArgs::augment_args(clap::Command::new("r")));
-        let matches = command.try_get_matches_from(format!("r {flags}").split_whitespace());
-        let matches = matches.unwrap();
+        command.try_get_matches_from(format!("r {flags}").split_whitespace())
+    }
+
+    fn overrides(flags: &str) -> Overrides {
+        let matches = parse(flags).unwrap();
         let args = RelayArgs::from_arg_matches(&matches).unwrap();
         let Shape { size, record, .. } = Setting::usual().shape;
         let setting = Setting {
@@ -481,6 +499,17 @@ mod tests {
         assert_eq!(overrides("--partitions 8").shards, Some(1), "as many threads as the peer");
         let stated = overrides("--max-batch-bytes 8MiB");
         assert_eq!((stated.max_batch_bytes, stated.unset()), (Some(8 << 20), vec!["shards"]));
+    }
+
+    #[test]
+    fn the_matrix_refuses_the_flags_that_its_rows_decide() {
+        parse("--matrix --runs 1 --messages 10 --json --up h:1 --down h:2").unwrap();
+        let flags = "size 100,record 1,partitions 2,shards 1,duration 1,verify on,round-trip 1,tls,\
+            max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9";
+        for flag in flags.split(',') {
+            let error = parse(&format!("--matrix --{flag}")).unwrap_err();
+            assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flag}");
+        }
     }
 
     #[test]
