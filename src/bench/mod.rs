@@ -15,6 +15,7 @@ mod http;
 mod latency;
 pub(crate) mod null_sink;
 mod pace;
+mod placement;
 mod poll;
 pub mod postgres;
 pub mod process;
@@ -128,6 +129,8 @@ pub(crate) enum SourceBench {
     Poll(poll::PollArgs),
     /// Route the lines of a file, side by side with the rows of `bench route`
     File(file::FileArgs),
+    /// Mirror two hot partitions on one shard, side by side with the same on two shards
+    Placement(placement::PlacementArgs),
 }
 
 impl SourceBench {
@@ -137,6 +140,7 @@ impl SourceBench {
             SourceBench::Http(args) => args.json,
             SourceBench::Poll(args) => args.json,
             SourceBench::File(args) => args.json,
+            SourceBench::Placement(args) => args.json,
         }
     }
 
@@ -145,6 +149,7 @@ impl SourceBench {
             SourceBench::Http(args) => http::run(args),
             SourceBench::Poll(args) => poll::run(args),
             SourceBench::File(args) => file::run(args),
+            SourceBench::Placement(args) => placement::run(args),
         }
     }
 }

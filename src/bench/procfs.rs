@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods)] // reads procfs
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -34,9 +35,39 @@ pub fn children(pid: u32) -> usize {
 
 /// User and system time of this thread; zero if the kernel does not report it.
 pub fn thread_cpu() -> Duration {
-    let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let nanos = text.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
-    Duration::from_nanos(nanos.unwrap_or(0))
+    ThreadTime::read(Path::new("/proc/thread-self")).running
+}
+
+/// The times of the process's thread with this name; zero if the kernel does not report them.
+pub fn thread_time(pid: u32, name: &str) -> ThreadTime {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let is_named =
+        |dir: &PathBuf| fs::read_to_string(dir.join("comm")).is_ok_and(|it| it.trim() == name);
+    let dir = threads.map(|entry| entry.path()).find(is_named);
+    dir.map(|dir| ThreadTime::read(&dir)).unwrap_or_default()
+}
+
+/// The time that a thread has spent on a CPU, and waiting for one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ThreadTime {
+    pub running: Duration,
+    pub waiting: Duration,
+}
+
+impl ThreadTime {
+    fn read(thread: &Path) -> ThreadTime {
+        let text = fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
+        let mut nanos = text.split_whitespace().map_while(|nanos| nanos.parse().ok());
+        let mut next = || Duration::from_nanos(nanos.next().unwrap_or(0));
+        ThreadTime { running: next(), waiting: next() }
+    }
+
+    pub fn since(self, earlier: ThreadTime) -> ThreadTime {
+        ThreadTime {
+            running: self.running.saturating_sub(earlier.running),
+            waiting: self.waiting.saturating_sub(earlier.waiting),
+        }
+    }
 }
 
 /// Largest resident set so far, bytes; 0 for a process that has ended.

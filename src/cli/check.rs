@@ -15,6 +15,7 @@ use super::{Exit, check_listeners, check_online, route, route_mapping};
 use crate::batch::FeedId;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, OnCorruptState, Partitions, RoutedPlan};
+use crate::control::sizing::Sizing;
 use crate::control::{self, saved::refuse_routed_entries, saved::routed_start};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
@@ -54,6 +55,12 @@ pub fn run(args: &CheckArgs) -> Exit {
     };
     let holder = statedir::holder(dir);
     findings.extend(offline(&plan, &files, holder));
+    let sizing = Sizing::plan(&plan, files.as_deref().unwrap_or_default());
+    if let Err(error) = &sizing {
+        // The error already includes advice.
+        let note = Finding::note("daemon", error.to_string());
+        findings.push(Finding { class: Class::Config, ..note });
+    }
     findings.extend(plan.routed.iter().flat_map(|it| super::plugin::findings(it, args.offline)));
     if !args.offline {
         let files = files.unwrap_or_default();
@@ -69,8 +76,15 @@ pub fn run(args: &CheckArgs) -> Exit {
         let (wrong, notes) =
             findings.iter().partition::<Vec<_>, _>(|finding| finding.class.is_wrong());
         let json = |list: Vec<&Finding>| list.into_iter().map(Finding::json).collect();
-        report::out(&report_json(args, json(wrong), json(notes)).to_string());
+        let mut object = report_json(args, json(wrong), json(notes));
+        if let Ok(sizing) = sizing {
+            object["shards"] = sizing.shards().into();
+            object["max_buffered_bytes"] = sizing.buffers.into();
+        }
+        report::out(&object.to_string());
     } else {
+        // Scripts compare the standard output of a check without findings.
+        sizing.iter().for_each(|sizing| report::complain(&sizing.to_string()));
         findings.iter().for_each(|finding| report::out(&finding.text()));
         let wrong = findings.iter().filter(|finding| finding.class.is_wrong()).count();
         let verdict = match wrong {
@@ -119,11 +133,6 @@ fn offline(
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
-    if let Err(error) = control::plan_shards(plan, files.as_deref().unwrap_or_default()) {
-        // The error already includes advice.
-        let note = Finding::note("daemon", error.to_string());
-        findings.push(Finding { class: Class::Config, ..note });
-    }
     let dir = &plan.daemon.state_dir;
     if let Some(pid) = holder {
         let seen = format!("in use by process {pid}: a daemon runs on {}", dir.display());

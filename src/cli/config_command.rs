@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
-use super::{Exit, iggy_connectors, report};
-use crate::config::{self, describe};
+use super::{Exit, iggy_connectors, report, statedir};
+use crate::config::{self, Config, describe};
+use crate::control::sizing::Sizing;
 use crate::status::advice::shell_word;
 
 #[derive(Debug, Subcommand)]
@@ -58,8 +59,8 @@ impl ConfigCommand {
                 Err(message) => return report::fail(false, Exit::Usage, &message),
             },
             Self::Show(args) => match config::read_effective(&args.config) {
-                Ok(effective) if args.json => effective.json(),
-                Ok(effective) => effective.toml(),
+                Ok((_, effective)) if args.json => effective.json(),
+                Ok((plan, effective)) => sizing_comment(&plan) + &effective.toml(),
                 Err(errors) => return report::fail_config(args.json, &errors),
             },
             Self::Schema => format!("{:#}", describe::schema()),
@@ -67,6 +68,12 @@ impl ConfigCommand {
         report::out(text.trim_end());
         Exit::Ok
     }
+}
+
+/// What `"auto"` amounts to here. `check` reports a plan that cannot start on this machine.
+fn sizing_comment(plan: &Config) -> String {
+    let files = statedir::read(&plan.daemon.state_dir).unwrap_or_default();
+    Sizing::plan(plan, &files).map(|sizing| format!("# {sizing}\n")).unwrap_or_default()
 }
 
 /// Returns the text for standard output.

@@ -16,6 +16,7 @@ use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 pub use crate::compat::paths::cli_run::*;
 use crate::config::{Config, ConfigError};
+use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::files::FileFaults;
@@ -115,9 +116,8 @@ fn perform(
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
-    let cpus = control::plan_shards(plan, &found).map_err(usage)?;
-    let shards = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-    let info = Daemon::new(plan, shards);
+    let sizing = Sizing::plan(plan, &found).map_err(usage)?;
+    let info = Daemon::new(plan, sizing.shards());
     let mut announcer = Announcer::with_advisor(info.started_at, Advisor::new(plan));
     let refused = iggy_connectors::refusal_findings(plan, info.started_at);
     let requests = info.requests.clone();
@@ -127,7 +127,8 @@ fn perform(
     let admin = admin_of(plan, &board, sender).map_err(usage)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        shards,
+        shards = sizing.shards(),
+        max_buffered_bytes = sizing.buffers,
         sources = plan.sources().count(),
         state_dir = %plan.daemon.state_dir.display(),
         open_files,
@@ -138,7 +139,7 @@ fn perform(
     let mut notifier = Notifier::from_environment();
     let draining = Rc::new(Cell::new(false));
     let options = ControlOptions {
-        cpus,
+        sizing,
         runtimes,
         faults,
         stop: vec![stop],

@@ -71,6 +71,7 @@ impl From<&Plan> for Config {
         Config {
             file: None,
             daemon,
+            has_auto_buffers: false,
             admin,
             iggy_api: None,
             clusters,

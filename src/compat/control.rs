@@ -6,7 +6,9 @@ use std::os::unix::net::UnixStream;
 use super::config::{Plan, routed};
 use super::shard::snapshot;
 use crate::config::{CapturePlan, MirrorPlan};
+use crate::control::placement::Placement;
 use crate::control::saved::{self, SavedRouted, SavedSource};
+use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended, StartError, placement};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::files::FileFaults;
@@ -100,7 +102,7 @@ pub fn run(
     let accept_gap = plan.captures.iter().filter(|_| accept_gap).map(|it| it.key.clone()).collect();
     let (commands, in_process) = (orders, inside);
     let options = ControlOptions {
-        cpus,
+        sizing: Sizing { cpus, buffers: plan.daemon.max_buffered_bytes },
         runtimes,
         faults,
         stop,
@@ -122,7 +124,7 @@ pub fn run(
 
 /// One CPU per shard of this plan.
 pub fn plan_shards(plan: &Plan, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
-    control::plan_shards(&plan.into(), found)
+    Sizing::plan(&plan.into(), found).map(|sizing| sizing.cpus)
 }
 
 /// The number of each mirror's first topic.
@@ -148,7 +150,9 @@ pub fn source_start(
     shards: u16,
     now: UnixMicros,
 ) -> SourceStart {
-    saved::mirror_start(plan, first_topic, &found.to_vec().into(), shards, now)
+    // With this many topics, each begins on the shard of its number, as `place` has it.
+    let placement = Placement { topics: usize::MAX, shards };
+    saved::mirror_start(plan, first_topic, &found.to_vec().into(), placement, now)
         .map_or_else(SourceStart::Broken, SourceStart::Ready)
 }
 

@@ -22,6 +22,9 @@ pub const SHARD_RESERVE: u64 = 8 << 20;
 /// message.
 pub const FEED_SHARE: u64 = 256 << 10;
 
+/// What `max_buffered_bytes = "auto"` gives each shard if memory allows. It fills a long path.
+pub(crate) const SHARD_BUFFERS: u64 = 128 << 20;
+
 /// So many shares are set aside even if they leave the pool less than half of the buffers.
 const FEW_SHARES: u64 = 64;
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::budget::SHARD_BUFFERS;
 use super::plan::{DaemonPlan, LogFormat, Shards};
 use super::reader::{Document, Section, Words, list, nearest, short, words};
 
@@ -21,7 +22,8 @@ const DAEMON_LATER: &[&str] = &["commit_stop_grace", "max_in_flight_batches"];
 /// A larger value exceeds any machine's cores and is taken for a typo.
 const MOST_SHARDS: u64 = 1024;
 
-pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<DaemonPlan> {
+/// The table, and whether its `max_buffered_bytes` is `"auto"`.
+pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<(DaemonPlan, bool)> {
     if !root.has("daemon") {
         let said =
             super::absent("the table [daemon]", "[daemon] with state_dir = \"/var/lib/tidegate\"");
@@ -32,8 +34,7 @@ pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<Daem
     section.refuse_unknown(DAEMON_KEYS, DAEMON_LATER);
     let state_dir = read_state_dir(&section);
     let shards = read_shards(&section);
-    let max_buffered_bytes = section.size("max_buffered_bytes");
-    let max_buffered_bytes = section.bytes_or("max_buffered_bytes", max_buffered_bytes, 128 << 20);
+    let buffers = read_buffers(&section);
     let drain_timeout = section.interval_or("drain_timeout", Duration::from_secs(30));
     let core_dumps = section.boolean_or("core_dumps", false);
     let formats =
@@ -41,15 +42,26 @@ pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<Daem
     let log_format = section.choice("log_format", &formats, &[]);
     section.record_default("log_format", "auto");
     let log_level = section.or("log_level", read_log_level(&section), "info".to_owned());
-    Some(DaemonPlan {
+    let plan = DaemonPlan {
         state_dir: state_dir?,
         shards: shards.unwrap_or(Shards::Auto),
-        max_buffered_bytes,
+        max_buffered_bytes: buffers.unwrap_or(SHARD_BUFFERS),
         drain_timeout,
         core_dumps,
         log_format: log_format.flatten(),
         log_level,
-    })
+    };
+    Some((plan, buffers.is_none()))
+}
+
+/// `None` for `"auto"`, and after a finding.
+fn read_buffers(section: &Section<'_>) -> Option<u64> {
+    const KEY: &str = "max_buffered_bytes";
+    section.record_default(KEY, "auto");
+    if section.value(KEY)?.get_ref().is_str() && section.text(KEY)?.is("auto") {
+        return None;
+    }
+    section.size(KEY).map(|bytes| section.bytes_or(KEY, Some(bytes), bytes))
 }
 
 /// Checks a log filter: levels, alone or per module, separated by commas.

@@ -53,8 +53,8 @@ pub(crate) fn read_file(
     Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document, is_available)? })
 }
 
-/// The effective configuration of the file at `path`, with its secrets masked.
-pub(crate) fn read_effective(path: &Path) -> Result<Node, ConfigErrors> {
+/// The plan of the file at `path`, and its effective configuration with the secrets masked.
+pub(crate) fn read_effective(path: &Path) -> Result<(Config, Node), ConfigErrors> {
     if let Some(file) = unmarked(path) {
         return iggy_connectors::read_effective(file);
     }

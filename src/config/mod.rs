@@ -97,7 +97,8 @@ impl Config {
 }
 
 /// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
-/// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`.
+/// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`. The
+/// default of `max_buffered_bytes` follows the machine if it is for `"auto_buffers"`.
 pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
@@ -105,7 +106,8 @@ pub(crate) fn read(
     let root = parse_toml(doc)?;
     let root = doc.root(&root);
     root.refuse_unknown(TABLES, &[]);
-    let daemon = daemon::read_daemon(doc, &root);
+    let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
+    let has_auto_buffers = is_auto == Some(true) && is_available("auto_buffers");
     let admin = admin::read_admin(&root);
     let iggy_api = iggy_api::read(&root, is_available("iggy_api"));
     let clusters = clusters::read(&root, is_available("tls"));
@@ -113,13 +115,14 @@ pub(crate) fn read(
     let mut sources = sources::read(&root, &clusters, drain_timeout, is_available);
     crossing::check(doc, &clusters, &mut sources);
     http::listener::check_sharing(doc, &sources.routed, admin.as_ref());
-    if let Some(daemon) = &daemon {
+    if let Some(daemon) = daemon.as_ref().filter(|_| !has_auto_buffers) {
         check_budget(&root, daemon);
     }
     match daemon {
         Some(daemon) if !doc.has_findings() => Ok(Config {
             file: None,
             daemon,
+            has_auto_buffers,
             admin,
             iggy_api,
             access: clusters.access.clone(),

@@ -24,6 +24,8 @@ pub(crate) struct Config {
     /// The absolute path of the file, if the configuration was read from one.
     pub file: Option<PathBuf>,
     pub daemon: DaemonPlan,
+    /// `max_buffered_bytes` is `"auto"`, so `control::sizing` replaces the value in `daemon`.
+    pub has_auto_buffers: bool,
     /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
     /// `None` unless the admin interface also answers as Iggy's connectors runtime.
@@ -91,7 +93,7 @@ pub struct DaemonPlan {
 /// `shards = N | "auto"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shards {
-    /// One per CPU of the inherited affinity mask.
+    /// One per CPU of the inherited affinity mask, as far as CPU quota, buffers and sources allow.
     Auto,
     /// This many, at most the CPUs allowed.
     Count(u16),

@@ -112,7 +112,7 @@ pub(super) fn show_duration(value: Duration) -> String {
 }
 
 /// Formats a size in configuration syntax, without rounding.
-pub(super) fn show_size(bytes: u64) -> String {
+pub(crate) fn show_size(bytes: u64) -> String {
     for (unit, shift) in [("GiB", 30), ("MiB", 20), ("KiB", 10)] {
         if bytes >= 1 << shift && bytes.is_multiple_of(1 << shift) {
             return format!("{}{unit}", bytes >> shift);

@@ -17,6 +17,7 @@ pub(crate) mod control_file;
 mod foreign_nodes;
 pub(crate) mod import;
 pub(crate) mod large_slot;
+mod machine;
 mod pauses;
 pub(crate) mod placement;
 pub(crate) mod provision;
@@ -25,6 +26,7 @@ mod publisher;
 pub(crate) mod saved;
 mod security;
 mod shards;
+pub(crate) mod sizing;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -37,15 +39,16 @@ use std::time::{Duration, Instant};
 use self::commands::AdminCommands;
 use self::import::Imports;
 use self::large_slot::LargeSlot;
-use self::placement::{first_routed, first_topics, fullest, place};
+use self::placement::{Placement, first_routed, first_topics};
 use self::provision::NewFeed;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
-use self::saved::{SavedSource, known_feeds, mirror_start, routed_start};
+use self::saved::{SavedSource, mirror_start, routed_start};
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
+use self::sizing::Sizing;
 use crate::batch::{FeedId, SourceKey};
-use crate::config::budget::{self, BudgetShort};
-use crate::config::{Config, RoutedPlan, Shards, TopicPlan};
+use crate::config::budget::BudgetShort;
+use crate::config::{Config, RoutedPlan, TopicPlan};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::clock::{Clock, wall};
 use crate::shard::driver::files::{FileFaults, StateDir, set_aside};
@@ -58,10 +61,9 @@ use crate::shard::driver::spills;
 use crate::shard::driver::wake::{Listener, listen};
 use crate::shard::event::{FromControl, ToControl};
 use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
-use crate::shard::pin::{PinError, allowed_cpus, choose_cpus};
+use crate::shard::pin::PinError;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus, SourceFinding};
 use crate::statefile::StateFiles;
-use crate::statefile::inspect::FoundFile;
 use crate::status::advice::Advisor;
 use crate::status::requests::RequestCounts;
 use crate::status::{condition, reason};
@@ -79,8 +81,7 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The inputs of a run besides the configuration.
 pub(crate) struct ControlOptions {
-    /// One CPU per shard; see [`plan_shards`].
-    pub cpus: Vec<u16>,
+    pub sizing: Sizing,
     pub runtimes: Runtimes,
     /// Injected file errors, none in production.
     pub faults: FileFaults,
@@ -143,26 +144,6 @@ fn limit_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// One CPU per shard. The affinity mask and `max_buffered_bytes` decide the number of shards, given
-/// the partitions in the state files `found`.
-pub(crate) fn plan_shards(plan: &Config, found: &[FoundFile]) -> Result<Vec<u16>, StartError> {
-    let mut cpus = choose_cpus(plan.daemon.shards, &allowed_cpus()?)?;
-    let total = plan.daemon.max_buffered_bytes;
-    let feeds = known_feeds(plan, found);
-    let on_fullest = |shards| fullest(feeds.iter().copied(), shards);
-    if plan.daemon.shards == Shards::Auto {
-        let allowed = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-        let batches = plan.mirrors.iter().map(|source| source.max_batch_bytes);
-        let batches = batches.chain(plan.routed.iter().map(|it| it.delivery.max_batch_bytes));
-        let batch = batches.max().unwrap_or(0);
-        let shards = budget::auto_shards(total, allowed, u64::from(batch), on_fullest);
-        cpus.truncate(usize::from(shards));
-    }
-    let shards = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-    budget::check_minimum(total, shards)?;
-    Ok(cpus)
-}
-
 /// Runs the daemon on the calling thread until it is asked to stop or a shard fails. `files` come
 /// from a directory that this process has locked. Also returns the last status of every shard.
 pub(crate) fn run(
@@ -170,7 +151,7 @@ pub(crate) fn run(
     files: &StateFiles,
     options: ControlOptions,
 ) -> Result<(Ended, Vec<ShardStatus>), StartError> {
-    let mut workers = Workers::start(config, &options.requests, &options.cpus)?;
+    let mut workers = Workers::start(config, &options.requests, &options.sizing.cpus)?;
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
@@ -185,6 +166,7 @@ pub(crate) fn run(
             state_dir,
             faults: options.faults,
             resolver: Resolver::new(resolver)?,
+            placement: Placement::of(config, shards.count()),
             shards,
             mirrors: RefCell::default(),
             routed: RefCell::default(),
@@ -239,6 +221,7 @@ struct Control {
     faults: FileFaults,
     resolver: Rc<Resolver>,
     shards: ShardSet,
+    placement: Placement,
     mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
     /// Indexed by feed id.
@@ -295,7 +278,7 @@ impl Control {
             self.commands.restore_pause(self, &plan.key);
             let saved = imports
                 .check(&plan.key)
-                .and_then(|()| mirror_start(plan, first_topic, files, self.shards.count(), wall()))
+                .and_then(|()| mirror_start(plan, first_topic, files, self.placement, wall()))
                 .and_then(|saved| self.set_aside(&plan.key, &saved.set_aside).map(|()| saved));
             match saved {
                 Ok(saved) => {
@@ -319,7 +302,7 @@ impl Control {
             tracing::warn!(%error, "spill files of an earlier run cannot be removed");
         }
         for (number, plan) in (first_routed(config)..).zip(&config.routed) {
-            let (key, shard) = (&plan.delivery.key, place(number, 0, self.shards.count()));
+            let (key, shard) = (&plan.delivery.key, self.placement.shard(number, 0));
             self.commands.restore_pause(self, key);
             let saved = imports.check(key).and_then(|()| routed_start(plan, files));
             let spec = saved.and_then(|saved| {
@@ -467,7 +450,7 @@ impl Control {
 
     /// Hands a new feed to its shard.
     fn add_feed(&self, source: &provisioning::Source, feed: NewFeed, generation: u64) {
-        let shard = place(source.first_topic + feed.topic, feed.partition, self.shards.count());
+        let shard = self.placement.shard(source.first_topic + feed.topic, feed.partition);
         let mirror = Some(MirrorTopic::at(source, feed.topic));
         let id = self.register_feed(FeedHome { mirror, shard });
         source.introduce(self, &feed, shard, id);

@@ -1,11 +1,11 @@
 //! Assigns feeds to shards.
 //!
-//! Topics are numbered through the whole plan (sources in key order, their topics as written), and
-//! partition `p` of topic number `t` runs on shard `(t + p) mod shards`. So a topic's partition
-//! counts differ by at most one between shards, single-partition topics go round robin, a new
-//! partition moves no other feed, and a restart with the same plan keeps every placement. After a
-//! change of the plan or the shard count a feed may move, and resumes from its entry with the
-//! greatest (epoch, sequence).
+//! Topics are numbered through the whole plan (sources in key order, their topics as written). The
+//! topics begin on shards that are evenly spaced, or round robin if there are more topics than
+//! shards, and each further partition runs on the next shard. So a topic's partition counts differ
+//! by at most one between shards, a new partition moves no other feed, and a restart with the same
+//! plan keeps every placement. After a change of the plan or the shard count a feed may move, and
+//! resumes from its entry with the greatest (epoch, sequence).
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,42 @@ pub(crate) fn first_routed(config: &Config) -> usize {
     config.mirrors.iter().map(|mirror| mirror.topics.len()).sum()
 }
 
-/// Shard of partition `partition` of topic number `topic`, below `shards`.
+/// The topics of all mirrors, and the routed sources.
+pub(crate) fn topic_count(config: &Config) -> usize {
+    first_routed(config) + config.routed.len()
+}
+
+/// The placement of one plan's feeds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placement {
+    /// See [`topic_count`].
+    pub topics: usize,
+    pub shards: u16,
+}
+
+impl Placement {
+    pub fn of(config: &Config, shards: u16) -> Placement {
+        Placement { topics: topic_count(config), shards }
+    }
+
+    /// The shard of a partition of topic number `topic`.
+    pub fn shard(self, topic: usize, partition: u32) -> u16 {
+        place(self.start(topic), partition, self.shards)
+    }
+
+    /// The number of feeds on the fullest shard, given each feed's topic number and partition.
+    pub fn fullest(self, feeds: impl Iterator<Item = (usize, u32)>) -> u32 {
+        fullest(feeds.map(|(topic, partition)| (self.start(topic), partition)), self.shards)
+    }
+
+    /// Topics that began on neighbouring shards would overlap there and leave the others idle.
+    fn start(self, topic: usize) -> usize {
+        let shards = usize::from(self.shards);
+        if self.topics < shards { topic * shards / self.topics.max(1) } else { topic }
+    }
+}
+
+/// Shard of partition `partition` of a topic that begins on shard `topic` modulo `shards`.
 pub fn place(topic: usize, partition: u32, shards: u16) -> u16 {
     let shards = u64::from(shards.max(1));
     let slot = (topic as u64 % shards + u64::from(partition) % shards) % shards;
@@ -51,10 +86,11 @@ mod tests {
     }
 
     fn load(topics: &[u32], shards: u16) -> Vec<u32> {
+        let placement = Placement { topics: topics.len(), shards };
         let mut counts = vec![0; usize::from(shards)];
         for (topic, partitions) in topics.iter().enumerate() {
             for partition in 0..*partitions {
-                counts[usize::from(place(topic, partition, shards))] += 1;
+                counts[usize::from(placement.shard(topic, partition))] += 1;
             }
         }
         counts
@@ -81,6 +117,13 @@ mod tests {
         }
 
         #[test]
+        fn up_to_one_equal_topic_per_shard_is_even_to_within_one_feed(
+            topics in 1_u16..40, spare in 0_u16..100, partitions in 1_u32..100,
+        ) {
+            prop_assert!(spread(&load(&vec![partitions; topics.into()], topics + spare)) <= 1);
+        }
+
+        #[test]
         fn an_added_partition_moves_no_other_feed(
             topic in 0_usize..10_000, partitions in 1_u32..1000, shards in 1_u16..200,
         ) {
@@ -96,6 +139,11 @@ mod tests {
         let feeds = [(0, 0), (1, 0), (2, 0), (2, 1), (4, 0)];
         assert_eq!(fullest(feeds, 2), 3, "topics 0, 2 and 4 begin on shard 0");
         assert_eq!(fullest(feeds, 1), 5);
+    }
+
+    #[test]
+    fn a_few_topics_use_every_shard() {
+        assert_eq!(load(&[8; 4], 32), [1; 32]);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::placement::{first_routed, first_topics, place};
+use super::placement::{Placement, first_routed, first_topics};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
@@ -39,7 +39,7 @@ pub(crate) fn mirror_start(
     plan: &MirrorPlan,
     first_topic: usize,
     found: &StateFiles,
-    shards: u16,
+    placement: Placement,
     now: UnixMicros,
 ) -> Result<SavedSource, String> {
     let found = found.of(&plan.key);
@@ -57,10 +57,10 @@ pub(crate) fn mirror_start(
             topic.upstream == feed.upstream && topic.downstream == feed.downstream
         };
         match plan.topics.iter().position(is_it) {
-            Some(topic) => Some(place(first_topic + topic, feed.partition, shards)),
+            Some(topic) => Some(placement.shard(first_topic + topic, feed.partition)),
             // The file of a shard that no longer exists is never written and keeps its entries.
             None => {
-                let mut running = files.iter().filter(|file| file.shard < shards);
+                let mut running = files.iter().filter(|file| file.shard < placement.shards);
                 running.find(|file| file.feeds.contains(feed)).map(|file| file.shard)
             }
         }
@@ -318,6 +318,7 @@ mod tests {
         let plan = Config {
             file: None,
             daemon,
+            has_auto_buffers: false,
             admin: None,
             iggy_api: None,
             clusters: Default::default(),

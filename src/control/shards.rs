@@ -34,7 +34,7 @@ struct Shard {
 }
 
 impl ShardSet {
-    /// Starts one thread for each of `options.cpus`.
+    /// Starts one thread for each of `options.sizing.cpus`.
     pub fn start(
         config: &Config,
         options: &ControlOptions,
@@ -42,9 +42,9 @@ impl ShardSet {
         resolver: &ResolverThread,
         to_control: &ChannelSender<(u16, ShardMessage)>,
     ) -> io::Result<ShardSet> {
-        let buffer_limit = config.daemon.max_buffered_bytes / options.cpus.len().max(1) as u64;
+        let buffer_limit = options.sizing.buffers / u64::from(options.sizing.shards().max(1));
         let mut shards = Vec::new();
-        for (shard, cpu) in (0..).zip(&options.cpus) {
+        for (shard, cpu) in (0..).zip(&options.sizing.cpus) {
             let (sender, inbox, signal) = mailbox(TO_SHARD)?;
             let start = ShardStart {
                 shard,

@@ -23,6 +23,7 @@ mod random;
 mod rebuild;
 mod route;
 mod service;
+mod sizing;
 #[path = "../support/mod.rs"]
 mod support;
 mod takeover;

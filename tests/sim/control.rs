@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::control::large_slot::LargeSlot;
-use crate::control::placement::{first_routed, first_topics, place};
+use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start, routed_start};
 use crate::iggy_wire::Request;
@@ -68,6 +68,7 @@ struct Home {
 
 pub struct Control {
     shards: u16,
+    placement: Placement,
     sources: Vec<Source>,
     homes: Vec<Home>,
     large: LargeSlot,
@@ -83,6 +84,7 @@ impl Control {
         let large = LargeSlot::default();
         let mut control = Control {
             shards,
+            placement: Placement::of(plan, shards),
             sources: Vec::new(),
             homes: Vec::new(),
             large,
@@ -93,7 +95,7 @@ impl Control {
         for (mirror, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
             control.recall_pause(world, &mirror.key);
             let now = world.agenda.clock().wall;
-            let start = mirror_start(mirror, first_topic, &found, shards, now);
+            let start = mirror_start(mirror, first_topic, &found, control.placement, now);
             let saved = start.unwrap_or_else(|_| {
                 control.broken.push(mirror.key.clone());
                 SavedSource::default()
@@ -123,7 +125,7 @@ impl Control {
                 self.broken.push(source.delivery.key.clone());
                 continue;
             };
-            let shard = place(number, 0, self.shards);
+            let shard = self.placement.shard(number, 0);
             let id = self.add_home(shard, None);
             let (spec, _) = saved.open(id, source, world.accept_gap).expect("its own checkpoint");
             let (spec, plan, accept_gap) = (Box::new(spec), source.clone(), world.accept_gap);
@@ -388,7 +390,7 @@ impl Control {
 
     fn add_feed(&mut self, world: &mut World, index: usize, feed: NewFeed) {
         let source = &self.sources[index];
-        let shard = place(source.first_topic + feed.topic, feed.partition, self.shards);
+        let shard = self.placement.shard(source.first_topic + feed.topic, feed.partition);
         let (plan, generation) = (source.plan.clone(), source.saved.generation);
         let id = self.add_home(shard, Some((index, feed.topic)));
         let source = &mut self.sources[index];

@@ -246,6 +246,7 @@ fn the_documents_name_every_config_key() {
         ("key", &["sources", "clusters"][..]),
         ("credentials", &["username", "password", "token"][..]),
         ("topics", &["include"][..]),
+        ("has_auto_buffers", &["max_buffered_bytes"][..]),
         ("imports", &["import_state"][..]),
         ("captures", &["sources"][..]),
         ("warnings", &[][..]),

@@ -32,8 +32,8 @@ use crate::batch::SourceKey;
 use crate::cli::Exit;
 use crate::cli::statedir::StateDir;
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions};
-use crate::control::placement::{first_topics, place};
-use crate::control::plan_shards;
+use crate::control::placement::{Placement, first_topics};
+use crate::control::sizing::Sizing;
 use crate::shard::driver::clock::wall;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::{FeedState, SourceState, StateFiles};
@@ -76,8 +76,8 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let all = dir.read()?;
     // A plan that cannot start must not block a rebuild. The daemon moves entries between shards
     // when it starts.
-    let shards = plan_shards(&plan, &all).map_or(1, |cpus| cpus.len());
-    let shards = u16::try_from(shards).unwrap_or(u16::MAX);
+    let shards = Sizing::plan(&plan, &all).map_or(1, |sizing| sizing.shards());
+    let placement = Placement::of(&plan, shards);
     let files = all.of(&source.key);
     check_files(&files, args)?;
     let selection = args.topic.as_deref();
@@ -104,7 +104,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let first_topic = first_topics(&plan).get(index).copied().unwrap_or(0);
     let home = |entry: &FeedState| {
         let topic = source.topics.iter().position(|topic| topic.upstream == entry.upstream);
-        place(first_topic + topic.unwrap_or(0), entry.partition, shards)
+        placement.shard(first_topic + topic.unwrap_or(0), entry.partition)
     };
     let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
     let states = rewrite(&source.key, &files, &saved, entries, home, now);

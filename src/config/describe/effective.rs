@@ -11,22 +11,25 @@ use super::node::{Entry, Node, Origin};
 use super::{Record, Used};
 use crate::config::reader::{Document, Section, Text};
 use crate::config::secret::{MASK, redacted};
-use crate::config::{ConfigErrors, postgres};
+use crate::config::{Config, ConfigErrors, postgres};
 use crate::secret::Secret;
 
 /// The types of a key that is not described.
 static UNKNOWN: Types = Types(Vec::new());
 
-/// Reads the document as the daemon does, and returns what it would use.
-pub(crate) fn effective(doc: &Document<'_>) -> Result<Node, ConfigErrors> {
+/// Reads the document as the daemon does, and returns the plan with its description.
+pub(crate) fn effective(doc: &Document<'_>) -> Result<(Config, Node), ConfigErrors> {
     effective_with(doc, &TABLES[ROOT])
 }
 
 /// `keys` describes the top-level table.
-pub(super) fn effective_with(doc: &Document<'_>, keys: &Keys) -> Result<Node, ConfigErrors> {
-    crate::config::read(doc, |_| true)?;
+pub(super) fn effective_with(
+    doc: &Document<'_>,
+    keys: &Keys,
+) -> Result<(Config, Node), ConfigErrors> {
+    let config = crate::config::read(doc, |_| true)?;
     let (root, _) = DeTable::parse_recoverable(doc.text());
-    Ok(Node::Table(described(&doc.record, &doc.root(root.get_ref()), keys)))
+    Ok((config, Node::Table(described(&doc.record, &doc.root(root.get_ref()), keys))))
 }
 
 /// The description among `types` that fits the table. Its required words select it, such as `kind`.

@@ -32,7 +32,7 @@ impl Secrets for Echo {
 }
 
 fn show(text: &str) -> Node {
-    effective(&Document::new(text, "t.toml", &Echo, true)).unwrap_or_else(|it| panic!("{it}"))
+    effective(&Document::new(text, "t.toml", &Echo, true)).unwrap_or_else(|it| panic!("{it}")).1
 }
 
 /// The plan without the positions in the file.
@@ -239,7 +239,7 @@ fn with_its_secrets_put_back_the_output_loads_to_the_same_plan() {
 fn defaults_are_filled_in_and_marked() {
     let effective = show(EVERY_TABLE);
     for line in [
-        "max_buffered_bytes = \"128MiB\"  # default",
+        "max_buffered_bytes = \"auto\"  # default",
         "address = \"a.invalid:8090\"",
         "settle = \"10s\"  # default",
         "slot = \"tidegate_columns\"  # default",
@@ -253,6 +253,21 @@ fn defaults_are_filled_in_and_marked() {
     }
     let json: serde_json::Value = serde_json::from_str(&effective.json()).unwrap();
     assert_eq!(json, serde_json::to_value(effective.toml().parse::<Table>().unwrap()).unwrap());
+}
+
+#[test]
+fn buffers_are_automatic_unless_a_size_is_stated() {
+    let parse = |keys: &str| {
+        let text =
+            starter("random", "/s").unwrap().replace("[daemon]", &format!("[daemon]\n{keys}"));
+        Config::parse(&text, "t.toml", &Echo).map(|config| config.has_auto_buffers)
+    };
+    assert!(parse("shards = 64").unwrap() && parse("max_buffered_bytes = \"Auto\"").unwrap());
+    assert!(!parse("max_buffered_bytes = \"128MiB\"").unwrap());
+    for wrong in ["\"most\"", "true", "\"${env:UNSET}\"", "1"] {
+        let errors = parse(&format!("max_buffered_bytes = {wrong}")).unwrap_err();
+        assert_eq!(errors.findings().len(), 1, "{errors}");
+    }
 }
 
 #[test]
@@ -272,7 +287,7 @@ fn no_secret_is_shown_however_it_is_given() {
 #[test]
 fn a_key_is_masked_until_it_is_described() {
     let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
-    let shown = effective_with(&doc, &Keys::new()).unwrap().toml();
+    let shown = effective_with(&doc, &Keys::new()).unwrap().1.toml();
     assert!(shown.contains("state_dir = \"***\"") && !shown.contains(SECRET), "{shown}");
     assert!(shown.contains("partitions_count = \"***\""), "{shown}");
 }

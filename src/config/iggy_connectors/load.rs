@@ -47,7 +47,7 @@ pub(crate) fn load(file: &Path, credentials: bool) -> Result<Validated, ConfigEr
 }
 
 /// The effective configuration. It would be incomplete if a source is refused.
-pub(crate) fn read_effective(file: &Path) -> Result<Node, ConfigErrors> {
+pub(crate) fn read_effective(file: &Path) -> Result<(Config, Node), ConfigErrors> {
     let Validated { config, text, .. } = load(file, true)?;
     config.refusals().map_or(Ok(()), Err)?;
     let environment = Opened::new(file)?.environment;
