@@ -19,6 +19,7 @@ use crate::config::{Config, ConfigError};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
 use crate::shard::admin_command::AdminRequest;
+use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
@@ -102,13 +103,7 @@ fn perform(
     args: &RunArgs,
     accept_gap: Vec<SourceKey>,
 ) -> Result<Ended, (Exit, String)> {
-    if !plan.daemon.core_dumps {
-        limits::refuse_core_dumps().map_err(usage)?;
-    }
-    limits::keep_free_memory();
-    if plan.mirrors.is_empty() {
-        limits::forgo_huge_pages();
-    }
+    prepare_memory(plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;
@@ -137,6 +132,7 @@ fn perform(
     warn(&plan.warnings);
     let progress = null_sink.clone();
     let mut notifier = Notifier::from_environment();
+    let mut trimmer = IdleTrimmer::start();
     let draining = Rc::new(Cell::new(false));
     let options = ControlOptions {
         sizing,
@@ -152,6 +148,7 @@ fn perform(
                 notifier.update(&board.overview(), board.now(), draining.get());
             }
             progress.iter().for_each(NullSink::show);
+            trimmer.poll();
         }),
         commands: Some((inbox, signal)),
         accept_gap,
@@ -166,6 +163,24 @@ fn perform(
         sink.finish().map_err(|why| (Exit::Findings, why))?;
     }
     Ok(outcome)
+}
+
+fn prepare_memory(plan: &Config) -> std::io::Result<()> {
+    if !plan.daemon.core_dumps {
+        limits::refuse_core_dumps()?;
+    }
+    limits::keep_free_memory();
+    if plan.mirrors.is_empty() {
+        limits::forgo_huge_pages();
+    }
+    if let Err(error) = allocator::limit_to(plan.daemon.max_buffered_bytes) {
+        tracing::warn!(
+            errno = error.raw_os_error(),
+            "address space for the buffers cannot be reserved, so freed buffers may stay resident \
+             beyond max_buffered_bytes; raise ulimit -v, or allow overcommit"
+        );
+    }
+    Ok(())
 }
 
 fn open_state(plan: &Config) -> Result<(StateFiles, StateDir), StateDirError> {

@@ -8,9 +8,9 @@ use std::io;
 
 /// mimalloc's `purge_delay`, by its number in the C library.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-/// The milliseconds after which free memory is returned to the kernel. Reply buffers are allocated
-/// and freed a hundred times a second. With the allocator's default of one second, mapping and
-/// zeroing them again cost up to a tenth of the CPU.
+/// The milliseconds after which the heap's free memory is returned to the kernel, unless large
+/// buffers need it earlier ([`super::allocator`]). With mimalloc's default of one second, a busy
+/// shard maps and zeroes the same pages again and again.
 const KEEP_FREE_MS: libc::c_long = 10_000;
 
 /// A lower limit is refused, because running out of descriptors would look like unreachable

@@ -12,6 +12,8 @@
 
 pub(crate) mod access;
 mod alarm;
+#[doc(hidden)]
+pub mod allocator;
 pub mod child;
 pub mod clock;
 pub mod conn;
