@@ -178,9 +178,16 @@ impl BatchBuilder {
             return taken;
         }
         if let Some(message) = self.message(self.last) {
-            taken.push(message);
+            taken.count_in(0, message.origin);
         }
-        self.blob.truncate(self.last);
+        // The smaller part is copied, because the message may fill a frame.
+        if self.last < self.blob.len() / 2 {
+            let head = self.blob.get(..self.last).unwrap_or_default().to_vec();
+            self.blob.drain(..self.last);
+            taken.blob = std::mem::replace(&mut self.blob, head);
+        } else {
+            taken.blob = self.blob.split_off(self.last);
+        }
         self.span = self.before;
         self.count = self.count.saturating_sub(1);
         taken

@@ -1,5 +1,7 @@
 //! A source's message after the transforms.
 
+use std::ops::Range;
+
 use super::scan::ScanError;
 use super::{Outcome, Scratch};
 use crate::config::Transform;
@@ -7,6 +9,13 @@ use crate::fanout::naming::{Named, Stripped};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
+use crate::iggy_wire::frame::MAX_REQUEST;
+
+/// A transformed payload of this size becomes its record's buffer instead of being copied to it. A
+/// larger one may be refused, and is then needed for the description.
+const MOVED: Range<usize> = (4 << 20)..MAX_REQUEST - HEADERS;
+/// Room for the user headers after such a payload.
+const HEADERS: usize = 128 << 10;
 
 /// A message with the route and the payload that the transforms gave it.
 pub(crate) struct Prepared<'r, M> {
@@ -131,7 +140,11 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         let Some(payload) = &self.payload else {
             return self.message.row.write_payload(out, self.stripped.as_slice());
         };
-        out.extend_from_slice(payload);
+        if MOVED.contains(&payload.len()) {
+            append_in_place(out, self.payload.take().unwrap_or_default());
+        } else {
+            out.extend_from_slice(payload);
+        }
         Ok(())
     }
 
@@ -153,5 +166,31 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
 
     fn mark_held(&mut self) {
         self.message.row.mark_held();
+    }
+}
+
+/// Appends `payload` to `out` in the payload's own buffer.
+#[cold]
+fn append_in_place(out: &mut Vec<u8>, mut payload: Vec<u8>) {
+    let len = payload.len();
+    payload.reserve_exact(out.len() + HEADERS);
+    payload.extend_from_slice(out);
+    payload.copy_within(..len, out.len());
+    payload[..out.len()].copy_from_slice(out);
+    payload.shrink_to(payload.len() + HEADERS);
+    *out = payload;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_payload_follows_what_the_record_has_whichever_is_longer() {
+        for (record, payload) in [("", "abc"), ("12", "abcde"), ("12345", "ab")] {
+            let mut out = record.as_bytes().to_vec();
+            append_in_place(&mut out, payload.into());
+            assert_eq!(out, format!("{record}{payload}").into_bytes());
+        }
     }
 }

@@ -281,6 +281,7 @@ impl Replay {
 
     /// The next message, or the read that it needs. The read is repeated until its chunk arrives.
     pub fn step(&mut self) -> Result<ReplayStep, SpillError> {
+        self.release();
         loop {
             let rest = self.window.get(self.at..).unwrap_or_default();
             if let Some((length, message)) = rest.split_first_chunk::<4>() {
@@ -304,6 +305,14 @@ impl Replay {
             }
             let tail = std::mem::take(&mut self.tail);
             self.extend(&tail);
+        }
+    }
+
+    /// Frees the last message if it is large. Its range is invalid afterwards.
+    #[inline]
+    pub(super) fn release(&mut self) {
+        if self.at >= LARGE {
+            self.window = self.window.split_off(std::mem::take(&mut self.at));
         }
     }
 

@@ -256,7 +256,11 @@ impl Stream {
             return self.row(number, relation, Op::Truncate, None, None).map(Some);
         }
         let Some(replay) = &mut self.replay else { return Ok(None) };
-        match replay.step()? {
+        let step = replay.step()?;
+        if !matches!(step, ReplayStep::Message(_)) {
+            self.lines.release();
+        }
+        match step {
             ReplayStep::Read(read) => Ok(Some(Item::Spill(read))),
             ReplayStep::Message(range) => match self.options.decoder {
                 _ if replay.bytes().get(range.start) == Some(&oversized::MARK) => {

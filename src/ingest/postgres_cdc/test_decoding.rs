@@ -165,18 +165,24 @@ impl Lines {
             return Err(StreamError::UnknownRelation { oid: known.oid, lsn: start });
         };
         if let Some(new) = change.new {
-            self.new.clear();
+            self.new.clear_for(new.text_len());
             for field in new.iter() {
                 field.value.add_to(&mut self.new).map_err(full)?;
             }
         }
         if let Some(old) = change.old {
-            self.old.clear();
+            self.old.clear_for(old.text_len() + table.columns.len());
             table.align(&old, &mut self.old).map_err(full)?;
         }
         let kind = if table.full { OldKind::Full } else { OldKind::Key };
         let new = change.new.map(|_| self.new.tuple());
         Ok((new, change.old.map(|_| (kind, self.old.tuple()))))
+    }
+
+    /// Frees the last tuples if they are large.
+    pub(super) fn release(&mut self) {
+        self.new.clear();
+        self.old.clear();
     }
 }
 

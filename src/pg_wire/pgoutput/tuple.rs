@@ -234,6 +234,12 @@ impl TupleBuilder {
         self.count = 0;
     }
 
+    /// Starts a new row of at most `bytes`, so that a large one does not grow by doubling.
+    pub(crate) fn clear_for(&mut self, bytes: usize) {
+        self.clear();
+        self.columns.reserve(bytes);
+    }
+
     /// Adds a NULL.
     pub fn null(&mut self) -> Result<(), Full> {
         self.mark(b'n')

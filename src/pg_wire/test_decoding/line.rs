@@ -147,6 +147,11 @@ impl<'a> Fields<'a> {
         )
     }
 
+    /// The bytes of the columns in the line. They take no more in a tuple.
+    pub(crate) fn text_len(&self) -> usize {
+        self.text.len()
+    }
+
     /// Whether there are no columns.
     pub fn is_empty(&self) -> bool {
         self.text.is_empty()

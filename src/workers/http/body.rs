@@ -129,6 +129,8 @@ fn inflate(gzip: &[u8], limit: u64) -> Result<Option<Vec<u8>>, Rejection> {
     let read = MultiGzDecoder::new(gzip).take(limit + 1).read_to_end(&mut payload);
     let length =
         read.map_err(|why| Rejection::Malformed(format!("the body is not gzip: {why}")))?;
+    // The budget counts the length, and the buffer has grown by doubling.
+    payload.shrink_to_fit();
     Ok((length as u64 <= limit).then_some(payload))
 }
 

@@ -179,10 +179,12 @@ impl Reader {
         encoder: &mut RowEncoder,
     ) -> Result<Next, ReadError> {
         if self.deferred.is_some() {
-            // A message that is half replayed continues, because nothing else frees its memory.
+            // A message that is half replayed continues once no ack can make room for it, because
+            // nothing else frees its memory.
             let is_half_read = self.stream.returning().1 >= READ_BYTES as usize / 2;
+            let must_continue = is_half_read && cx.batch.producer().in_flight() == 0;
             let is_full = cx.batch.is_blocked() || cx.batch.producer().is_window_full();
-            if let Some(op) = self.deferred.take_if(|_| is_half_read || !is_full) {
+            if let Some(op) = self.deferred.take_if(|_| must_continue || !is_full) {
                 self.spill(cx, op);
             }
         }

@@ -61,7 +61,7 @@ impl Stream {
         range: std::ops::Range<usize>,
     ) -> Result<Item<'_, '_>, StreamError> {
         let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
-        let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
+        let Some(replay) = &mut self.replay else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
         let start = tx.head.final_lsn;
         let line = |error| StreamError::Line { start, error };
@@ -74,6 +74,8 @@ impl Stream {
                     return Ok(Item::Nothing);
                 }
                 let (new, old) = self.lines.tuples(&change, &known, start)?;
+                // The tuples are a copy, so the line need not wait for the message to be written.
+                replay.release();
                 let filter = Filter { options: &self.options, counters: &mut self.counters };
                 filter.row(&self.relations, number, known.oid, known.op, new, old)
             }

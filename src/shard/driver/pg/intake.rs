@@ -4,8 +4,8 @@
 //! copy, a chunk is a run of CopyData messages, and other messages are returned one by one. The
 //! buffer always starts at a message boundary, so a header is parsed at most once per read.
 //!
-//! The buffer has [`BUFFER`] bytes. It grows only for a single larger message, and shrinks again
-//! afterwards.
+//! The buffer has [`BUFFER`] bytes. It grows only for a single larger message, which takes that
+//! memory with it.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -112,7 +112,7 @@ impl Intake {
         if end == 0 {
             return Ok(Front::Cut(self.size_at(0)?.unwrap_or(HEADER)));
         }
-        Ok(Front::Chunk(self.buffer.split_to(end).freeze()))
+        Ok(Front::Chunk(self.split(end)))
     }
 
     /// Skips the next message. Only its start is kept, and the rest is dropped as it arrives.
@@ -152,10 +152,13 @@ impl Intake {
     pub fn lend(&mut self, need: usize) -> BytesMut {
         let filled = self.buffer.len();
         let room = need.saturating_sub(filled).max(LEAST_ROOM);
-        let has_outgrown = self.allocated > 2 * BUFFER + SLACK && need <= BUFFER;
-        if self.buffer.capacity() - filled < room || has_outgrown {
+        if self.buffer.capacity() - filled < room {
             let slack = if need > BUFFER { SLACK } else { 0 };
-            self.renew((need + slack).max(filled + LEAST_ROOM).max(BUFFER), has_outgrown);
+            let capacity = (need + slack).max(filled + LEAST_ROOM).max(BUFFER);
+            // The memory is reused if no chunk shares it.
+            if !self.buffer.try_reclaim(capacity - filled) {
+                self.renew(capacity);
+            }
         }
         std::mem::take(&mut self.buffer)
     }
@@ -182,12 +185,18 @@ impl Intake {
         self.unwanted -= here;
     }
 
-    /// Resizes the buffer to `capacity`, reusing its memory if no chunk shares it.
-    fn renew(&mut self, capacity: usize, must_shrink: bool) {
-        let filled = self.buffer.len();
-        if !must_shrink && self.buffer.try_reclaim(capacity - filled) {
-            return;
+    /// Takes the first `len` bytes. A buffer that has grown for them is left to them, because the
+    /// next read may be far off and the budget counts only the message.
+    fn split(&mut self, len: usize) -> Bytes {
+        let front = self.buffer.split_to(len).freeze();
+        if self.allocated > 2 * BUFFER + SLACK {
+            self.renew(self.buffer.len().max(BUFFER));
         }
+        front
+    }
+
+    /// Moves the content to a new buffer.
+    fn renew(&mut self, capacity: usize) {
         let mut fresh = BytesMut::with_capacity(capacity);
         fresh.extend_from_slice(&self.buffer);
         self.buffer = fresh;
@@ -207,7 +216,7 @@ impl Intake {
         if size > self.buffer.len() {
             return Front::Cut(size);
         }
-        let mut message = self.buffer.split_to(size).freeze();
+        let mut message = self.split(size);
         let header = message.split_to(HEADER);
         Front::Message(header.first().copied().unwrap_or_default(), message)
     }
@@ -338,7 +347,8 @@ mod tests {
         assert!(buffer.capacity() >= need);
         buffer.extend_from_slice(&large[1000..]);
         intake.put_back(buffer);
-        assert_eq!(chunk_len(&intake.chunk(1 << 20, 8 << 20).unwrap()), large.len());
+        let Ok(Front::Chunk(chunk)) = intake.chunk(1 << 20, 8 << 20) else { panic!("cut") };
+        assert!(chunk.len() == large.len() && chunk.is_unique(), "it alone keeps its memory");
         let buffer = intake.lend(HEADER);
         assert!((BUFFER..=2 * BUFFER).contains(&buffer.capacity()), "{}", buffer.capacity());
     }
