@@ -343,6 +343,17 @@ impl Daemon {
         self.size("VmHWM:")
     }
 
+    /// Requires the peak memory that the README promises. The code counts with the most that a
+    /// release build has, because that of a test build is up to three times as large.
+    #[track_caller]
+    pub fn assert_promised_memory(&self, max_buffered_bytes: u64, largest_message: u64) {
+        const RELEASE_CODE: u64 = 16 << 20;
+        let peak = self.most_memory() - self.size("RssFile:").saturating_sub(RELEASE_CODE);
+        let promised = max_buffered_bytes + (64 << 20) + largest_message;
+        println!("at most {} MiB resident, {} MiB promised", peak >> 20, promised >> 20);
+        assert!(peak <= promised, "{} MiB resident, {} MiB promised", peak >> 20, promised >> 20);
+    }
+
     /// What is resident now and belongs to no file, bytes.
     pub fn memory(&self) -> u64 {
         self.size("RssAnon:")

@@ -272,6 +272,35 @@ fn a_message_larger_than_a_shard_may_buffer_goes_through_alone() {
 }
 
 #[test]
+fn large_messages_of_mixed_sizes_stay_within_the_promised_memory() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 3);
+    let rig = rig.with(|config| config.daemon("max_buffered_bytes", "36MiB").daemon("shards", 1));
+    let payload = bytes::Bytes::from(vec![7; 30 << 20]);
+    let sizes = [[3, 17, 9, 30], [12, 1, 25, 6], [7, 21, 2, 14]];
+    for (partition, sizes) in (0..).zip(sizes) {
+        for mib in sizes {
+            let message = Message {
+                id: mib as u128,
+                origin_timestamp: THEN,
+                payload: payload.slice(..mib << 20),
+                user_headers: Vec::new().into(),
+            };
+            pair.up.append(&rig.topic, partition, &[message]);
+        }
+    }
+    // The second start compares the last messages of both sides.
+    for _ in 0..2 {
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        ready(&mut daemon);
+        daemon.assert_promised_memory(36 << 20, 30 << 20);
+        daemon.stop();
+    }
+    rig.assert_exact();
+}
+
+#[test]
 fn balanced_delivers_every_message_to_some_partition() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 3).with(|config| config.source("partitions", "balanced"));

@@ -235,11 +235,9 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
         when(stage.pair.down.total(&topic, 1) >= 200)
     });
     stage.wait_confirmed(&mut daemon);
-    let peak = daemon.most_memory();
-    println!("{} MiB in the books, {} MiB resident at most", most / MIB, peak / MIB);
+    println!("{} MiB in the books", most / MIB);
     assert_eq!(over, 0, "the books passed their bound");
-    // The row as it is read, as it is written; as it comes back, as its message.
-    assert!(peak < 240 * MIB, "{} MiB resident at most", peak / MIB);
+    daemon.assert_promised_memory(14 * MIB, 40 * MIB);
     let ids: Vec<u64> =
         stage.pair.down.dump(&topic, 0, 0).iter().map(|message| id_of(&message.payload)).collect();
     assert_eq!(ids, (1..=200).collect::<Vec<_>>());
@@ -248,24 +246,19 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
 
 #[test]
 fn rows_that_fill_a_frame_each_stay_within_the_buffers_and_the_large_slot() {
-    // A line is there a third time, without its quotes.
-    // With `streaming` and `test_decoding`, the peak varies by one more row from run to run.
-    for (more, most) in [
-        ("", 128 + 64),
-        ("streaming = \"on\"", 128 + 2 * 64),
-        ("decoder = \"test_decoding\"", 128 + 3 * 64),
-    ] {
+    for more in ["", "streaming = \"on\"", "decoder = \"test_decoding\""] {
         let mut stage = stage(more);
-        stage.daemon = "log_level = \"info\"\nshards = 1".to_owned();
+        stage.daemon =
+            "log_level = \"info\"\nshards = 1\nmax_buffered_bytes = \"128MiB\"".to_owned();
         let mut daemon = stage.streaming();
-        stage
-            .pg
-            .sql("insert into big select n, repeat('x', 63000000) from generate_series(1, 5) n");
+        stage.pg.sql(
+            "insert into big select n, repeat('x', 1000000 * size) \
+             from unnest(array[63, 20, 63, 1, 45, 5, 63]) with ordinality as sizes (size, n)",
+        );
         stage.wait_confirmed(&mut daemon);
-        assert_eq!(stage.pair.down.total(&stage.topic("big"), 1), 5);
-        let peak = daemon.most_memory();
-        println!("{more}: {} MiB resident at most", peak / MIB);
-        assert!(peak < most * MIB, "{more}: {} MiB resident at most", peak / MIB);
+        assert_eq!(stage.pair.down.total(&stage.topic("big"), 1), 7);
+        println!("with {more:?}");
+        daemon.assert_promised_memory(128 * MIB, 63_000_000);
         daemon.stop();
     }
 }
