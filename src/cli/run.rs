@@ -112,6 +112,7 @@ fn perform(
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
+    limit_memory(&sizing);
     let info = Daemon::new(plan, sizing.shards());
     let mut announcer = Announcer::with_advisor(info.started_at, Advisor::new(plan));
     let refused = iggy_connectors::refusal_findings(plan, info.started_at);
@@ -173,14 +174,17 @@ fn prepare_memory(plan: &Config) -> std::io::Result<()> {
     if plan.mirrors.is_empty() {
         limits::forgo_huge_pages();
     }
-    if let Err(error) = allocator::limit_to(plan.daemon.max_buffered_bytes) {
+    Ok(())
+}
+
+fn limit_memory(sizing: &Sizing) {
+    if let Err(error) = allocator::limit_to(sizing.buffers, sizing.shards()) {
         tracing::warn!(
             errno = error.raw_os_error(),
             "address space for the buffers cannot be reserved, so freed buffers may stay resident \
              beyond max_buffered_bytes; raise ulimit -v, or allow overcommit"
         );
     }
-    Ok(())
 }
 
 fn open_state(plan: &Config) -> Result<(StateFiles, StateDir), StateDirError> {

@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! buffers in use + heap in use + free resident pages ≤ max_buffered_bytes + HEADROOM
+//!                                                      − SHARD_OVERHEAD for each shard
 //! ```
 //!
 //! The region has a lock, which is taken once for each large buffer and each MiB that the heap
@@ -29,9 +30,11 @@ use self::region::Region;
 
 /// The smallest buffer that comes from the region.
 const LARGE: usize = 128 << 10;
-/// The part of the process's 64 MiB that may be allocated or kept. The rest is for the code, the
-/// stacks and the heap's overhead.
-const HEADROOM: usize = 24 << 20;
+/// The part of the process's 64 MiB that may be allocated or kept. The rest is for the code and
+/// the other threads.
+const HEADROOM: u64 = 28 << 20;
+/// The heap's overhead for each shard. It comes out of the shard's reserve, which is rarely in use.
+const SHARD_OVERHEAD: u64 = 4 << 20;
 /// The smallest allocation that counts as heap in use. Smaller ones hold little and are frequent.
 const COUNTED: usize = 256;
 /// A thread reports its use of the heap when that has changed by this many bytes.
@@ -53,9 +56,10 @@ thread_local! {
 pub struct Allocator;
 
 /// Takes large buffers from a region from now on. After an error they stay on the heap.
-pub(crate) fn limit_to(max_buffered_bytes: u64) -> io::Result<()> {
-    let limit = usize::try_from(max_buffered_bytes).unwrap_or(usize::MAX).saturating_add(HEADROOM);
-    let region = Region::reserve(limit)?;
+pub(crate) fn limit_to(max_buffered_bytes: u64, shards: u16) -> io::Result<()> {
+    let overhead = SHARD_OVERHEAD * u64::from(shards);
+    let limit = max_buffered_bytes.saturating_add(HEADROOM).saturating_sub(overhead);
+    let region = Region::reserve(limit.try_into().unwrap_or(usize::MAX))?;
     REGION.get_or_init(|| region);
     Ok(())
 }
@@ -191,7 +195,7 @@ mod tests {
     /// The limit is so low that pages are returned all the time, also beside blocks in use.
     #[test]
     fn blocks_keep_their_bytes_through_every_resize_and_trim() {
-        limit_to(0).unwrap();
+        limit_to(0, 7).unwrap();
         let churn = |seed| {
             let (mut random, mut blocks) = (fastrand::Rng::with_seed(seed), Vec::new());
             let layout = |size| Layout::array::<u8>(size).unwrap();
