@@ -36,6 +36,7 @@ use super::wait::Waiter;
 use crate::bench::flags;
 use crate::bench::{finish, name_of, progress};
 use crate::cli::{Exit, report};
+use crate::config::budget::SHARD_BUFFERS;
 use crate::loopback::ServerVersion;
 
 /// A result from fewer runs is not reliable enough to quote.
@@ -449,6 +450,7 @@ impl Bench {
 
 fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) -> Value {
     let version = |side: Copier| side.brokers.server_version.to_string();
+    let default_buffers = SHARD_BUFFERS * u64::from(args.shards);
     super::machine(json!({
         "size": args.size,
         "record": args.record,
@@ -458,7 +460,7 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "duration_seconds": args.duration,
         "verify": name_of(args.verify),
         "max_batch_bytes": args.max_batch_bytes,
-        "max_buffered_bytes": bench.setting.buffers(),
+        "max_buffered_bytes": bench.overrides.max_buffered_bytes.unwrap_or(default_buffers),
         "left_at_default": bench.overrides.unset(),
         "round_trip_ms": args.round_trip,
         "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),

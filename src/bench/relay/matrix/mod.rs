@@ -104,7 +104,7 @@ fn measure(
     for turn in 1..=args.runs {
         for (column, name, who, bench) in &sides {
             let run = bench.measure(*who, &mut upstream)?;
-            complain(&format!("  run {turn} {}", run.line(name, row.size)));
+            complain(&format!("  run {turn}, {}", run.line(name, row.size)));
             figures.add(*column, run);
         }
         // The sides take turns at going first.
