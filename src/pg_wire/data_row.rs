@@ -48,6 +48,11 @@ impl<'a> Values<'a> {
         Values { rest: wire }
     }
 
+    /// The bytes of the remaining values.
+    pub fn wire_len(&self) -> usize {
+        self.rest.len()
+    }
+
     /// Passes `count` values and returns their bytes, unless one is NULL or incomplete.
     #[inline]
     pub fn split_off(&mut self, count: usize) -> Option<&'a [u8]> {

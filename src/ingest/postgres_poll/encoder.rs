@@ -41,7 +41,11 @@ pub(super) struct RowEncoder {
     /// For each column after the key, whether it is part of the message.
     is_kept: Vec<bool>,
     key_columns: Vec<String>,
+    /// The number of columns before those of the message.
+    skipped: usize,
     tuple: TupleBuilder,
+    /// `tuple` has the values of the next row already.
+    has_values: bool,
     read_at: TxHead,
     has_warned: bool,
 }
@@ -82,7 +86,9 @@ impl RowEncoder {
             .with_iggy(written.map(|(_, name)| IggyRows::Polled(name.clone()))),
             is_kept,
             key_columns: layout.identity.key_columns.clone(),
+            skipped,
             tuple: TupleBuilder::new(),
+            has_values: false,
             read_at: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us: 0 },
             has_warned: false,
         })
@@ -103,6 +109,7 @@ impl RowEncoder {
     ) -> Result<bool, SourceError> {
         let PageRow { id, key, values, unread } = page_row;
         match unread {
+            None if self.has_values => {}
             None => self.build_tuple(values)?,
             Some(_) => self.build_key_tuple(key)?,
         }
@@ -120,6 +127,22 @@ impl RowEncoder {
             Ok(()) => Ok(true),
             Err(declined) => self.handle_declined(batch, key, declined).map(|()| false),
         }
+    }
+
+    /// Takes the values of a DataRow ahead of [`RowEncoder::append`], and returns the start of the
+    /// row, which has its key. Call [`RowEncoder::forget_values`] after the row.
+    pub fn take_values(&mut self, body: &[u8]) -> Result<Vec<u8>, SourceError> {
+        let mut values = Values::new(body.get(2..).unwrap_or_default());
+        values.by_ref().take(self.skipped).for_each(drop);
+        self.tuple.clear_for(values.wire_len() + self.is_kept.len());
+        self.build_tuple(values).inspect_err(|_| self.tuple.clear())?;
+        self.has_values = true;
+        Ok(body[..body.len() - values.wire_len()].to_vec())
+    }
+
+    pub fn forget_values(&mut self) {
+        self.has_values = false;
+        self.tuple.clear();
     }
 
     #[inline]

@@ -20,12 +20,14 @@ mod tests;
 
 use std::sync::Arc;
 
+use bytes::Buf;
+
 use self::committer::Committer;
 use self::progress::{FORMAT, MAX_JOURNAL_BYTES, SavedTable};
 use self::table::{Request, Table};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::pg_io::{PgConnError, PgConnId, PgEvent};
-use super::pg_session::{ReadBuffer, Session};
+use super::pg_session::{READ_BYTES, ReadBuffer, Session};
 use super::postgres_cdc::setup::Finding;
 use super::postgres_cdc::source::errors::disconnected;
 use super::source::{
@@ -34,7 +36,7 @@ use super::source::{
 };
 use crate::batch::FeedId;
 use crate::config::{MAX_POLLED_TABLES, PollPlan, SourceMode, TableName};
-use crate::pg_wire::frame::Messages;
+use crate::pg_wire::frame::{HEADER, Messages};
 use crate::pg_wire::money;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{ServerError, data_row};
@@ -278,7 +280,15 @@ impl Source for PostgresPoll {
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         let Some(index) = self.paging() else { return Ok(Polled::Idle) };
-        let Some(chunk) = self.buffer.take(cx.batch.is_blocked()) else { return Ok(Polled::Idle) };
+        let Some(mut chunk) = self.buffer.take(cx.batch.is_blocked()) else {
+            return Ok(Polled::Idle);
+        };
+        // A chunk above the size of a read is a single message.
+        if chunk.len() > READ_BYTES as usize && chunk.first() == Some(&data_row::ROW) {
+            chunk.advance(HEADER);
+            self.tables[index].handle_large_row(&mut cx.batch, chunk)?;
+            return Ok(Polled::More);
+        }
         let (table, mut messages) = (&mut self.tables[index], Messages::new(&chunk));
         for (tag, body) in messages.by_ref() {
             match tag {

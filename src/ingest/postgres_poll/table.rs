@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::catalog::{self, Layout};
 use super::encoder::{PageRow, RowEncoder, protocol};
 use super::history::Sequence;
@@ -338,6 +340,21 @@ impl Table {
         Key::set(if page.moves_floor { progress.floor_mut() } else { &mut self.scan.cursor }, key);
         page.rows += 1;
         Ok(())
+    }
+
+    /// Takes the `body` of a large DataRow, and frees it before its message is written. Otherwise
+    /// the row, its tuple and its message would exist at once.
+    pub fn handle_large_row(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        body: Bytes,
+    ) -> Result<(), SourceError> {
+        let encoder = self.encoder.as_mut().ok_or_else(|| protocol("a row without columns"))?;
+        let head = encoder.take_values(&body)?;
+        drop(body);
+        let handled = self.handle_row(batch, &head, None);
+        self.encoder.iter_mut().for_each(RowEncoder::forget_values);
+        handled
     }
 
     /// Every row of the page is handled. A short page ends its range.

@@ -61,6 +61,24 @@ fn a_large_row_is_sent_and_one_that_fits_no_frame_is_held_and_named() {
 }
 
 #[test]
+fn rows_larger_than_the_buffers_arrive_whole_within_the_promised_memory() {
+    let mut stage = stage(ORDERS, "");
+    stage.daemon = "shards = 1\nmax_buffered_bytes = \"14MiB\"".to_owned();
+    // The usual request_timeout: a large send that takes its time is not repeated.
+    stage.cluster.clear();
+    stage.pg.sql(
+        "insert into orders (note) values (repeat('x', 40 << 20)), ('y'), (repeat('z', 1 << 20))",
+    );
+    let mut daemon = stage.start();
+    expect(&stage, &mut daemon, [1, 2, 3]);
+    daemon.assert_promised_memory(14 << 20, 40 << 20);
+    let notes = ["x".repeat(40 << 20), "y".to_owned(), "z".repeat(1 << 20)];
+    for (got, note) in stage.got("orders").iter().zip(notes) {
+        assert!(got.payload["data"]["note"] == note.as_str(), "a note of {} bytes", note.len());
+    }
+}
+
+#[test]
 fn a_page_larger_than_the_buffers_waits_in_the_server() {
     let mut stage = stage(ORDERS, "");
     stage.daemon = "shards = 1\nmax_buffered_bytes = \"32MiB\"".to_owned();
