@@ -134,6 +134,15 @@ impl Seal {
     }
 }
 
+/// Stores the largest timestamp delta of a validated record beside its [`Seal`].
+pub(super) fn write_longest(h: &mut [u8; BATCH_HEADER_LEN], delta: u32) {
+    put::<88, 4, 256>(h, delta.to_le_bytes());
+}
+
+pub(super) fn read_longest(h: &[u8; BATCH_HEADER_LEN]) -> u32 {
+    u32::from_le_bytes(get::<88, 4, 256>(h))
+}
+
 /// One frame inside a blob.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
@@ -204,13 +213,18 @@ pub(super) fn resettle(
     let frame = Frame::at(bytes, from)?;
     let (end, length) = (frame.end, frame.bytes.len());
     let timestamp_delta = frame.timestamp_delta.saturating_add(later);
+    let unchanged = (frame.offset_delta == offset_delta && later == 0).then_some(frame.checksum);
     if from != to {
         bytes.copy_within(from..end, to);
     }
+    if let Some(checksum) = unchanged {
+        return Some((length, checksum));
+    }
     let frame = bytes.get_mut(to..to.saturating_add(length))?;
     let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    put::<24, 4, 48>(h, offset_delta.to_le_bytes());
-    put::<28, 4, 48>(h, timestamp_delta.to_le_bytes());
+    // One store, because the hash loads these eight bytes at once and would wait for two.
+    let deltas = u64::from(offset_delta) | u64::from(timestamp_delta) << 32;
+    put::<24, 8, 48>(h, deltas.to_le_bytes());
     let checksum = XxHash3_64::oneshot(frame.get(8..)?);
     let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
     put::<0, 8, 48>(h, checksum.to_le_bytes());
@@ -266,6 +280,7 @@ impl BatchChecksum {
         self.used = const { FIELDS + 15 };
     }
 
+    #[inline]
     pub(super) fn add(&mut self, frame_checksum: u64) {
         if self.used > const { WAITING - 8 } {
             self.flush();

@@ -343,6 +343,8 @@ pub(super) struct Checked {
     pub(super) last: usize,
     /// The batch checksum for sending the record in place; `None` if it will probably be rewritten.
     pub(super) onward: Option<u64>,
+    /// The largest timestamp delta.
+    pub(super) longest: u32,
 }
 
 impl Checked {
@@ -392,13 +394,13 @@ pub(super) fn check(
         return refuse(base, "it holds no message".to_owned());
     }
     let frames = rest.get(BATCH_HEADER_LEN..length).unwrap_or_default();
-    let Walked { first_delta, last, onward } = walk(&header, producer, frames, verify)?;
+    let Walked { first_delta, last, onward, longest } = walk(&header, producer, frames, verify)?;
     let first = base.checked_add(u64::from(first_delta));
     if first.and_then(|f| f.checked_add(u64::from(header.message_count))).is_none() {
         return refuse(base, "its offsets pass the end of 64 bits".to_owned());
     }
     let frames = at.saturating_add(BATCH_HEADER_LEN)..at.saturating_add(length);
-    Ok(Checked { header, frames, first_delta, last, onward })
+    Ok(Checked { header, frames, first_delta, last, onward, longest })
 }
 
 /// What one pass over the frames finds; see [`Checked`].
@@ -406,6 +408,7 @@ struct Walked {
     first_delta: u32,
     last: usize,
     onward: Option<u64>,
+    longest: u32,
 }
 
 fn walk(
@@ -420,7 +423,7 @@ fn walk(
     }
     let is_alone = blob.len() > SMALL_RECORD;
     let mut onward = is_alone.then(|| BatchChecksum::new(&header.onward()));
-    let (mut at, mut last, mut first_delta) = (0, 0, 0);
+    let (mut at, mut last, mut first_delta, mut longest) = (0, 0, 0, 0);
     for nth in 0..header.message_count {
         let offset = |delta: u32| header.base_offset.saturating_add(u64::from(delta));
         let expected = nth.saturating_add(first_delta);
@@ -455,8 +458,8 @@ fn walk(
         if let Some(onward) = &mut onward {
             onward.add(frame.checksum);
         }
-        last = at;
-        at = frame.end;
+        (last, at) = (at, frame.end);
+        longest = frame.timestamp_delta.max(longest);
     }
     let offset = header.base_offset.saturating_add(u64::from(first_delta));
     if at != blob.len() {
@@ -471,7 +474,7 @@ fn walk(
     }
     // A record without its first messages is renumbered, so the checksum would not apply.
     let onward = onward.filter(|_| first_delta == 0).map(BatchChecksum::finish);
-    Ok(Walked { first_delta, last, onward })
+    Ok(Walked { first_delta, last, onward, longest })
 }
 
 #[cfg(test)]

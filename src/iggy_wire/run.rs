@@ -3,31 +3,33 @@
 //! ```text
 //! a poll reply      header frames | header frames | header frames …
 //! one record               frames                                     in place, by reference
-//! merged records       frames frames frames                           moved together, renumbered
+//! large records            frames |        frames |        frames     renumbered in place
+//! small records            frames frames frames                       moved together, renumbered
 //! ```
 //!
 //! A [`Run`] owns the buffer of its reply and hands out disjoint parts of it. So sent bytes are
-//! never written again, only unsent bytes are rewritten, and merging needs no extra memory. A batch
-//! merged from several replies has one part per reply. A record without its first messages is
+//! never written again, only unsent bytes are rewritten, and merging needs no extra memory. A
+//! merged batch has one part per reply and per large record. A record without its first messages is
 //! always renumbered before it is sent, or the destination would lose messages.
 
 mod found;
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use self::found::Found;
-use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, resettle};
+use super::blob::{
+    BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, read_longest, resettle,
+};
 use super::command::Polled;
 use super::record::{MessageView, RecordError, Relay, Verify};
 use crate::sabotage::{self, Sabotage};
 
-/// Most parts of one merged batch: bounds the list of a vectored write.
+/// The most replies in one merged batch.
 pub const PARTS_MOST: usize = 16;
-/// Records up to this length are always merged, because rewriting one costs less than a separate
-/// send.
+/// A merge moves records up to this length together. A larger one gets its own entry in the list
+/// of a vectored write.
 pub const SMALL_RECORD: usize = 64 * 1024;
 /// The most messages in a merged batch. Servers were observed to accept this many.
 pub const MERGED_MESSAGES_MOST: u32 = 100_000;
@@ -50,6 +52,8 @@ struct Front {
     first_offset: u64,
     count: u32,
     origin_timestamp: u64,
+    /// No message has a larger timestamp delta.
+    longest: u32,
     /// Bytes of its frames.
     len: usize,
     /// Present while the record is complete.
@@ -60,6 +64,8 @@ struct Front {
 #[derive(Clone, Copy, Debug)]
 struct Tail {
     first_offset: u64,
+    /// Its messages, including those that precede the reply.
+    count: u32,
     origin_timestamp: u64,
     /// The length of its header and frames.
     len: usize,
@@ -133,6 +139,7 @@ impl Front {
             first_offset: header.base_offset.saturating_add(u64::from(first.offset_delta)),
             count: header.message_count,
             origin_timestamp: header.origin_timestamp,
+            longest: read_longest(h),
             len: length.saturating_sub(BATCH_HEADER_LEN),
             seal: Seal::read(h),
         })
@@ -140,6 +147,11 @@ impl Front {
 
     fn next_offset(&self) -> u64 {
         self.first_offset.saturating_add(u64::from(self.count))
+    }
+
+    /// The origin timestamps of the record and of its newest message; `None` on overflow.
+    fn span(&self) -> Option<(u64, u64)> {
+        Some((self.origin_timestamp, self.origin_timestamp.checked_add(self.longest.into())?))
     }
 
     /// Header and frames.
@@ -182,6 +194,11 @@ impl Run {
         (self.last.len, all.saturating_sub(self.last.len))
     }
 
+    /// The messages of the record before the last, and those of the last up to the reply's end.
+    pub(crate) fn last_counts(&self) -> (Option<u32>, u32) {
+        (self.before.map(|before| before.count), self.last.count)
+    }
+
     /// Without the last record; `None` if it is the only one, or if one was dropped before.
     pub fn without_last(mut self) -> Option<Run> {
         let before = self.before.take()?;
@@ -208,15 +225,15 @@ impl Run {
         Some(self)
     }
 
-    /// The records and where their frames lie.
-    fn records(&self) -> impl Iterator<Item = (Front, Range<usize>)> {
+    /// The records and where their frames end.
+    fn records(&self) -> impl Iterator<Item = (Front, usize)> {
         let mut next = Some((self.front, 0_usize));
         std::iter::from_fn(move || {
             let (record, at) = next?;
             let end = at.saturating_add(record.len);
             next = Front::read(&self.bytes, end)
                 .map(|record| (record, end.saturating_add(BATCH_HEADER_LEN)));
-            Some((record, at..end))
+            Some((record, end))
         })
     }
 
@@ -316,7 +333,7 @@ struct Plan {
 
 impl Plan {
     /// Adds a record if it fits.
-    fn takes(&mut self, record: &Front, frames: &[u8], limits: &Limits) -> bool {
+    fn takes(&mut self, record: &Front, limits: &Limits) -> bool {
         let len = self.len.saturating_add(record.len);
         let size = BATCH_HEADER_LEN.saturating_add(len);
         let count = self.count.saturating_add(record.count);
@@ -326,14 +343,14 @@ impl Plan {
         }
         if self.records == 0 {
             // Alone it needs no span.
-            self.span = if is_large { None } else { span_of(record, frames) };
+            self.span = if is_large { None } else { record.span() };
         } else {
             let is_next = record.first_offset == self.next_offset;
             let fits = size <= limits.merged && count <= MERGED_MESSAGES_MOST;
             if is_large || !is_next || !fits || self.span.is_none() {
                 return false;
             }
-            let spans = self.span.zip(span_of(record, frames));
+            let spans = self.span.zip(record.span());
             let span = spans.map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
             // A frame's timestamp is a 32-bit delta from the batch's.
             let Some(span) = span.filter(|(old, new)| new.abs_diff(*old) <= u64::from(u32::MAX))
@@ -347,17 +364,6 @@ impl Plan {
         self.next_offset = record.next_offset();
         true
     }
-}
-
-/// The origin timestamps of a record and of its newest message; `None` if the latter overflows.
-fn span_of(record: &Front, frames: &[u8]) -> Option<(u64, u64)> {
-    let (mut longest, mut at) = (0, 0);
-    while let Some(frame) = Frame::at(frames, at) {
-        longest = longest.max(frame.timestamp_delta);
-        at = frame.end;
-    }
-    let oldest = record.origin_timestamp;
-    Some((oldest, oldest.checked_add(u64::from(longest))?))
 }
 
 impl Runs {
@@ -407,10 +413,8 @@ impl Runs {
     fn plan(&self, limits: &Limits) -> Plan {
         let mut plan = Plan::default();
         for run in self.runs.iter().take(PARTS_MOST) {
-            for (record, at) in run.records() {
-                let end = at.end;
-                let frames = run.bytes.get(at).unwrap_or_default();
-                if !plan.takes(&record, frames, limits) {
+            for (record, end) in run.records() {
+                if !plan.takes(&record, limits) {
                     return plan;
                 }
                 plan.rest = end;
@@ -433,20 +437,18 @@ impl Runs {
         };
         let mut merge = Merge::new(&header);
         let first_offset = self.first_offset()?;
-        let mut parts = VecDeque::with_capacity(plan.runs.saturating_add(1));
         for _ in 0..plan.runs {
             let Some(run) = self.runs.pop_front() else { break };
-            parts.push_back(merge.settle(run.front, run.bytes));
+            merge.settle(run.front, run.bytes);
         }
         if plan.rest > 0
             && let Some(run) = self.runs.front_mut()
         {
             let bytes = run.bytes.split_to(plan.rest.min(run.bytes.len()));
-            parts.push_back(merge.settle(run.front, bytes));
+            merge.settle(run.front, bytes);
             run.front.count = 0;
         }
-        let blob = parts.pop_front()?;
-        Some(merge.batch(blob, parts.into(), header, first_offset))
+        merge.batch(header, first_offset)
     }
 }
 
@@ -491,12 +493,12 @@ fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
         return Some(Batch { relay, records: 1, origin_timestamp, last });
     }
     let mut merge = Merge::new(&header);
-    let blob = match Frame::at(&frames, 0)?.offset_delta {
+    match Frame::at(&frames, 0)?.offset_delta {
         0 => merge.keep(frames),
         _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.keep(frames),
         _ => merge.settle(record, frames),
-    };
-    Some(merge.batch(blob, Vec::new(), header, record.first_offset))
+    }
+    merge.batch(header, record.first_offset)
 }
 
 /// A merged batch under construction.
@@ -504,6 +506,7 @@ struct Merge {
     /// Origin timestamp of the batch; no record of it has an older one.
     oldest: u64,
     sum: BatchChecksum,
+    parts: VecDeque<Bytes>,
     records: u32,
     /// Messages so far.
     count: u32,
@@ -514,12 +517,12 @@ struct Merge {
 impl Merge {
     /// `header` as it will be sent, but for the checksum.
     fn new(header: &BatchHeader) -> Merge {
-        let sum = BatchChecksum::new(header);
-        Merge { oldest: header.origin_timestamp, sum, records: 0, count: 0, last: 0 }
+        let (sum, parts) = (BatchChecksum::new(header), VecDeque::new());
+        Merge { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
     }
 
     /// Frames that are numbered from 0 already.
-    fn keep(&mut self, frames: BytesMut) -> Bytes {
+    fn keep(&mut self, frames: BytesMut) {
         let mut at = 0;
         while let Some(frame) = Frame::at(&frames, at) {
             self.sum.add(frame.checksum);
@@ -527,12 +530,12 @@ impl Merge {
             at = frame.end;
         }
         self.records = 1;
-        frames.freeze()
+        self.parts.push_back(frames.freeze());
     }
 
-    /// Moves together and renumbers, in place, the frames of `record`, which start the buffer, and
-    /// of the records after it.
-    fn settle(&mut self, mut record: Front, mut bytes: BytesMut) -> Bytes {
+    /// Renumbers in place the frames of `record`, which start the buffer, and of the records after
+    /// it. The headers between them are left out.
+    fn settle(&mut self, mut record: Front, mut bytes: BytesMut) {
         let (mut from, mut to) = (0, 0);
         loop {
             let later = record.origin_timestamp.saturating_sub(self.oldest);
@@ -549,16 +552,20 @@ impl Merge {
             let Some(next) = Front::read(&bytes, from) else { break };
             record = next;
             from = from.saturating_add(BATCH_HEADER_LEN);
+            if record.len > SMALL_RECORD {
+                self.parts.push_back(bytes.split_to(from).freeze().slice(..to));
+                (from, to) = (0, 0);
+            }
         }
         bytes.truncate(to);
-        bytes.freeze()
+        self.parts.push_back(bytes.freeze());
     }
 
-    fn batch(self, blob: Bytes, more: Vec<Bytes>, header: BatchHeader, first_offset: u64) -> Batch {
+    fn batch(mut self, header: BatchHeader, first_offset: u64) -> Option<Batch> {
         let header = BatchHeader { batch_checksum: self.sum.finish(), ..header };
-        let relay = Relay::merged(blob, more, header, first_offset);
+        let relay = Relay::merged(self.parts.pop_front()?, self.parts.into(), header, first_offset);
         let (records, last) = (self.records, self.last);
-        Batch { relay, records, origin_timestamp: header.origin_timestamp, last }
+        Some(Batch { relay, records, origin_timestamp: header.origin_timestamp, last })
     }
 }
 
@@ -614,6 +621,28 @@ mod tests {
         assert_eq!(batch.relay().header(), copy.header());
         assert_eq!(batch.relay().blob(), copy.blob());
         assert_eq!(batch.last().map(|last| (last.offset, last.id)), Some((10, 2)));
+    }
+
+    #[test]
+    fn large_records_are_merged_where_they_lie() {
+        let sizes = [70_000, 10, 70_000, 70_000, 10, 10];
+        let stored = |(offset, size): (u64, usize)| {
+            let (id, payload) = (offset.into(), &vec![7; size]);
+            let message =
+                Message { id, origin_timestamp: 9 - offset, payload, ..Message::default() };
+            build_record(&[message]).unwrap().stored(0, offset, 0).to_vec()
+        };
+        let records = (0..).zip(sizes).flat_map(stored).collect::<Vec<u8>>().into();
+        let mut polled = Polled { partition: 0, current_offset: 5, count: 6, records };
+        let mut runs = Runs::default();
+        runs.push(polled.take_run(Verify::Full).unwrap().unwrap());
+        let batch = runs.take(&ANY).unwrap().unwrap();
+        assert_eq!((batch.records(), batch.relay().more().len()), (6, 2));
+        assert_eq!(batch.last().map(|last| last.id), Some(5));
+        let sent =
+            super::super::record::scan(&batch.relay().stored(0, 0, 0), Verify::Full).unwrap();
+        let seen = sent[0].messages().map(|it| (it.offset, it.origin_timestamp, it.payload.len()));
+        assert!(seen.eq((0..).zip(sizes).map(|(offset, size)| (offset, 9 - offset, size))));
     }
 
     #[test]

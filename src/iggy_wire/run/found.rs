@@ -1,6 +1,7 @@
 //! The validation pass that turns a poll reply into a run.
 
 use super::{Front, Tail};
+use crate::iggy_wire::blob::write_longest;
 use crate::iggy_wire::record::{Checked, RecordError, Verify, check};
 
 /// What a pass over a reply found, up to the first hole.
@@ -23,10 +24,11 @@ impl Found {
         let (mut at, mut expected, mut is_whole) = (0, 0, true);
         while at < records.len() {
             let checked = check(records, at, expected, verify)?;
-            let seal = checked.seal();
-            let header = records.get_mut(at..).and_then(|rest| rest.first_chunk_mut());
-            if let Some((seal, header)) = seal.zip(header) {
-                seal.write(header);
+            if let Some(header) = records.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
+                write_longest(header, checked.longest);
+                if let Some(seal) = checked.seal() {
+                    seal.write(header);
+                }
             }
             is_whole &= at == 0 || checked.first_offset() == expected;
             if is_whole {
@@ -47,12 +49,14 @@ impl Found {
             first_offset,
             count: checked.header.message_count,
             origin_timestamp,
+            longest: checked.longest,
             len: frames,
             seal: checked.seal(),
         });
         self.before = self.last;
         self.last = Some(Tail {
             first_offset,
+            count: checked.first_delta.saturating_add(checked.header.message_count),
             origin_timestamp,
             len: checked.frames.end.saturating_sub(at),
             frame: frames.saturating_sub(checked.last),

@@ -15,6 +15,9 @@ const MAX_FRAMES: usize = 32;
 /// A batch that holds this many bytes takes no further frame.
 const ENOUGH: usize = 256 * 1024;
 
+/// The kernel refuses a write with more parts (`IOV_MAX`).
+const MAX_PARTS: usize = 1024;
+
 /// A numbered frame.
 pub struct Frame {
     /// Request number.
@@ -69,6 +72,7 @@ impl WriteBatch {
                 }
             }
         }
+        self.iov.truncate(MAX_PARTS);
     }
 
     /// Consumes `written` bytes, drops the completed frames and passes their numbers to `done`.
@@ -139,6 +143,17 @@ mod tests {
             assert_eq!(out, b"abcdefghijklm", "step {step}");
             assert_eq!(done, [1, 2, 3], "step {step}");
         }
+    }
+
+    #[test]
+    fn a_frame_of_very_many_parts_takes_several_writes() {
+        let mut long = frame(1, b"h", Some(b"t"));
+        long.bytes.more = vec![Bytes::from_static(b"m"); MAX_PARTS];
+        let mut batch = WriteBatch::default();
+        batch.fill_from(&mut [long].into());
+        assert_eq!(pointed(&mut batch).len(), MAX_PARTS);
+        batch.advance(MAX_PARTS, |_| panic!("two parts are left"));
+        assert_eq!(pointed(&mut batch), b"mm");
     }
 
     #[test]
