@@ -24,6 +24,13 @@ pub const FEED_SHARE: u64 = 256 << 10;
 
 /// What `max_buffered_bytes = "auto"` gives each shard if memory allows. It fills a long path.
 pub(crate) const SHARD_BUFFERS: u64 = 128 << 20;
+/// The size up to which a mirror's sends grow on a long path, unless `max_batch_bytes` is set. A
+/// poll reserves half as much again, and its reply must fit a frame of 64 MiB.
+pub(crate) const LARGEST_BATCH: u32 = 40 << 20;
+/// The size of such sends that shards are planned for. They grow only into memory that is free.
+pub(crate) const USUAL_BATCH: u32 = 8 << 20;
+/// The same limit for a routed source. It is lower, because merging copies the batches.
+pub(crate) const LARGEST_ROUTED_SEND: u32 = 16 << 20;
 
 /// So many shares are set aside even if they leave the pool less than half of the buffers.
 const FEW_SHARES: u64 = 64;
@@ -31,6 +38,11 @@ const FEW_SHARES: u64 = 64;
 /// The batches that a shard's pool should hold under `shards = "auto"`: one is sent while the next
 /// is read.
 const POOL_BATCHES: u64 = 2;
+
+/// The batch size to plan for, given a mirror's `max_batch_bytes`.
+pub(crate) fn planned_batch(max_batch_bytes: u32) -> u32 {
+    if max_batch_bytes == LARGEST_BATCH { USUAL_BATCH } else { max_batch_bytes }
+}
 
 /// `max_buffered_bytes` is too small for the shards and feeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -98,7 +98,8 @@ impl Config {
 
 /// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
 /// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`. The
-/// default of `max_buffered_bytes` follows the machine if it is for `"auto_buffers"`.
+/// defaults of `max_buffered_bytes` and of a mirror's `max_batch_bytes` are `"auto"` if it is for
+/// `"auto_buffers"`.
 pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,

@@ -116,6 +116,8 @@ pub(crate) struct DeliveryPlan {
     pub auto_create: bool,
     pub require_durable: RequireDurable,
     pub max_batch_bytes: u32,
+    /// Queued batches are merged into sends of up to this size, if the path calls for it.
+    pub max_send_bytes: u32,
     /// Batches that may have a send outstanding.
     pub max_in_flight_batches: u32,
     /// The first wait after a failure; it doubles up to `max_retry_interval`.
@@ -176,6 +178,7 @@ impl DeliveryPlan {
             auto_create: capture.auto_create,
             require_durable: capture.require_durable,
             max_batch_bytes: capture.max_batch_bytes,
+            max_send_bytes: capture.max_batch_bytes,
             max_in_flight_batches: capture.max_in_flight_batches,
             retry_interval: capture.retry_interval,
             max_retry_interval: capture.max_retry_interval,

@@ -49,7 +49,7 @@ impl Sizing {
     /// The sizing on this machine, given the partitions in the state files `found`.
     pub fn plan(config: &Config, found: &[FoundFile]) -> Result<Sizing, StartError> {
         let mut cpus = choose_cpus(config.daemon.shards, &allowed_cpus()?)?;
-        let batches = config.mirrors.iter().map(|source| source.max_batch_bytes);
+        let batches = config.mirrors.iter().map(|it| budget::planned_batch(it.max_batch_bytes));
         let batches = batches.chain(config.routed.iter().map(|it| it.delivery.max_batch_bytes));
         let demand = Demand {
             shards: config.daemon.shards,

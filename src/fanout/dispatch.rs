@@ -1,6 +1,6 @@
 //! The writer of one destination partition: a queue of records, with at most one batch in flight
-//! (I2). Records that wait when an ack arrives are merged into one batch. Large records are merged
-//! only if the round trip is long, because merging rewrites every message.
+//! (I2). Records that wait when an ack arrives are merged into one batch. `super::send_size` says
+//! up to which size.
 //!
 //! The writer knows the offset that the destination must assign next. An ack with another offset
 //! means a foreign writer or a hole, which the feed tells apart. After a lost reply or an
@@ -29,7 +29,7 @@ pub struct SendLimits {
     pub bytes: usize,
     /// Bytes of several records merged into one batch.
     pub merged: usize,
-    /// The round trip is long: large records are merged too.
+    /// Records above [`SMALL_RECORD`] are merged too, which a mirror always allows.
     pub is_far: bool,
 }
 
@@ -190,7 +190,7 @@ impl Writer {
         Ok(Some(relay))
     }
 
-    /// The next message by itself, after [`Writer::next`] has found it above a lowered limit.
+    /// The next message by itself, as a probe or because it exceeds a lowered limit.
     pub(crate) fn next_alone(
         &mut self,
         now: Millis,

@@ -11,8 +11,8 @@
 //! 3. `queues` sends the closed batches, in order per partition, and tracks the acks.
 //!
 //! [`ensure`] creates missing topics, [`failure`] classifies failed requests, and [`breaker`]
-//! suspends a failing destination. [`explain`] is a dry run of routing for one row. `send_limit`
-//! finds the largest send that a destination accepts, for both engines.
+//! suspends a failing destination. [`explain`] is a dry run of routing for one row. For both
+//! engines, `send_size` sizes the sends, and `send_limit` finds a destination's frame limit.
 
 pub mod admission;
 pub mod breaker;
@@ -31,6 +31,7 @@ pub(crate) mod producer;
 pub(crate) mod queues;
 pub mod route;
 pub(crate) mod send_limit;
+pub(crate) mod send_size;
 pub(crate) mod transform;
 pub(crate) mod writer;
 

@@ -11,9 +11,9 @@
 use std::time::Duration;
 
 use super::history::{end_of_log_read, fingerprint};
+use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
-use crate::iggy_wire::run::SMALL_RECORD;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
@@ -88,6 +88,7 @@ pub struct Reader {
     /// The server cuts a reply at its reservation.
     limits_bytes: bool,
     per_message: u64,
+    record: RecordSize,
     count: u32,
     /// The last reply brought nothing.
     was_empty: bool,
@@ -125,6 +126,7 @@ impl Reader {
             asked: None,
             limits_bytes: false,
             per_message: SIZE_GUESS,
+            record: RecordSize::default(),
             count: 1,
             was_empty: false,
             is_dense: false,
@@ -298,6 +300,18 @@ impl Reader {
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
     }
 
+    /// The messages of about `size` bytes that end with a record, and their expected bytes.
+    pub(crate) fn whole_records(&self, size: u64) -> (u64, u64) {
+        let count = self.record.round(size / self.per_message.max(1));
+        (count, count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK))
+    }
+
+    /// Limits a poll to `count` new messages. Its reservation stays.
+    pub(crate) fn shorten(&self, now: Millis, poll: PollRequest, count: u64) -> PollRequest {
+        let count = u32::try_from(count + u64::from(self.must_prove(now))).unwrap_or(u32::MAX);
+        PollRequest { count: poll.count.min(count), ..poll }
+    }
+
     fn reserve_for(&self, count: u64) -> u64 {
         let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
         expected.saturating_add(expected / 2).max(RESERVE_LEAST)
@@ -444,8 +458,8 @@ impl Reader {
         // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
         let cut = (count >= ask.count || self.limits_bytes) && self.end > until;
-        let probing = self.is_probing();
-        let run = if cut { run.and_then(|run| drop_cut_record(run, probing)) } else { run };
+        // An idle poll asks for one message. Its record is read again whole, to be sent unchanged.
+        let run = run.filter(|run| !(cut && self.is_probing() && run.last_and_rest().1 == 0));
         let Some(run) = run else {
             if self.end > self.cursor {
                 // The reply held only the overlap message or a partial record, so request more.
@@ -459,6 +473,7 @@ impl Reader {
             return Outcome::Idle;
         };
         self.cursor = run.next_offset();
+        self.record.handle_reply(&run);
         self.last = run.last().map(|last| fingerprint(&last));
         self.ahead = false;
         self.found(now, count);
@@ -514,12 +529,3 @@ impl Reader {
     }
 }
 
-/// Drops a cut last record if reading it again whole costs less than renumbering its rest. For a
-/// large record it costs more, and with a distant upstream a part of every round trip. `probing`
-/// marks an idle poll for a single message.
-fn drop_cut_record(run: Run, probing: bool) -> Option<Run> {
-    let (last, rest) = run.last_and_rest();
-    let is_alone = rest == 0;
-    let is_little = last <= SMALL_RECORD && last * 4 <= rest;
-    if (probing && is_alone) || is_little { run.without_last() } else { Some(run) }
-}

@@ -17,6 +17,7 @@ pub(crate) mod poller;
 pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
+mod record_size;
 pub(crate) mod source;
 pub(crate) mod worker_io;
 

@@ -37,6 +37,16 @@ impl Millis {
     }
 }
 
+impl Now {
+    /// Time since `earlier`, to the microsecond. The wall clock can be set, so it only refines the
+    /// monotonic one.
+    pub(crate) fn since(self, earlier: Now) -> Duration {
+        let (coarse, tick) = (self.mono.since(earlier.mono), Duration::from_millis(1));
+        let fine = Duration::from_micros(self.wall.0.saturating_sub(earlier.wall.0));
+        fine.clamp(coarse.saturating_sub(tick), coarse.saturating_add(tick))
+    }
+}
+
 impl Add<Duration> for Millis {
     type Output = Millis;
     fn add(self, rhs: Duration) -> Millis {
@@ -94,6 +104,14 @@ pub(crate) fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_step_of_the_wall_clock_changes_a_duration_by_one_tick_at_most() {
+        let at = |mono, wall| Now { mono: Millis(mono), wall: UnixMicros(wall) };
+        let since = |now: Now| now.since(at(10, 50_000)).as_micros();
+        assert_eq!([at(10, 50_070), at(15, 54_300)].map(since), [70, 4_300]);
+        assert_eq!([at(15, 0), at(15, u64::MAX)].map(since), [4_000, 6_000]);
+    }
 
     #[test]
     fn timestamps_read_as_rfc_3339() {

@@ -88,7 +88,7 @@ fn show_prints_defaults_and_no_secret() {
     let json: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json, as_json(&toml));
     assert_eq!(json["admin"]["token"], "***");
-    assert_eq!(json["sources"]["mirror"]["max_batch_bytes"], "8MiB");
+    assert_eq!(json["sources"]["mirror"]["max_batch_bytes"], "auto");
 }
 
 fn as_json(toml: &str) -> Value {

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
-use tidegate::loopback::Crash;
+use tidegate::loopback::{Crash, Fault, Scope, Times};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use crate::support::schema::violations;
 use crate::support::stage::{Got, got_in, limit};
 use crate::support::{
-    ADMIN_TOKEN, Daemon, Home, Pair, Port, eventually, throughout, unique_topic, when,
+    ADMIN_TOKEN, Daemon, Home, Loopbacks, Pair, Port, eventually, throughout, unique_topic, when,
 };
 
 const STEADY: &str = "interval = \"10ms\"\nmessages_range = [5, 15]\n";
@@ -90,6 +90,24 @@ fn source(daemon: &Daemon, what: &str, is_it: impl Fn(&Value) -> bool) -> Value 
 
 fn json(daemon: &Daemon, path: &str) -> Value {
     serde_json::from_str(&daemon.get(path).expect("an answer").1).expect("JSON")
+}
+
+#[test]
+fn slow_acks_enlarge_the_sends_unless_max_batch_bytes_is_set() {
+    const LOAD: &str = "interval = \"0s\"\npayload_size = 100000\nmax_count = 200\n";
+    let sends = |keys: &str| {
+        let Loopbacks { pair, down, .. } = Loopbacks::start("slow acks")?;
+        down.fault(Fault::Slow(Duration::from_millis(400)), Scope::sends(), Times::UntilCleared);
+        let rig = Rig { home: Home::new(), pair, topic: unique_topic("random") };
+        rig.configure(&format!("{LOAD}{keys}"));
+        let _daemon = rig.start();
+        eventually(limit(), "every ack", || when(down.acked().messages >= 200));
+        assert_eq!(rig.count(), 200);
+        Some(down.acked().sends)
+    };
+    // Ten or eleven messages make 1 MiB.
+    let Some((auto, fixed)) = sends("").zip(sends("max_batch_bytes = \"1MiB\"")) else { return };
+    assert!(auto < 18 && fixed >= 18, "{auto} and {fixed} sends");
 }
 
 #[test]

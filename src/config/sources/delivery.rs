@@ -6,6 +6,7 @@ use super::{
     SourceTable, check_retry_order, policy, read_batch_bytes, read_cluster_key,
     read_on_corrupt_state,
 };
+use crate::config::budget::LARGEST_ROUTED_SEND;
 use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
 use crate::config::value::show_duration;
@@ -84,11 +85,13 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         let advice = "lower commit_stop_grace or raise drain_timeout";
         section.fail("commit_stop_grace", words(seen, expected, advice));
     }
+    let batch_bytes = read_batch_bytes(section);
     // The fields that may return early come last, so that every key is checked.
     Some(DeliveryPlan {
         auto_create: section.boolean_or("auto_create", true),
         require_durable: policy(section, "require_durable", &REQUIRE_DURABLE),
-        max_batch_bytes: read_batch_bytes(section, 1 << 20),
+        max_batch_bytes: batch_bytes.unwrap_or(1 << 20),
+        max_send_bytes: batch_bytes.unwrap_or(LARGEST_ROUTED_SEND),
         max_in_flight_batches: section.count_or("max_in_flight_batches", MAX_IN_FLIGHT_BATCHES, 8),
         retry_interval,
         max_retry_interval,

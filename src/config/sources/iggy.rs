@@ -83,6 +83,7 @@ pub(super) fn read(
     key: &str,
     section: &Section<'_>,
     clusters: &Clusters,
+    auto_batch_bytes: u32,
     edges: &mut Vec<Edge>,
 ) -> Option<MirrorPlan> {
     section.refuse_unknown(KEYS, LATER);
@@ -118,7 +119,7 @@ pub(super) fn read(
         degraded_after: interval("degraded_after", 60),
         commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
         verify_checksums: section.boolean_or("verify_checksums", true),
-        max_batch_bytes: read_batch_bytes(section, 8 << 20),
+        max_batch_bytes: read_batch_bytes(section).unwrap_or(auto_batch_bytes),
         on_offset_expired: policy(section, "on_offset_expired", &OFFSET_EXPIRED),
         on_history_changed: policy(section, "on_history_changed", &HISTORY_CHANGED),
         on_destination_lost: policy(section, "on_destination_lost", &DESTINATION_LOST),

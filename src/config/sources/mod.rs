@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::poller::{elasticsearch, influxdb};
+use super::budget::{LARGEST_BATCH, USUAL_BATCH};
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
@@ -146,7 +147,9 @@ pub(super) fn read(
             }
             None if section.has("kind") => {}
             Some((_, None)) | None => {
-                let plan = iggy::read(key, &section, clusters, &mut sources.edges);
+                // The released `Plan` cannot say "auto", and keeps its default.
+                let auto = if is_available("auto_buffers") { LARGEST_BATCH } else { USUAL_BATCH };
+                let plan = iggy::read(key, &section, clusters, auto, &mut sources.edges);
                 plan.iter().for_each(|plan| import::check_mirror(&section, plan));
                 sources.mirrors.extend(plan.filter(|_| named).map(Arc::new));
             }
@@ -266,17 +269,22 @@ const MIN_BATCH_BYTES: u64 = 4 << 10;
 /// Iggy's frame limit of 64 MiB, less the headers around a batch.
 const MAX_BATCH_BYTES: u64 = 60 << 20;
 
-/// `max_batch_bytes`, in its range.
-fn read_batch_bytes(section: &Section<'_>, default: u32) -> u32 {
-    let bytes = section.size("max_batch_bytes");
-    let bytes = section.bytes_or("max_batch_bytes", bytes, default.into());
+/// `max_batch_bytes`, in its range. `None` stands for `"auto"`.
+fn read_batch_bytes(section: &Section<'_>) -> Option<u32> {
+    let written = section.value("max_batch_bytes").map(|it| it.get_ref().as_str());
+    if written.is_none_or(|text| text.is_some_and(|text| text.eq_ignore_ascii_case("auto"))) {
+        section.or("max_batch_bytes", None, "auto".to_owned());
+        return None;
+    }
+    let bytes = section.size("max_batch_bytes")?;
+    section.bytes_or("max_batch_bytes", Some(bytes), bytes);
     if !(MIN_BATCH_BYTES..=MAX_BATCH_BYTES).contains(&bytes) {
         let expected = format!("{} to {}", show_size(MIN_BATCH_BYTES), show_size(MAX_BATCH_BYTES));
-        let advice = "choose a size in that range; 8MiB suits most links";
+        let advice = "choose a size in that range, or \"auto\" to size sends by the path";
         section.fail("max_batch_bytes", words(show_size(bytes), expected, advice));
-        return default;
+        return None;
     }
-    u32::try_from(bytes).unwrap_or(default)
+    u32::try_from(bytes).ok()
 }
 
 fn read_on_corrupt_state(section: &Section<'_>) -> OnCorruptState {

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 pub use self::notices::Notice;
 use self::notices::NoticeLog;
+pub use self::refused::Written;
 use self::refused::{RefusedRows, dead_letter};
 use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
@@ -34,7 +35,7 @@ use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Groups, Label};
 use super::partition::PartitionRequest;
-use super::queues::{Outside, PartitionQueues, QueueId, QueueOptions};
+use super::queues::{Outside, PartitionQueues, QueueId, QueueOptions, SendBounds};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use super::transform::Scratch;
 use crate::batch::TopicName;
@@ -43,19 +44,6 @@ use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, SendTo};
 use crate::time::Millis;
-
-/// The result of adding a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Written {
-    /// The message is in the batch.
-    Added,
-    /// The message fits no frame, and blocks its partition of this destination.
-    Held(DestId),
-    /// The message exceeds the frame limit and was dropped.
-    Dropped,
-    /// The message has at least this size and fits no frame. The caller adds a dead letter.
-    DeadLetter(DestId, usize),
-}
 
 /// The accumulator and sender of one feed.
 #[derive(Debug)]
@@ -381,9 +369,17 @@ impl Producer {
         self.queues.in_flight()
     }
 
-    /// `max_in_flight_batches` batches have a send outstanding.
+    pub(crate) fn set_bounds(&mut self, bounds: SendBounds) {
+        self.queues.bounds = bounds;
+    }
+
+    /// How many batches may have a send outstanding.
+    pub(crate) fn window(&self) -> usize {
+        self.plan.max_in_flight_batches as usize * self.queues.bounds.window_factor
+    }
+
     pub(crate) fn is_window_full(&self) -> bool {
-        self.in_flight() >= self.plan.max_in_flight_batches as usize
+        self.in_flight() >= self.window()
     }
 
     /// Requests outstanding.

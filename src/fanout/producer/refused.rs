@@ -10,6 +10,19 @@ use crate::fanout::destinations::{DestId, Destination, Destinations};
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
 
+/// The result of adding a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Written {
+    /// The message is in the batch.
+    Added,
+    /// The message fits no frame, and blocks its partition of this destination.
+    Held(DestId),
+    /// The message exceeds the frame limit and was dropped.
+    Dropped,
+    /// The message has at least this size and fits no frame. The caller adds a dead letter.
+    DeadLetter(DestId, usize),
+}
+
 /// Pairs of reason and destination whose first refused row is logged (I5).
 const MAX_LOGGED: usize = 256;
 /// Descriptions that wait for the partition count of a topic (I5).

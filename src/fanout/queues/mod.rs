@@ -10,11 +10,12 @@
 //! * At most `concurrent` sends are outstanding. The oldest head goes first, so no queue starves.
 //!   Destinations with recent failures get at most half of those sends.
 //! * With `concurrent = 1`, no group overtakes the oldest one, even if that one is blocked.
-//! * Groups are merged into one send up to the size of a batch, or split to fit a frame limit.
+//! * Groups are merged into one send or split, to fit [`SendBounds`] and a frame limit.
 //! * Groups placed by an old partition count are sent before any is placed by the new count.
 //! * A batch is complete when none of its groups remains ([`PartitionQueues::complete`]).
 
 mod ledger;
+mod options;
 mod place;
 mod queue;
 mod scheduler;
@@ -24,13 +25,14 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::Duration;
 
 use self::ledger::Ledger;
+pub use self::options::QueueOptions;
+pub(crate) use self::options::SendBounds;
 use self::place::{PlaceCtx, Placer};
 use self::queue::{Confirmed, Item, Queue, Sealed};
 use self::scheduler::Scheduler;
-use super::admission::{Disposition, Reason};
+use super::admission::Reason;
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Content, Group, Target};
@@ -49,23 +51,6 @@ impl QueueId {
     pub fn number(self) -> u32 {
         self.0
     }
-}
-
-/// The limits and policies of the queues.
-#[derive(Clone, Copy, Debug)]
-pub struct QueueOptions {
-    /// The maximum number of outstanding sends.
-    pub concurrent: usize,
-    /// First pause after a failure.
-    pub retry_first: Duration,
-    /// Longest pause.
-    pub retry_longest: Duration,
-    /// Queued groups are merged into one send of up to this many bytes.
-    pub most_together: usize,
-    /// The policy for a message whose partition id is out of range.
-    pub outside: Disposition,
-    /// Messages name their partition by id, so a queue waits if its partition disappears.
-    pub by_id: bool,
 }
 
 /// A record to send.
@@ -131,6 +116,7 @@ pub struct Outside {
 #[derive(Debug)]
 pub struct PartitionQueues {
     options: QueueOptions,
+    pub(crate) bounds: SendBounds,
     placer: Placer,
     scheduler: Scheduler,
     ledger: Ledger,
@@ -153,8 +139,10 @@ pub struct PartitionQueues {
 impl PartitionQueues {
     /// An empty set of queues.
     pub fn new(options: QueueOptions) -> PartitionQueues {
+        let merged = options.most_together;
         PartitionQueues {
             options,
+            bounds: SendBounds { merged, split: usize::MAX, window_factor: 1 },
             placer: Placer::default(),
             scheduler: Scheduler::new(options.by_id, options.concurrent == 1),
             ledger: Ledger::default(),
@@ -552,10 +540,11 @@ impl PartitionQueues {
         let (dest, record) = (queue.dest, table.at_mut(queue.dest));
         let partition = queue.target(record.partitions()?, self.options.by_id)?;
         let most = record.most_record - (MAX_REQUEST - self.limit.poll(now));
+        let most = if split::has_large_message(queue) { most } else { most.min(self.bounds.split) };
         if most < record.most_record {
             split::fit_head(queue, &mut self.ledger, most);
         }
-        let sealed = queue.seal(self.options.most_together.min(most), ordered, below)?;
+        let sealed = queue.seal(self.bounds.merged.min(most), ordered, below)?;
         self.first_unsent = sealed.batches.iter().map(|n| n + 1).fold(self.first_unsent, u64::max);
         let (relay, suspect) = (sealed.relay.clone(), record.is_suspect());
         (queue.outstanding, queue.suspect, queue.sent_to) = (true, suspect, partition);

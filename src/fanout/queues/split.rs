@@ -8,6 +8,18 @@ use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Record, Verify, scan};
 
+/// A batch of the default size exceeds this only by a large message.
+const LARGE_GROUP: usize = 4 << 20;
+
+/// Whether the queue's next record is one such group. A split would hold its message three times.
+pub(super) fn has_large_message(queue: &Queue) -> bool {
+    match (&queue.sealed, queue.head()) {
+        (Some(sealed), _) => sealed.batches.len() == 1 && sealed.relay.len() > LARGE_GROUP,
+        (None, Some(Content::Batch(group))) => group.record_len() > LARGE_GROUP,
+        (None, _) => false,
+    }
+}
+
 /// Makes the queue's next record at most `most` bytes long, unless that is a single message.
 #[cold]
 pub(super) fn fit_head(queue: &mut Queue, ledger: &mut Ledger, most: usize) {

@@ -3,10 +3,12 @@
 mod random;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::queue::SOON_LONGEST;
 use super::*;
 use crate::config::BreakerPlan;
+use crate::fanout::admission::Disposition;
 use crate::fanout::ensure::TopicFacts;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};

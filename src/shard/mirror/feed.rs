@@ -336,7 +336,7 @@ impl Feed {
         let Feed { parts, poller, resume, .. } = self;
         if reply.is_ok() {
             ctx.conns.proven(conn);
-            if parts.rtt.handle_reply(purpose, ctx.now.mono) {
+            if parts.rtt.handle_reply(purpose, ctx.now) {
                 ctx.conns.near(conn);
             }
         }

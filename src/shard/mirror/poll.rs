@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::gap::GapDetector;
 use super::parts::{Flow, Parts, Transition, fail};
 use super::send::is_moving;
-use crate::config::budget::FEED_SHARE;
+use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
 use crate::ingest::iggy::Outcome;
@@ -18,10 +18,6 @@ use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
-/// How many replies a feed holds: one that is being sent, and one that is ready.
-const REPLIES_AHEAD: usize = 2;
-/// The read-ahead limit on a long round trip, while less than a full batch is buffered.
-const REPLIES_FAR_AHEAD: usize = PARTS_MOST;
 /// The pause between polls of a log that returns less than it held.
 const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -128,7 +124,11 @@ impl Poller {
         let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage);
         // During an outage one message is enough to see whether it has ended.
         let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
-        let target = u64::from(parts.plan.max_batch_bytes).min(room / 2);
+        let size = poll_size(parts);
+        let (count, bytes) = parts.reader.whole_records(size);
+        // A small poll reserves for a usual one, so that a rare large message fits its reply.
+        let most = u64::from(parts.plan.max_batch_bytes).min(room / 2);
+        let target = bytes.max(USUAL_BATCH.into()).min(most);
         parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
         let Some(mut poll) = parts.reader.ask(now, target) else {
             return ctx.wake(Some(parts.reader.next_at()));
@@ -152,7 +152,7 @@ impl Poller {
             && !is_outage
             // A large message without room must keep its place in the fair queue.
             && poll.reserve <= room.max(FEED_SHARE)
-            && self.wait.queue_up(ctx, (parts.id, &parts.plan), conns, backlog, target)
+            && self.wait.queue_up(ctx, (parts.id, &parts.plan.key), conns, backlog, (size, most))
         {
             return;
         } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {
@@ -164,7 +164,9 @@ impl Poller {
             }
             return;
         }
-        parts.reader.asked_at(ctx.now.mono, poll);
+        let count = if parts.rtt.poll_size.wants_probe() { 1 } else { count };
+        let poll = parts.reader.shorten(now, poll, count);
+        parts.reader.asked_at(now, poll);
         parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
     }
 
@@ -219,6 +221,7 @@ impl Poller {
 
     pub fn handle_poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, polled: Polled) -> Flow {
         let (bytes, asked, answered) = (polled.body_len(), parts.partition, polled.partition);
+        parts.rtt.handle_poll(bytes);
         let outcome = if answered == asked {
             parts.reader.replied(ctx.now.mono, polled)
         } else {
@@ -352,6 +355,8 @@ impl Poller {
         let is_poll = purpose == Purpose::Poll;
         if is_poll {
             ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
+            // Its size may have been the cause.
+            parts.rtt.poll_size.restart();
         } else {
             self.forget_queries();
         }
@@ -390,13 +395,23 @@ impl Poller {
     }
 }
 
+/// The bytes to poll for: what upstream's delay calls for, and enough that the replies which a feed
+/// may hold fill two sends with room to spare.
+fn poll_size(parts: &Parts) -> u64 {
+    let most = u64::from(parts.plan.max_batch_bytes);
+    let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);
+    parts.rtt.poll_size.bytes().max(part).min(most)
+}
+
 /// Whether enough is read, or being read, for the next send.
 fn has_read_ahead(parts: &Parts) -> bool {
-    let has_batch = parts.writer.waiting() >= u64::from(parts.plan.max_batch_bytes);
-    let most = match parts.rtt.is_far() && !has_batch {
+    // A reply of whole records may have as little as half of the size that was wanted.
+    let size = parts.rtt.send_size.bytes().min(parts.plan.max_batch_bytes.into());
+    let most = match parts.writer.waiting() + poll_size(parts).min(size) / 2 > size {
         _ if parts.buffers.has_slot() => 1,
-        true => REPLIES_FAR_AHEAD,
-        false => REPLIES_AHEAD,
+        // One that is being sent, and one that is ready.
+        true => 2,
+        false => PARTS_MOST,
     };
     parts.reader.is_waiting() || parts.buffers.polls.replies() >= most
 }

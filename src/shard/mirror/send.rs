@@ -40,15 +40,25 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     // On 0.10 the client names a partition in a balanced send too.
     let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
     let now = ctx.now.mono;
+    // A poll brings about one send's size. The slack keeps a small rest from going by itself.
+    let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
     let limits = SendLimits {
         bytes: ctx.send_limit.poll(now) - overhead,
-        merged: parts.plan.max_batch_bytes as usize,
-        is_far: parts.rtt.is_far(),
+        merged: size.min(parts.plan.max_batch_bytes.into()) as usize,
+        is_far: true,
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
-    match parts.writer.next(now, limits).or_else(|_| parts.writer.next_alone(now, whole_frame)) {
+    let writer = &mut parts.writer;
+    // A probe frees no memory, and larger sends would find none.
+    let is_probe = parts.rtt.send_size.wants_probe() && !ctx.budget.is_contended();
+    let next = match is_probe {
+        true => writer.next_alone(now, whole_frame),
+        false => writer.next(now, limits).or_else(|_| writer.next_alone(now, whole_frame)),
+    };
+    match next {
         Ok(None) => ctx.wake(parts.writer.next_at()),
         Ok(Some(record)) => {
+            parts.rtt.is_probing = is_probe;
             parts.poison.acked_before = *ctx.acked_at;
             parts.oversize.sent = (overhead + record.len(), record.count());
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
@@ -94,6 +104,7 @@ pub(super) fn abandon(parts: &mut Parts, ctx: &mut Ctx<'_>, is_unanswered: bool)
 
 fn unanswered(parts: &mut Parts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
     parts.ledger.error(format!("outcome of a send is unknown: {why}"));
+    parts.rtt.send_size.restart();
     abandon(parts, ctx, true);
     Err(Transition::Restart)
 }
@@ -130,7 +141,7 @@ fn handle_ack(parts: &mut Parts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) ->
 fn advance(parts: &mut Parts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
     check_order(parts, batch.first_offset())?;
     parts.ledger.advance(ctx, batch);
-    parts.rtt.handle_ack(batch.records());
+    parts.rtt.handle_ack(batch.records(), batch.len() as u64);
     parts.oversize.handle_ack(ctx, &parts.plan.key);
     parts.health.moved(ctx.now.mono);
     parts.health.clear_failures();
@@ -184,7 +195,10 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
             let detail = format!("the destination refused {what}");
             match error.is_bad_record() {
                 true => fail(reason::BAD_RECORD, detail),
-                false if error.is_too_large() => hold(reason::BATCH_REFUSED, detail),
+                false if error.is_too_large() => {
+                    parts.rtt.send_size.handle_too_large(parts.oversize.sent.0 as u64);
+                    hold(reason::BATCH_REFUSED, detail)
+                }
                 false => hold(reason::SEND_REFUSED, detail),
             }
         }

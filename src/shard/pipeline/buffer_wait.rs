@@ -11,13 +11,10 @@ use std::time::Duration;
 
 use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
-use crate::config::MirrorPlan;
 use crate::config::budget::FEED_SHARE;
 use crate::shard::event::{ConnId, Wake};
 use crate::time::Millis;
 
-/// The reply size that is worth waiting for.
-const WORTHWHILE: u64 = 4 << 20;
 /// A backlog up to this size is read sooner in a few small polls.
 const BURST: u64 = 4 * FEED_SHARE;
 /// The pool must have room for this many large replies.
@@ -91,20 +88,20 @@ impl BufferWait {
         self.is_starved
     }
 
-    /// Returns true if the feed is to wait instead of polling `room` bytes of its `backlog`.
+    /// Returns true if the feed is to wait for a poll of `size` bytes of its `backlog`, instead of
+    /// polling `room` bytes.
     pub fn queue_up(
         &mut self,
         ctx: &mut Ctx<'_>,
-        (feed, plan): (FeedId, &MirrorPlan),
+        (feed, source): (FeedId, &SourceKey),
         conns: [ConnId; 2],
         backlog: u64,
-        room: u64,
+        (size, room): (u64, u64),
     ) -> bool {
         let now = ctx.now.mono;
-        let most = u64::from(plan.max_batch_bytes).min(ctx.budget.ceiling() / AT_ONCE);
-        let wanted = backlog.min(WORTHWHILE).min(most);
+        let wanted = backlog.min(size).min(ctx.budget.ceiling() / AT_ONCE);
         let queue = &mut ctx.budget.wait_queue;
-        let is_other_source = !queue.feeds.is_empty() && queue.source != plan.key;
+        let is_other_source = !queue.feeds.is_empty() && queue.source != *source;
         if backlog <= BURST || wanted <= FEED_SHARE || is_other_source {
             return false;
         }
@@ -117,7 +114,7 @@ impl BufferWait {
         }
         let since = *self.queued_since.get_or_insert_with(|| {
             if queue.feeds.is_empty() {
-                (queue.source, queue.moved_at) = (plan.key.clone(), now);
+                (queue.source, queue.moved_at) = (source.clone(), now);
             }
             queue.feeds.push_back((feed, now));
             now

@@ -34,7 +34,7 @@ impl Delivery {
     ) -> Delivery {
         let mut producer = Producer::with_plan(plan.clone());
         producer.start(ctx.now.mono);
-        let sender = Sender::new(ctx, dialer, plan.max_batch_bytes);
+        let sender = Sender::new(ctx, dialer, &plan);
         Delivery {
             plan,
             producer,

@@ -14,6 +14,7 @@ mod health;
 mod memory;
 mod runner;
 mod sender;
+mod sizing;
 #[cfg(test)]
 mod tests;
 

@@ -178,8 +178,8 @@ impl Runner {
         }
         let input = self.source.input();
         // Withholding a credit bounds the other sources.
-        if !input.uses_credits
-            && (producer.pending_bytes() as u64 >= plan.window_bytes() || producer.is_window_full())
+        let window = producer.window().saturating_mul(plan.max_batch_bytes as usize);
+        if !input.uses_credits && (producer.pending_bytes() >= window || producer.is_window_full())
         {
             return true;
         }
@@ -193,7 +193,7 @@ impl Runner {
             return;
         }
         let in_flight = self.delivery.producer.in_flight();
-        let most = self.delivery.plan.max_in_flight_batches as usize;
+        let most = self.delivery.producer.window();
         // An ack opens the window again, and brings a turn.
         if has_messages && in_flight >= most {
             return;

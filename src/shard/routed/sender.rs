@@ -1,6 +1,8 @@
 //! The connections of a routed feed to its destination cluster, and which one takes a request.
 
+use super::sizing::Sizing;
 use crate::batch::FeedId;
+use crate::config::DeliveryPlan;
 use crate::fanout::Failure as SendFailure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::iggy_wire::{Reply, Request, ServerError};
@@ -26,15 +28,17 @@ pub(super) struct Sender {
     no_primary: Option<(Token, ConnError)>,
     /// The reply limit of a poll for one message.
     poll_limit: u64,
+    sizing: Sizing,
 }
 
 impl Sender {
-    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, max_batch_bytes: u32) -> Sender {
+    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, plan: &DeliveryPlan) -> Sender {
         let conns = (0..CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
         let feed = dialer.feed;
         let leaders = LeaderCache::new(dialer, CONNECTIONS);
-        let poll_limit = u64::from(max_batch_bytes) + TOPIC_REPLY;
-        Sender { feed, conns, leaders, unreachable: None, no_primary: None, poll_limit }
+        let poll_limit = u64::from(plan.max_batch_bytes) + TOPIC_REPLY;
+        let sizing = Sizing::new(plan);
+        Sender { feed, conns, leaders, unreachable: None, no_primary: None, poll_limit, sizing }
     }
 
     /// Why no connection is up, if that is known.
@@ -55,6 +59,9 @@ impl Sender {
         token: Token,
         reply: &Result<Reply, Failure>,
     ) -> Option<String> {
+        if let Token::Send(queue) = token {
+            self.sizing.handle_reply(ctx.now, queue, reply.as_ref().err());
+        }
         if let Some(cause) = ctx.conns.no_primary() {
             // Every other node would lead to the same primary.
             self.no_primary = Some((token, cause.clone()));
@@ -74,7 +81,12 @@ impl Sender {
         let Some(fallback) = self.any_up(ctx) else { return };
         self.unreachable = None;
         self.no_primary.take_if(|_| producer.is_empty());
+        producer.set_bounds(self.sizing.bounds());
         while may_send && let Some(next) = producer.next(ctx.now.mono) {
+            if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request)
+            {
+                self.sizing.handle_send(ctx.now, queue, record.len());
+            }
             let (number, limit) = match next.token {
                 Token::Send(queue) => (queue.number(), RESERVE_LEAST),
                 Token::Ensure(dest) if is_poll(&next) => (dest.0, self.poll_limit),

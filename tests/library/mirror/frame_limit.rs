@@ -34,7 +34,8 @@ fn merged_and_single_batches_are_split_and_the_limit_is_reported() {
         let shown = w.feed(0).condition;
         assert_eq!((shown.status, shown.reason), (Status::Running, "send_limited"));
         let found: usize = shown.detail.split(' ').nth(4).unwrap().parse().unwrap();
-        assert!((limit / 4..=limit).contains(&found), "{}", shown.detail);
+        // It may exceed the real limit if no whole number of batches lies between the two.
+        assert!((limit / 4..limit * 3 / 2).contains(&found), "{}", shown.detail);
         assert!(notes(&w).last().unwrap().starts_with("sends are limited"), "{:?}", notes(&w));
     }
 }

@@ -70,7 +70,7 @@ fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_sho
     w.kill();
     w.write_sized(true, 0, &sizes);
     w.start(1);
-    w.until("the first", |w| w.feed(0).position > 0);
+    w.until("the sends have grown", |w| w.feed(0).position > 1);
     let (begun, from) = (w.now, w.feed(0).position);
     w.until("copied", |w| copied(w, 0, 40));
     let rate = (40 - from) * 1_000_000 / (w.now - begun);
@@ -86,6 +86,52 @@ fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_sho
     let feed = w.feed(0);
     assert_eq!((feed.sends, feed.sent_records), (40, 40), "{:?}", feed.round_trip);
     w.assert_equal(1);
+}
+
+/// The most records of 1 MB in one send, if the destination answers `scope` after `delay`.
+fn largest_send(delay: Duration, scope: Scope, max_batch_bytes: u32) -> u64 {
+    let mut w = world_with(MirrorPlan { max_batch_bytes, ..plan() }, 1);
+    w.down.core.faults().set(Fault::Slow(delay), scope, Times::UntilCleared);
+    (w.limit, w.latency) = (128 << 20, 0);
+    w.kill();
+    w.write_sized(true, 0, &[1_000_000 - 304; 60]);
+    w.start(1);
+    let (mut largest, mut position) = (0, 0);
+    while position < 60 {
+        w.until("an ack", |w| w.feed(0).position > position);
+        largest = largest.max(w.feed(0).position - position);
+        position = w.feed(0).position;
+    }
+    w.assert_equal(1);
+    largest
+}
+
+#[test]
+fn sends_grow_with_any_delay_of_the_acks_up_to_max_batch_bytes() {
+    let between_zones = largest_send(Duration::from_millis(1), Scope::any(), 40 << 20);
+    assert!(between_zones >= 4, "{between_zones}");
+    let slow_disk = largest_send(Duration::from_millis(10), Scope::sends(), 40 << 20);
+    assert!(slow_disk > 8, "{slow_disk}");
+    assert_eq!(largest_send(RTT, Scope::any(), 4 << 20), 4);
+}
+
+#[test]
+fn a_rare_large_message_fits_every_poll_of_a_backlog() {
+    let mut w = world_with(plan(), 1);
+    w.up.core.faults().set(
+        Fault::Slow(Duration::from_millis(1)),
+        Scope::any(),
+        Times::UntilCleared,
+    );
+    w.limit = 128 << 20;
+    w.kill();
+    // The first polls are small, and reserve little.
+    let size = |n| if n > 3_000 && n % 3_000 == 0 { 3_000_000 } else { 2_000 };
+    let sizes: Vec<_> = (0..10_000).map(size).collect();
+    sizes.chunks(10).for_each(|batch| w.write_batch(true, 0, batch));
+    w.start(1);
+    w.until("copied", |w| copied(w, 0, 10_000));
+    assert_eq!(w.feed(0).counters.errors, 0, "{}", w.feed(0).last_error);
 }
 
 #[test]

@@ -1,0 +1,49 @@
+//! Predicts where upstream's records end, so that polls end there too.
+//!
+//! A poll that ends inside a record makes the server read that record twice, and makes the mirror
+//! renumber its rest. Producers mostly repeat their batch size. A wrong guess costs only that work.
+
+use crate::iggy_wire::Run;
+
+/// The messages in a record, as far as the replies have shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RecordSize {
+    /// In the latest record, or in the one before it if that had more. 0 before the first reply.
+    messages: u64,
+    /// Those of the latest record that are read.
+    read: u64,
+}
+
+impl RecordSize {
+    pub fn handle_reply(&mut self, run: &Run) {
+        let (before, last) = run.last_counts();
+        self.read = last.into();
+        self.messages = before.map_or(self.messages, u64::from).max(self.read);
+    }
+
+    /// The largest count up to `wanted` that ends with a record, but at least one such count.
+    pub fn round(&self, wanted: u64) -> u64 {
+        let messages = self.messages.max(1);
+        let read = self.read % messages;
+        (wanted.saturating_add(read) / messages).max(1) * messages - read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_ends_with_a_record() {
+        for (messages, read, wanted, count) in [
+            (0, 0, 77, 77),
+            (1_000, 1_000, 3_999, 3_000),
+            (1_000, 1, 3_999, 3_999),
+            (1_000, 400, 3_000, 2_600),
+            (1_000, 1_000, 10, 1_000),
+            (1_000, 999, 0, 1),
+        ] {
+            assert_eq!(RecordSize { messages, read }.round(wanted), count, "{read} {wanted}");
+        }
+    }
+}
