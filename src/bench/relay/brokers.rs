@@ -217,6 +217,11 @@ impl Upstream {
         }
     }
 
+    /// The delay of the built-in brokers' replies.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
     /// Stream of both topics.
     pub fn stream(&self) -> &str {
         &self.stream

@@ -1,7 +1,7 @@
 //! The `copy` peer of `bench relay`: a mirror's I/O without its work, as an upper bound.
 //!
 //! ```text
-//! poll ─▶ reply into a buffer, unread but for its count ─▶ a prepared send, once per record ─▶ ack
+//! poll ─▶ reply into a buffer, unread but for its count ─▶ a prepared send of that count ─▶ ack
 //! ```
 //!
 //! It has the mirror's runtime, reads, vectored writes and number of connections, and per partition
@@ -46,8 +46,6 @@ pub const DOWN: &str = "TIDEGATE_BENCH_DOWN";
 const AHEAD: usize = 2;
 /// The pause after an empty poll.
 const IDLE: Duration = Duration::from_millis(1);
-/// Records up to this size are sent together, as a mirror would merge them.
-const MERGED: u64 = 64 << 10;
 /// Offset of the request number in a frame, and of the poll offset from a frame's end.
 const NUMBER: usize = 168;
 const OFFSET_FROM_END: usize = 13;
@@ -283,8 +281,6 @@ struct Writer {
     stream: String,
     topic: String,
     size: u32,
-    /// The most messages per send. It covers several records where a mirror would merge them.
-    most: u32,
     /// Prepared sends, by partition and message count.
     prepared: HashMap<(u32, u32), (Bytes, Bytes)>,
     acks: Vec<u8>,
@@ -292,15 +288,12 @@ struct Writer {
 
 impl Writer {
     fn new(args: &CopyArgs, wire: Wire, feeds: Vec<Rc<Feed>>) -> Writer {
-        let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
-        let is_merged = shape.record_bytes() <= MERGED;
         Writer {
             wire,
             feeds,
             stream: args.stream.clone(),
             topic: args.topic.clone(),
             size: args.size,
-            most: if is_merged { u32::MAX } else { args.record },
             prepared: HashMap::new(),
             acks: Vec::new(),
         }
@@ -313,12 +306,7 @@ impl Writer {
                 let waits = feed.ready.borrow_mut().pop_front();
                 let Some((count, buffer)) = waits else { continue };
                 is_idle = false;
-                let mut left = count;
-                while left > 0 {
-                    let messages = left.min(self.most);
-                    left -= messages;
-                    self.send(feed.partition, messages).await?;
-                }
+                self.send(feed.partition, count).await?;
                 feed.held.set(feed.held.get() - 1);
                 feed.spare.borrow_mut().push(buffer);
                 feed.polls.notify();

@@ -36,6 +36,7 @@ use super::wait::Waiter;
 use crate::bench::flags;
 use crate::bench::{finish, name_of, progress};
 use crate::cli::{Exit, report};
+use crate::config::budget::LARGEST_BATCH;
 use crate::config::budget::SHARD_BUFFERS;
 use crate::loopback::ServerVersion;
 
@@ -93,8 +94,7 @@ pub struct RelayArgs {
     /// Whether tidegate verifies the checksum of every message
     #[arg(long, value_enum, ignore_case = true, default_value_t = Switch::On)]
     pub verify: Switch,
-    /// max_batch_bytes of the source. Unless given, the key is not set, and the peer copy polls
-    /// 8 MiB
+    /// max_batch_bytes of the source. Unless given, the key is not set
     #[arg(long, value_name = "BYTES", default_value_t = 8 << 20, hide_default_value = true,
           value_parser = flags::bytes::<u64>(4_096..=60 << 20))]
     pub max_batch_bytes: u64,
@@ -459,7 +459,7 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "messages": args.duration.is_none().then_some(bench.messages),
         "duration_seconds": args.duration,
         "verify": name_of(args.verify),
-        "max_batch_bytes": args.max_batch_bytes,
+        "max_batch_bytes": bench.overrides.max_batch_bytes.unwrap_or(LARGEST_BATCH.into()),
         "max_buffered_bytes": bench.overrides.max_buffered_bytes.unwrap_or(default_buffers),
         "left_at_default": bench.overrides.unset(),
         "round_trip_ms": args.round_trip,

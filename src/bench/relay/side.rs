@@ -14,6 +14,8 @@ use crate::bench::process::{Ended, Process, daemon_command};
 use crate::bench::procfs;
 use crate::bench::scratch::Scratch;
 use crate::bench::wait::Waiter;
+use crate::config::budget::LARGEST_BATCH;
+use crate::fanout::send_size::size_for;
 use crate::shard::driver::files::FAULTS_ENV;
 
 /// The example program that implements the SDK peer.
@@ -118,9 +120,11 @@ impl Side {
             Who::Copy => {
                 let mut command = Command::new(this_program()?);
                 command.args(["bench", "copy"]);
-                peer(command, upstream, destination, setting)
+                peer(command, upstream, destination, (setting, overrides))
             }
-            Who::Sdk => peer(Command::new(sdk_program()?), upstream, destination, setting),
+            Who::Sdk => {
+                peer(Command::new(sdk_program()?), upstream, destination, (setting, overrides))
+            }
         };
         let process = Process::spawn(command).map_err(BenchError::machine(who.name()))?;
         Ok(Side { who, process, _dir: dir })
@@ -182,15 +186,18 @@ fn peer(
     mut command: Command,
     upstream: &Upstream,
     destination: &Destination,
-    setting: &Setting,
+    (setting, overrides): (&Setting, Overrides),
 ) -> Command {
     let Shape { size, record, partitions } = setting.shape;
+    // The peer `copy` polls and sends the size that a mirror arrives at.
+    let most = overrides.max_batch_bytes.unwrap_or(LARGEST_BATCH.into());
+    let batch = size_for(upstream.round_trip()).min(most);
     for (name, value) in [
         ("--partitions", u64::from(partitions)),
         ("--shards", u64::from(setting.shards)),
         ("--size", u64::from(size)),
         ("--record", u64::from(record)),
-        ("--max-batch-bytes", setting.max_batch_bytes),
+        ("--max-batch-bytes", batch),
     ] {
         command.arg(name).arg(value.to_string());
     }
