@@ -18,6 +18,9 @@ use crate::time::Millis;
 
 /// Resets without progress after which the size of a send is taken for their cause.
 const RESETS: u32 = 3;
+/// Smaller sends are such progress once they have delivered this many times the lost one. The size
+/// of sends varies, so near a limit most of them pass.
+const PROGRESS: usize = 16;
 /// A send of up to this size is never taken for too large.
 const SMALL_SEND: usize = 16 * 1024;
 /// The first and the longest pause before a larger send is tried again.
@@ -26,13 +29,15 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 /// Status keeps showing a limit for this long while no send is large enough to test it.
 const SHOWN_UNTESTED: Duration = Duration::from_secs(600);
 
-/// The resets of one partition's large sends, since it last delivered as much as they held.
+/// The resets of one partition's large sends, since it last made progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Resets {
     count: u32,
     /// How many of the latest ones hit a send of a single message.
     alone: u32,
-    /// The bytes of the latest such send that are not acked since.
+    /// The size of the latest such send.
+    lost: usize,
+    /// The bytes that smaller sends have yet to deliver.
     undelivered: usize,
 }
 
@@ -42,7 +47,7 @@ impl Resets {
         if frame > SMALL_SEND {
             self.count = self.count.saturating_add(1);
             self.alone = if messages == 1 { self.alone.saturating_add(1) } else { 0 };
-            self.undelivered = frame;
+            (self.lost, self.undelivered) = (frame, frame.saturating_mul(PROGRESS));
         }
     }
 
@@ -50,13 +55,13 @@ impl Resets {
     pub fn handle_ack(&mut self, frame: usize) {
         if self.count > 0 {
             (self.alone, self.undelivered) = (0, self.undelivered.saturating_sub(frame));
-            self.count = if self.undelivered == 0 { 0 } else { self.count };
+            self.count = if frame >= self.lost || self.undelivered == 0 { 0 } else { self.count };
         }
     }
 
     /// The frame size of the next message, if the destination refuses it even by itself.
     pub fn refused_message(&self) -> Option<usize> {
-        (self.alone >= RESETS).then_some(self.undelivered)
+        (self.alone >= RESETS).then_some(self.lost)
     }
 }
 
@@ -211,6 +216,21 @@ mod tests {
         assert_eq!(send(limit, resets, 1, 8 * MIB), SMALL_SEND);
         assert_eq!([31; 2].map(|at| send(limit, resets, at, 8 * MIB))[1], 8 * MIB);
         assert_eq!(limit.detail(Millis(31_000)), None);
+    }
+
+    #[test]
+    fn a_limit_is_found_although_most_sends_stay_below_it() {
+        let is_suspect = |passed: usize, times: usize| {
+            let mut resets = Resets::default();
+            for _ in 0..RESETS {
+                (0..times).for_each(|_| resets.handle_ack(passed));
+                resets.handle_reset(5 * MIB, 100);
+            }
+            SendLimit::default().handle_reset(Millis(0), 5 * MIB, &resets)
+        };
+        assert!(is_suspect(4 * MIB, 10));
+        assert!(!is_suspect(4 * MIB, 20), "resets this rare are the network's");
+        assert!(!is_suspect(5 * MIB, 1), "that size has passed");
     }
 
     #[test]

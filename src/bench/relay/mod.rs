@@ -36,8 +36,7 @@ use super::wait::Waiter;
 use crate::bench::flags;
 use crate::bench::{finish, name_of, progress};
 use crate::cli::{Exit, report};
-use crate::config::budget::LARGEST_BATCH;
-use crate::config::budget::SHARD_BUFFERS;
+use crate::config::budget::{LARGEST_BATCH, SHARD_BUFFERS};
 use crate::loopback::ServerVersion;
 
 /// A result from fewer runs is not reliable enough to quote.
