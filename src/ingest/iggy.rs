@@ -528,4 +528,3 @@ impl Reader {
         self.next_at = Millis(0);
     }
 }
-
