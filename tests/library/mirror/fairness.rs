@@ -30,7 +30,8 @@ fn a_large_message_gets_its_turn_at_the_pool() {
     w.write_sized(true, 0, &[3800 << 10]);
     let begun = w.now;
     w.until("copied", |w| copied(w, 0, 1));
-    assert!(w.now - begun < 7000, "{} ms", w.now - begun);
+    // The feeds that waited longer read after the first ack. The third one frees that memory.
+    assert!(w.now - begun < 3 * 3000, "{} ms", w.now - begun);
 }
 
 #[test]
