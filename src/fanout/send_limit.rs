@@ -18,8 +18,8 @@ use crate::time::Millis;
 
 /// Resets without progress after which the size of a send is taken for their cause.
 const RESETS: u32 = 3;
-/// Smaller sends are such progress once they have delivered this many times the lost one. The size
-/// of sends varies, so near a limit most of them pass.
+/// Smaller sends clear the count of resets only after this many times the lost send's bytes. Sends
+/// vary in size, so most of them succeed even when the largest exceed the frame limit.
 const PROGRESS: usize = 16;
 /// A send of up to this size is never taken for too large.
 const SMALL_SEND: usize = 16 * 1024;
@@ -29,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 /// Status keeps showing a limit for this long while no send is large enough to test it.
 const SHOWN_UNTESTED: Duration = Duration::from_secs(600);
 
-/// The resets of one partition's large sends, since it last made progress.
+/// The resets of one partition's large sends, since acks last cleared them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Resets {
     count: u32,

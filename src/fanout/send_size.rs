@@ -15,13 +15,13 @@ use std::time::Duration;
 pub(crate) const LEAST: u64 = 1 << 20;
 /// A request of up to this many bytes measures the delay.
 pub(crate) const SMALL: u64 = 64 << 10;
-/// How many delays a request should take, at the least.
+/// The size of a request, as a multiple of the bandwidth-delay product.
 const GAIN: u32 = 4;
 /// The bytes per microsecond that keep a core busy, roughly.
 const CORE_RATE: u64 = 1_000;
-/// The most time that size may add to a request, far below any timeout.
+/// The limit on a request's transfer time, which keeps it far below any timeout.
 const LONGEST_TRANSFER: Duration = Duration::from_secs(1);
-/// The delay is the least of this many samples, because a busy host only ever adds time.
+/// The delay is the minimum of this many recent samples, which filters out scheduling noise.
 const SAMPLES: usize = 8;
 /// While all requests are large, a small one follows after this many delays, or after
 /// [`PROBE_SPACING`] if that is longer.
@@ -51,7 +51,7 @@ impl Default for SendSize {
     }
 }
 
-/// The size for a path with this delay that is no faster than a core.
+/// The request size for this delay, at a rate of [`CORE_RATE`].
 pub(crate) fn size_for(delay: Duration) -> u64 {
     let micros = u64::try_from((delay * GAIN).as_micros()).unwrap_or(u64::MAX);
     micros.saturating_mul(CORE_RATE).max(LEAST)
@@ -69,7 +69,7 @@ impl SendSize {
         self.unsampled > self.delay().map_or(Duration::ZERO, due)
     }
 
-    /// A request got no reply, perhaps because of its size. The size grows anew.
+    /// Returns to the smallest size after a failed request, whose size may have been the cause.
     pub fn restart(&mut self) {
         self.bytes = LEAST;
     }
@@ -79,8 +79,8 @@ impl SendSize {
         self.most = self.most.min(bytes / 2).max(LEAST);
     }
 
-    /// A request that moved `bytes` was answered after `took`. A probe measures the delay even if
-    /// it could not be small.
+    /// Updates the size from a request's bytes and its response time. A probe's time counts as a
+    /// sample of the delay even if the probe was large, as a single large message is.
     pub fn handle_reply(&mut self, bytes: u64, took: Duration, is_probe: bool) {
         if bytes <= SMALL || is_probe {
             self.samples.rotate_right(1);
@@ -98,7 +98,7 @@ impl SendSize {
         };
         let wanted = moved_in(delay * GAIN).max(size_for(delay));
         let wanted = wanted.min(moved_in(delay + LONGEST_TRANSFER)).max(LEAST);
-        // It falls only half of the way, because one slow or short request may be chance.
+        // A decrease is applied by half, because one slow or short request may be an outlier.
         self.bytes = wanted.max(self.bytes.midpoint(wanted));
     }
 

@@ -300,7 +300,7 @@ impl Reader {
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
     }
 
-    /// The messages of about `size` bytes that end with a record, and their expected bytes.
+    /// The message count and expected bytes of a poll of about `size` that ends with a record.
     pub(crate) fn whole_records(&self, size: u64) -> (u64, u64) {
         let count = self.record.round(size / self.per_message.max(1));
         (count, count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK))

@@ -21,7 +21,7 @@ impl RecordSize {
         self.messages = before.map_or(self.messages, u64::from).max(self.read);
     }
 
-    /// The largest count up to `wanted` that ends with a record, but at least one such count.
+    /// Rounds a message count down to a record boundary, or up to the next one if none lies below.
     pub fn round(&self, wanted: u64) -> u64 {
         let messages = self.messages.max(1);
         let read = self.read % messages;

@@ -10,7 +10,7 @@
 //! * At most `concurrent` sends are outstanding. The oldest head goes first, so no queue starves.
 //!   Destinations with recent failures get at most half of those sends.
 //! * With `concurrent = 1`, no group overtakes the oldest one, even if that one is blocked.
-//! * Groups are merged into one send or split, to fit [`SendBounds`] and a frame limit.
+//! * Small groups are merged into one send and large ones split, within the current size limits.
 //! * Groups placed by an old partition count are sent before any is placed by the new count.
 //! * A batch is complete when none of its groups remains ([`PartitionQueues::complete`]).
 

@@ -1,4 +1,4 @@
-//! What the queues are told: fixed policies, and limits that change with the path.
+//! The settings of the queues: fixed policies, and limits that follow the measured ack times.
 
 use std::time::Duration;
 

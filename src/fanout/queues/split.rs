@@ -8,10 +8,11 @@ use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Record, Verify, scan};
 
-/// A batch of the default size exceeds this only by a large message.
+/// With the default batch size, a group above this many bytes contains a large message.
 const LARGE_GROUP: usize = 4 << 20;
 
-/// Whether the queue's next record is one such group. A split would hold its message three times.
+/// Whether the next record is a single group above [`LARGE_GROUP`]. Splitting it would keep three
+/// copies of its large message in memory.
 pub(super) fn has_large_message(queue: &Queue) -> bool {
     match (&queue.sealed, queue.head()) {
         (Some(sealed), _) => sealed.batches.len() == 1 && sealed.relay.len() > LARGE_GROUP,

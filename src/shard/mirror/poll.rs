@@ -126,7 +126,7 @@ impl Poller {
         let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
         let size = poll_size(parts);
         let (count, bytes) = parts.reader.whole_records(size);
-        // A small poll reserves for a usual one, so that a rare large message fits its reply.
+        // Reserve more than a small poll expects, so that a rare large message fits the reply.
         let most = u64::from(parts.plan.max_batch_bytes).min(room / 2);
         let target = bytes.max(USUAL_BATCH.into()).min(most);
         parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
@@ -395,8 +395,8 @@ impl Poller {
     }
 }
 
-/// The bytes to poll for: what upstream's delay calls for, and enough that the replies which a feed
-/// may hold fill two sends with room to spare.
+/// The bytes to poll for. They follow upstream's delay, but are at least a quarter of a send,
+/// because a feed holds at most [`PARTS_MOST`] replies for the outstanding send and the next.
 fn poll_size(parts: &Parts) -> u64 {
     let most = u64::from(parts.plan.max_batch_bytes);
     let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);

@@ -104,7 +104,8 @@ mod tests {
             (Purpose::Send, 200, 290, false, 5),
             (Purpose::Send, 300, 302, false, 2),
             (Purpose::Send, 400, 401, true, 1),
-            (Purpose::Send, 500, 900, false, 1),
+            (Purpose::Send, 450, 450, true, 0),
+            (Purpose::Send, 500, 900, false, 0),
         ] {
             rtt.handle_request(purpose, at(from));
             assert_eq!(rtt.handle_reply(purpose, at(to)), is_near, "{from}");

@@ -40,7 +40,7 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     // On 0.10 the client names a partition in a balanced send too.
     let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
     let now = ctx.now.mono;
-    // A poll brings about one send's size. The slack keeps a small rest from going by itself.
+    // A reply may slightly exceed the send size. The margin avoids an extra send for the excess.
     let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
     let limits = SendLimits {
         bytes: ctx.send_limit.poll(now) - overhead,
@@ -49,7 +49,7 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
     let writer = &mut parts.writer;
-    // A probe frees no memory, and larger sends would find none.
+    // No probe while feeds wait for memory: it would delay the acks that free buffers.
     let is_probe = parts.rtt.send_size.wants_probe() && !ctx.budget.is_contended();
     let next = match is_probe {
         true => writer.next_alone(now, whole_frame),

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
     use crate::bench::relay::figures::Run;
 
-    /// Runs of a million messages, each with its elapsed and its CPU milliseconds.
+    /// Builds a row from runs of a million messages, given as (elapsed ms, CPU ms).
     fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> Measured {
         let (messages, mut figures) = (1_000_000, Figures::new(1_000, Some(peer.name())));
         for (column, runs) in [(Column::Ours, ours), (Column::Peer, theirs)] {

@@ -176,8 +176,8 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: a block of the region has the bytes that are written, and the caller's contract
-        // is that of mimalloc.
+        // SAFETY: `take` returns at least `layout.size()` writable bytes. The fallback to mimalloc
+        // has the same preconditions as this method.
         unsafe {
             let Some(block) = region_for(layout).and_then(|it| it.take(layout.size())) else {
                 return counting(MiMalloc.alloc_zeroed(layout), 0, layout.size());
