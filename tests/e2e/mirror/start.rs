@@ -18,10 +18,12 @@ fn initial_offset_decides_where_a_first_start_begins_and_nothing_else() {
             Rig::new(&pair, 1).with(|config| config.source("initial_offset", value.clone()));
         rig.write(0, 0..100);
         let mut daemon = rig.start();
+        // The lag is unknown until the first poll has been answered.
         let feed = eventually(limit(), "the start", || {
             daemon.assert_running();
             let feed = daemon.feed(&rig.topic, 0)?;
-            (feed["status"] == "Running" && feed["position"] == 100).then_some(feed)
+            let is_measured = feed["status"] == "Running" && !feed["lag_messages"].is_null();
+            (is_measured && feed["position"] == 100).then_some(feed)
         });
         assert_eq!(number(&feed["lag_messages"]), 0, "{feed:#}");
         rig.write(0, 100..150);
