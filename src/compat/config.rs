@@ -78,6 +78,7 @@ impl From<&Plan> for Config {
             access,
             imports: Default::default(),
             mirrors,
+            mirror_options: Default::default(),
             routed,
             warnings,
             refused,

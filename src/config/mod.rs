@@ -27,6 +27,7 @@ mod error;
 mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
+mod mirror_options;
 pub mod plan;
 pub mod postgres;
 mod reader;
@@ -35,6 +36,7 @@ mod routed;
 mod routing;
 pub mod routing_plan;
 mod secret;
+pub(crate) mod selection;
 mod sources;
 mod transforms;
 pub(crate) mod value;
@@ -47,6 +49,7 @@ use reader::{Words, words};
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_effective, read_file};
+pub(crate) use mirror_options::{BadRecordPolicy, MirrorOptions};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
 pub(crate) use routed::{DeliveryPlan, RoutedPlan, RowFormat};
@@ -99,7 +102,7 @@ impl Config {
 /// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
 /// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`. The
 /// defaults of `max_buffered_bytes` and of a mirror's `max_batch_bytes` are `"auto"` if it is for
-/// `"auto_buffers"`.
+/// `"auto_buffers"`. A mirror has [`MirrorOptions`] if it is for `"mirror_options"`.
 pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
@@ -130,6 +133,7 @@ pub(crate) fn read(
             clusters: clusters.plans(),
             imports: sources.imports,
             mirrors: sources.mirrors,
+            mirror_options: sources.mirror_options,
             routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
             warnings: doc.take_warnings(),
             refused: Vec::new(),

@@ -13,6 +13,7 @@ use super::capture_plan::CapturePlan;
 use super::clusters::Settle;
 use super::error::{ConfigError, ConfigErrors};
 use super::iggy_connectors::{self, RefusedSource};
+use super::mirror_options::MirrorOptions;
 use super::routed::RoutedPlan;
 use crate::batch::{SourceKey, TopicName};
 pub use crate::compat::paths::config_plan::*;
@@ -37,6 +38,8 @@ pub(crate) struct Config {
     pub imports: BTreeMap<SourceKey, PathBuf>,
     /// The sources of `kind = "iggy"`, in key order.
     pub mirrors: Vec<Arc<MirrorPlan>>,
+    /// By the keys of `mirrors`; see [`Config::mirror_options`].
+    pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// The sources of every other kind, in key order.
     pub routed: Vec<RoutedPlan>,
     /// Settings that are valid but probably not intended.
@@ -46,6 +49,11 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    /// The options of a mirror. One that comes from the released `Plan` has the defaults.
+    pub fn mirror_options(&self, source: &str) -> Arc<MirrorOptions> {
+        self.mirror_options.get(source).cloned().unwrap_or_default()
+    }
+
     /// Whether it comes from the files of Iggy's connectors runtime.
     pub fn is_translated(&self) -> bool {
         self.file.as_deref().and_then(iggy_connectors::unmarked).is_some()

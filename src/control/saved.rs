@@ -325,6 +325,7 @@ mod tests {
             access: Default::default(),
             imports: Default::default(),
             mirrors: sources,
+            mirror_options: Default::default(),
             routed: Vec::new(),
             warnings: Vec::new(),
             refused: Vec::new(),

@@ -248,6 +248,7 @@ fn the_documents_name_every_config_key() {
         ("topics", &["include"][..]),
         ("has_auto_buffers", &["max_buffered_bytes"][..]),
         ("imports", &["import_state"][..]),
+        ("mirror_options", &["exclude"][..]),
         ("captures", &["sources"][..]),
         ("warnings", &[][..]),
         ("upstream", &["stream", "topic"][..]),
@@ -261,6 +262,7 @@ fn the_documents_name_every_config_key() {
     let document = words(&read(path));
     let plan = Source::read(Path::new("src/config/plan.rs"));
     let fields = plan.shipped.lines().filter_map(|line| line.strip_prefix("    pub "));
+    let fields = fields.filter(|rest| !rest.starts_with("fn "));
     let fields: BTreeSet<&str> =
         fields.filter_map(|rest| rest.split_once(':')).map(|f| f.0).collect();
     assert!(fields.len() > 20, "only {} fields found: the scan is broken", fields.len());

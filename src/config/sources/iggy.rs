@@ -1,22 +1,28 @@
 //! `[sources.<key>]` of `kind = "iggy"`: the topics of a mirror, its timing and its policies.
 
-use std::collections::BTreeMap;
+#[cfg(test)]
+mod tests;
+pub(super) mod topics;
+
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    check_retry_order, checked_name, policy, read_batch_bytes, read_cluster_key,
-    read_on_corrupt_state, read_topic,
+    check_retry_order, policy, read_batch_bytes, read_cluster_key, read_on_corrupt_state,
+    read_topic,
 };
-use crate::batch::TopicName;
 use crate::config::clusters::Clusters;
+use crate::config::mirror_options::{BadRecordPolicy, MirrorOptions};
 use crate::config::plan::{
     InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
 use crate::config::reader::{Section, short, words};
+use crate::config::selection::Selection;
+use crate::time::Timestamp;
 
-pub const KEYS: &[&str] = &[
+const KEYS: &[&str] = &[
     "kind",
     "from",
     "to",
@@ -43,10 +49,21 @@ pub const KEYS: &[&str] = &[
     "on_bad_record",
     "on_corrupt_state",
 ];
-pub const INCLUDE_KEYS: &[&str] = &["stream", "topic", "to_stream", "to_topic"];
+/// The keys of [`MirrorOptions`].
+const OPTION_KEYS: &[&str] = &[
+    "exclude",
+    "stream_prefix",
+    "topic_prefix",
+    "max_topics",
+    "sync_topic_options",
+    "sync_consumer_offsets",
+    "consumer_offsets_interval",
+    "dead_letter",
+    "max_bytes_per_second",
+];
 
-const LATER: &[&str] = &["exclude", "rename", "sync_consumer_offsets", "routing", "transforms"];
-const INCLUDE_EXAMPLE: &str = "write include = [{ stream = \"orders\", topic = \"events\" }]";
+const LATER: &[&str] = &["routing", "transforms"];
+const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 10..=1 << 40;
 
 // The first choice of each policy is its default.
 const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
@@ -79,19 +96,22 @@ pub struct Edge {
 }
 
 /// The plan of a mirror, unless it has errors. Its topics are added to `edges` in either case.
+/// `has_options` is false for the released `Plan`, which has no place for them.
 pub(super) fn read(
     key: &str,
     section: &Section<'_>,
     clusters: &Clusters,
     auto_batch_bytes: u32,
+    has_options: bool,
     edges: &mut Vec<Edge>,
-) -> Option<MirrorPlan> {
-    section.refuse_unknown(KEYS, LATER);
+) -> Option<(MirrorPlan, MirrorOptions)> {
+    let (known, later) = if has_options { (OPTION_KEYS, &[][..]) } else { (&[][..], OPTION_KEYS) };
+    section.refuse_unknown(&[KEYS, known].concat(), &[LATER, later].concat());
     let from = read_cluster_key(section, "from", clusters);
     let to = read_cluster_key(section, "to", clusters);
-    let topics = read_include(section);
+    let topics = topics::read(section, has_options);
     if let (Some((from, _)), Some((to, _))) = (&from, &to) {
-        edges.extend(topics.iter().flatten().map(|(at, path, topic)| Edge {
+        edges.extend(topics.iter().flat_map(|it| &it.entries).map(|(at, path, topic)| Edge {
             path: path.clone(),
             at: *at,
             from: from.clone(),
@@ -104,11 +124,17 @@ pub(super) fn read(
     let retry_interval = interval("retry_interval", 1);
     let max_retry_interval = interval("max_retry_interval", 60);
     check_retry_order(section, retry_interval, max_retry_interval);
-    section.record_default("on_bad_record", "fail");
-    section.choice("on_bad_record", &[("fail", OnBadRecord::Fail)], &["skip", "dead_letter"]);
+    let (initial_offset, start_time) = read_start(section, has_options).unzip();
+    let (topics, selection) = topics.map(|it| (it.listed, it.selection)).unzip();
+    let options = if has_options {
+        read_options(section, selection.unwrap_or_default(), start_time.flatten())
+    } else {
+        section.choice("on_bad_record", &[("fail", ())], &["skip", "dead_letter"]);
+        MirrorOptions::default()
+    };
     // The fields that may return early come last, so that every key is checked.
-    Some(MirrorPlan {
-        initial_offset: read_initial_offset(section).unwrap_or(InitialOffset::Earliest),
+    let plan = MirrorPlan {
+        initial_offset: initial_offset.unwrap_or(InitialOffset::Earliest),
         partitions: policy(section, "partitions", &partitions),
         auto_create: section.boolean_or("auto_create", true),
         retry_interval,
@@ -130,70 +156,87 @@ pub(super) fn read(
         key: key.into(),
         from: from?.1?,
         to: to?.1?,
-        topics: topics?.into_iter().map(|(_, _, topic)| topic).collect(),
-    })
+        topics: topics?,
+    };
+    Some((plan, options))
 }
 
-/// `None` if `include` is absent, empty or not an array. Entries with errors are left out.
-fn read_include(section: &Section<'_>) -> Option<Vec<(usize, String, TopicPlan)>> {
-    let expected = "at least one { stream = …, topic = … }";
-    section.require("include", expected, INCLUDE_EXAMPLE)?;
-    let entries = section.table_array("include", INCLUDE_EXAMPLE)?;
-    if entries.is_empty() {
-        section.fail("include", words("an empty list", expected, INCLUDE_EXAMPLE));
-        return None;
+fn read_options(
+    section: &Section<'_>,
+    selection: Selection,
+    start_time: Option<Timestamp>,
+) -> MirrorOptions {
+    let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
+    let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
+    MirrorOptions {
+        selection,
+        sync_topic_options: section.boolean("sync_topic_options"),
+        sync_consumer_offsets: syncs_offsets.then_some(interval),
+        on_bad_record: read_on_bad_record(section),
+        max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
+        start_time,
     }
-    let mut topics = Vec::new();
-    let mut first_lines = BTreeMap::new();
-    for entry in &entries {
-        let Some(topic) = read_entry(entry) else { continue };
-        if let Some(line) = first_lines.get(&topic.upstream) {
-            entry.fail_here(words(
-                format!("{} is already included on line {line}", topic.upstream),
-                "each upstream topic once per source",
-                "remove the entry; to copy a topic to a second place, add a second source",
-            ));
-            continue;
+}
+
+fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
+    let word =
+        policy(section, "on_bad_record", &["fail", "skip", "dead_letter"].map(|it| (it, it)));
+    let topic = section.table("dead_letter").and_then(|entry| {
+        entry.refuse_unknown(&["stream", "topic"], &[]);
+        read_topic(&entry)
+    });
+    if word == "dead_letter" {
+        let advice = "add dead_letter = { stream = \"…\", topic = \"…\" }";
+        section.require("dead_letter", "the topic for on_bad_record = \"dead_letter\"", advice);
+    } else if topic.is_some() {
+        let advice = "set it, or remove dead_letter: nothing goes there";
+        let expected = "on_bad_record = \"dead_letter\"";
+        section.fail("dead_letter", words("a topic that nothing goes to", expected, advice));
+    }
+    match (word, topic) {
+        ("dead_letter", Some(topic)) => BadRecordPolicy::DeadLetter(topic),
+        ("skip", _) => BadRecordPolicy::Skip,
+        _ => BadRecordPolicy::Fail,
+    }
+}
+
+/// `initial_offset`. A time comes with `InitialOffset::Earliest`.
+pub(super) fn read_start(
+    section: &Section<'_>,
+    allows_time: bool,
+) -> Option<(InitialOffset, Option<Timestamp>)> {
+    const KEY: &str = "initial_offset";
+    section.record_default(KEY, "earliest");
+    if section.is_integer(KEY) {
+        return Some((InitialOffset::At(section.number(KEY, 0..=u64::MAX)?), None));
+    }
+    let text = section.text(KEY)?;
+    let value = text.value.to_ascii_lowercase();
+    let (expected, advice) = match value.as_str() {
+        "earliest" => return Some((InitialOffset::Earliest, None)),
+        "latest" => return Some((InitialOffset::Latest, None)),
+        _ if value.trim().parse::<u64>().is_ok() => {
+            ("\"earliest\", \"latest\" or a number", "write the number without quotes")
         }
-        first_lines.insert(topic.upstream.clone(), entry.line());
-        topics.push((entry.at(), entry.path().to_owned(), topic));
-    }
-    Some(topics)
-}
-
-fn read_entry(entry: &Section<'_>) -> Option<TopicPlan> {
-    entry.refuse_unknown(INCLUDE_KEYS, &[]);
-    let upstream = read_topic(entry);
-    let [to_stream, to_topic] = ["to_stream", "to_topic"].map(|key| checked_name(entry, key));
-    let upstream = upstream?;
-    // An invalid rename falls back to the upstream name; its error keeps the plan from being used.
-    let downstream = TopicName::new(
-        entry.or("to_stream", to_stream.as_deref(), &*upstream.stream),
-        entry.or("to_topic", to_topic.as_deref(), &*upstream.topic),
-    );
-    Some(TopicPlan { upstream, downstream })
-}
-
-fn read_initial_offset(section: &Section<'_>) -> Option<InitialOffset> {
-    section.record_default("initial_offset", "earliest");
-    if section.is_integer("initial_offset") {
-        return section.number("initial_offset", 0..=u64::MAX).map(InitialOffset::At);
-    }
-    let text = section.text("initial_offset")?;
-    match text.value.to_ascii_lowercase().as_str() {
-        "earliest" => Some(InitialOffset::Earliest),
-        "latest" => Some(InitialOffset::Latest),
-        _ => {
-            let allowed = ["earliest", "latest"];
-            if text.value.trim().parse::<u64>().is_ok() {
-                let seen = format!("{:?}", short(&text.shown));
-                let expected = "\"earliest\", \"latest\" or a number";
-                let advice = "write the number without quotes";
-                section.fail("initial_offset", words(seen, expected, advice));
-            } else {
-                section.refuse_word("initial_offset", &text, &allowed, &[]);
+        _ if allows_time && value.starts_with(|c: char| c.is_ascii_digit()) => {
+            // An hour of doubt about the zone is an hour of messages that are not copied.
+            let has_zone = value.ends_with('z') || value.contains('+') || is_west(&value);
+            match Timestamp::parse(&value) {
+                Some(time) if has_zone => return Some((InitialOffset::Earliest, Some(time))),
+                Some(_) => ("a time with its time zone", "add Z for UTC, or the like of +01:00"),
+                None => (Timestamp::EXPECTED, "write it as \"2026-01-31T08:00:00Z\""),
             }
-            None
         }
-    }
+        _ => {
+            section.refuse_word(KEY, &text, &["earliest", "latest"], &[]);
+            return None;
+        }
+    };
+    section.fail(KEY, words(format!("{:?}", short(&text.shown)), expected, advice));
+    None
+}
+
+/// Whether a time has a `-` after the two of its date.
+fn is_west(time: &str) -> bool {
+    time.matches('-').count() > 2
 }

@@ -23,6 +23,7 @@ use self::poller::{elasticsearch, influxdb};
 use super::budget::{LARGEST_BATCH, USUAL_BATCH};
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
+use super::mirror_options::MirrorOptions;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
 use super::reader::{Section, Words, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
@@ -72,6 +73,7 @@ struct SourceTable<'a> {
 #[derive(Default)]
 pub(super) struct Sources {
     pub mirrors: Vec<Arc<MirrorPlan>>,
+    pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// Every readable entry of every `include`, for the checks across sources.
     pub edges: Vec<iggy::Edge>,
     pub imports: BTreeMap<SourceKey, PathBuf>,
@@ -149,9 +151,12 @@ pub(super) fn read(
             Some((_, None)) | None => {
                 // The released `Plan` cannot say "auto", and keeps its default.
                 let auto = if is_available("auto_buffers") { LARGEST_BATCH } else { USUAL_BATCH };
-                let plan = iggy::read(key, &section, clusters, auto, &mut sources.edges);
-                plan.iter().for_each(|plan| import::check_mirror(&section, plan));
-                sources.mirrors.extend(plan.filter(|_| named).map(Arc::new));
+                let (has_options, edges) = (is_available("mirror_options"), &mut sources.edges);
+                let read = iggy::read(key, &section, clusters, auto, has_options, edges);
+                let Some((plan, options)) = read.filter(|_| named) else { continue };
+                import::check_mirror(&section, &plan, &options);
+                sources.mirrors.push(Arc::new(plan));
+                sources.mirror_options.insert(key.into(), Arc::new(options));
             }
         }
     }
@@ -246,7 +251,7 @@ pub(super) fn name_problem(name: &str) -> Option<(&'static str, &'static str)> {
     } else if name.contains(char::is_control) {
         ("a name with control characters", "Iggy has no such name; remove them")
     } else if name.contains('*') {
-        ("a pattern", "list the topics one by one: this version takes names, not patterns")
+        ("a pattern", "list the topics one by one: this key takes names, not patterns")
     } else {
         return None;
     })

@@ -1,0 +1,124 @@
+//! The patterns by which an `iggy` source selects upstream topics, and the names of their copies.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::plan::TopicPlan;
+use crate::batch::TopicName;
+
+/// The default of `max_topics`.
+pub(crate) const DEFAULT_MAX_TOPICS: u32 = 4096;
+
+/// A name, or the beginning of a name followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NamePattern(Arc<str>);
+
+impl NamePattern {
+    /// `None` if a `*` stands anywhere but at the end.
+    pub fn new(text: &str) -> Option<NamePattern> {
+        let stem = text.strip_suffix('*').unwrap_or(text);
+        (!stem.contains('*')).then(|| NamePattern(text.into()))
+    }
+
+    /// The one name that matches, unless there is a `*`.
+    pub fn literal(&self) -> Option<&str> {
+        Some(&*self.0).filter(|text| !text.ends_with('*'))
+    }
+
+    pub fn matches(&self, name: &str) -> bool {
+        match self.0.strip_suffix('*') {
+            Some(stem) => name.starts_with(stem),
+            None => name == &*self.0,
+        }
+    }
+}
+
+/// One `{ stream, topic }` of `include` or `exclude`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TopicPattern {
+    pub stream: NamePattern,
+    pub topic: NamePattern,
+}
+
+impl TopicPattern {
+    pub fn matches(&self, name: &TopicName) -> bool {
+        self.stream.matches(&name.stream) && self.topic.matches(&name.topic)
+    }
+
+    pub fn is_literal(&self) -> bool {
+        self.stream.literal().is_some() && self.topic.literal().is_some()
+    }
+
+    /// Both parts as they are written.
+    pub fn text(&self) -> TopicName {
+        TopicName { stream: self.stream.0.clone(), topic: self.topic.0.clone() }
+    }
+}
+
+impl fmt::Display for TopicPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.text().fmt(f)
+    }
+}
+
+/// An entry of `include`, with the prefixes of its source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Include {
+    pub pattern: TopicPattern,
+    pub stream: Rename,
+    pub topic: Rename,
+}
+
+impl Include {
+    /// The copy of a topic that the entry matches.
+    pub fn plan(&self, upstream: &TopicName) -> TopicPlan {
+        let stream = self.stream.apply(&upstream.stream);
+        let downstream = TopicName::new(&stream, &self.topic.apply(&upstream.topic));
+        TopicPlan { upstream: upstream.clone(), downstream }
+    }
+}
+
+/// How the name of a copy follows from the upstream name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Rename {
+    Prefix(String),
+    To(String),
+}
+
+impl Rename {
+    pub fn apply(&self, name: &str) -> String {
+        match self {
+            Rename::Prefix(prefix) => format!("{prefix}{name}"),
+            Rename::To(other) => other.clone(),
+        }
+    }
+}
+
+/// What a source copies besides the topics that it lists by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Selection {
+    /// The entries of `include` that have a `*`, in the order of the file.
+    pub patterns: Vec<Include>,
+    pub exclude: Vec<TopicPattern>,
+    /// The limit on the topics that the patterns add.
+    pub max_topics: u32,
+}
+
+impl Default for Selection {
+    fn default() -> Selection {
+        Selection { patterns: Vec::new(), exclude: Vec::new(), max_topics: DEFAULT_MAX_TOPICS }
+    }
+}
+
+impl Selection {
+    pub fn excludes(&self, upstream: &TopicName) -> bool {
+        self.exclude.iter().any(|pattern| pattern.matches(upstream))
+    }
+
+    /// The copy that the first matching pattern makes. A listed topic keeps its own entry, so the
+    /// caller looks there first. With a prefix, a name of the copy may be too long for Iggy.
+    pub fn matching(&self, upstream: &TopicName) -> Option<TopicPlan> {
+        let entry = self.patterns.iter().find(|entry| entry.pattern.matches(upstream))?;
+        (!self.excludes(upstream)).then(|| entry.plan(upstream))
+    }
+}

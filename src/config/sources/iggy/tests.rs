@@ -1,0 +1,93 @@
+//! Tests of the keys of a mirror.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::batch::TopicName;
+use crate::config::selection::NamePattern;
+use crate::config::{BadRecordPolicy, Config, ConfigErrors, SystemSecrets};
+use crate::time::Timestamp;
+
+const ALL: &str = "include = [{ stream = \"*\", topic = \"*\" }]";
+
+fn parse(keys: &str) -> Result<Config, ConfigErrors> {
+    let cluster =
+        |name| format!("[clusters.{name}]\naddress = \"{name}.invalid\"\ntoken = \"t\"\n");
+    let (a, b) = (cluster("a"), cluster("b"));
+    let source = "[sources.m]\nkind = \"iggy\"\nfrom = \"a\"\nto = \"b\"";
+    let text = format!("[daemon]\nstate_dir = \"/s\"\n{a}{b}{source}\n{keys}\n");
+    Config::parse(&text, "t.toml", &SystemSecrets)
+}
+
+fn refuses(keys: &str, words: &str) {
+    let errors = parse(keys).expect_err(keys).to_string();
+    assert!(errors.contains(words), "{errors}");
+}
+
+#[test]
+fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
+    let config = parse(
+        r#"include = [
+             { stream = "shop", topic = "ev*", to_stream = "store" },
+             { stream = "s*", topic = "*" },
+             { stream = "logs", topic = "app" },
+             { stream = "logs", topic = "web", to_topic = "www" },
+             { stream = "logs", topic = "tmp-1" },
+           ]
+           exclude = [{ stream = "*", topic = "tmp-*" }]
+           stream_prefix = "east."
+           topic_prefix = "c-""#,
+    )
+    .unwrap();
+    let copy = |stream, topic| {
+        let plan = config.mirror_options("m").selection.matching(&TopicName::new(stream, topic));
+        plan.map(|plan| plan.downstream.to_string())
+    };
+    assert_eq!(copy("shop", "ev").as_deref(), Some("store/c-ev"));
+    assert_eq!(copy("shop", "audit").as_deref(), Some("east.shop/c-audit"));
+    assert_eq!((copy("shop", "tmp-2"), copy("Shop", "events")), (None, None));
+    let listed = config.mirrors[0].topics.iter().map(|topic| topic.downstream.to_string());
+    assert_eq!(listed.collect::<Vec<_>>(), ["east.logs/c-app", "east.logs/www"]);
+    assert!(config.warnings[0].to_string().contains("leaves nothing of logs/tmp-1"));
+}
+
+#[test]
+fn patterns_that_cannot_work_are_refused() {
+    refuses("include = [{ stream = \"a*b\", topic = \"*\" }]", "* before its end");
+    refuses("include = [{ stream = \"*\", topic = \"t\", to_stream = \"s\" }]", "stream_prefix");
+    refuses(&format!("{ALL}\n{}", ALL.replace("include", "exclude")), "every entry of include");
+    let prefix = format!("topic_prefix = \"{}\"", "p".repeat(255));
+    refuses(&format!("include = [{{ stream = \"s\", topic = \"t\" }}]\n{prefix}"), "255 bytes");
+    let back = "[sources.back]\nkind = \"iggy\"\nfrom = \"b\"\nto = \"a\"";
+    refuses(&format!("{ALL}\n{back}\n{ALL}"), "one direction");
+}
+
+#[test]
+fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
+    let letters = "dead_letter = { stream = \"ops\", topic = \"bad\" }";
+    let keys = "on_bad_record = \"dead_letter\"\nmax_bytes_per_second = \"2MiB\"\n\
+                initial_offset = \"1970-01-01T01:00:01+01:00\"\nsync_consumer_offsets = true";
+    let options = parse(&format!("{ALL}\n{keys}\n{letters}")).unwrap().mirror_options("m");
+    assert_eq!(options.on_bad_record, BadRecordPolicy::DeadLetter(TopicName::new("ops", "bad")));
+    assert_eq!(options.max_bytes_per_second, Some(2 << 20));
+    assert_eq!(options.start_time, Some(Timestamp(1_000_000_000)));
+    assert_eq!(options.sync_consumer_offsets.map(|every| every.as_secs()), Some(10));
+    refuses(&format!("{ALL}\n{keys}"), "add dead_letter");
+    refuses(&format!("{ALL}\n{letters}"), "nothing goes there");
+    refuses(&format!("{ALL}\ninitial_offset = \"2026-02-30T00:00:00Z\""), "RFC 3339");
+    refuses(&format!("{ALL}\ninitial_offset = \"2026-02-03T00:00:00\""), "time zone");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(8), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_pattern_matches_the_names_that_begin_with_its_stem(stem in "[aé*]{0,3}", name in "[aé]*") {
+        let (literal, open) = (NamePattern::new(&stem), NamePattern::new(&format!("{stem}*")));
+        prop_assert_eq!(open.is_none(), stem.contains('*'));
+        if let (Some(literal), Some(open)) = (literal, open) {
+            prop_assert_eq!(literal.matches(&name), name == stem);
+            prop_assert_eq!(open.matches(&name), name.starts_with(&stem));
+        }
+    }
+}
