@@ -416,7 +416,7 @@ impl Control {
             return;
         }
         self.broadcast(|| FromControl::Drain);
-        self.mirrors.borrow().iter().for_each(|source| source.poke());
+        self.mirrors.borrow().iter().for_each(|source| source.end());
     }
 
     fn is_draining(&self) -> bool {

@@ -17,7 +17,7 @@ use crate::control::provision::{NewFeed, Next, Notice, Output, Provisioner, Side
 use crate::control::saved::SavedSource;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
-use crate::shard::driver::notify::Notify;
+use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::mailbox::ShardCommand;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
@@ -44,6 +44,9 @@ pub(crate) struct Source {
     /// The task has sessions to log out before the process ends.
     pub(crate) needs_logout: Cell<bool>,
     poked: Notify,
+    /// Set when the daemon stops or a reload removes the source. Every task of the source then
+    /// closes its links and returns, and writes no file and sends nothing to a shard any more.
+    pub(crate) ending: Latch,
 }
 
 impl Source {
@@ -59,7 +62,14 @@ impl Source {
             paused: Cell::new(false),
             needs_logout: Cell::new(false),
             poked: Notify::default(),
+            ending: Latch::default(),
         }
+    }
+
+    /// Makes every task of the source return.
+    pub(crate) fn end(&self) {
+        self.ending.set();
+        self.poke();
     }
 
     /// Wakes the source's task.
@@ -126,7 +136,7 @@ impl Source {
     }
 }
 
-/// Runs the source until the daemon drains.
+/// Runs the source until it is ending.
 pub(crate) async fn run(
     control: Rc<Control>,
     source: Rc<Source>,
@@ -147,7 +157,7 @@ pub(crate) async fn run(
     source.machine.replace(Some(machine));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
-    while !control.is_draining() {
+    while !source.ending.is_set() {
         match step(&control, &source, saved.generation) {
             Next::Ask { side, request } => {
                 let answer = match side {
@@ -225,12 +235,12 @@ fn log_notice(source: &str, notice: Notice) {
     }
 }
 
-/// Writes the file of moved feeds, retrying until it is durable. Returns false if the daemon drains
+/// Writes the file of moved feeds, retrying until it is durable. Returns false if the source ends
 /// first.
 async fn write_moved(control: &Control, source: &Source, state: &SourceState) -> bool {
     let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
     let mut rng = fastrand::Rng::new();
-    while !control.is_draining() {
+    while !source.ending.is_set() {
         let image = format::encode(state);
         let save = control.state_dir.begin(&source.plan.key, state.shard, image);
         let Err(error) = files::save(&control.state_dir, save, &control.faults).await else {
@@ -240,7 +250,7 @@ async fn write_moved(control: &Control, source: &Source, state: &SourceState) ->
         let key = source.plan.key.clone();
         source.set_findings(vec![SourceFinding { source: key, topic: None, condition }]);
         control.changed();
-        source.poked.wait(backoff.failed(&mut rng)).await;
+        source.ending.wait(backoff.failed(&mut rng)).await;
     }
     false
 }
