@@ -14,6 +14,7 @@
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
 
 mod link;
+pub(crate) mod mark;
 pub mod options;
 mod output;
 mod records;

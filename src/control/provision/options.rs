@@ -1,7 +1,8 @@
-//! The options of a new destination topic: those of the upstream topic that the destination
-//! supports. The others are logged.
+//! The options of a destination topic. A new one gets those of the upstream topic that the
+//! destination supports, and an existing one is compared with upstream.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use crate::iggy_wire::{TopicInfo, TopicOption};
 
@@ -56,6 +57,75 @@ fn value_of(topic: &TopicInfo, key: &str) -> Option<String> {
     }
 }
 
+/// An option whose effective value differs between a topic and its copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Difference {
+    pub key: &'static str,
+    /// In the server's text form, like `destination`.
+    pub upstream: String,
+    pub destination: String,
+}
+
+/// The differences in the copied options that both servers report. A topic from a listing reports
+/// only the three that can be updated.
+pub(crate) fn differences(upstream: &TopicInfo, destination: &TopicInfo) -> Vec<Difference> {
+    let compare = |key| {
+        let (upstream, destination) = (effective(upstream, key)?, effective(destination, key)?);
+        (upstream != destination).then_some(Difference { key, upstream, destination })
+    };
+    COPIED.into_iter().filter_map(compare).collect()
+}
+
+/// A server reports the value that its default stands for. A limit of 0 is therefore no limit.
+fn effective(topic: &TopicInfo, key: &str) -> Option<String> {
+    let limit = |value: u64| Some(if value == 0 { u64::MAX } else { value }.to_string());
+    match key {
+        "compression_algorithm" => {
+            Some(if topic.compression == 2 { "gzip" } else { "none" }.into())
+        }
+        "message_expiry" => limit(topic.message_expiry),
+        "max_topic_size" => limit(topic.max_size),
+        _ => topic.options.iter().find(|option| option.key == key).map(|it| it.value.clone()),
+    }
+}
+
+impl Difference {
+    /// Whether a server lets the option change. 0.10 refuses that for the compression.
+    pub fn is_updatable(&self) -> bool {
+        matches!(self.key, "compression_algorithm" | "message_expiry" | "max_topic_size")
+    }
+
+    /// Whether upstream's value would make the destination delete messages sooner.
+    pub fn lowers_a_limit(&self) -> bool {
+        let values = self.upstream.parse::<u64>().ok().zip(self.destination.parse::<u64>().ok());
+        self.is_updatable() && values.is_some_and(|(new, old)| new < old)
+    }
+
+    /// A value of this option as a configuration file would have it.
+    pub fn readable(&self, value: &str) -> String {
+        const SECOND: u64 = 1_000_000;
+        let units = match self.key {
+            "message_expiry" => {
+                [(3600 * SECOND, "h"), (60 * SECOND, "m"), (SECOND, "s"), (1, "us")]
+            }
+            "max_topic_size" => [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")],
+            _ => return value.to_owned(),
+        };
+        let number = value.parse().unwrap_or(u64::MAX);
+        match units.into_iter().find(|(size, _)| number.is_multiple_of(*size)) {
+            Some((size, unit)) if number != u64::MAX => format!("{}{unit}", number / size),
+            _ => "unlimited".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (up, down) = (self.readable(&self.upstream), self.readable(&self.destination));
+        write!(f, "{} is {up} upstream and {down} at the destination", self.key)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,6 +168,25 @@ mod tests {
             ]
         );
         assert_eq!(left_out, ["durability"]);
+    }
+
+    #[test]
+    fn only_effective_values_that_both_sides_report_differ() {
+        let up = topic(&[("segment_size", "1048576"), ("durability", "persisted")]);
+        let mut down = TopicInfo { max_size: u64::MAX, ..topic(&[("segment_size", "1048576")]) };
+        assert_eq!(differences(&up, &down), []);
+        (down.message_expiry, down.max_size) = (0, 3 << 30);
+        down.options[0].value = "512".into();
+        let found = differences(&up, &down);
+        let facts = |it: &Difference| (it.to_string(), it.is_updatable(), it.lowers_a_limit());
+        let expected = [
+            ("message_expiry is 1h upstream and unlimited at the destination", true, true),
+            ("max_topic_size is unlimited upstream and 3GiB at the destination", true, false),
+            ("segment_size is 1048576 upstream and 512 at the destination", false, false),
+        ];
+        let expected =
+            expected.map(|(text, updatable, lowers)| (text.to_owned(), updatable, lowers));
+        assert_eq!(found.iter().map(facts).collect::<Vec<_>>(), expected);
     }
 
     #[test]

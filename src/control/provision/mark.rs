@@ -1,0 +1,121 @@
+//! The mark on a copy. Iggy topics have no free metadata, so a mark is a consumer group without
+//! members or offsets, whose name identifies a topic that the messages came from.
+//!
+//! ```text
+//! tidegate.copy-of.<creation time>.<length of the stream's name>.<stream>/<topic>
+//! tidegate.copy-of.<creation time>.<hash of the names>          if that exceeds 255 bytes
+//! ```
+//! Marks outlive releases on users' servers, so these forms never change.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use twox_hash::XxHash3_128;
+
+use crate::batch::TopicName;
+
+const PREFIX: &str = "tidegate.copy-of.";
+const MAX_GROUP_NAME: usize = 255;
+
+/// A topic that another one is a copy of, directly or through further copies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    created_at: u64,
+    group: String,
+}
+
+/// Whether a consumer group is a mark. Deleting all of them makes a copy an original.
+pub(crate) fn is_mark(group: &str) -> bool {
+    Origin::parse(group).is_some()
+}
+
+/// The origins of a topic that has these consumer groups, the oldest first.
+pub(crate) fn origins<'a>(groups: impl IntoIterator<Item = &'a str>) -> BTreeSet<Origin> {
+    groups.into_iter().filter_map(Origin::parse).collect()
+}
+
+impl Origin {
+    pub fn of(name: &TopicName, created_at: u64) -> Origin {
+        let names = format!("{}.{}/{}", name.stream.len(), name.stream, name.topic);
+        let mut group = format!("{PREFIX}{created_at}.{names}");
+        if group.len() > MAX_GROUP_NAME {
+            group = format!("{PREFIX}{created_at}.{:032x}", XxHash3_128::oneshot(names.as_bytes()));
+        }
+        Origin { created_at, group }
+    }
+
+    fn parse(group: &str) -> Option<Origin> {
+        let (created_at, _) = group.strip_prefix(PREFIX)?.split_once('.')?;
+        Some(Origin { created_at: created_at.parse().ok()?, group: group.to_owned() })
+    }
+
+    /// The name of the consumer group that marks a copy of this topic.
+    pub fn group(&self) -> &str {
+        &self.group
+    }
+
+    /// The name to look the topic up by. A pattern skips a copy if the destination cluster has a
+    /// topic of this name that [`Origin::is`] the origin, or if the name was too long to record.
+    pub fn name(&self) -> Option<TopicName> {
+        let (_, names) = self.group.strip_prefix(PREFIX)?.split_once('.')?;
+        let (length, names) = names.split_once('.')?;
+        let (stream, topic) = names.split_at_checked(length.parse().ok()?)?;
+        let topic = topic.strip_prefix('/')?;
+        (!stream.is_empty() && !topic.is_empty()).then(|| TopicName::new(stream, topic))
+    }
+
+    pub fn has_name(&self, name: &TopicName) -> bool {
+        self.is(name, self.created_at)
+    }
+
+    /// Whether this is the topic with this name and creation time.
+    pub fn is(&self, name: &TopicName, created_at: u64) -> bool {
+        self.created_at == created_at && *self == Origin::of(name, created_at)
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name() {
+            Some(name) => name.fmt(f),
+            None => f.write_str("a topic whose name is too long to record"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_mark_never_changes() {
+        let name = TopicName::new("orders", "events");
+        let origin = Origin::of(&name, 1_700_000_000_000_000);
+        assert_eq!(origin.group(), "tidegate.copy-of.1700000000000000.6.orders/events");
+        assert_eq!(origins(["billing", origin.group(), "tidegate.other"]), [origin.clone()].into());
+        assert!(is_mark(origin.group()) && !is_mark("tidegate.copy-of.me"));
+        assert!(origin.is(&name, 1_700_000_000_000_000) && !origin.is(&name, 1));
+    }
+
+    #[test]
+    fn any_name_is_recognized_and_no_group_causes_a_panic() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut text = |longest| -> String {
+            let length = rng.usize(1..longest);
+            (0..length).map(|_| ['a', '.', '/', '1', 'é'][rng.usize(..5)]).collect()
+        };
+        let mut hashed = 0;
+        for _ in 0..2_000 {
+            let name = TopicName::new(&text(127), &text(127));
+            let written = Origin::of(&name, u64::MAX);
+            let origin = Origin::parse(written.group()).expect("a mark");
+            assert!(origin.group().len() <= MAX_GROUP_NAME && origin.has_name(&name));
+            assert!(!origin.has_name(&TopicName::new(&name.stream, "other")));
+            assert!(origin.name().is_none_or(|read| read == name));
+            hashed += usize::from(origin.name().is_none());
+            let noise = Origin::parse(&format!("{PREFIX}1.{}", text(12))).expect("a mark");
+            assert!(!noise.to_string().is_empty());
+        }
+        assert!((100..1_000).contains(&hashed), "{hashed}");
+    }
+}
