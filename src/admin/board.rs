@@ -195,7 +195,9 @@ impl SourceOverview {
 
     /// The lag summed over the mirror feeds that know theirs; `None` if none does.
     pub fn lag_messages(&self) -> Option<u64> {
-        self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add)
+        let sum = self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add);
+        // Patterns may match nothing, or only deleted topics.
+        sum.or(self.lag_as_of.filter(|_| self.info.kind == MIRROR).map(|_| 0))
     }
 }
 

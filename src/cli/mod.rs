@@ -26,6 +26,8 @@ mod route_mapping;
 pub mod run;
 pub mod state;
 pub mod statedir;
+#[allow(dead_code, reason = "not every command uses it yet")]
+mod topics;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -45,7 +45,7 @@ impl AdminCommands {
             Action::Resume => reply(self.set_paused(control, &key, false)),
             Action::Restart => reply(restart(control, &key)),
             Action::Abandon(range) => match self.abandon_target(control, &key) {
-                Ok((feed, FeedHome { shard, .. })) => {
+                Ok((feed, FeedHome { shard })) => {
                     let order = self.last_number.get() + 1;
                     self.last_number.set(order);
                     self.pending.borrow_mut().insert(order, reply);

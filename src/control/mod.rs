@@ -14,10 +14,12 @@
 
 mod commands;
 pub(crate) mod control_file;
+pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod import;
 pub(crate) mod large_slot;
 mod machine;
+pub(crate) mod mirror_feeds;
 mod pauses;
 pub(crate) mod placement;
 pub(crate) mod provision;
@@ -37,18 +39,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
+use self::discovery::Destinations;
 use self::import::Imports;
 use self::large_slot::LargeSlot;
 use self::placement::{Placement, first_routed, first_topics};
-use self::provision::NewFeed;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
-use self::saved::{SavedSource, mirror_start, routed_start};
+use self::saved::{mirror_start, routed_start};
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
 use self::sizing::Sizing;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
-use crate::config::{Config, RoutedPlan, TopicPlan};
+use crate::config::{Config, RoutedPlan};
 use crate::shard::admin_command::AdminRequest;
 use crate::shard::driver::clock::{Clock, wall};
 use crate::shard::driver::files::{FileFaults, StateDir, set_aside};
@@ -62,7 +64,7 @@ use crate::shard::driver::wake::{Listener, listen};
 use crate::shard::event::{FromControl, ToControl};
 use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
 use crate::shard::pin::PinError;
-use crate::shard::snapshot::{FeedSnapshot, ShardStatus, SourceFinding};
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::requests::RequestCounts;
@@ -169,6 +171,7 @@ pub(crate) fn run(
             placement: Placement::of(config, shards.count()),
             shards,
             mirrors: RefCell::default(),
+            destinations: RefCell::new(Destinations::new(config, files)),
             routed: RefCell::default(),
             feeds: RefCell::default(),
             commands: AdminCommands::default(),
@@ -223,6 +226,7 @@ struct Control {
     shards: ShardSet,
     placement: Placement,
     mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
+    destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
     /// Indexed by feed id.
     feeds: RefCell<Vec<FeedHome>>,
@@ -244,36 +248,17 @@ struct RoutedSource {
     feed: Result<FeedId, SourceFinding>,
 }
 
-/// The shard that runs a feed, and the mirror topic that it belongs to, if any.
+/// The shard that runs a feed.
 #[derive(Clone)]
 struct FeedHome {
-    mirror: Option<MirrorTopic>,
     shard: u16,
-}
-
-/// The index of a mirror, and the names of one of its topics.
-#[derive(Clone, PartialEq, Eq)]
-struct MirrorTopic {
-    source: usize,
-    topic: TopicPlan,
-}
-
-impl MirrorTopic {
-    /// The provisioner's released interface names a topic by its index in the plan.
-    fn at(source: &provisioning::Source, index: usize) -> MirrorTopic {
-        MirrorTopic { source: source.index, topic: source.plan.topics[index].clone() }
-    }
-
-    fn index_in(&self, source: &provisioning::Source) -> Option<usize> {
-        source.plan.topics.iter().position(|topic| *topic == self.topic)
-    }
 }
 
 impl Control {
     fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles, imports: &Imports) {
-        let mirrors = config.mirrors.iter().zip(first_topics(config));
-        for (index, (plan, first_topic)) in mirrors.enumerate() {
-            let source = Rc::new(provisioning::Source::new(plan.clone(), index, first_topic));
+        for (plan, first_topic) in config.mirrors.iter().zip(first_topics(config)) {
+            let options = config.mirror_options(&plan.key);
+            let source = Rc::new(provisioning::Source::new(plan.clone(), options, first_topic));
             self.mirrors.borrow_mut().push(source.clone());
             self.commands.restore_pause(self, &plan.key);
             let saved = imports
@@ -320,7 +305,7 @@ impl Control {
             });
             let feed = match spec {
                 Ok(spec) => {
-                    let id = self.register_feed(FeedHome { mirror: None, shard });
+                    let id = self.register_feed(FeedHome { shard });
                     let worker = workers.connect(plan, self.shards.port(shard, id))?;
                     self.shards.send(shard, ShardCommand::AddRouted(spec, worker));
                     Ok(id)
@@ -439,66 +424,6 @@ impl Control {
         id
     }
 
-    /// Sends each shard the entries that its file of this mirror must keep, before any feed starts.
-    fn carry(&self, source: &provisioning::Source, saved: &SavedSource) {
-        for (shard, entries) in &saved.carried {
-            let (plan, entries) = (source.plan.clone(), entries.clone());
-            let generation = saved.generation;
-            self.send(*shard, FromControl::Carry { plan, generation, entries });
-        }
-    }
-
-    /// Hands a new feed to its shard.
-    fn add_feed(&self, source: &provisioning::Source, feed: NewFeed, generation: u64) {
-        let shard = self.placement.shard(source.first_topic + feed.topic, feed.partition);
-        let mirror = Some(MirrorTopic::at(source, feed.topic));
-        let id = self.register_feed(FeedHome { mirror, shard });
-        source.introduce(self, &feed, shard, id);
-        let spec = feed.spec(id, source.plan.clone(), generation);
-        self.send(shard, FromControl::AddFeed(Box::new(spec)));
-    }
-
-    /// Answers a feed's request for its destination.
-    fn destination_ready(&self, feed: FeedId, result: Result<u64, String>) {
-        if let Some(FeedHome { shard, .. }) = self.home(feed) {
-            self.send(shard, FromControl::DestinationReady { feed, result });
-        }
-    }
-
-    /// Makes every feed of a topic release its destination.
-    fn release_destination(&self, source: &provisioning::Source, topic: usize) {
-        self.to_feeds(source, topic, |feed| FromControl::ReleaseDestination { feed });
-    }
-
-    /// Makes every feed of a topic check its destination before it sends again.
-    fn look_again(&self, source: &provisioning::Source, topic: usize, created_at: u64) {
-        self.to_feeds(source, topic, |feed| FromControl::LookAgain { feed, created_at });
-    }
-
-    /// The topic index and partition of each feed of a source that has copied a message.
-    fn copied(&self, source: &provisioning::Source) -> Vec<(usize, u32)> {
-        let copied = |feed: &FeedSnapshot| {
-            let home = self.home(feed.id)?.mirror.filter(|home| home.source == source.index)?;
-            (feed.counters.messages > 0).then_some((home.index_in(source)?, feed.partition))
-        };
-        let statuses = self.shards.statuses();
-        statuses.iter().flat_map(|status| &status.shard.feeds).filter_map(copied).collect()
-    }
-
-    fn to_feeds(
-        &self,
-        source: &provisioning::Source,
-        topic: usize,
-        message: impl Fn(FeedId) -> FromControl,
-    ) {
-        let wanted = Some(MirrorTopic::at(source, topic));
-        for (id, home) in (0..).zip(self.feeds.borrow().iter()) {
-            if home.mirror == wanted {
-                self.send(home.shard, message(FeedId(id)));
-            }
-        }
-    }
-
     fn home(&self, feed: FeedId) -> Option<FeedHome> {
         let index = usize::try_from(feed.0).ok()?;
         self.feeds.borrow().get(index).cloned()
@@ -506,15 +431,13 @@ impl Control {
 
     /// The mirror that a feed belongs to, and the index of its topic.
     fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provisioning::Source>, usize)> {
-        let topic = self.home(feed)?.mirror?;
-        let source = self.mirrors.borrow().get(topic.source)?.clone();
-        topic.index_in(&source).map(|index| (source, index))
+        self.mirrors.borrow().iter().find_map(|it| Some((it.clone(), it.topic_of(feed)?)))
     }
 
     fn handle_message(&self, shard: u16, message: ShardMessage) {
         match message {
-            ShardMessage::Status(status) => {
-                self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &status));
+            ShardMessage::Status(mut status) => {
+                self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
                 if self.shards.handle_status(shard, *status) {
                     self.changed();
                 }

@@ -6,10 +6,24 @@
 //! by at most one between shards, a new partition moves no other feed, and a restart with the same
 //! plan keeps every placement. After a change of the plan or the shard count a feed may move, and
 //! resumes from its entry with the greatest (epoch, sequence).
+//!
+//! A discovered topic has no place in the plan. Its number is a hash of its name, so that neither
+//! the order of discovery nor another topic moves it.
 
 use std::collections::BTreeMap;
 
+use twox_hash::XxHash32;
+
+use crate::batch::TopicName;
 use crate::config::Config;
+
+/// Above the number of every topic of a plan.
+const FIRST_DISCOVERED: usize = 1 << 31;
+
+/// The number of a topic that a pattern has added.
+pub(crate) fn discovered_number(upstream: &TopicName) -> usize {
+    FIRST_DISCOVERED | XxHash32::oneshot(0, upstream.to_string().as_bytes()) as usize
+}
 
 /// The number of each mirror's first topic, in the order of `config.mirrors`.
 pub(crate) fn first_topics(config: &Config) -> Vec<usize> {
@@ -54,7 +68,11 @@ impl Placement {
     /// Topics that began on neighbouring shards would overlap there and leave the others idle.
     fn start(self, topic: usize) -> usize {
         let shards = usize::from(self.shards);
-        if self.topics < shards { topic * shards / self.topics.max(1) } else { topic }
+        if self.topics < shards && topic < FIRST_DISCOVERED {
+            topic * shards / self.topics.max(1)
+        } else {
+            topic
+        }
     }
 }
 
@@ -139,6 +157,18 @@ mod tests {
         let feeds = [(0, 0), (1, 0), (2, 0), (2, 1), (4, 0)];
         assert_eq!(fullest(feeds, 2), 3, "topics 0, 2 and 4 begin on shard 0");
         assert_eq!(fullest(feeds, 1), 5);
+    }
+
+    #[test]
+    fn discovered_topics_spread_whatever_the_plan_lists() {
+        for topics in [0, 1, 50] {
+            let (placement, mut counts) = (Placement { topics, shards: 8 }, [0; 8]);
+            for n in 0..1000 {
+                let number = discovered_number(&TopicName::new("s", &format!("t{n}")));
+                counts[usize::from(placement.shard(number, 0))] += 1;
+            }
+            assert!(counts.iter().all(|count| (90..160).contains(count)), "{counts:?}");
+        }
     }
 
     #[test]

@@ -4,41 +4,44 @@
 //! source has no feeds and its old files are unchanged.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Control, control_file};
+use super::mirror_feeds::MirrorFeeds;
+use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
-use crate::config::MirrorPlan;
-use crate::control::provision::{NewFeed, Next, Notice, Output, Provisioner, Side};
+use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
+use crate::control::provision::{NewFeed, Next, Notice, Output, Provisioner, Side, reply_limit};
 use crate::control::saved::SavedSource;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
+use crate::shard::event::FromControl;
 use crate::shard::mailbox::ShardCommand;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::ControlState;
 use crate::statefile::{SourceState, format};
-use crate::time::{Millis, Now};
+use crate::time::{Millis, Now, UnixMicros};
 
 const LOGOUT_GRACE: Duration = Duration::from_secs(2);
 
 /// One source on the control thread.
 pub(crate) struct Source {
     pub(crate) plan: Arc<MirrorPlan>,
-    pub(crate) index: usize,
+    pub(crate) options: Arc<MirrorOptions>,
     pub(crate) first_topic: usize,
     machine: RefCell<Option<Provisioner>>,
+    /// Why the source has no provisioner yet.
     findings: RefCell<Vec<SourceFinding>>,
     /// Why the control file cannot be written. The write is retried with every report of a shard.
     save_problem: RefCell<Option<SourceFinding>>,
-    /// Shard and id of each feed, by topic index and partition.
-    feeds: RefCell<HashMap<(usize, u32), (u16, FeedId)>>,
+    feeds: RefCell<MirrorFeeds>,
+    /// When the latest listing began whose topics status shows.
+    listed_at: Cell<Option<UnixMicros>>,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
     /// The task has sessions to log out before the process ends.
@@ -50,15 +53,20 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    pub(crate) fn new(plan: Arc<MirrorPlan>, index: usize, first_topic: usize) -> Source {
+    pub(crate) fn new(
+        plan: Arc<MirrorPlan>,
+        options: Arc<MirrorOptions>,
+        first_topic: usize,
+    ) -> Source {
         Source {
             plan,
-            index,
+            options,
             first_topic,
             machine: RefCell::default(),
             findings: RefCell::default(),
             save_problem: RefCell::default(),
             feeds: RefCell::default(),
+            listed_at: Cell::new(None),
             paused: Cell::new(false),
             needs_logout: Cell::new(false),
             poked: Notify::default(),
@@ -91,28 +99,64 @@ impl Source {
     }
 
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
-        self.findings.borrow().iter().chain(self.save_problem.borrow().iter()).cloned().collect()
+        let mut findings = self.findings.borrow().clone();
+        findings.extend(self.machine.borrow().iter().flat_map(Provisioner::findings));
+        findings.extend(self.save_problem.borrow().clone());
+        findings
     }
 
-    /// Sends a feed's part of the control file to the shard that is about to get the feed.
-    pub(super) fn introduce(&self, control: &Control, feed: &NewFeed, shard: u16, id: FeedId) {
-        self.feeds.borrow_mut().insert((feed.topic, feed.partition), (shard, id));
-        let (mut machine, name) = (self.machine.borrow_mut(), &self.plan.topics[feed.topic]);
-        if let Some(event) =
-            machine.as_mut().and_then(|it| it.records().recall(name, feed.partition))
-        {
+    /// The listed and discovered topics, without those that upstream has deleted.
+    #[allow(dead_code, reason = "for the source's other tasks")]
+    pub(crate) fn topics(&self) -> Vec<TopicPlan> {
+        self.machine.borrow().iter().flat_map(Provisioner::topics).cloned().collect()
+    }
+
+    /// The index of the topic of a feed of this source.
+    pub(super) fn topic_of(&self, feed: FeedId) -> Option<usize> {
+        self.feeds.borrow().topic_of(feed)
+    }
+
+    /// Hands a new feed to its shard, after its part of the control file.
+    fn add_feed(
+        &self,
+        control: &Control,
+        machine: &mut Provisioner,
+        feed: NewFeed,
+        generation: u64,
+    ) {
+        let number = machine.topic_number(&feed, self.first_topic);
+        let shard = control.placement.shard(number, feed.partition);
+        let id = control.register_feed(FeedHome { shard });
+        self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
+        let spec = machine.spec(feed, id, generation);
+        if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
             control.shards.send(shard, ShardCommand::Mirror(id, event));
         }
+        control.send(shard, FromControl::AddFeed(Box::new(spec)));
     }
 
-    /// Saves the stops in a shard's report, which is published only afterwards.
-    pub(super) fn handle_status(&self, control: &Control, status: &ShardStatus) {
+    fn to_feeds(&self, control: &Control, topic: usize, message: impl Fn(FeedId) -> FromControl) {
+        for (shard, id) in self.feeds.borrow().of_topic(topic) {
+            control.send(shard, message(id));
+        }
+    }
+
+    /// Saves the stops in a shard's report, which is published only afterwards. The lag of a source
+    /// with patterns leaves out the topics that were created since its latest listing.
+    pub(super) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
+        let mut feeds = self.feeds.borrow_mut();
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed);
+            feeds.handle_report(feed.id);
         }
         self.save_records(control, machine);
+        if !self.options.selection.patterns.is_empty() {
+            let latest = machine.listed_at().filter(|_| feeds.are_reported());
+            self.listed_at.set(latest.or(self.listed_at.get()));
+            status.lag_times.add(self.plan.key.clone(), self.listed_at.get().map(|at| at.0));
+        }
     }
 
     fn save_records(&self, control: &Control, machine: &mut Provisioner) {
@@ -149,10 +193,16 @@ pub(crate) async fn run(
         }
     }
     source.set_findings(Vec::new());
-    control.carry(&source, &saved);
+    // Each shard's file must keep these entries, also before their feeds start.
+    for (shard, entries) in &saved.carried {
+        let (plan, entries, generation) = (source.plan.clone(), entries.clone(), saved.generation);
+        control.send(*shard, FromControl::Carry { plan, generation, entries });
+    }
     let now = control.clock.now();
     let (plan, seed) = (source.plan.clone(), fastrand::u64(..));
     let mut machine = Provisioner::restore(now, plan, &saved.feeds, &file, seed);
+    let (selection, known) = (&source.options.selection, (&saved.feeds[..], &file));
+    machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     source.machine.replace(Some(machine));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
@@ -161,13 +211,15 @@ pub(crate) async fn run(
         match step(&control, &source, saved.generation) {
             Next::Ask { side, request } => {
                 let answer = match side {
-                    Side::Upstream => upstream.ask(&request).await,
+                    Side::Upstream => upstream.ask_within(&request, reply_limit(&request)).await,
                     Side::Downstream => downstream.ask(&request).await,
                 };
                 source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
                 if let Some(machine) = source.machine.borrow_mut().as_mut() {
                     if machine.lacks_partitions(&answer) {
-                        machine.copied(control.copied(&source));
+                        let statuses = control.shards.statuses();
+                        let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
+                        machine.copied(source.feeds.borrow().copied(feeds));
                     }
                     machine.answer(control.clock.now(), answer);
                 }
@@ -196,34 +248,46 @@ pub(crate) async fn await_logouts(control: &Control) {
 fn step(control: &Control, source: &Source, generation: u64) -> Next {
     let mut guard = source.machine.borrow_mut();
     let Some(machine) = guard.as_mut() else { return Next::Sleep(Millis(u64::MAX)) };
-    let next = machine.next(control.clock.now());
+    let now = control.clock.now();
+    let deleted = machine.poll_listing(now, &mut control.destinations.borrow_mut());
+    let next = machine.next(now);
     // One write serves all the upstream lookups in a row.
     let is_batched = matches!(next, Next::Ask { side: Side::Upstream, .. });
     if !is_batched && source.save_problem.borrow().is_none() {
         source.save_records(control, machine);
     }
     for key in machine.take_empty() {
-        if let Some(&(shard, id)) = source.feeds.borrow().get(&key) {
+        if let Some((shard, id)) = source.feeds.borrow().get(key) {
             control.shards.send(shard, ShardCommand::Mirror(id, MirrorEvent::DestinationEmpty));
         }
     }
-    let (outputs, findings) = (machine.take_outputs(), machine.findings());
-    drop(guard);
-    let changed = !outputs.is_empty();
+    let outputs = machine.take_outputs();
+    // Other changes of the findings appear with the next regular publication.
+    if !outputs.is_empty() {
+        control.changed();
+    }
     for output in outputs {
         match output {
-            Output::Add(feed) => control.add_feed(source, *feed, generation),
-            Output::Ready { feed, result } => control.destination_ready(feed, result),
-            Output::Release { topic } => control.release_destination(source, topic),
+            Output::Add(feed) => source.add_feed(control, machine, *feed, generation),
+            Output::Ready { feed, result } => {
+                if let Some(FeedHome { shard }) = control.home(feed) {
+                    control.send(shard, FromControl::DestinationReady { feed, result });
+                }
+            }
+            Output::Release { topic } => {
+                source.to_feeds(control, topic, |feed| FromControl::ReleaseDestination { feed });
+            }
             Output::LookAgain { topic, created_at } => {
-                control.look_again(source, topic, created_at);
+                source.to_feeds(control, topic, |feed| FromControl::LookAgain { feed, created_at });
             }
             Output::Notice(notice) => log_notice(&source.plan.key, notice),
         }
     }
-    if changed || *source.findings.borrow() != findings {
-        source.set_findings(findings);
-        control.changed();
+    for (topic, is_deleted) in deleted.into_iter().flatten() {
+        for (shard, id) in source.feeds.borrow().of_topic(topic) {
+            let event = MirrorEvent::UpstreamDeleted(is_deleted);
+            control.shards.send(shard, ShardCommand::Mirror(id, event));
+        }
     }
     next
 }

@@ -3,12 +3,13 @@
 //! A shard's save replaces its file with the feeds that it runs and the entries that it carries.
 //! A mirror feed that moved to another shard would be in no file between the next save of its old
 //! shard and the first save of its new one. So moved feeds are written to their new shard's file
-//! before they start. Entries of topics that are not configured stay in the file that holds them.
+//! before they start. Entries of topics that are not listed stay in the file that holds them. If a
+//! pattern runs such a feed on another shard, its saves there supersede the entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::placement::{Placement, first_routed, first_topics};
-use crate::batch::{FeedId, SourceKey};
+use super::placement::{Placement, discovered_number, first_routed, first_topics};
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::sabotage::{self, Sabotage};
@@ -52,24 +53,18 @@ pub(crate) fn mirror_start(
     }
     saved.feeds = newest_feeds(files.iter().copied());
     saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
-    let home = |feed: &FeedState| {
-        let is_it = |topic: &crate::config::TopicPlan| {
-            topic.upstream == feed.upstream && topic.downstream == feed.downstream
-        };
-        match plan.topics.iter().position(is_it) {
-            Some(topic) => Some(placement.shard(first_topic + topic, feed.partition)),
-            // The file of a shard that no longer exists is never written and keeps its entries.
-            None => {
-                let mut running = files.iter().filter(|file| file.shard < placement.shards);
-                running.find(|file| file.feeds.contains(feed)).map(|file| file.shard)
-            }
+    let numbers: BTreeMap<_, usize> =
+        plan.topics.iter().map(|it| (&it.upstream, &it.downstream)).zip(first_topic..).collect();
+    let entries = Entries::of(&files);
+    let home = |feed: &FeedState| match numbers.get(&(&feed.upstream, &feed.downstream)) {
+        Some(number) => Some(placement.shard(*number, feed.partition)),
+        // The file of a shard that no longer exists is never written and keeps its entries.
+        None => {
+            let mut running = files.iter().map(|it| it.shard).filter(|it| *it < placement.shards);
+            running.find(|shard| entries.holds(*shard, feed))
         }
     };
-    let is_home = |feed: &FeedState| {
-        home(feed).is_none_or(|shard| {
-            files.iter().any(|file| file.shard == shard && file.feeds.contains(feed))
-        })
-    };
+    let is_home = |feed: &FeedState| home(feed).is_none_or(|shard| entries.holds(shard, feed));
     let mut receiving: Vec<u16> =
         saved.feeds.iter().filter(|feed| !is_home(feed)).filter_map(home).collect();
     receiving.sort_unstable();
@@ -83,12 +78,18 @@ pub(crate) fn mirror_start(
             carried.entry(shard).or_default().push(feed.clone());
         }
     }
+    // The process may be killed before the next shard's file is written, so the feeds that leave a
+    // shard stay in its file until its own first save.
+    let kept = |shard| -> Vec<FeedState> {
+        let stays = |feed: &&FeedState| home(feed) == Some(shard) || entries.holds(shard, feed);
+        saved.feeds.iter().filter(stays).cloned().collect()
+    };
     let moved = receiving.into_iter().map(|shard| SourceState {
         source: SourceKey::clone(&plan.key),
         shard,
         generation: saved.generation,
         saved_at: now.0,
-        feeds: kept(&saved.feeds, &files, shard, home),
+        feeds: kept(shard),
         captures: Vec::new(),
     });
     saved.moved = moved.collect();
@@ -113,17 +114,21 @@ pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     Ok(())
 }
 
-/// The entries to write for a shard that feeds move to. The process may be killed before the next
-/// shard's file is written, so the feeds that leave this shard stay in it until its own first save.
-fn kept(
-    feeds: &[FeedState],
-    files: &[&SourceState],
-    shard: u16,
-    home: impl Fn(&FeedState) -> Option<u16>,
-) -> Vec<FeedState> {
-    let old = files.iter().find(|file| file.shard == shard);
-    let leaves = |feed: &FeedState| old.is_some_and(|file| file.feeds.contains(feed));
-    feeds.iter().filter(|feed| home(feed) == Some(shard) || leaves(feed)).cloned().collect()
+/// The entries of a mirror's files, by shard and feed.
+struct Entries<'a>(BTreeMap<(u16, &'a TopicName, &'a TopicName, u32), &'a FeedState>);
+
+impl<'a> Entries<'a> {
+    fn of(files: &[&'a SourceState]) -> Entries<'a> {
+        let all = files.iter().flat_map(|&file| file.feeds.iter().map(move |it| (file.shard, it)));
+        let all = all.map(|(shard, it)| ((shard, &it.upstream, &it.downstream, it.partition), it));
+        Entries(all.collect())
+    }
+
+    /// Whether the file of `shard` holds exactly this entry.
+    fn holds(&self, shard: u16, feed: &FeedState) -> bool {
+        let key = (shard, &feed.upstream, &feed.downstream, feed.partition);
+        self.0.get(&key).is_some_and(|entry| **entry == *feed)
+    }
 }
 
 /// The paths of the unusable files among `found`, or the first one's error if `policy` is to fail.
@@ -214,19 +219,24 @@ impl SavedRouted {
 }
 
 /// The feeds a plan is known to need before any cluster is asked, as topic number and partition:
-/// those with a saved position, and one of every other topic.
+/// those with a saved position, and one of every other topic and of every pattern.
 pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize, u32)> {
     let mut feeds = BTreeSet::new();
     for (source, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
         let files = found.iter().filter(|file| file.source == source.key);
         let saved = newest_feeds(files.filter_map(|file| file.state.as_ref().ok()));
-        for (index, topic) in source.topics.iter().enumerate() {
-            let number = first_topic + index;
-            let is_ours = |entry: &&FeedState| {
-                entry.upstream == topic.upstream && entry.downstream == topic.downstream
-            };
-            feeds.extend(saved.iter().filter(is_ours).map(|entry| (number, entry.partition)));
-            if feeds.range((number, 0)..).next().is_none() {
+        let listed = source.topics.iter().map(|it| (&it.upstream, &it.downstream));
+        let listed: BTreeMap<_, usize> = listed.zip(first_topic..).collect();
+        let selection = &plan.mirror_options(&source.key).selection;
+        for FeedState { upstream, downstream, partition, .. } in &saved {
+            let discovered = selection.matching(upstream).filter(|it| it.downstream == *downstream);
+            let discovered = discovered.map(|_| discovered_number(upstream));
+            let number = listed.get(&(upstream, downstream)).copied().or(discovered);
+            feeds.extend(number.map(|number| (number, *partition)));
+        }
+        let patterns = selection.patterns.iter().map(|it| discovered_number(&it.pattern.text()));
+        for number in listed.values().copied().chain(patterns) {
+            if feeds.range((number, 0)..=(number, u32::MAX)).next().is_none() {
                 feeds.insert((number, 0));
             }
         }
@@ -238,7 +248,7 @@ pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{DeltaPiece, TopicName};
+    use crate::batch::DeltaPiece;
     use crate::config::TopicPlan;
     use crate::shard::saved::{SourceStart, source_start};
     use crate::statefile::{CaptureState, Counters};

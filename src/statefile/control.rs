@@ -1,5 +1,6 @@
 //! A mirror's control file: where partitions start that have no position yet, and which ones have
 //! stopped. The control thread writes it, and it exists only while there is such a start or stop.
+//! A source with patterns has one start for good, that of the topics which are yet to be created.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
@@ -90,9 +91,31 @@ pub(crate) fn parse_file_name(name: &str) -> Option<&str> {
     name.strip_suffix(".control").filter(|source| is_source_key(source))
 }
 
+/// The key of the start that stands for the source's first listing. No topic has an empty name.
+fn whole_source() -> TopicPair {
+    (TopicName::new("", ""), TopicName::new("", ""))
+}
+
 impl ControlState {
     pub fn is_empty(&self) -> bool {
         self.starts.is_empty() && self.stops.is_empty()
+    }
+
+    /// When a source with patterns first listed upstream. `initial_offset` does not apply to the
+    /// topics that were created later.
+    pub fn first_listing(&self) -> Option<u64> {
+        self.starts.get(&whole_source()).map(|start| start.seen_at)
+    }
+
+    pub fn set_first_listing(&mut self, seen_at: u64) {
+        let (found, initial_offset, offsets) = Default::default();
+        self.starts.insert(whole_source(), TopicStart { seen_at, found, initial_offset, offsets });
+    }
+
+    /// The topic of each start and each stop.
+    pub fn topics(&self) -> impl Iterator<Item = &TopicPair> {
+        let topics = self.starts.keys().chain(self.stops.keys().map(|(topic, _)| topic));
+        topics.filter(|(upstream, _)| !upstream.stream.is_empty())
     }
 
     /// Forgets the start of a partition. Returns whether it had one.

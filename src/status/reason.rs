@@ -63,6 +63,29 @@ reasons! {
          copy: run `tidegate state reset --config <config> --source <source> --topic <topic> \
          --partition <partition> --yes`, set `on_nonempty_destination = \"append\"` in \
          [sources.<source>], and run `tidegate run --config <config>`";
+    /// A source with patterns has not listed upstream since the daemon started.
+    DISCOVERING = Starting "discovering", "";
+    /// The patterns of a source match no upstream topic.
+    NO_TOPICS = Running "no_topics",
+        "nothing, if the topics are created later; otherwise correct include or exclude in \
+         [sources.<source>]";
+    /// Upstream gives no list of its streams or of a stream's topics.
+    LISTING_FAILED = Degraded "listing_failed",
+        "see the detail and the upstream server's log; retried by itself, and the known topics \
+         are copied meanwhile";
+    /// More topics match than `max_topics` allows.
+    TOO_MANY_TOPICS = Degraded "too_many_topics",
+        "raise max_topics, or narrow include or exclude, in [sources.<source>], and restart the \
+         daemon with `tidegate run --config <config>`; the other topics are copied meanwhile";
+    /// A matching topic cannot have a copy under the name that the source gives it.
+    TOPIC_REFUSED = Degraded "topic_refused",
+        "in [sources.<source>], add <topic> to exclude, or list it in include with a to_stream or \
+         to_topic, and restart the daemon with `tidegate run --config <config>`; the other topics \
+         are copied meanwhile";
+    /// A discovered topic was deleted upstream, and nothing is known to be missing from its copy.
+    UPSTREAM_DELETED = Running "upstream_deleted",
+        "the destination keeps the copy; to forget the topic, run `tidegate state reset --config \
+         <config> --source <source> --topic <topic> --yes`, then `tidegate run --config <config>`";
     /// The destination topic or partition is missing.
     WAITING_DESTINATION = Degraded "waiting_destination",
         "create the destination topic, for a mirror with as many partitions as upstream, or set \
@@ -352,6 +375,9 @@ pub(crate) const PARTITION_REMOVED: Reason = Reason {
              <config>`",
     ..WAITING_UPSTREAM
 };
+
+/// [`UPSTREAM_DELETED`] before all of a partition was copied.
+pub(crate) const DELETED_UNCOPIED: Reason = Reason { status: Status::Degraded, ..UPSTREAM_DELETED };
 
 /// The reason for a destination that holds messages, given the state that it reports.
 pub fn of_destination(word: &str) -> Reason {

@@ -1,14 +1,15 @@
 //! The simulated control thread: it reads the state files, provisions topics, places feeds and
 //! lends the large slot. The decisions are the product's own code, and this file connects them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::batch::{FeedId, SourceKey};
-use crate::config::{ClusterPlan, Config, MirrorPlan};
+use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan};
+use crate::control::discovery::Destinations;
 use crate::control::large_slot::LargeSlot;
+use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::placement::{Placement, first_routed, first_topics};
-use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side};
+use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side, reply_limit};
 use crate::control::saved::{SavedSource, mirror_start, routed_start};
 use crate::iggy_wire::Request;
 use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
@@ -21,8 +22,6 @@ use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
-/// The reply limit of the control thread's requests.
-const REPLY_LIMIT: u32 = 1 << 20;
 const REQUEST: Ticket = Ticket(0);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,6 +34,7 @@ enum Line {
 /// One mirror.
 struct Source {
     plan: Arc<MirrorPlan>,
+    options: Arc<MirrorOptions>,
     first_topic: usize,
     /// Files of feeds that moved, to be written before anything else.
     moved: Vec<SourceState>,
@@ -45,8 +45,7 @@ struct Source {
     wants_leader: [bool; 2],
     asked: Option<(Side, Request)>,
     wake: u64,
-    /// By topic and partition.
-    feeds: BTreeMap<(usize, u32), (u16, FeedId)>,
+    feeds: MirrorFeeds,
 }
 
 impl Source {
@@ -59,18 +58,13 @@ impl Source {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Home {
-    shard: u16,
-    /// Source and topic of a mirror.
-    mirror: Option<(usize, usize)>,
-}
-
 pub struct Control {
     shards: u16,
     placement: Placement,
     sources: Vec<Source>,
-    homes: Vec<Home>,
+    destinations: Destinations,
+    /// The shard of each feed.
+    homes: Vec<u16>,
     large: LargeSlot,
     /// Sources whose state cannot be read.
     pub broken: Vec<SourceKey>,
@@ -86,6 +80,7 @@ impl Control {
             shards,
             placement: Placement::of(plan, shards),
             sources: Vec::new(),
+            destinations: Destinations::new(plan, &found),
             homes: Vec::new(),
             large,
             broken: Vec::new(),
@@ -102,6 +97,7 @@ impl Control {
             });
             control.sources.push(Source {
                 plan: mirror.clone(),
+                options: plan.mirror_options(&mirror.key),
                 first_topic,
                 moved: saved.moved.clone(),
                 saved,
@@ -110,7 +106,7 @@ impl Control {
                 wants_leader: [false; 2],
                 asked: None,
                 wake: u64::MAX,
-                feeds: BTreeMap::new(),
+                feeds: MirrorFeeds::default(),
             });
             control.begin(world, control.sources.len() - 1);
         }
@@ -126,7 +122,7 @@ impl Control {
                 continue;
             };
             let shard = self.placement.shard(number, 0);
-            let id = self.add_home(shard, None);
+            let id = self.add_home(shard);
             let (spec, _) = saved.open(id, source, world.accept_gap).expect("its own checkpoint");
             let (spec, plan, accept_gap) = (Box::new(spec), source.clone(), world.accept_gap);
             world.agenda.later(0, Due::AddRouted(shard, NewSource { spec, plan, accept_gap }));
@@ -153,6 +149,8 @@ impl Control {
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
         let mut machine =
             Provisioner::restore(now, source.plan.clone(), &source.saved.feeds, &file, seed);
+        let known = (&source.saved.feeds[..], &file);
+        machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
             machine.rest(now, true);
         }
@@ -253,9 +251,8 @@ impl Control {
     }
 
     fn with_machine(&mut self, feed: FeedId, act: impl FnOnce(&mut Provisioner, usize)) {
-        let home = self.homes.get(feed.0 as usize).and_then(|home| home.mirror);
-        let Some((source, topic)) = home else { return };
-        let source = &mut self.sources[source];
+        let home = self.sources.iter_mut().find_map(|it| Some((it.feeds.topic_of(feed)?, it)));
+        let Some((topic, source)) = home else { return };
         source.wake = 0;
         if let Some(machine) = &mut source.machine {
             act(machine, topic);
@@ -306,11 +303,7 @@ impl Control {
         source.wake = 0;
         let Some(machine) = &mut source.machine else { return };
         if machine.lacks_partitions(&answer) {
-            let home = |feed: &FeedSnapshot| {
-                let (source, topic) = self.homes.get(feed.id.0 as usize)?.mirror?;
-                (source == index && feed.counters.messages > 0).then_some((topic, feed.partition))
-            };
-            machine.copied(feeds().iter().filter_map(home));
+            machine.copied(source.feeds.copied(feeds().iter()));
         }
         machine.answer(now, answer);
     }
@@ -327,15 +320,22 @@ impl Control {
                 self.sources[index].wake = u64::MAX;
                 continue;
             };
+            let deleted = machine.poll_listing(now, &mut self.destinations);
             let (next, outputs) = (machine.next(now), machine.take_outputs());
             for key in machine.take_empty() {
-                if let Some(&(shard, id)) = self.sources[index].feeds.get(&key) {
+                if let Some((shard, id)) = self.sources[index].feeds.get(key) {
                     world.agenda.later(0, Due::Mirror(shard, id, MirrorEvent::DestinationEmpty));
                 }
             }
             self.sources[index].save_records(world);
             for output in outputs {
                 self.carry_out(world, index, output);
+            }
+            for (topic, is_deleted) in deleted.into_iter().flatten() {
+                for (shard, id) in self.sources[index].feeds.of_topic(topic) {
+                    let event = MirrorEvent::UpstreamDeleted(is_deleted);
+                    world.agenda.later(0, Due::Mirror(shard, id, event));
+                }
             }
             self.sources[index].wake = match next {
                 Next::Ask { side, request } => {
@@ -352,7 +352,7 @@ impl Control {
         match output {
             Output::Add(feed) => self.add_feed(world, index, *feed),
             Output::Ready { feed, result } => {
-                let shard = self.homes[feed.0 as usize].shard;
+                let shard = self.homes[feed.0 as usize];
                 tell(world, shard, FromControl::DestinationReady { feed, result });
             }
             Output::Release { topic } => {
@@ -373,33 +373,33 @@ impl Control {
     fn to_feeds(
         &self,
         world: &mut World,
-        wanted: (usize, usize),
+        (source, topic): (usize, usize),
         message: impl Fn(FeedId) -> FromControl,
     ) {
-        for (id, home) in (0..).zip(&self.homes) {
-            if home.mirror == Some(wanted) {
-                tell(world, home.shard, message(FeedId(id)));
-            }
-        }
+        // In the order of their ids.
+        let mut feeds: Vec<_> = self.sources[source].feeds.of_topic(topic).collect();
+        feeds.sort_unstable_by_key(|(_, id)| *id);
+        feeds.into_iter().for_each(|(shard, id)| tell(world, shard, message(id)));
     }
 
-    fn add_home(&mut self, shard: u16, mirror: Option<(usize, usize)>) -> FeedId {
-        self.homes.push(Home { shard, mirror });
+    fn add_home(&mut self, shard: u16) -> FeedId {
+        self.homes.push(shard);
         FeedId(u32::try_from(self.homes.len() - 1).expect("few feeds"))
     }
 
     fn add_feed(&mut self, world: &mut World, index: usize, feed: NewFeed) {
         let source = &self.sources[index];
-        let shard = self.placement.shard(source.first_topic + feed.topic, feed.partition);
-        let (plan, generation) = (source.plan.clone(), source.saved.generation);
-        let id = self.add_home(shard, Some((index, feed.topic)));
+        let machine = source.machine.as_ref().expect("it added the feed");
+        let number = machine.topic_number(&feed, source.first_topic);
+        let shard = self.placement.shard(number, feed.partition);
+        let id = self.add_home(shard);
         let source = &mut self.sources[index];
-        source.feeds.insert((feed.topic, feed.partition), (shard, id));
-        let records = source.machine.as_mut().expect("it added the feed").records();
-        if let Some(event) = records.recall(&plan.topics[feed.topic], feed.partition) {
+        source.feeds.insert((feed.topic, feed.partition), shard, id);
+        let machine = source.machine.as_mut().expect("it added the feed");
+        let spec = machine.spec(feed, id, source.saved.generation);
+        if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
-        let spec = feed.spec(id, plan, generation);
         tell(world, shard, FromControl::AddFeed(Box::new(spec)));
     }
 
@@ -413,7 +413,7 @@ impl Control {
         match source.lines[side] {
             Line::Up => {
                 let timeout = cluster.request_timeout;
-                wires.request(world, to, (REQUEST, request), REPLY_LIMIT, timeout);
+                wires.request(world, to, (REQUEST, request), reply_limit(request), timeout);
             }
             Line::Dialling => {}
             Line::Down => {

@@ -70,6 +70,8 @@ pub struct RebuildArgs {
 pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let plan = Config::load(&args.config).map_err(Stop::Config)?;
     let (index, source) = source_of(&plan, args)?;
+    let source = &look::with_discovered(&plan, source).map_err(peer)?;
+    check_topic(source, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
     let dir = StateDir::open(&plan.daemon.state_dir)?;
@@ -141,14 +143,21 @@ fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a Mir
                    upstream, so no position can be read back";
         return usage(format!("source {:?} {why}", args.source));
     }
-    if let Some(name) = &args.topic
-        && !source.topics.iter().any(|topic| topic.upstream.to_string() == *name)
-    {
-        let known: Vec<String> = source.topics.iter().map(|t| t.upstream.to_string()).collect();
-        let known = known.join(", ");
-        return usage(format!("source {:?} has no topic {name:?}; it has {known}", args.source));
-    }
     Ok((index, source))
+}
+
+fn check_topic(source: &MirrorPlan, args: &RebuildArgs) -> Result<(), Stop> {
+    const MOST_NAMED: usize = 20;
+    let mut known: Vec<String> = source.topics.iter().map(|t| t.upstream.to_string()).collect();
+    let Some(name) = args.topic.as_ref().filter(|name| !known.contains(name)) else {
+        return Ok(());
+    };
+    let more = known.len().saturating_sub(MOST_NAMED);
+    known.truncate(MOST_NAMED);
+    known.extend((more > 0).then(|| format!("and {more} more")));
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    let message = format!("source {:?} has no topic {name:?}; it has {known}", args.source);
+    Err(Stop::Other(Exit::Usage, message))
 }
 
 /// Refuses a partial rebuild if a file is unreadable. Only a rebuild of everything that the file

@@ -12,6 +12,8 @@
 //! feeds before any lookup, so that no save of their shard can lose them. If their destination is
 //! absent, it is created again only when a feed requests that ([`Provisioner::ensure`]).
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
+//! A source with patterns also lists upstream, and the first round of a discovered topic precedes
+//! the periodic rounds of the others.
 
 mod link;
 pub(crate) mod mark;
@@ -30,24 +32,48 @@ use std::sync::Arc;
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::records::Records;
 use self::round::Rounds;
+pub(crate) use self::round::describe_failure;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
-use self::topic::{Step, Topic};
+use self::topic::{CLOCK_SLACK, Step, Topic};
+use super::discovery::{Changes, Destinations, Discovery, LIST_REPLY_LIMIT};
+use super::placement::discovered_number;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
+use crate::config::selection::Selection;
 use crate::config::{InitialOffset, MirrorPlan, OnDestinationLost, TopicPlan};
 use crate::iggy_wire::{Reply, Request};
-use crate::shard::event::RequestError;
+use crate::shard::event::{FeedSpec, RequestError};
+use crate::shard::mirror::history::deleted;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::status::{Condition, Status, condition, reason};
-use crate::time::{Millis, Now};
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The reply limit of a lookup. A topic with a thousand partitions takes a tenth of it.
+const REPLY_LIMIT: u32 = 1 << 20;
+
+/// The reply limit of a request of [`Provisioner::next`].
+pub(crate) fn reply_limit(request: &Request) -> u32 {
+    match request {
+        Request::Streams | Request::Topics { .. } => LIST_REPLY_LIMIT,
+        _ => REPLY_LIMIT,
+    }
+}
 
 /// Schedules the rounds of one source's topics, one request at a time.
 pub struct Provisioner {
-    plan: Arc<MirrorPlan>,
+    /// The plan without its topics.
+    plan: MirrorPlan,
+    /// The topics by index: those of the plan, then the discovered ones.
+    names: Vec<TopicPlan>,
     topics: BTreeMap<TopicPlan, Topic>,
+    discovery: Option<Discovery>,
+    /// The discovered topics whose first round has not ended.
+    fresh: VecDeque<TopicPlan>,
+    /// The discovered topics that upstream has deleted, by index.
+    deleted: BTreeMap<usize, Condition>,
     rounds: Rounds,
     /// The due topics with their due times, the oldest last. One scan serves many requests.
     due: Vec<(Millis, TopicPlan)>,
@@ -76,31 +102,131 @@ impl Provisioner {
         control: &ControlState,
         seed: u64,
     ) -> Provisioner {
-        let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        let mut topics = BTreeMap::new();
-        for (index, name) in plan.topics.iter().enumerate() {
-            topics.insert(name.clone(), Topic::new(name.clone(), index, backoff.clone(), now));
+        let records = Records::new(control, saved, plan.initial_offset);
+        let mut provisioner = Provisioner {
+            plan: MirrorPlan { topics: Vec::new(), ..MirrorPlan::clone(&plan) },
+            names: Vec::new(),
+            topics: BTreeMap::new(),
+            discovery: None,
+            fresh: VecDeque::new(),
+            deleted: BTreeMap::new(),
+            rounds: Rounds::new(plan.clone(), records, seed),
+            due: Vec::new(),
+            unseen: VecDeque::new(),
+            asked: None,
+            asks_nodes: false,
+            paused: None,
+        };
+        provisioner.add_topics(now, &plan.topics, saved, false);
+        provisioner
+    }
+
+    /// Follows the patterns of `selection` from now on, and resumes the saved topics that they
+    /// match. `saved` and `control` are those of [`Provisioner::restore`].
+    pub(crate) fn discover(
+        &mut self,
+        now: Now,
+        selection: &Selection,
+        (saved, control): (&[FeedState], &ControlState),
+        destinations: &mut Destinations,
+        seed: u64,
+    ) {
+        let plan = Arc::new(MirrorPlan { topics: self.names.clone(), ..self.plan.clone() });
+        let Some(mut discovery) = Discovery::new(now, plan, selection, seed) else { return };
+        self.add_topics(now, &discovery.resume(saved, control, destinations), saved, true);
+        self.discovery = Some(discovery);
+    }
+
+    /// Adds the topics of a listing that has just ended. Returns the indexes of the topics that
+    /// count as deleted from now on, or with `false` no longer.
+    pub(crate) fn poll_listing(
+        &mut self,
+        now: Now,
+        destinations: &mut Destinations,
+    ) -> Option<Vec<(usize, bool)>> {
+        let Changes { added, deleted: changed, seen } =
+            self.discovery.as_mut()?.poll_changes(now, destinations)?;
+        self.add_topics(now, &added, &[], true);
+        if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {
+            // A topic that is newer than all of these is a new one, however upstream's clock lags.
+            let at = began_at.min(UnixMicros(newest.saturating_add(CLOCK_SLACK)));
+            self.rounds.records.handle_first_listing(at);
+        }
+        let mut indexes = Vec::new();
+        for (name, is_deleted) in changed {
+            let Some(index) = self.topics.get(&name).map(|topic| topic.index) else { continue };
+            indexes.push((index, is_deleted));
+            if is_deleted {
+                let detail = deleted(&name.upstream);
+                let text = format!("{detail}; the destination keeps {}", name.downstream);
+                self.rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
+                self.deleted.insert(index, condition(reason::UPSTREAM_DELETED, detail, now));
+            } else if let (Some(_), Some((topic, false))) =
+                (self.deleted.remove(&index), self.topic(index))
+            {
+                topic.due = now.mono;
+            }
+        }
+        Some(indexes)
+    }
+
+    /// Adds topics, and the feeds of their entries in `saved`.
+    fn add_topics(&mut self, now: Now, names: &[TopicPlan], saved: &[FeedState], discovered: bool) {
+        let backoff = Backoff::new(self.plan.retry_interval, self.plan.max_retry_interval);
+        let mut new = BTreeMap::new();
+        for name in names {
+            let topic = Topic::new(name.clone(), self.names.len(), backoff.clone(), now);
+            new.insert(name.clone(), topic);
+            self.names.push(name.clone());
         }
         let name = |entry: &FeedState| TopicPlan {
             upstream: entry.upstream.clone(),
             downstream: entry.downstream.clone(),
         };
         for entry in saved {
-            topics.entry(name(entry)).and_modify(|topic| topic.resume(entry));
+            new.entry(name(entry)).and_modify(|topic| topic.resume(entry));
         }
-        let records = Records::new(control, saved, plan.initial_offset);
-        for topic in topics.values_mut() {
+        let records = &self.rounds.records;
+        let first_listing = records.first_listing().filter(|_| discovered);
+        for topic in new.values_mut() {
+            topic.is_discovered = discovered;
             records.start_of(&topic.name).into_iter().for_each(|start| topic.recall(start));
+            topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
         }
-        let unseen = plan.topics.iter().filter(|name| topics[*name].added.is_empty());
-        let unseen = unseen.cloned().collect();
-        let mut rounds = Rounds::new(plan.clone(), records, seed);
-        rounds.outputs.extend(saved.iter().filter_map(|entry| {
+        let unseen = names.iter().filter(|name| new[*name].added.is_empty());
+        self.fresh.extend(unseen.clone().filter(|_| discovered).cloned());
+        self.unseen.extend(unseen.cloned());
+        self.rounds.outputs.extend(saved.iter().filter_map(|entry| {
             let (up, down) = (entry.upstream_created_at, entry.downstream_created_at);
-            Some(topics.get(&name(entry))?.add(entry.partition, Some(entry.clone()), up, down))
+            Some(new.get(&name(entry))?.add(entry.partition, Some(entry.clone()), up, down))
         }));
-        let (due, asked, asks_nodes, paused) = Default::default();
-        Provisioner { plan, topics, rounds, due, unseen, asked, asks_nodes, paused }
+        self.topics.extend(new);
+    }
+
+    /// The listed and discovered topics, without those that upstream has deleted.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
+        let names = self.names.iter().enumerate();
+        names.filter(|(index, _)| !self.deleted.contains_key(index)).map(|(_, name)| name)
+    }
+
+    /// The number of a feed's topic for its placement, given that of the plan's first topic.
+    pub(crate) fn topic_number(&self, feed: &NewFeed, first_topic: usize) -> usize {
+        let name = &self.names[feed.topic];
+        match self.topics[name].is_discovered {
+            true => discovered_number(&name.upstream),
+            false => first_topic + feed.topic,
+        }
+    }
+
+    /// The spec for a feed's shard. Its plan has no topic but the feed's own.
+    pub(crate) fn spec(&self, feed: NewFeed, id: FeedId, generation: u64) -> FeedSpec {
+        let plan = MirrorPlan { topics: vec![self.names[feed.topic].clone()], ..self.plan.clone() };
+        NewFeed { topic: 0, ..feed }.spec(id, Arc::new(plan), generation)
+    }
+
+    /// When the latest listing began, once each of its topics has feeds or a finding.
+    pub(crate) fn listed_at(&self) -> Option<UnixMicros> {
+        self.discovery.as_ref()?.listed_at().filter(|_| self.fresh.is_empty())
     }
 
     /// What the control file holds. It must be saved before the next request to the destination.
@@ -129,17 +255,29 @@ impl Provisioner {
         let is_reported = |topic: &&Topic| match self.paused {
             // A paused topic that has feeds is reported by them.
             Some(_) => topic.added.is_empty(),
+            // So is a deleted one.
+            None if self.deleted.contains_key(&topic.index) => topic.added.is_empty(),
             None => topic.condition.status != Status::Running,
         };
         let mut topics: Vec<_> = self.topics.values().filter(is_reported).collect();
         topics.sort_unstable_by_key(|topic| topic.index);
         let topics = topics.into_iter().map(|topic| {
-            let condition = self.paused.as_ref().unwrap_or(&topic.condition);
-            finding(Some(topic.name.upstream.clone()), condition)
+            let condition = self.paused.as_ref().or(self.deleted.get(&topic.index));
+            finding(Some(topic.name.upstream.clone()), condition.unwrap_or(&topic.condition))
         });
         let links = self.rounds.links.iter().filter(|_| self.paused.is_none());
         let links = links.filter_map(|link| Some(finding(None, link.condition.as_ref()?)));
-        links.chain(topics).collect()
+        let mut findings: Vec<_> = links.chain(topics).collect();
+        match (&self.discovery, &self.paused) {
+            (Some(discovery), None) => {
+                let is_new = |_: &&Condition| self.rounds.link(Side::Upstream).condition.is_none();
+                findings.extend(discovery.failure().filter(is_new).map(|it| finding(None, it)));
+                findings.extend_from_slice(discovery.findings());
+            }
+            (_, Some(paused)) if self.topics.is_empty() => findings.push(finding(None, paused)),
+            _ => {}
+        }
+        findings
     }
 
     /// Pauses or resumes the source. While it is paused, the only request is the lookup that fixes
@@ -158,6 +296,7 @@ impl Provisioner {
     /// Restarts the source, including the topics that have failed.
     pub fn begin_again(&mut self, now: Now) {
         self.rounds.links.iter_mut().for_each(|link| link.retry_at = now.mono);
+        self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
         self.look_again(now, |_| true);
     }
 
@@ -193,10 +332,10 @@ impl Provisioner {
         }
     }
 
-    /// The topic at this index of the plan, and whether a request or a change of it is under way.
+    /// The topic at this index, and whether a request or a change of it is under way.
     /// Such a round ends in a lookup of the destination anyway.
     fn topic(&mut self, index: usize) -> Option<(&mut Topic, bool)> {
-        let topic = self.topics.get_mut(self.plan.topics.get(index)?)?;
+        let topic = self.topics.get_mut(self.names.get(index)?)?;
         let is_busy = self.asked.as_ref() == Some(&topic.name) || topic.step.changes_something();
         Some((topic, is_busy))
     }
@@ -238,6 +377,22 @@ impl Provisioner {
     /// The next request, or the time to sleep until. Must not be called while a request is
     /// outstanding.
     pub fn next(&mut self, now: Now) -> Next {
+        // A paused source still fixes which topics `initial_offset` applies to.
+        let fixes_start = self.plan.initial_offset != InitialOffset::Earliest
+            && self.rounds.records.first_listing().is_none();
+        let discovery = self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start);
+        let Some(discovery) = discovery else { return self.next_of_rounds(now) };
+        if let Some(request) = discovery.poll_request(now) {
+            return Next::Ask { side: Side::Upstream, request };
+        }
+        let due = discovery.due();
+        match self.next_of_rounds(now) {
+            Next::Sleep(until) => Next::Sleep(until.min(due)),
+            ask => ask,
+        }
+    }
+
+    fn next_of_rounds(&mut self, now: Now) -> Next {
         let at = |topic: &Topic| match topic.step {
             Step::Ended => Millis(u64::MAX),
             step => topic.due.max(topic.quiet_until).max(self.rounds.link(step.side()).retry_at),
@@ -253,14 +408,19 @@ impl Provisioner {
         if self.paused.is_some() {
             return Next::Sleep(unseen.map_or(Millis(u64::MAX), at));
         }
+        let has_ended = |key: &TopicPlan| self.topics[key].condition.status != Status::Starting;
+        while self.fresh.front().is_some_and(has_ended) {
+            self.fresh.pop_front();
+        }
+        let fresh = self.fresh.front().filter(|key| at(&self.topics[*key]) <= now.mono);
         let has_moved = |(was, key): &mut (Millis, TopicPlan)| at(&self.topics[&*key]) > *was;
         while self.due.pop_if(has_moved).is_some() {}
-        if self.due.is_empty() {
+        if self.due.is_empty() && fresh.is_none() {
             let due = self.topics.values().filter(|topic| at(topic) <= now.mono);
             self.due.extend(due.map(|topic| (at(topic), topic.name.clone())));
             self.due.sort_by_cached_key(|(at, key)| Reverse((*at, self.topics[key].index)));
         }
-        let Some((_, key)) = self.due.last() else {
+        let Some(key) = fresh.or(self.due.last().map(|(_, key)| key)) else {
             return Next::Sleep(self.topics.values().map(at).min().unwrap_or(Millis(u64::MAX)));
         };
         let topic = &self.topics[key];
@@ -285,6 +445,10 @@ impl Provisioner {
             self.rounds.empty.clear();
             self.rounds.handle_answer(now, topic, self.asks_nodes, answer);
             self.rounds.records.handle_topic(topic);
+        } else if let Some(discovery) = &mut self.discovery {
+            // After a failure, the next connection may lead to another server.
+            self.rounds.links[Side::Upstream as usize].several.take_if(|_| answer.is_err());
+            discovery.handle_answer(now, answer);
         }
     }
 }

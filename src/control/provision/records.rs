@@ -48,6 +48,16 @@ impl Records {
         self.is_unsaved = false;
     }
 
+    /// See [`ControlState::first_listing`].
+    pub(super) fn first_listing(&self) -> Option<UnixMicros> {
+        self.state.first_listing().map(UnixMicros)
+    }
+
+    pub(super) fn handle_first_listing(&mut self, at: UnixMicros) {
+        self.state.set_first_listing(at.0);
+        self.is_unsaved = true;
+    }
+
     pub(super) fn start_of(&self, name: &TopicPlan) -> Option<&TopicStart> {
         self.state.starts.get(&pair(name))
     }

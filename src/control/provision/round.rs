@@ -138,6 +138,8 @@ impl Rounds {
             self.records.handle_missing(&topic.name, now.wall);
         }
         match self.plan.on_missing_upstream {
+            // A discovered topic is missing only because somebody has deleted it.
+            _ if topic.is_discovered => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
             OnMissingUpstream::Create if is_new && !created => {
                 topic.go(Step::CreateUpstreamStream, now.mono);
             }
@@ -355,7 +357,7 @@ impl Rounds {
     }
 }
 
-pub(super) fn describe_failure(failure: &Failure) -> String {
+pub(crate) fn describe_failure(failure: &Failure) -> String {
     match failure {
         Failure::Refused(code) => ServerError { code: *code }.to_string(),
         Failure::TimedOut => "no answer in time".into(),

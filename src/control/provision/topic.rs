@@ -20,12 +20,14 @@ const MAX_NEW_PARTITIONS: u32 = 1000;
 
 /// How far upstream's clock may lag ours, in microseconds. A topic created within this time counts
 /// as new, which copies too much rather than too little.
-const CLOCK_SLACK: u64 = 60_000_000;
+pub(super) const CLOCK_SLACK: u64 = 60_000_000;
 
 pub(super) struct Topic {
     pub name: TopicPlan,
     /// The topic's place in the plan, for outputs and for the order of requests.
     pub index: usize,
+    /// A pattern has added the topic.
+    pub is_discovered: bool,
     pub step: Step,
     pub due: Millis,
     /// No request is made before this time, because a change may still take effect.
@@ -122,6 +124,7 @@ impl Topic {
         Topic {
             name,
             index,
+            is_discovered: false,
             step: Step::FindUpstream,
             due: now.mono,
             quiet_until: Millis(0),

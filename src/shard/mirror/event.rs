@@ -8,6 +8,8 @@ pub(crate) enum MirrorEvent {
     Recalled { start: Option<Start>, stop: Option<(Doubt, String)> },
     /// A lookup has shown the feed's destination with neither messages nor offsets.
     DestinationEmpty,
+    /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
+    UpstreamDeleted(bool),
 }
 
 /// Where a copy begins, as it was fixed when upstream was first seen.

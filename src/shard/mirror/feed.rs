@@ -435,6 +435,7 @@ impl Feed {
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
             MirrorEvent::DestinationEmpty => self.is_shown_empty = true,
+            MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
         }
     }
 
@@ -495,7 +496,9 @@ impl Feed {
 
     /// The feed's source, and the time up to which its lag counts everything upstream.
     pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
-        (&self.parts.plan.key, self.parts.reader.end_as_of())
+        // Nothing is appended to a deleted topic.
+        let for_ever = self.parts.history.is_deleted.then_some(Millis::NEVER);
+        (&self.parts.plan.key, for_ever.or(self.parts.reader.end_as_of()))
     }
 
     pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {
@@ -503,6 +506,7 @@ impl Feed {
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let (entry, position, end) = (ledger.entry(), ledger.position(), reader.reported_end());
         let own = health.shown(now, plan, self.poller.waits_for(), ledger.last_error());
+        let own = self.parts.history.shown(own, end.saturating_sub(position), now);
         FeedSnapshot {
             id: self.parts.id,
             source: plan.key.clone(),

@@ -17,7 +17,8 @@ use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
-use crate::time::{Millis, UnixMicros};
+use crate::status::{Condition, Status, condition};
+use crate::time::{Millis, Now, UnixMicros};
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,8 @@ pub(super) struct History {
     pub start: Option<Start>,
     /// The topic's identity was checked on the current connection.
     pub is_verified: bool,
+    /// See [`super::event::MirrorEvent::UpstreamDeleted`].
+    pub is_deleted: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
     created_at: u64,
     /// The partition's message count at the latest lookup.
@@ -58,6 +61,7 @@ impl History {
             reset: None,
             start: None,
             is_verified: false,
+            is_deleted: false,
             created_at: spec.upstream_created_at,
             messages: 0,
             has_retention: true,
@@ -72,6 +76,19 @@ impl History {
 
     pub fn messages(&self) -> u64 {
         self.messages
+    }
+
+    /// The feed's condition for status. A feed does not wait for a topic that was deleted.
+    pub fn shown(&self, own: Condition, lag: u64, now: Now) -> Condition {
+        if !self.is_deleted || !matches!(own.status, Status::Starting | Status::Degraded) {
+            return own;
+        }
+        let detail = deleted(&self.topic);
+        let (reason, detail) = match lag {
+            0 => (reason::UPSTREAM_DELETED, detail),
+            _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
+        };
+        Condition { since: own.since, ..condition(reason, detail, now) }
     }
 
     /// The log is too short now. Returns since when it has been.
@@ -169,6 +186,11 @@ impl History {
         ledger.error(detail);
         Ok(())
     }
+}
+
+/// The detail of [`reason::UPSTREAM_DELETED`].
+pub(crate) fn deleted(upstream: &TopicName) -> String {
+    format!("upstream topic {upstream} was deleted")
 }
 
 /// The detail of [`reason::REVERSED`].

@@ -239,7 +239,7 @@ impl Pipeline {
     fn control(&mut self, now: Now, message: FromControl, out: &mut Vec<Command>) {
         match message {
             FromControl::Carry { plan, generation, entries } => {
-                self.source(&plan, generation).carried = entries;
+                self.source(&plan, generation).carry_entries(entries);
             }
             FromControl::AddFeed(spec) => self.add_feed(now, *spec),
             FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec)),

@@ -1,12 +1,13 @@
 //! The state that the feeds of one source share on a shard: the commit lane and the state file.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::budget::Budget;
 use super::conns::Conns;
 use super::context::Ctx;
 use super::feeds::{AnyFeed, Feeds};
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{Command, FeedSpec, SaveError};
@@ -25,7 +26,7 @@ pub(crate) struct Source {
     pub acked_at: Option<Millis>,
     send_limit: SendLimit,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
-    pub carried: Vec<FeedState>,
+    carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// The same for routed entries, such as a replication slot that the source used before.
     pub carried_routed: Vec<RoutedState>,
 }
@@ -38,7 +39,7 @@ impl Source {
             feeds: Vec::new(),
             acked_at: None,
             send_limit: SendLimit::default(),
-            carried: Vec::new(),
+            carried: BTreeMap::new(),
             carried_routed: Vec::new(),
         }
     }
@@ -75,7 +76,7 @@ impl Source {
                 scheduled.feed.write_entry(&mut mirrors, &mut routed);
             }
         }
-        mirrors.extend_from_slice(&self.carried);
+        mirrors.extend(self.carried.values().cloned());
         routed.extend_from_slice(&self.carried_routed);
         let (source, saved_at, captures) = (key.clone(), now.wall.0, Vec::new());
         let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
@@ -86,19 +87,26 @@ impl Source {
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.
     pub fn carry(&mut self, id: FeedId, mut feed: AnyFeed) {
         self.feeds.retain(|other| *other != id);
-        feed.write_entry(&mut self.carried, &mut self.carried_routed);
+        let mut entries = Vec::new();
+        feed.write_entry(&mut entries, &mut self.carried_routed);
+        self.carry_entries(entries);
+    }
+
+    pub fn carry_entries(&mut self, entries: Vec<FeedState>) {
+        let keyed =
+            |it: FeedState| ((it.upstream.clone(), it.downstream.clone(), it.partition), it);
+        self.carried.extend(entries.into_iter().map(keyed));
     }
 
     /// Stops carrying the entry of a partition that gets a feed. If the partition had a feed here
     /// before, that entry is newer than the one that the control thread read at start-up.
     pub fn reclaim(&mut self, spec: &mut FeedSpec) {
         let topic = &spec.plan.topics[spec.topic];
-        let names = (&topic.upstream, &topic.downstream, spec.partition);
-        let is_own = |it: &mut FeedState| (&it.upstream, &it.downstream, it.partition) == names;
-        for entry in self.carried.extract_if(.., is_own) {
-            if spec.saved.as_ref().is_none_or(|saved| saved.version() < entry.version()) {
-                spec.saved = Some(entry);
-            }
+        let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
+        if let Some(entry) = self.carried.remove(&key)
+            && spec.saved.as_ref().is_none_or(|saved| saved.version() < entry.version())
+        {
+            spec.saved = Some(entry);
         }
     }
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::authority::AuthoritySearch;
 use crate::batch::TopicName;
-use crate::cli::report;
 use crate::cli::state::forget::Selection;
+use crate::cli::{report, topics};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
@@ -79,6 +79,13 @@ struct Links<'a> {
     /// The destination node that is read for the current partition. A single server needs none.
     authority: Option<Link>,
     resolver: Rc<Resolver>,
+}
+
+/// The source with the topics that its patterns match.
+pub(super) fn with_discovered(config: &Config, source: &MirrorPlan) -> Result<MirrorPlan, String> {
+    with_links(config, source, async |links| {
+        Ok(topics::discover(config, source, &mut links.up).await?.plan)
+    })
 }
 
 /// Examines the selected partitions one by one. Fails on a cluster error.

@@ -1,0 +1,104 @@
+//! The writer of each destination topic in the daemon. A second writer would break a copy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::saved_topics;
+use crate::batch::{SourceKey, TopicName};
+use crate::config::{BadRecordPolicy, ClusterPlan, Config, MirrorPlan, TopicPlan, same_address};
+use crate::statefile::StateFiles;
+use crate::statefile::inspect::newest_feeds;
+
+#[derive(Default)]
+pub(crate) struct Destinations {
+    /// A cluster's number is its place here. Clusters that share an address count as one.
+    clusters: Vec<Arc<ClusterPlan>>,
+    writers: BTreeMap<(usize, TopicName), Writer>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Writer {
+    source: SourceKey,
+    /// The topic that is copied, unless the messages are routed or dead letters.
+    upstream: Option<TopicName>,
+}
+
+impl Destinations {
+    pub fn new(config: &Config, files: &StateFiles) -> Destinations {
+        let mut destinations = Destinations::default();
+        destinations.add_sources(config, files);
+        destinations
+    }
+
+    /// Adds the destinations that `config` names, and then those of the discovered topics in
+    /// `files`. So a topic that was being copied keeps its destination against a new topic.
+    pub fn add_sources(&mut self, config: &Config, files: &StateFiles) {
+        for plan in &config.mirrors {
+            for topic in &plan.topics {
+                self.insert(&plan.to, &topic.downstream, &plan.key, Some(&topic.upstream));
+            }
+            let options = config.mirror_options(&plan.key);
+            if let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record {
+                self.insert(&plan.to, topic, &plan.key, None);
+            }
+        }
+        for delivery in config.routed.iter().map(|plan| &plan.delivery) {
+            for topic in delivery.literals() {
+                self.insert(&delivery.to, &topic, &delivery.key, None);
+            }
+        }
+        for plan in &config.mirrors {
+            let selection = &config.mirror_options(&plan.key).selection;
+            let entries = newest_feeds(files.usable().filter(|file| file.source == plan.key));
+            for topic in saved_topics(plan, selection, &entries, &files.control(&plan.key)) {
+                // The source reports the conflict when it claims the topic itself.
+                let _ = self.claim(plan, &topic);
+            }
+        }
+    }
+
+    /// Makes the topic the writer of its destination, or describes the writer that this has.
+    pub(super) fn claim(&mut self, plan: &MirrorPlan, topic: &TopicPlan) -> Result<(), String> {
+        let own = || Writer { source: plan.key.clone(), upstream: Some(topic.upstream.clone()) };
+        let (key, name) = ((self.number(&plan.to), topic.downstream.clone()), &topic.downstream);
+        match &*self.writers.entry(key).or_insert_with(own) {
+            writer if *writer == own() => Ok(()),
+            Writer { source, upstream: Some(other) } => {
+                Err(format!("source {source} copies {other} to {name} already"))
+            }
+            Writer { source, upstream: None } => {
+                Err(format!("source {source} writes other messages to {name}"))
+            }
+        }
+    }
+
+    /// Whether the source writes to this topic of its destination cluster.
+    pub(super) fn is_written_by(&mut self, plan: &MirrorPlan, topic: &TopicName) -> bool {
+        let key = (self.number(&plan.to), topic.clone());
+        self.writers.get(&key).is_some_and(|writer| writer.source == plan.key)
+    }
+
+    fn insert(
+        &mut self,
+        cluster: &Arc<ClusterPlan>,
+        topic: &TopicName,
+        source: &SourceKey,
+        upstream: Option<&TopicName>,
+    ) {
+        let key = (self.number(cluster), topic.clone());
+        self.writers.insert(key, Writer { source: source.clone(), upstream: upstream.cloned() });
+    }
+
+    fn number(&mut self, cluster: &Arc<ClusterPlan>) -> usize {
+        let known = self.clusters.iter().position(|it| is_same_cluster(it, cluster));
+        known.unwrap_or_else(|| {
+            self.clusters.push(cluster.clone());
+            self.clusters.len() - 1
+        })
+    }
+}
+
+pub(super) fn is_same_cluster(left: &ClusterPlan, right: &ClusterPlan) -> bool {
+    let is_shared = |address: &String| right.addresses.iter().any(|it| same_address(it, address));
+    left.key == right.key || left.addresses.iter().any(is_shared)
+}

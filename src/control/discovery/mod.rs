@@ -1,0 +1,316 @@
+//! Decides which topics the patterns of a mirror add. It is pure: replies go in, and requests and
+//! changes come out.
+//!
+//! ```text
+//! list upstream ─▶ matching topics ─▶ new: an own copy, refused, over the limit, or added
+//!    ▲                    └─────────▶ known: absent for reset_grace is deleted
+//!    └── discovery_interval
+//! ```
+//! A topic that was added stays until the process ends, also if it is deleted upstream.
+
+mod destinations;
+mod listing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(crate) use self::destinations::Destinations;
+use self::destinations::is_same_cluster;
+use self::listing::{Listing, Problem};
+use crate::batch::TopicName;
+use crate::commit::policy::Backoff;
+use crate::config::selection::{NamePattern, Rename, Selection};
+use crate::config::{MirrorPlan, TopicPlan};
+use crate::iggy_wire::{Reply, Request};
+use crate::shard::event::RequestError;
+use crate::shard::snapshot::SourceFinding;
+use crate::statefile::FeedState;
+use crate::statefile::control::ControlState;
+use crate::status::reason::{self, Reason};
+use crate::status::{Condition, condition};
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The reply limit of a list. It holds the topics that no pattern matches too, so the limit cannot
+/// follow from `max_topics`.
+pub(crate) const LIST_REPLY_LIMIT: u32 = 64 << 20;
+/// The longest name of a stream or topic, in bytes.
+const MAX_NAME: usize = 255;
+/// The most refused topics and failed lists that status names.
+const MAX_FINDINGS: usize = 100;
+
+pub(crate) struct Discovery {
+    plan: Arc<MirrorPlan>,
+    listing: Listing,
+    /// The upstream names of the topics that the plan lists.
+    listed: BTreeSet<TopicName>,
+    topics: BTreeMap<TopicName, Discovered>,
+    refused: Vec<Refusal>,
+    due: Millis,
+    backoff: Backoff,
+    rng: fastrand::Rng,
+    /// When the current pass began, until its changes are taken.
+    began_at: Option<UnixMicros>,
+    /// When the latest pass began that has listed every stream.
+    listed_at: Option<UnixMicros>,
+    /// Why the current pass does not advance.
+    failure: Option<Condition>,
+    findings: Vec<SourceFinding>,
+}
+
+struct Discovered {
+    name: TopicPlan,
+    absent_since: Option<Millis>,
+    is_deleted: bool,
+}
+
+/// A matching topic that is not copied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Refusal {
+    pub upstream: TopicName,
+    /// `topic_refused` or `too_many_topics`.
+    pub reason: Reason,
+    pub why: String,
+}
+
+/// The result of one pass.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Changes {
+    pub added: Vec<TopicPlan>,
+    /// The topics that count as deleted from now on, or with `false` no longer.
+    pub deleted: Vec<(TopicPlan, bool)>,
+    /// When the pass began, and the latest creation time that it saw. `None` if upstream has
+    /// refused to list anything that matches.
+    pub seen: Option<(UnixMicros, u64)>,
+}
+
+/// The topics of a source's entries and control file that its patterns still copy to the same
+/// destination.
+pub(crate) fn saved_topics(
+    plan: &MirrorPlan,
+    selection: &Selection,
+    entries: &[FeedState],
+    control: &ControlState,
+) -> BTreeSet<TopicPlan> {
+    let listed: BTreeSet<_> = plan.topics.iter().map(|topic| &topic.upstream).collect();
+    let entries = entries.iter().map(|entry| (&entry.upstream, &entry.downstream));
+    let saved = entries.chain(control.topics().map(|pair| (&pair.0, &pair.1)));
+    let saved = saved.filter(|(upstream, _)| !listed.contains(upstream));
+    saved
+        .filter_map(|(up, down)| selection.matching(up).filter(|it| it.downstream == *down))
+        .collect()
+}
+
+impl Discovery {
+    /// `None` if the selection has no patterns.
+    pub fn new(now: Now, plan: Arc<MirrorPlan>, selection: &Selection, seed: u64) -> Option<Self> {
+        selection.patterns.first()?;
+        let detail = "upstream's topics have not been listed yet".to_owned();
+        let condition = condition(reason::DISCOVERING, detail, now);
+        Some(Discovery {
+            listing: Listing::new(selection.clone()),
+            listed: plan.topics.iter().map(|topic| topic.upstream.clone()).collect(),
+            topics: BTreeMap::new(),
+            refused: Vec::new(),
+            due: now.mono,
+            backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
+            rng: fastrand::Rng::with_seed(seed),
+            began_at: None,
+            listed_at: None,
+            failure: None,
+            findings: vec![SourceFinding { source: plan.key.clone(), topic: None, condition }],
+            plan,
+        })
+    }
+
+    /// Adds the topics of earlier runs, whatever `max_topics` says, and returns them.
+    pub fn resume(
+        &mut self,
+        entries: &[FeedState],
+        control: &ControlState,
+        destinations: &mut Destinations,
+    ) -> Vec<TopicPlan> {
+        let saved = saved_topics(&self.plan, &self.listing.selection, entries, control);
+        let is_free = |topic: &TopicPlan| destinations.claim(&self.plan, topic).is_ok();
+        let saved: Vec<TopicPlan> = saved.into_iter().filter(is_free).collect();
+        saved.iter().for_each(|topic| self.insert(topic));
+        saved
+    }
+
+    /// When the next request is due.
+    pub fn due(&self) -> Millis {
+        self.due
+    }
+
+    /// Makes the next request due now.
+    pub fn hurry(&mut self, now: Now) {
+        self.due = now.mono;
+    }
+
+    /// The next request for upstream, if one is due. Its reply limit is [`LIST_REPLY_LIMIT`].
+    pub fn poll_request(&mut self, now: Now) -> Option<Request> {
+        if now.mono < self.due {
+            return None;
+        }
+        if self.listing.request().is_none() {
+            self.listing.begin();
+            self.began_at = Some(now.wall);
+        }
+        self.listing.request().cloned()
+    }
+
+    pub fn handle_answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
+        if let Err((reason, detail)) = self.listing.handle_answer(answer) {
+            self.due = now.mono + self.backoff.failed(&mut self.rng);
+            let failure = self.failure.get_or_insert_with(|| condition(reason, String::new(), now));
+            return failure.update(reason, detail, now);
+        }
+        self.backoff.reset();
+        self.failure = None;
+        if self.listing.request().is_none() {
+            self.due = now.mono + self.plan.discovery_interval;
+        }
+    }
+
+    /// The changes of a pass, once after its last answer.
+    pub fn poll_changes(&mut self, now: Now, destinations: &mut Destinations) -> Option<Changes> {
+        let began_at = self.began_at.take_if(|_| self.listing.request().is_none())?;
+        let shown: BTreeSet<TopicName> = self.listing.topics().cloned().collect();
+        let is_complete = self.listing.problems.is_empty();
+        let mut changes = Changes::default();
+        if is_complete {
+            self.listed_at = Some(began_at);
+        }
+        if is_complete || !shown.is_empty() {
+            changes.seen = Some((began_at, self.listing.newest()));
+        }
+        for (upstream, topic) in &mut self.topics {
+            let is_deleted = if shown.contains(upstream) {
+                topic.absent_since = None;
+                false
+            } else if is_complete {
+                now.mono.since(*topic.absent_since.get_or_insert(now.mono)) >= self.plan.reset_grace
+            } else {
+                continue;
+            };
+            if std::mem::replace(&mut topic.is_deleted, is_deleted) != is_deleted {
+                changes.deleted.push((topic.name.clone(), is_deleted));
+            }
+        }
+        self.refused.clear();
+        changes.added = shown.iter().filter_map(|name| self.admit(name, destinations)).collect();
+        self.update_findings(now);
+        Some(changes)
+    }
+
+    /// When the latest complete pass began.
+    pub fn listed_at(&self) -> Option<UnixMicros> {
+        self.listed_at
+    }
+
+    /// Why the current pass does not advance.
+    pub fn failure(&self) -> Option<&Condition> {
+        self.failure.as_ref()
+    }
+
+    /// What the latest pass could not list.
+    pub fn problems(&self) -> &[Problem] {
+        &self.listing.problems
+    }
+
+    /// The matching topics of the latest pass that are not copied.
+    pub fn refused(&self) -> &[Refusal] {
+        &self.refused
+    }
+
+    /// The topics that were added, each with whether the latest pass has shown it.
+    pub fn topics(&self) -> impl Iterator<Item = (&TopicPlan, bool)> {
+        self.topics.values().map(|topic| (&topic.name, topic.absent_since.is_none()))
+    }
+
+    /// The findings of the latest pass.
+    pub fn findings(&self) -> &[SourceFinding] {
+        &self.findings
+    }
+
+    /// Adds a topic that upstream shows, if it is new and may be copied.
+    fn admit(
+        &mut self,
+        upstream: &TopicName,
+        destinations: &mut Destinations,
+    ) -> Option<TopicPlan> {
+        if self.topics.contains_key(upstream)
+            || self.listed.contains(upstream)
+            || self.is_own_copy(upstream, destinations)
+        {
+            return None;
+        }
+        let selection = &self.listing.selection;
+        let (topic, limit) = (selection.matching(upstream)?, selection.max_topics);
+        let longest = topic.downstream.stream.len().max(topic.downstream.topic.len());
+        let (reason, why) = if longest > MAX_NAME {
+            let seen = format!("with its prefix, a name of the copy has {longest} bytes");
+            (reason::TOPIC_REFUSED, format!("{seen}, and Iggy allows {MAX_NAME}"))
+        } else if self.topics.len() >= limit as usize {
+            (reason::TOO_MANY_TOPICS, format!("the patterns have added max_topics = {limit}"))
+        } else if let Err(why) = destinations.claim(&self.plan, &topic) {
+            (reason::TOPIC_REFUSED, why)
+        } else {
+            self.insert(&topic);
+            return Some(topic);
+        };
+        self.refused.push(Refusal { upstream: topic.upstream, reason, why });
+        None
+    }
+
+    fn insert(&mut self, name: &TopicPlan) {
+        let topic = Discovered { name: name.clone(), absent_since: None, is_deleted: false };
+        self.topics.insert(name.upstream.clone(), topic);
+    }
+
+    /// Within one cluster, every name that the source can give a copy counts as one. That holds
+    /// without saved state too, and after the original is gone.
+    fn is_own_copy(&self, name: &TopicName, destinations: &mut Destinations) -> bool {
+        let can_give = |pattern: &NamePattern, rename: &Rename, name: &str| match rename {
+            Rename::Prefix(prefix) => {
+                name.strip_prefix(prefix.as_str()).is_some_and(|it| pattern.matches(it))
+            }
+            Rename::To(other) => other == name,
+        };
+        let has_the_name = self.listing.selection.patterns.iter().any(|it| {
+            can_give(&it.pattern.stream, &it.stream, &name.stream)
+                && can_give(&it.pattern.topic, &it.topic, &name.topic)
+        });
+        is_same_cluster(&self.plan.from, &self.plan.to)
+            && (has_the_name || destinations.is_written_by(&self.plan, name))
+    }
+
+    fn update_findings(&mut self, now: Now) {
+        let (over, refused): (Vec<&Refusal>, Vec<&Refusal>) =
+            self.refused.iter().partition(|it| it.reason == reason::TOO_MANY_TOPICS);
+        let mut found: Vec<(Option<TopicName>, Problem)> = Vec::new();
+        found.extend(self.listing.problems.iter().take(MAX_FINDINGS).map(|it| (None, it.clone())));
+        found.extend(over.first().map(|Refusal { upstream, reason, why }| {
+            (None, (*reason, format!("{why}; not copied: {}, such as {upstream}", over.len())))
+        }));
+        let refused = refused.into_iter().take(MAX_FINDINGS);
+        found.extend(refused.map(|it| (Some(it.upstream.clone()), (it.reason, it.why.clone()))));
+        if found.is_empty() && self.topics.is_empty() {
+            let patterns = self.listing.selection.patterns.iter();
+            let patterns: Vec<String> = patterns.map(|it| it.pattern.to_string()).collect();
+            let detail = format!("no upstream topic is selected by {}", patterns.join(", "));
+            found.push((None, (reason::NO_TOPICS, detail)));
+        }
+        let finding = |(topic, (reason, detail)): (Option<TopicName>, Problem)| {
+            let mut condition = condition(reason, detail, now);
+            let is_same =
+                |it: &&SourceFinding| it.topic == topic && it.condition.reason == reason.code;
+            if let Some(before) = self.findings.iter().find(is_same) {
+                condition.since = before.condition.since;
+            }
+            SourceFinding { source: self.plan.key.clone(), topic, condition }
+        };
+        self.findings = found.into_iter().map(finding).collect();
+    }
+}

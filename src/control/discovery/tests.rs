@@ -1,0 +1,1 @@
+//! Discovery against lists of names.

@@ -1,0 +1,53 @@
+//! The feeds of one mirror, as the control thread knows them. A topic is named by its index in
+//! the source's provisioner.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::batch::FeedId;
+use crate::shard::snapshot::FeedSnapshot;
+
+#[derive(Default)]
+pub(crate) struct MirrorFeeds {
+    /// The shard and id of each feed, by topic and partition.
+    homes: BTreeMap<(usize, u32), (u16, FeedId)>,
+    topics: BTreeMap<FeedId, usize>,
+    /// The feeds that no report of a shard has shown yet.
+    unreported: BTreeSet<FeedId>,
+}
+
+impl MirrorFeeds {
+    pub fn insert(&mut self, (topic, partition): (usize, u32), shard: u16, id: FeedId) {
+        self.homes.insert((topic, partition), (shard, id));
+        self.topics.insert(id, topic);
+        self.unreported.insert(id);
+    }
+
+    /// The shard and id of the feed of a topic's partition.
+    pub fn get(&self, place: (usize, u32)) -> Option<(u16, FeedId)> {
+        self.homes.get(&place).copied()
+    }
+
+    /// The shard and id of each feed of a topic.
+    pub fn of_topic(&self, topic: usize) -> impl Iterator<Item = (u16, FeedId)> {
+        self.homes.range((topic, 0)..=(topic, u32::MAX)).map(|(_, home)| *home)
+    }
+
+    pub fn topic_of(&self, feed: FeedId) -> Option<usize> {
+        self.topics.get(&feed).copied()
+    }
+
+    /// The topic and partition of each of these feeds that is ours and has copied a message.
+    pub fn copied<'a>(&self, feeds: impl Iterator<Item = &'a FeedSnapshot>) -> Vec<(usize, u32)> {
+        let feeds = feeds.filter(|feed| feed.counters.messages > 0);
+        feeds.filter_map(|feed| Some((self.topic_of(feed.id)?, feed.partition))).collect()
+    }
+
+    pub fn handle_report(&mut self, feed: FeedId) {
+        self.unreported.remove(&feed);
+    }
+
+    /// Whether status shows every feed.
+    pub fn are_reported(&self) -> bool {
+        self.unreported.is_empty()
+    }
+}
