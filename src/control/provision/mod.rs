@@ -12,8 +12,7 @@
 //! feeds before any lookup, so that no save of their shard can lose them. If their destination is
 //! absent, it is created again only when a feed requests that ([`Provisioner::ensure`]).
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
-//! A source with patterns also lists upstream, and the first round of a discovered topic precedes
-//! the periodic rounds of the others.
+//! The first round of a discovered topic precedes the periodic rounds of the others.
 
 mod link;
 pub(crate) mod mark;
