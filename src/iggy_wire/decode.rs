@@ -176,13 +176,18 @@ pub fn decode(
     }))
 }
 
-/// For the fuzzer: takes `body` for each reply of server 0.10, and returns the records in it.
+/// For the fuzzer: takes `body` for each reply of server 0.10 and for each reply about groups, and
+/// returns the records in it.
 #[doc(hidden)]
 pub fn decode_all_0_10(expectations: &[Expect], header: &ReplyHeader, body: &Bytes) -> Vec<Polled> {
     use super::v010::{self, reply};
     let _ = (reply::bound(body), reply::route(body), super::grants::Grants::decode(body));
     for expect in expectations {
         let _ = v010::decode(*expect, v010::Context::default(), header, body.clone());
+    }
+    for expected in super::management::Expected::MANAGED {
+        let _ = [None, Some(v010::Context::default())]
+            .map(|context| expected.decode(context, header, body.clone()));
     }
     let sections = reply::sections(body).into_iter().flatten().map(|section| section.polled);
     sections.chain(reply::polled(body).map(|(_, polled)| polled)).collect()
@@ -237,7 +242,7 @@ pub fn outcome(header: &ReplyHeader, body: Bytes) -> Result<Result<Bytes, Server
 
 /// Login, metadata operations with their internal forms, and consumer offset writes.
 fn has_result_section(operation: u8) -> bool {
-    matches!(operation, 1 | 64..=68 | 128..=149 | 161 | 162)
+    matches!(operation, 1 | 64..=68 | 72..=74 | 128..=150 | 161 | 162)
 }
 
 fn polled(body: Bytes) -> Result<Polled, WireError> {

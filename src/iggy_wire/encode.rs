@@ -241,11 +241,23 @@ fn poll(
     count: u32,
     auto_commit: bool,
 ) -> Result<BytesMut, WireError> {
-    let (kind, value) = match from {
+    let strategy = match from {
         PollFrom::Offset(offset) => (1, offset),
         PollFrom::First => (3, 0),
         PollFrom::Last => (4, 0),
     };
+    poll_at(stream, topic, partition, strategy, count, auto_commit)
+}
+
+/// A poll with the kind and the value of any strategy.
+pub(super) fn poll_at(
+    stream: &str,
+    topic: &str,
+    partition: u32,
+    (kind, value): (u8, u64),
+    count: u32,
+    auto_commit: bool,
+) -> Result<BytesMut, WireError> {
     let mut buf = head(names_len(stream, topic).saturating_add(7 + 5 + 9 + 4 + 1));
     put_consumer(&mut buf, POLL_CONSUMER_ID);
     put_name(&mut buf, "stream name", stream)?;
@@ -304,7 +316,7 @@ impl Draft {
         Draft { operation, code, head, tail: None, more: Vec::new() }
     }
 
-    fn seal_with_checksum(self, envelope: Envelope) -> Result<Outgoing, WireError> {
+    pub fn seal_with_checksum(self, envelope: Envelope) -> Result<Outgoing, WireError> {
         let checksum = match self.operation {
             OP_NON_REPLICATED | OP_SEND => 0,
             _ => XxHash3_64::oneshot(self.head.get(HEADER_LEN..).unwrap_or_default()),
@@ -368,7 +380,7 @@ const WIDE_OPTIONS: [&str; 4] =
     ["message_expiry", "max_topic_size", "segment_size", "size_of_messages_required_to_save"];
 const KIND_UINT64: u8 = 12;
 
-fn topic_options(options: &[TopicOption]) -> Result<WireOptions, WireError> {
+pub(super) fn topic_options(options: &[TopicOption]) -> Result<WireOptions, WireError> {
     let mut block = Vec::new();
     for option in options {
         if WIDE_OPTIONS.contains(&option.key.as_str())

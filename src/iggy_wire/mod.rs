@@ -16,6 +16,7 @@ pub mod error;
 pub mod frame;
 pub(crate) mod grants;
 mod layout;
+pub(crate) mod management;
 mod options;
 pub mod record;
 pub mod run;

@@ -15,6 +15,7 @@ use super::faults::{Op, Subject};
 use super::frame::{Frame, ReplyHead, RequestHead, eviction, eviction_with};
 use super::session::Bound;
 use super::v0_10::{Context, PROTOCOL};
+use crate::iggy_wire::management::{OP_TOPIC_UPDATED, OP_UPDATE_RESOURCE};
 
 pub(super) const UNAUTHENTICATED: u32 = 40;
 pub(super) const INVALID_COMMAND: u32 = 3;
@@ -232,6 +233,7 @@ pub(super) fn reply_operation(operation: u8) -> u8 {
         Some(Operation::CreateTopic) => Operation::CreateTopicWithAssignments as u8,
         Some(Operation::CreatePartitions) => Operation::CreatePartitionsWithAssignments as u8,
         Some(Operation::DeleteSegments) => Operation::TruncatePartition as u8,
+        None if operation == OP_UPDATE_RESOURCE => OP_TOPIC_UPDATED,
         _ => operation,
     }
 }

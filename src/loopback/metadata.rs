@@ -18,6 +18,7 @@ use iggy_binary_protocol::requests::segments::DeleteSegmentsRequest;
 use iggy_binary_protocol::requests::streams::{
     CreateStreamRequest, DeleteStreamRequest, PurgeStreamRequest, UpdateStreamRequest,
 };
+use iggy_binary_protocol::requests::system::OPTIONS_SCOPE_TOPIC;
 use iggy_binary_protocol::requests::topics::{
     CreateTopicRequest, DeleteTopicRequest, PurgeTopicRequest, UpdateTopicRequest,
 };
@@ -34,7 +35,9 @@ use super::catalog::{ConsumerKey, Group, Slots, Stream, Topic};
 use super::core::Core;
 use super::messages::{PARTITION_NOT_FOUND, STREAM_NOT_FOUND, TOPIC_NOT_FOUND};
 use super::options::TopicOptions;
+use super::version::ServerVersion;
 use crate::iggy_wire::ServerError;
+use crate::iggy_wire::management::OP_UPDATE_RESOURCE;
 
 const STREAM_EXISTS: u32 = 1012;
 const TOPIC_EXISTS: u32 = 2013;
@@ -62,7 +65,7 @@ impl From<u32> for Refusal {
 }
 
 impl Core {
-    /// A metadata operation: 128 to 149.
+    /// A metadata operation: 128 to 150.
     pub(super) fn metadata(&mut self, call: &Call, body: &[u8]) -> Answer {
         let body = match self.apply_metadata(call, body) {
             Err(Refusal::Denied(status)) => return Answer::Denied(status),
@@ -80,12 +83,15 @@ impl Core {
     }
 
     fn apply_metadata(&mut self, call: &Call, body: &[u8]) -> Outcome {
-        let Some(operation) = operation_of(call.head.operation) else {
-            return Err(Refusal::Denied(FEATURE_UNAVAILABLE));
-        };
         if self.is_denied(call, body) {
             return Err(Refusal::Committed(ServerError::UNAUTHORIZED));
         }
+        if call.head.operation == OP_UPDATE_RESOURCE {
+            return self.update_resource(body);
+        }
+        let Some(operation) = operation_of(call.head.operation) else {
+            return Err(Refusal::Denied(FEATURE_UNAVAILABLE));
+        };
         match operation {
             Operation::CreateStream => self.create_stream(decode(body)?, call.now),
             Operation::UpdateStream => self.update_stream(decode(body)?),
@@ -173,11 +179,29 @@ impl Core {
 
     fn update_topic(&mut self, request: UpdateTopicRequest) -> Outcome {
         let UpdateTopicRequest { stream_id, topic_id, name, options } = request;
-        let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
+        let segment = self.settings.segment_bytes;
         let topic = self.named_topic(&stream_id, &topic_id)?;
-        topic.options.merge(&options, flavour, segment).map_err(Refusal::Denied)?;
+        topic.options.update(&options, ServerVersion::V0_9, segment).map_err(Refusal::Denied)?;
         let topics = self.topics_of(&stream_id)?;
         done(topics.rename(topics.find(&topic_id).ok_or(TOPIC_NOT_FOUND)?, name), TOPIC_EXISTS)
+    }
+
+    /// `scope | stream | topic | keys to reset | options`, on 0.10.
+    fn update_resource(&mut self, body: &[u8]) -> Outcome {
+        let [OPTIONS_SCOPE_TOPIC, body @ ..] = body else {
+            return Err(Refusal::Denied(FEATURE_UNAVAILABLE));
+        };
+        let malformed = || Refusal::Denied(INVALID_COMMAND);
+        let (ids, used) = DeleteTopicRequest::decode(body).map_err(|_| malformed())?;
+        let options = match &body[used..] {
+            [] | [0] => return Err(malformed()),
+            [0, options @ ..] => WireOptions::from_slice(options).map_err(|_| malformed())?,
+            _ => return Err(Refusal::Denied(FEATURE_UNAVAILABLE)),
+        };
+        let segment = self.settings.segment_bytes;
+        let topic = self.named_topic(&ids.stream_id, &ids.topic_id)?;
+        topic.options.update(&options, ServerVersion::V0_10, segment).map_err(Refusal::Denied)?;
+        Ok(result(0))
     }
 
     fn delete_topic(&mut self, request: &DeleteTopicRequest) -> Outcome {

@@ -12,11 +12,14 @@ use iggy_binary_protocol::responses::system::{DescribeOptionsResponse, OptionDes
 use iggy_binary_protocol::{WireName, WireOptions, encode_user_headers};
 
 use super::core::Flavour;
+use super::version::ServerVersion;
 
 /// Unknown key.
 pub const BAD_KEY: u32 = 4041;
 /// Value that does not fit its key.
 pub const BAD_VALUE: u32 = 4042;
+/// On 0.10, an option that only a creation takes.
+const NOT_UPDATABLE: u32 = 4103;
 /// Zero, or more copies than there are nodes.
 const BAD_REPLICATION_FACTOR: u32 = 2018;
 
@@ -93,6 +96,26 @@ impl TopicOptions {
         self.merge_keys(wire, |line| line != Line::Edge, default_segment)?;
         let fits = self.replication_factor().is_none_or(|factor| (1..=nodes).contains(&factor));
         fits.then_some(()).ok_or(BAD_REPLICATION_FACTOR)
+    }
+
+    /// Changes the options of an existing topic. Most are fixed at its creation.
+    pub(super) fn update(
+        &mut self,
+        wire: &WireOptions,
+        version: ServerVersion,
+        default_segment: u64,
+    ) -> Result<(), u32> {
+        let is_0_10 = version == ServerVersion::V0_10;
+        for entry in wire {
+            let is_known = CATALOGUE.iter().any(|key| key.name.as_bytes() == entry.key);
+            match entry.key {
+                b"message_expiry" | b"max_topic_size" => {}
+                b"compression_algorithm" if !is_0_10 => {}
+                _ if is_0_10 && is_known => return Err(NOT_UPDATABLE),
+                _ => return Err(BAD_KEY),
+            }
+        }
+        self.merge_keys(wire, |_| true, default_segment)
     }
 
     fn merge_keys(

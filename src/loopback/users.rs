@@ -15,6 +15,7 @@ use super::messages::Target;
 use super::v0_10::ROUTE;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::{Grants, Right};
+use crate::iggy_wire::management::OP_UPDATE_RESOURCE;
 
 impl Core {
     /// See [`super::Control::set_user`]. `None` if a grant names nothing that exists.
@@ -172,6 +173,8 @@ fn needed<'a>(call: &Call, body: &'a [u8]) -> Option<(Right, &'a [u8])> {
             codes::GET_POLL_ROUTING_CODE | codes::GET_CONSUMER_OFFSET_CODE => return poll(),
             _ => return None,
         }
+    } else if call.head.operation == OP_UPDATE_RESOURCE {
+        return Some((Right::ManageTopic, body.get(1..)?));
     } else {
         use Operation as Op;
         match operation_of(call.head.operation)? {

@@ -17,7 +17,7 @@ use tidegate::shard::event::{Failure, RequestError};
 use super::client::PATIENCE;
 
 /// Protocol 0.12.2, the client's name and version, a secret, the user, the password, no context.
-const LOGIN: [&[u8]; 4] =
+pub(super) const LOGIN: [&[u8]; 4] =
     [&[2, 0x30, 0, 0], b"\x04test\x011", &[7; 32], b"\x04iggy\x04iggy\0\0\0\0"];
 
 /// One request through the product's own client.

@@ -175,7 +175,7 @@ fn seal_read(code: u32, head: BytesMut, stamps: Stamps) -> Result<Outgoing, Wire
     seal(Draft::new(OP_NON_REPLICATED, code, head), stamps)
 }
 
-fn seal(mut draft: Draft, stamps: Stamps) -> Result<Outgoing, WireError> {
+pub(super) fn seal(mut draft: Draft, stamps: Stamps) -> Result<Outgoing, WireError> {
     if let Some(header) = draft.head.first_chunk_mut::<HEADER_LEN>() {
         stamps.context.write(header);
     }

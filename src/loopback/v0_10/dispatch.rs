@@ -7,6 +7,7 @@ use iggy_binary_protocol::{EvictionReason, Operation, WireIdentifier, codes};
 use super::request::take;
 use super::{BIND, CANCEL, DEFERRED_POLL, FETCH, METADATA_CHANGES, ROUTE, layout};
 use super::{REQUEST_TOO_OLD, SESSION_GONE, SESSION_MISMATCH};
+use crate::iggy_wire::management::OP_UPDATE_RESOURCE;
 use crate::loopback::answer::{
     Answer, Call, FEATURE_UNAVAILABLE, INVALID_COMMAND, INVALID_FORMAT, UNAUTHENTICATED,
     local_status, reply_operation, result,
@@ -21,7 +22,6 @@ use crate::loopback::nodes::NOT_ACCEPTED;
 /// Updates and purges, which 0.10 no longer has.
 const RETIRED_OPERATIONS: [u8; 5] = [129, 131, 133, 135, 142];
 const RETIRED_CODES: [u32; 10] = [14, 35, 102, 103, 104, 123, 204, 205, 304, 305];
-const UPDATE_RESOURCE: u8 = 150;
 
 /// Another operation on the same topic is in the way. The refusal is committed.
 const LIFECYCLE_BUSY: u32 = 88;
@@ -173,7 +173,7 @@ impl Core {
 fn check_header(head: &RequestHead) -> Option<Answer> {
     let (operation, local) = (head.operation, head.operation == NON_REPLICATED);
     let internal = matches!(operation, 64..=75 | 166..=169);
-    let known = Operation::is_known_code(operation) || operation == UPDATE_RESOURCE;
+    let known = Operation::is_known_code(operation) || operation == OP_UPDATE_RESOURCE;
     if head.client == 0 || (head.request == 0 && operation != REGISTER && !local) {
         Some(Answer::Silence)
     } else if internal {

@@ -8,7 +8,8 @@
 //! Parked reads and held commits are answered later. Whoever drives a [`Core`] calls
 //! [`Core::poll_effects`] after every change to it and at [`Core::next_deadline`].
 //!
-//! Updates of options (operation 150) and the list of metadata changes (code 17) answer 5.
+//! Operation 150 only sets options of topics. Its other forms and the list of metadata changes
+//! (code 17) answer 5.
 
 mod behaviour;
 mod dispatch;

@@ -3,7 +3,7 @@
 //! | answer | next |
 //! |---|---|
 //! | 57 to a write | the outcome is unknown: the identical frame again |
-//! | 89 to a send or a poll | ask for the route, and again at the primary |
+//! | 89 to a call for a partition | ask for the route, and again at the primary |
 //! | 88 | again, with a new number |
 //! | 58, 90, 11001, any other 89 | reported as 58, unless the outcome is unknown: then again |
 //! | 85 | reported as 57 |
@@ -18,11 +18,11 @@ use super::login::Login;
 use super::routes::{Partition, Primary};
 use super::socket::{Answer, Flight, Owner};
 use crate::batch::TopicName;
-use crate::iggy_wire::decode::Expect;
-use crate::iggy_wire::encode::{Outgoing, command_code};
+use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::HEADER_LEN;
-use crate::iggy_wire::v010::{self, Context, PollLimits, Stamps};
-use crate::iggy_wire::{Reply, Request, SendTo, ServerError, WireError};
+use crate::iggy_wire::management::{self, Call as Asked};
+use crate::iggy_wire::v010::{Context, PollLimits, Stamps};
+use crate::iggy_wire::{Request, SendTo, ServerError, WireError};
 use crate::shard::event::{Failure, Ticket};
 use crate::time::Millis;
 
@@ -30,16 +30,19 @@ use crate::time::Millis;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
+/// How a call ends.
+pub(super) type Ending = Result<management::Answer, Failure>;
+
 pub(super) enum Next {
     Retry,
-    Report(Result<Reply, Failure>),
+    Report(Ending),
 }
 
 pub(super) struct Call {
-    request: Request,
+    request: Asked,
     reply_limit: u32,
     timeout: Duration,
-    /// Of a send or a poll. A balanced send has partition 0 until its partition is chosen.
+    /// Of a call to a primary. A balanced send has partition 0 until its partition is chosen.
     pub partition: Option<Partition>,
     /// Where the latest attempt went.
     pub primary: Option<Primary>,
@@ -56,13 +59,18 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub fn new(now: Millis, request: Request, reply_limit: u32, timeout: Duration) -> Call {
+    pub fn new(now: Millis, request: Asked, reply_limit: u32, timeout: Duration) -> Call {
         let partition = match &request {
-            Request::Poll { stream, topic, partition: id, .. }
-            | Request::Send { stream, topic, to: SendTo::Partition(id), .. } => {
-                Some((stream, topic, *id))
+            Asked::Plain(
+                Request::Poll { stream, topic, partition: id, .. }
+                | Request::Send { stream, topic, to: SendTo::Partition(id), .. },
+            )
+            | Asked::GroupOffset { stream, topic, partition: id, .. }
+            | Asked::StoreGroupOffset { stream, topic, partition: id, .. }
+            | Asked::FirstSince { stream, topic, partition: id, .. } => Some((stream, topic, *id)),
+            Asked::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
+                Some((stream, topic, 0))
             }
-            Request::Send { stream, topic, to: SendTo::Balanced, .. } => Some((stream, topic, 0)),
             _ => None,
         };
         let partition = partition.map(|(stream, topic, id)| Partition {
@@ -84,8 +92,9 @@ impl Call {
         }
     }
 
-    pub fn is_send(&self) -> bool {
-        matches!(self.request, Request::Send { .. })
+    /// Whether it is a send or stores an offset.
+    pub fn writes_partition(&self) -> bool {
+        self.partition.is_some() && !self.is_read()
     }
 
     pub fn is_unknown(&self) -> bool {
@@ -93,20 +102,20 @@ impl Call {
     }
 
     pub fn is_balanced(&self) -> bool {
-        matches!(self.request, Request::Send { to: SendTo::Balanced, .. })
+        matches!(self.request, Asked::Plain(Request::Send { to: SendTo::Balanced, .. }))
     }
 
     pub fn is_metadata_change(&self) -> bool {
-        !self.is_read() && !self.is_send()
+        self.partition.is_none() && !self.is_read()
     }
 
     fn is_read(&self) -> bool {
-        command_code(&self.request) != 0
+        self.request.is_read()
     }
 
     /// Gives a balanced send its partition.
     pub fn choose(&mut self, id: u32) {
-        if let (Request::Send { to, .. }, Some(partition)) =
+        if let (Asked::Plain(Request::Send { to, .. }), Some(partition)) =
             (&mut self.request, &mut self.partition)
         {
             (*to, partition.id) = (SendTo::Partition(id), id);
@@ -124,7 +133,7 @@ impl Call {
             _ => self.encode(login)?,
         };
         (self.stamps, self.frame) = (Some(stamps), (!self.is_read()).then(|| frame.clone()));
-        let expect = Expect::of(&self.request);
+        let expect = self.request.expected();
         let flight = Flight::new(Owner::Call(ticket), expect, self.reply_limit, self.timeout);
         Ok((stamps.envelope.number, frame, flight.with_resend(self.frame.clone())))
     }
@@ -138,19 +147,18 @@ impl Call {
         };
         let max_bytes = self.reply_limit.saturating_sub(HEADER_LEN as u32);
         let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };
-        Ok((stamps, v010::encode(&self.request, stamps, limits)?))
+        Ok((stamps, self.request.encode_0_10(stamps, limits)?))
     }
 
     /// Decodes the reply to the latest attempt.
     pub fn handle_answer(
         &mut self,
         answer: Answer,
-    ) -> Result<Result<Reply, ServerError>, WireError> {
+    ) -> Result<Result<management::Answer, ServerError>, WireError> {
         let stamps = self.stamps.expect("a call that is answered was sent");
         let mark = answer.mark.filter(|_| !self.is_read());
         mark.map_or(Ok(()), |mark| stamps.verify(mark, &answer.header))?;
-        let expect = Expect::of(&self.request);
-        let result = v010::decode(expect, stamps.context, &answer.header, answer.body)?;
+        let result = answer.expect.decode(Some(stamps.context), &answer.header, answer.body)?;
         let is_final =
             |error: &ServerError| error.code == ServerError::LIFECYCLE_BUSY || !error.is_passing();
         let is_committed = mark.is_some() && result.as_ref().err().is_none_or(is_final);
@@ -186,7 +194,7 @@ impl Call {
     }
 
     /// What the caller is told when the call ends with `result`.
-    pub fn into_result(self, result: Result<Reply, Failure>) -> Result<Reply, Failure> {
+    pub fn into_result(self, result: Ending) -> Ending {
         match result {
             Ok(_) | Err(Failure::Refused(_)) if self.is_unknown => {
                 Err(Failure::Refused(ServerError::UNKNOWN_OUTCOME))

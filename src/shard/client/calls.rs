@@ -1,13 +1,13 @@
 //! The requests to a 0.10 cluster that have not ended: each goes to its node when it can.
 //!
-//! Sends and polls go to the primary of their partition, and everything else to the home node. A
-//! server keeps one reply per session and partition, so a partition has one send at a time, from
-//! its first attempt to its last.
+//! Sends, polls and consumer offsets go to the primary of their partition, and everything else to
+//! the home node. A server keeps one reply per session and partition, so a partition has one write
+//! at a time, from its first attempt to its last.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::call::{Call, Next};
+use super::call::{Call, Ending, Next};
 use super::pool::Pool;
 use super::routes::{Located, Partition, Routes};
 use super::socket::{Answer, Owner};
@@ -15,7 +15,7 @@ use super::waits::Waits;
 use super::{Home, Output, malformed, unencodable};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
-use crate::iggy_wire::{Reply, ServerError, WireError};
+use crate::iggy_wire::{ServerError, WireError};
 use crate::shard::event::{ConnError, Failure, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
@@ -32,7 +32,7 @@ pub(super) struct Calls {
     calls: BTreeMap<Ticket, Call>,
     /// The calls that are not in flight, in the order of asking.
     waiting: Vec<Ticket>,
-    /// The send that each partition is busy with.
+    /// The write that each partition is busy with.
     writers: BTreeMap<Partition, Ticket>,
     waits: Waits,
     /// When a waiting call is due.
@@ -127,7 +127,8 @@ impl Calls {
             call.choose(chosen);
         }
         if let Some(partition) = &call.partition {
-            if call.is_send() && *self.writers.entry(partition.clone()).or_insert(ticket) != ticket
+            if call.writes_partition()
+                && *self.writers.entry(partition.clone()).or_insert(ticket) != ticket
             {
                 return Ok(true);
             }
@@ -272,12 +273,12 @@ impl Calls {
         }
     }
 
-    fn finish(&mut self, ticket: Ticket, result: Result<Reply, Failure>, pool: &mut Pool) {
+    fn finish(&mut self, ticket: Ticket, result: Ending, pool: &mut Pool) {
         let Some(call) = self.calls.remove(&ticket) else { return };
         let written = call.partition.as_ref().filter(|it| self.writers.get(it) == Some(&ticket));
         if let Some(partition) = written {
             self.writers.remove(partition);
         }
-        pool.reply(ticket, call.into_result(result));
+        pool.answer(ticket, call.into_result(result));
     }
 }

@@ -39,11 +39,12 @@ pub(crate) use self::login::{Entropy, Memory};
 use self::pool::{Notice, Pool};
 use self::socket::{Answer, Flight, Owner};
 use crate::config::{ClusterPlan, Credentials};
-use crate::iggy_wire::decode::{Expect, decode};
+use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
-use crate::iggy_wire::encode::{Outgoing, command_code, encode};
+use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::management::{self, Expected};
 use crate::iggy_wire::session::{MAX_OUTSTANDING, MalformedReply};
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
@@ -176,21 +177,32 @@ impl Client {
         reply_limit: u32,
         timeout: Duration,
     ) {
+        self.call(now, (ticket, management::Call::Plain(request.clone())), reply_limit, timeout);
+    }
+
+    /// Like [`Client::request`]. [`Client::take_answer`] must follow a reply that is no failure.
+    pub fn call(
+        &mut self,
+        now: Millis,
+        (ticket, call): (Ticket, management::Call),
+        reply_limit: u32,
+        timeout: Duration,
+    ) {
+        let asks_for_primary = matches!(call, management::Call::Plain(Request::Primary { .. }));
         let sent = match &mut self.phase {
             Phase::Direct(socket) => has_room(self.pool.in_flight(*socket)).and_then(|()| {
-                let envelope = self.pool.login.next(command_code(request) != 0);
-                let expect = Expect::of(request);
+                let envelope = self.pool.login.next(call.is_read());
+                let expect = call.expected();
                 let flight = Flight::new(Owner::Call(ticket), expect, reply_limit, timeout);
-                self.pool.send(*socket, envelope.number, encode(request, envelope)?, flight);
+                self.pool.send(*socket, envelope.number, call.encode(envelope)?, flight);
                 Ok(())
             }),
             // Every node leads to the primary, so the caller need not look for another one.
-            Phase::Routed(calls) if matches!(request, Request::Primary { .. }) => {
+            Phase::Routed(calls) if asks_for_primary => {
                 return self.pool.reply(ticket, Ok(Reply::Primary(node_at(&calls.home().place))));
             }
-            Phase::Routed(calls) => has_room(calls.len()).map(|()| {
-                calls.push(ticket, Call::new(now, request.clone(), reply_limit, timeout))
-            }),
+            Phase::Routed(calls) => has_room(calls.len())
+                .map(|()| calls.push(ticket, Call::new(now, call, reply_limit, timeout))),
             // The caller still takes the slot for up, and would repeat a failed request at once.
             Phase::LoggingOut { .. } | Phase::Closing(_) => {
                 self.pool.lost.insert(ticket);
@@ -204,6 +216,11 @@ impl Client {
             self.end(now, ConnError::Protocol(why));
         }
         self.advance(now);
+    }
+
+    /// The answer to the call that [`Event::Replied`] has reported with `reply`.
+    pub fn take_answer(&mut self, ticket: Ticket, reply: Reply) -> management::Answer {
+        self.pool.answers.remove(&ticket).unwrap_or(management::Answer::Plain(reply))
     }
 
     /// Sends a query to the home node, one at a time. It is answered like a ping, and
@@ -462,8 +479,8 @@ pub(crate) fn handshake_header(
 /// Decodes a reply of 0.9 and reports it.
 fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnError> {
     let Owner::Call(ticket) = answer.owner else { return Ok(()) };
-    match decode(answer.expect, &answer.header, answer.body) {
-        Ok(result) => pool.reply(ticket, result.map_err(|error| Failure::Refused(error.code))),
+    match answer.expect.decode(None, &answer.header, answer.body) {
+        Ok(result) => pool.answer(ticket, result.map_err(|error| Failure::Refused(error.code))),
         Err(error) => {
             let why = malformed(answer.expect, answer.header.request, error);
             pool.reply(ticket, Err(Failure::Malformed(why.clone())));
@@ -497,7 +514,7 @@ fn unencodable(error: &WireError) -> String {
     format!("request cannot be encoded: {error}")
 }
 
-fn malformed(expect: Expect, number: u64, error: WireError) -> String {
+fn malformed(expect: Expected, number: u64, error: WireError) -> String {
     MalformedReply { number, what: expect.name(), error }.to_string()
 }
 

@@ -19,6 +19,7 @@ use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::{
     HEADER_LEN, HeaderBytes, OP_NON_REPLICATED, OP_REGISTER, ServerHeader,
 };
+use crate::iggy_wire::management;
 use crate::iggy_wire::v010::{self, Mark};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{ConnError, Event, Failure, Place, Ticket};
@@ -57,6 +58,8 @@ pub(super) struct Pool {
     pub notices: VecDeque<Notice>,
     /// The calls that were in flight on sockets that are gone.
     pub lost: BTreeSet<Ticket>,
+    /// The answers that no [`Reply`] can hold, until the host takes them.
+    pub answers: BTreeMap<Ticket, management::Answer>,
     /// The address that accepted a login or a bind last.
     pub accepted_by: Option<Arc<str>>,
     sockets: BTreeMap<SocketId, Socket>,
@@ -75,6 +78,7 @@ impl Pool {
             outputs: VecDeque::new(),
             notices: VecDeque::new(),
             lost: BTreeSet::new(),
+            answers: BTreeMap::new(),
             accepted_by: None,
             sockets: BTreeMap::new(),
             dials: BTreeMap::new(),
@@ -123,6 +127,18 @@ impl Pool {
 
     pub fn reply(&mut self, ticket: Ticket, result: Result<Reply, Failure>) {
         self.outputs.push_back(Output::Event(Event::Replied { ticket, result }));
+    }
+
+    /// Reports the end of a call. See [`super::Client::take_answer`].
+    pub fn answer(&mut self, ticket: Ticket, result: Result<management::Answer, Failure>) {
+        let result = result.map(|answer| match answer {
+            management::Answer::Plain(reply) => reply,
+            answer => {
+                self.answers.insert(ticket, answer);
+                Reply::Done
+            }
+        });
+        self.reply(ticket, result);
     }
 
     pub fn waited(&mut self, id: WaitId, waited: Waited) {

@@ -18,6 +18,7 @@ use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::ReplyHeader;
+use crate::iggy_wire::management::Expected;
 use crate::iggy_wire::v010::Mark;
 use crate::shard::event::{ConnError, Ticket};
 use crate::shard::wait::WaitId;
@@ -41,7 +42,7 @@ pub(super) enum Owner {
 /// A request without a reply.
 pub(super) struct Flight {
     owner: Owner,
-    expect: Expect,
+    expect: Expected,
     reply_limit: u32,
     timeout: Duration,
     stage: Stage,
@@ -66,7 +67,7 @@ enum Stage {
 /// A whole reply, not decoded yet.
 pub(super) struct Answer {
     pub owner: Owner,
-    pub expect: Expect,
+    pub expect: Expected,
     pub header: ReplyHeader,
     pub mark: Option<Mark>,
     pub body: Bytes,
@@ -116,10 +117,10 @@ pub(super) struct Socket {
 }
 
 impl Flight {
-    pub fn new(owner: Owner, expect: Expect, limit: u32, timeout: Duration) -> Flight {
+    pub fn new(owner: Owner, expect: impl Into<Expected>, limit: u32, timeout: Duration) -> Flight {
         Flight {
             owner,
-            expect,
+            expect: expect.into(),
             reply_limit: limit,
             timeout,
             stage: Stage::Queued,
@@ -142,7 +143,7 @@ impl Flight {
 
     /// The server answers a send when it is stored, whatever else it answers meanwhile.
     fn is_send(&self) -> bool {
-        matches!(self.expect, Expect::Sent { .. })
+        matches!(self.expect, Expected::Plain(Expect::Sent { .. }))
     }
 
     /// `heard`: when a byte of any reply arrived last.

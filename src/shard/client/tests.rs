@@ -1,5 +1,6 @@
 //! The client against the core of the loopback broker. The tests of the driver cover 0.9.
 
+mod management;
 mod rig;
 
 use std::time::Duration;

@@ -23,8 +23,9 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::{login, traffic};
 use crate::config::ClusterPlan;
-use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
 use crate::shard::event::{ConnError, ConnId, Ticket};
@@ -112,6 +113,15 @@ impl Conn {
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
         let call = (ticket, request);
         self.shared.drive(|client, now| client.request(now, call, reply_limit, timeout));
+    }
+
+    /// Like [`Conn::request`]. [`Conn::take_answer`] must follow a reply that is no failure.
+    pub(super) fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
+        self.shared.drive(|client, now| client.call(now, (ticket, call), reply_limit, timeout));
+    }
+
+    pub(super) fn take_answer(&self, ticket: Ticket, reply: Reply) -> Answer {
+        self.shared.client.borrow_mut().take_answer(ticket, reply)
     }
 
     /// Sends a query, one at a time. [`Conn::take_query_reply`] has the body once it is answered.

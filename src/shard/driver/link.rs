@@ -16,6 +16,7 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::client::Memory;
 use crate::shard::cluster::nodes::{address_of, next_after};
@@ -24,6 +25,8 @@ use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError
 /// The reply limit of `ask`. A topic with a thousand partitions and every option takes a tenth of
 /// it.
 const REPLY_LIMIT: u32 = 1 << 20;
+/// The reply limit of a poll for one message, which may be as large as a request.
+const MESSAGE_LIMIT: u32 = 65 << 20;
 const CONN: ConnId = ConnId(0);
 
 /// One cluster, possibly connected.
@@ -80,16 +83,31 @@ impl Link {
         request: &Request,
         limit: u32,
     ) -> Result<Reply, RequestError> {
+        self.send(Call::Plain(request.clone()), limit).await
+    }
+
+    /// Like `ask`, for any call. Group memberships end with the connection, without notice.
+    pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, RequestError> {
+        let limit =
+            if matches!(call, Call::FirstSince { .. }) { MESSAGE_LIMIT } else { REPLY_LIMIT };
+        let reply = self.send(call.clone(), limit).await?;
+        let conn = self.conn.as_ref().ok_or(RequestError::Failed(Failure::Lost))?;
+        Ok(conn.take_answer(Ticket(self.ticket), reply))
+    }
+
+    async fn send(&mut self, call: Call, limit: u32) -> Result<Reply, RequestError> {
         self.notice_the_end();
         if self.conn.is_none() {
             self.connect().await?;
         }
-        let answer = self.exchange(request, limit).await;
+        // Another connection would not be a member of the group.
+        let may_move = !matches!(call, Call::StoreGroupOffset { .. });
+        let answer = self.exchange(call, limit).await;
         if let Err(RequestError::Failed(Failure::Refused(code))) = answer {
             let error = ServerError { code };
             if error.is_unauthenticated() {
                 self.close().await;
-            } else if error.is_not_accepted() {
+            } else if error.is_not_accepted() && may_move {
                 self.go_elsewhere().await;
             }
         }
@@ -109,11 +127,11 @@ impl Link {
             .ok_or(RequestError::Failed(Failure::Lost))
     }
 
-    async fn exchange(&mut self, request: &Request, limit: u32) -> Result<Reply, RequestError> {
+    async fn exchange(&mut self, call: Call, limit: u32) -> Result<Reply, RequestError> {
         self.ticket += 1;
         let ticket = Ticket(self.ticket);
         if let Some(conn) = &self.conn {
-            conn.request(ticket, request, limit, self.cluster.request_timeout);
+            conn.call(ticket, call, limit, self.cluster.request_timeout);
         }
         self.reply(ticket).await
     }
@@ -135,7 +153,7 @@ impl Link {
     }
 
     async fn ask_roster(&mut self) -> Result<Vec<Node>, RequestError> {
-        let reply = self.exchange(&Request::ClusterMetadata, REPLY_LIMIT).await?;
+        let reply = self.exchange(Call::Plain(Request::ClusterMetadata), REPLY_LIMIT).await?;
         Ok(if let Reply::Cluster(roster) = reply { roster } else { Vec::new() })
     }
 

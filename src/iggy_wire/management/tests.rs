@@ -1,0 +1,82 @@
+//! The protocol crate is the reference for the layouts.
+
+use iggy_binary_protocol::requests::consumer_offsets::StoreConsumerOffsetRequest;
+use iggy_binary_protocol::requests::topics::UpdateTopicRequest;
+use iggy_binary_protocol::responses::consumer_groups::{
+    ConsumerGroupResponse, GetConsumerGroupsResponse, SyncConsumerGroupResponse,
+};
+use iggy_binary_protocol::responses::consumer_offsets::ConsumerOffsetResponse;
+use iggy_binary_protocol::{WireDecode, WireEncode, WireName};
+
+use super::*;
+use crate::iggy_wire::frame::HEADER_LEN;
+
+fn decoded(expected: Expected, body: &[u8]) -> Result<Answer, WireError> {
+    let header = ReplyHeader { operation: OP_NON_REPLICATED, ..ReplyHeader::default() };
+    Ok(expected.decode(None, &header, Bytes::copy_from_slice(body))?.expect("no refusal"))
+}
+
+fn body_of(call: &Call) -> Bytes {
+    call.encode(Envelope { client: 1, session: 2, number: 3 }).unwrap().head.slice(HEADER_LEN..)
+}
+
+#[test]
+fn requests_have_the_layout_of_the_protocol_crate() {
+    let (stream, topic, group) = ("s".into(), "t".into(), "g".into());
+    let store = Call::StoreGroupOffset { stream, topic, group, partition: 7, offset: 1 << 40 };
+    let seen = StoreConsumerOffsetRequest::decode_from(&body_of(&store)).unwrap();
+    assert_eq!((seen.consumer.kind, seen.consumer.id.as_str()), (KIND_CONSUMER_GROUP, Some("g")));
+    assert_eq!((seen.partition_id, seen.offset), (Some(7), 1 << 40));
+
+    let options = vec![TopicOption { key: "message_expiry".into(), value: "5".into() }];
+    let update = Call::UpdateTopic { stream: "s".into(), topic: "t".into(), options };
+    let seen = UpdateTopicRequest::decode_from(&body_of(&update)).unwrap();
+    assert_eq!((seen.name.as_str(), seen.options.iter().count()), ("t", 1));
+}
+
+#[test]
+fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..300 {
+        let info = |_| GroupInfo { name: "é".repeat(rng.usize(1..128)), members: rng.u32(..) };
+        let infos: Vec<_> = (0..3).map(info).collect();
+        let row = |info: &GroupInfo| ConsumerGroupResponse {
+            id: 1,
+            partitions_count: 2,
+            members_count: info.members,
+            name: WireName::new(info.name.as_str()).unwrap(),
+        };
+        let listed = GetConsumerGroupsResponse { groups: infos.iter().map(row).collect() };
+        let owned: Vec<u32> = (0..rng.usize(..9)).map(|_| rng.u32(..)).collect();
+        let synced = SyncConsumerGroupResponse { generation: 4, partitions: owned.clone() };
+        let stored_offset = rng.u64(..);
+        let stored = ConsumerOffsetResponse { partition_id: 1, current_offset: 2, stored_offset };
+        for (expected, body, answer) in [
+            (Expected::Groups, listed.to_bytes(), Answer::Groups(infos.clone())),
+            (Expected::Assigned, synced.to_bytes(), Answer::Assigned(Some(owned))),
+            (Expected::StoredOffset, stored.to_bytes(), Answer::Offset(Some(stored_offset))),
+        ] {
+            assert_eq!(format!("{:?}", decoded(expected, &body).unwrap()), format!("{answer:?}"));
+            assert!(decoded(expected, &body[..body.len() - 1]).is_err());
+            let mut damaged = body.to_vec();
+            (0..3).for_each(|_| damaged[rng.usize(..body.len())] = rng.u8(..));
+            Expected::MANAGED.into_iter().for_each(|any| drop(decoded(any, &damaged)));
+        }
+    }
+}
+
+#[test]
+fn an_empty_reply_means_that_there_is_nothing() {
+    assert!(matches!(decoded(Expected::Groups, &[]), Ok(Answer::Groups(all)) if all.is_empty()));
+    assert!(matches!(decoded(Expected::Assigned, &[]), Ok(Answer::Assigned(None))));
+    assert!(matches!(decoded(Expected::StoredOffset, &[]), Ok(Answer::Offset(None))));
+    assert!(matches!(decoded(Expected::FirstOffset, &[0; 16]), Ok(Answer::Offset(None))));
+}
+
+#[test]
+fn the_first_offset_of_a_cut_record_includes_its_delta() {
+    let mut body = vec![0; 16 + BATCH_HEADER_LEN + 48];
+    (body[12], body[16 + 8], body[16 + BATCH_HEADER_LEN + 24]) = (1, 40, 2);
+    assert!(matches!(decoded(Expected::FirstOffset, &body), Ok(Answer::Offset(Some(42)))));
+    assert!(decoded(Expected::FirstOffset, &body[..16 + BATCH_HEADER_LEN]).is_err());
+}

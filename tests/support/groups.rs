@@ -1,0 +1,187 @@
+//! Consumer groups on any server, built-in or real, of either release.
+//!
+//! [`Groups`] is one session with its own encoders, so it does not share the product's mistakes. It
+//! talks to one node, which must lead. Its memberships end when it is dropped.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+
+use bytes::Bytes;
+use iggy_binary_protocol::responses::consumer_groups::GetConsumerGroupsResponse;
+use iggy_binary_protocol::{WireDecode, WireEncode, WireIdentifier, codes};
+use tidegate::batch::TopicName;
+use tidegate::iggy_wire::ServerError;
+use tidegate::iggy_wire::decode::outcome;
+use tidegate::iggy_wire::encode::{Credentials, encode_login};
+use tidegate::iggy_wire::frame::{
+    HEADER_LEN, OP_LOGOUT, OP_NON_REPLICATED, OP_REGISTER, RequestHeader, ServerHeader,
+};
+
+use super::client::PATIENCE;
+use super::newer::LOGIN;
+
+const CREATE: u8 = 139;
+const DELETE: u8 = 140;
+const JOIN: u8 = 148;
+const LEAVE: u8 = 149;
+const STORE: u8 = 161;
+const ROUTE: u32 = 105;
+
+type Answer = Result<Bytes, ServerError>;
+
+/// A session as the user `iggy`.
+pub struct Groups {
+    socket: TcpStream,
+    client: u128,
+    session: u64,
+    number: u64,
+    is_0_10: bool,
+}
+
+impl Groups {
+    /// Logs in at `cluster.address()`.
+    pub fn at(address: &str) -> Groups {
+        let password = Credentials::Password { username: "iggy".into(), password: "iggy".into() };
+        let older = encode_login(&password, 1).expect("a login").head.slice(HEADER_LEN..);
+        for (is_0_10, login) in [(false, older.to_vec()), (true, LOGIN.concat())] {
+            let socket = TcpStream::connect(address).expect("a server");
+            socket.set_nodelay(true).expect("a socket");
+            socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
+            let client = fastrand::u128(1 << 64..);
+            let mut groups = Groups { socket, client, session: 0, number: 0, is_0_10 };
+            if let Ok(Ok(reply)) = groups.exchange((OP_REGISTER, 0), 0, &login) {
+                groups.session = number_at(&reply, 4);
+                return groups;
+            }
+        }
+        panic!("{address} refuses the login of either release");
+    }
+
+    /// Creates the group unless it exists.
+    pub fn create(&mut self, topic: &TopicName, group: &str) {
+        let body = [&ids(topic)[..], &named(group)[1..]].concat();
+        let created = self.ask((CREATE, 0), 0, &body).map(drop);
+        assert!(created.map_or_else(ServerError::is_exists, |()| true), "{created:?}");
+    }
+
+    pub fn delete(&mut self, topic: &TopicName, group: &str) {
+        self.ask((DELETE, 0), 0, &[ids(topic), named(group)].concat()).expect("a group");
+    }
+
+    /// Names and member counts, sorted.
+    pub fn list(&mut self, topic: &TopicName) -> Vec<(String, u32)> {
+        let list = (OP_NON_REPLICATED, codes::GET_CONSUMER_GROUPS_CODE);
+        let body = self.ask(list, 0, &ids(topic)).unwrap_or_default();
+        let rows = GetConsumerGroupsResponse::decode_from(&body).expect("groups").groups;
+        let mut all: Vec<_> =
+            rows.iter().map(|it| (it.name.to_string(), it.members_count)).collect();
+        all.sort();
+        all
+    }
+
+    /// Creates the group if need be, and stays its member until [`Groups::leave`].
+    pub fn join(&mut self, topic: &TopicName, group: &str) {
+        self.create(topic, group);
+        self.ask((JOIN, 0), 0, &[ids(topic), named(group)].concat()).expect("a group");
+    }
+
+    pub fn leave(&mut self, topic: &TopicName, group: &str) {
+        self.ask((LEAVE, 0), 0, &[ids(topic), named(group)].concat()).expect("a membership");
+    }
+
+    /// Stores the offset of the last processed message, as a member.
+    pub fn store(&mut self, topic: &TopicName, group: &str, partition: u32, offset: u64) {
+        let incarnation = self.incarnation(topic, partition).expect("a partition");
+        let body = [&key(topic, group, partition)[..], &offset.to_le_bytes(), &[1]].concat();
+        self.ask((STORE, 0), incarnation, &body).expect("an owned partition and a message");
+    }
+
+    /// Joins, stores and leaves.
+    pub fn commit(&mut self, topic: &TopicName, group: &str, partition: u32, offset: u64) {
+        self.join(topic, group);
+        self.store(topic, group, partition, offset);
+        self.leave(topic, group);
+    }
+
+    /// The stored offset; `None` also as long as there is no such topic or group.
+    pub fn offset(&mut self, topic: &TopicName, group: &str, partition: u32) -> Option<u64> {
+        let incarnation = self.incarnation(topic, partition)?;
+        let get = (OP_NON_REPLICATED, codes::GET_CONSUMER_OFFSET_CODE);
+        let body = self.ask(get, incarnation, &key(topic, group, partition)).ok()?;
+        (!body.is_empty()).then(|| number_at(&body, 12))
+    }
+
+    fn incarnation(&mut self, topic: &TopicName, partition: u32) -> Option<u64> {
+        if !self.is_0_10 {
+            return Some(0);
+        }
+        let body = [&ids(topic)[..], &partition.to_le_bytes()].concat();
+        Some(number_at(&self.ask((OP_NON_REPLICATED, ROUTE), 0, &body).ok()?, 0))
+    }
+
+    /// Asks again while a busy server does not accept the request.
+    fn ask(&mut self, what: (u8, u32), incarnation: u64, body: &[u8]) -> Answer {
+        for _ in 0..100 {
+            self.number += 1;
+            match self.exchange(what, incarnation, body).expect("an answer") {
+                Err(error) if error.is_not_accepted() => std::thread::sleep(PATIENCE / 200),
+                answer => return answer,
+            }
+        }
+        panic!("request {what:?} was not accepted a hundred times");
+    }
+
+    fn exchange(
+        &mut self,
+        (operation, code): (u8, u32),
+        incarnation: u64,
+        body: &[u8],
+    ) -> io::Result<Answer> {
+        let is_stamped = self.is_0_10 && ![OP_NON_REPLICATED, STORE].contains(&operation);
+        let mut header = RequestHeader {
+            size: u32::try_from(HEADER_LEN + body.len()).map_err(io::Error::other)?,
+            client: self.client,
+            request_checksum: if is_stamped { fastrand::u128(1..) } else { 0 },
+            request: self.number,
+            operation,
+            session: self.session,
+            code,
+        }
+        .encode();
+        header[200..208].copy_from_slice(&incarnation.to_le_bytes());
+        self.socket.write_all(&[&header[..], body].concat())?;
+        self.socket.read_exact(&mut header)?;
+        let Ok(ServerHeader::Reply(reply)) = ServerHeader::of(&header) else {
+            return Err(io::Error::other(format!("operation {operation} has no reply")));
+        };
+        let mut body = vec![0; reply.size as usize - HEADER_LEN];
+        self.socket.read_exact(&mut body)?;
+        outcome(&reply, body.into()).map_err(io::Error::other)
+    }
+}
+
+impl Drop for Groups {
+    fn drop(&mut self) {
+        if self.session != 0 {
+            self.number += 1;
+            drop(self.exchange((OP_LOGOUT, 0), 0, &[]));
+        }
+    }
+}
+
+fn number_at(body: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"))
+}
+
+fn named(name: &str) -> Vec<u8> {
+    WireIdentifier::named(name).expect("a valid name").to_bytes().to_vec()
+}
+
+fn ids(topic: &TopicName) -> Vec<u8> {
+    [named(&topic.stream), named(&topic.topic)].concat()
+}
+
+/// The beginning of every request about a group's offset.
+fn key(topic: &TopicName, group: &str, partition: u32) -> Vec<u8> {
+    [vec![2], named(group), ids(topic), vec![1], partition.to_le_bytes().to_vec()].concat()
+}
