@@ -102,6 +102,34 @@ groups:
             Upstream writes faster than the source delivers. Check the load of the destination, the
             network and the daemon's CPU, and see tuning.md.
 
+      - alert: TidegateLagOld
+        expr: |
+          tidegate_mirror_lag_seconds > 900
+          unless ignoring (reason) tidegate_conditions{reason="paused"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The copy of source {{ $labels.source }} is more than 15 minutes behind
+          description: >-
+            A failover now would lose these messages. `tidegate status {{ $labels.source }}` shows
+            the partitions that are behind, and whether they catch up.
+
+      # Retention does not wait for a paused source. With a short expiry the headroom is always
+      # small, so the backlog must also have used up half of its time.
+      - alert: TidegateRetentionNear
+        expr: |
+          tidegate_mirror_retention_headroom_seconds < 3600
+          and tidegate_mirror_retention_headroom_seconds <= tidegate_mirror_lag_seconds
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Upstream retention will soon remove uncopied messages of source {{ $labels.source }}
+          description: >-
+            Raise message_expiry or max_topic_size of the upstream topics that
+            `tidegate status {{ $labels.source }}` lists, or get the source to copy again.
+
       - alert: TidegateCircuitOpen
         expr: |
           label_replace(

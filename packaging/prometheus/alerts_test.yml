@@ -171,6 +171,50 @@ tests:
           - { labels: '{source="capture"}', value: 1 }
           - { labels: '{source="files"}', value: 1 }
 
+  - name: a backlog grows old
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="behind"}'
+        values: 0+60x30
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="idle"}'
+        values: 0x30
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="paused"}'
+        values: 0+60x30
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+    alert_rule_test:
+      - { eval_time: 18m, alertname: TidegateLagOld, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateLagOld", alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - { labels: '{source="behind"}', value: 1 }
+
+  - name: retention approaches a backlog
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="paused"}'
+        values: 0+60x50
+      - series: 'tidegate_mirror_retention_headroom_seconds{job="tidegate", instance="a", source="paused"}'
+        values: 3600-60x50
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="short_expiry"}'
+        values: 1x50
+      - series: 'tidegate_mirror_retention_headroom_seconds{job="tidegate", instance="a", source="short_expiry"}'
+        values: 599x50
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="long_expiry"}'
+        values: 9000+60x50
+      - series: 'tidegate_mirror_retention_headroom_seconds{job="tidegate", instance="a", source="long_expiry"}'
+        values: 8000-60x50
+    alert_rule_test:
+      - { eval_time: 25m, alertname: TidegateRetentionNear, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateRetentionNear", alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{source="paused"}', value: 1 }
+
   - name: a circuit breaker stays open
     interval: 1m
     input_series:

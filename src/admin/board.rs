@@ -18,6 +18,7 @@ use crate::shard::snapshot::{
 };
 use crate::status::Condition;
 use crate::status::advice::{Advisor, Names};
+use crate::status::lag::LagFigures;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -161,6 +162,9 @@ pub(crate) struct SourceOverview {
     pub routed: Option<RoutedView>,
     /// The lag counts everything that upstream held at this time, in Unix microseconds.
     pub lag_as_of: Option<u64>,
+    /// The lag of a mirror, and of each of its `feeds` in their order.
+    pub lag: LagFigures,
+    pub feed_lags: Vec<LagFigures>,
     pub totals: Totals,
     /// The latest changes, oldest first.
     pub history: Vec<Change>,

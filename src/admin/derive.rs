@@ -14,6 +14,7 @@ use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
+use crate::status::lag::LagFigures;
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now};
 
@@ -85,7 +86,9 @@ impl Deriver {
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
         let mut all_lag_times = LagTimes::default();
-        for ShardStatus { shard: mut snapshot, routed, lag_times } in statuses {
+        let mut all_lags = HashMap::new();
+        for ShardStatus { shard: mut snapshot, routed, lag_times, lags } in statuses {
+            all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             let number = snapshot.shard;
             let feeds = std::mem::take(&mut snapshot.feeds);
@@ -106,8 +109,11 @@ impl Deriver {
         let mut sources = sources.list;
         for source in &mut sources {
             self.derive_source(now, source);
-            source.lag_as_of =
-                all_lag_times.of(&source.info.key).filter(|_| has_all_topics(source));
+            let is_complete = has_all_topics(source);
+            source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
+            let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
+            source.feed_lags = lags.map(Option::unwrap_or_default).collect();
+            source.lag = LagFigures::total(&source.feed_lags, is_complete);
         }
         Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
     }
@@ -248,6 +254,8 @@ impl SourceList {
             feeds: Vec::new(),
             routed: None,
             lag_as_of: None,
+            lag: LagFigures::default(),
+            feed_lags: Vec::new(),
             totals: Totals::default(),
             history: Vec::new(),
         });
@@ -294,17 +302,18 @@ fn not_reported(kind: &str) -> Condition {
 /// The worst condition of a source, and its subject. The oldest wins a tie, except that a source
 /// counts as running only since its last part started to run.
 fn worst(source: &SourceOverview) -> Option<(Condition, String)> {
-    let findings = source.findings.iter().map(|finding| (&finding.condition, finding.subject()));
-    let feeds = source.feeds.iter().map(|feed| (&feed.snapshot.condition, feed.snapshot.subject()));
-    let routed = source.routed.iter().map(|c| (&c.snapshot.condition, String::new()));
     let rank = |condition: &Condition| {
         let running = condition.status == Status::Running;
         let age = if running { condition.since } else { u64::MAX - condition.since };
         (severity(condition.status), running && !condition.reason.is_empty(), age)
     };
-    let (condition, subject) = findings.chain(feeds).chain(routed).max_by_key(|(c, _)| rank(c))?;
-    let subject = if condition.status == Status::Running { String::new() } else { subject };
-    Some((condition.clone(), subject))
+    let (place, condition) = source.conditions().enumerate().max_by_key(|(_, it)| rank(it))?;
+    let subject = match place.checked_sub(source.findings.len()) {
+        _ if condition.status == Status::Running => None,
+        None => Some(source.findings[place].subject()),
+        Some(place) => source.feeds.get(place).map(|feed| feed.snapshot.subject()),
+    };
+    Some((condition.clone(), subject.unwrap_or_default()))
 }
 
 fn severity(status: Status) -> u8 {

@@ -97,6 +97,7 @@ impl Collector for Exposition {
         let mut out = Out { encoder };
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
+        super::lag::encode(&self.view, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::metrics::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;

@@ -17,6 +17,7 @@ pub(crate) mod board;
 mod connectors;
 mod console;
 mod derive;
+mod lag;
 mod ledger;
 mod metrics;
 mod process;

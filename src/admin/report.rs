@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
+use super::lag::LagReport;
 use super::ledger::{Change, Rates};
 use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
@@ -120,7 +121,8 @@ pub(super) struct SourceReport {
 #[derive(Clone, Debug, Serialize)]
 struct TotalsReport {
     lag_messages: Option<u64>,
-    lag_bytes: Option<u64>,
+    #[serde(flatten)]
+    lag: LagReport,
     lag_as_of: Option<String>,
     messages: u64,
     bytes: u64,
@@ -152,6 +154,8 @@ struct FeedReport {
     durable_position: u64,
     delta: i64,
     lag_messages: Option<u64>,
+    #[serde(flatten)]
+    lag: LagReport,
     messages: u64,
     bytes: u64,
     messages_per_second: f64,
@@ -268,7 +272,8 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
     for feed in &source.feeds {
         *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
     }
-    let advisor = &source.info.advisor;
+    let (advisor, feeds) = (&source.info.advisor, source.feeds.iter().enumerate());
+    let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
     SourceReport {
         key: source.info.key.to_string(),
         kind: source.info.kind,
@@ -281,7 +286,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
-        feeds: source.feeds.iter().map(|it| feed_report(it, advisor)).collect(),
+        feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), advisor)).collect(),
         capture: source.routed.as_ref().and_then(|it| CaptureReport::of(it, advisor)),
         routed: source
             .routed
@@ -296,12 +301,12 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
     let rates: Vec<Rates> = feeds.chain(source.routed.iter().map(|c| c.rates)).collect();
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
     let is_mirror = source.info.kind == MIRROR;
+    let slot = source.routed.as_ref().and_then(|it| it.snapshot.status.slot.as_ref());
+    let mut lag = LagReport::from(source.lag);
+    lag.lag_bytes = lag.lag_bytes.or(slot.map(|it| it.lag_bytes));
     TotalsReport {
         lag_messages: source.lag_messages(),
-        lag_bytes: source
-            .routed
-            .as_ref()
-            .and_then(|it| Some(it.snapshot.status.slot.as_ref()?.lag_bytes)),
+        lag,
         lag_as_of: source.lag_as_of.map(rfc3339),
         messages: source.totals.messages,
         bytes: source.totals.bytes,
@@ -314,7 +319,7 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
     }
 }
 
-fn feed_report(feed: &FeedView, advisor: &Advisor) -> FeedReport {
+fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedReport {
     let shown = &feed.snapshot;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
@@ -330,6 +335,7 @@ fn feed_report(feed: &FeedView, advisor: &Advisor) -> FeedReport {
         durable_position: shown.durable_position,
         delta: shown.delta,
         lag_messages: feed.lag_messages(),
+        lag,
         messages: shown.counters.messages,
         bytes: shown.counters.bytes,
         messages_per_second: tenths(feed.rates.messages_per_second),

@@ -254,6 +254,8 @@ impl From<&View> for Overview {
                 feeds,
                 routed,
                 lag_as_of: None,
+                lag: Default::default(),
+                feed_lags: Default::default(),
                 totals,
                 history,
             }

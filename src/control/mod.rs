@@ -12,6 +12,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
+mod backlog;
 mod commands;
 pub(crate) mod control_file;
 pub(crate) mod discovery;

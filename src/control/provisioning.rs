@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::backlog::{self, Backlogs};
 use super::mirror_feeds::MirrorFeeds;
 use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
@@ -46,6 +47,7 @@ pub(crate) struct Source {
     paused: Cell<bool>,
     /// The task has sessions to log out before the process ends.
     pub(crate) needs_logout: Cell<bool>,
+    backlogs: RefCell<Backlogs>,
     poked: Notify,
     /// Set when the daemon stops or a reload removes the source. Every task of the source then
     /// closes its links and returns, and writes no file and sends nothing to a shard any more.
@@ -69,6 +71,7 @@ impl Source {
             listed_at: Cell::new(None),
             paused: Cell::new(false),
             needs_logout: Cell::new(false),
+            backlogs: RefCell::default(),
             poked: Notify::default(),
             ending: Latch::default(),
         }
@@ -146,6 +149,9 @@ impl Source {
     pub(super) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
+        if self.backlogs.borrow_mut().handle_status(control.clock.now(), &self.plan.key, status) {
+            self.poke();
+        }
         let mut feeds = self.feeds.borrow_mut();
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed);
@@ -208,6 +214,10 @@ pub(crate) async fn run(
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
     while !source.ending.is_set() {
+        if backlog::measure(&source.backlogs, &mut upstream, control.clock.now().mono).await {
+            source.poke();
+        }
+        source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
         match step(&control, &source, saved.generation) {
             Next::Ask { side, request } => {
                 let answer = match side {

@@ -1,7 +1,7 @@
 //! The values that a shard publishes for status and metrics. They are copied twice a second and
 //! sent to the admin thread, so no memory is shared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ pub use crate::statefile::LsnGap;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{self, Advisor, Names};
+use crate::status::lag::LagFigures;
 use crate::status::reason;
 pub use crate::status::{Condition, Status};
 
@@ -29,6 +30,8 @@ pub(crate) struct ShardStatus {
     pub shard: ShardSnapshot,
     pub routed: Vec<RoutedSnapshot>,
     pub lag_times: LagTimes,
+    /// The lag of the mirror feeds that know theirs. The control thread adds it.
+    pub lags: HashMap<FeedId, LagFigures>,
 }
 
 /// For each source, the time up to which the lag of all its feeds counts everything that upstream

@@ -66,9 +66,10 @@ function severity(part) {
   return SEVERITY.indexOf(part.status);
 }
 
-/** Unhealthy partitions first, then by lag. */
+/** Unhealthy partitions first, then those nearest to a loss by retention, then by lag. */
 export function worstPartitions(feeds) {
-  return descending(feeds, (it) => [severity(it), it.reason !== "", it.lag_messages ?? Infinity]);
+  return descending(feeds, (it) => [severity(it), it.reason !== "",
+    -(it.retention_headroom_seconds ?? Infinity), it.lag_messages ?? Infinity]);
 }
 
 /** Open breakers first, then destinations that are not ready. A mirror's have neither field. */

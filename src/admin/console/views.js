@@ -34,6 +34,11 @@ function lagText({ value, unit, suffix, isLowerBound }) {
   return [isLowerBound && muted("at least "), amount, suffix && muted(` ${suffix}`)];
 }
 
+/** A time that may be unknown, or may not apply. */
+function span(seconds) {
+  return seconds === null ? muted("–") : duration(seconds);
+}
+
 export function daemon({ version, uptime_seconds, live, ready }) {
   const health = ready ? badge("good", "Ready") : badge("warn", "Not ready");
   return [
@@ -51,6 +56,7 @@ export function sources(status, history, chosen) {
     ["Messages/s", "number", (it) => rounded(it.totals.messages_per_second)],
     ["Trend", "wide", (it) => sparkline(history.series(it.key, "rate"))],
     ["Lag", "number", (it) => lagText(lagOf(it))],
+    ["Lag age", "number", (it) => span(it.totals.lag_seconds)],
     ["Messages", "number", (it) => count(it.totals.messages)],
     ["Errors", "number", (it) => count(it.totals.errors)],
   ], status.sources);
@@ -73,11 +79,16 @@ export function findings(status) {
 export function summary(source) {
   const { totals, capture } = source;
   const routed = capture ?? source.routed;
+  const isBehind = totals.lag_messages > 0;
+  const estimate = (value, show, otherwise) => isBehind && (value === null ? otherwise : show(value));
   const facts = [
     ["From", source.from],
     ["To", source.to],
     ["Delivery", source.guarantee.replaceAll("_", " ")],
     ["Acked", bytes(totals.bytes)],
+    ["Backlog (estimate)", estimate(totals.lag_bytes, bytes, "unknown")],
+    ["Caught up in (estimate)", estimate(totals.catch_up_eta_seconds, duration, "not catching up")],
+    ["Retention headroom (estimate)", estimate(totals.retention_headroom_seconds, duration, "no limit in sight")],
     ["Gaps", count(totals.gaps)],
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],
@@ -130,6 +141,8 @@ export function partitions(feeds, filter) {
     ["Messages/s", "number", (it) => rounded(it.messages_per_second)],
     ["Position", "number", (it) => count(it.position)],
     ["Upstream end", "number", (it) => count(it.upstream_end)],
+    ["Lag age", "number", (it) => span(it.lag_seconds)],
+    ["Headroom (estimate)", "number", (it) => span(it.retention_headroom_seconds)],
     ["Shard", "number", (it) => it.shard],
     ["Last error", "prose", (it) => it.last_error],
   ], worstPartitions(feeds), filter, textOf);

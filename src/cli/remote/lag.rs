@@ -46,7 +46,7 @@ impl Lag {
         let mut age = as_of.and_then(|it| report.age(it));
         let (unit, amount) = match &*source.kind {
             "iggy" => (Some(Unit::Messages), totals.lag_messages),
-            "postgres_cdc" => (Some(Unit::WalBytes), totals.lag_bytes),
+            "postgres_cdc" => (Some(Unit::WalBytes), totals.backlog.lag_bytes),
             "postgres_poll" | "elasticsearch" | "influxdb" => (Some(Unit::Rows), age.map(|_| 0)),
             "file" => {
                 let backlog = routed.and_then(|it| Some(it.files.as_ref()?.backlog_bytes));

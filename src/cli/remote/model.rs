@@ -106,7 +106,8 @@ pub(super) struct Source {
 #[serde(default)]
 pub(super) struct Totals {
     pub lag_messages: Option<u64>,
-    pub lag_bytes: Option<u64>,
+    #[serde(flatten)]
+    pub backlog: Backlog,
     /// The outer `None` means an older daemon, which lacks the field.
     #[serde(deserialize_with = "present")]
     pub lag_as_of: Option<Option<Text>>,
@@ -139,7 +140,19 @@ pub(super) struct Feed {
     pub condition: Condition,
     pub position: u64,
     pub lag_messages: Option<u64>,
+    #[serde(flatten)]
+    pub backlog: Backlog,
     pub messages_per_second: f64,
+}
+
+/// The lag of a mirror or of a feed in time and bytes. A capture has only the bytes.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Backlog {
+    pub lag_seconds: Option<f64>,
+    pub lag_bytes: Option<u64>,
+    pub catch_up_eta_seconds: Option<f64>,
+    pub retention_headroom_seconds: Option<f64>,
 }
 
 /// A capture, or any other routed source.

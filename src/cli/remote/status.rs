@@ -14,6 +14,9 @@ use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
 
+/// The partitions or destinations that are printed.
+const MAX_DETAILS: usize = 50;
+
 /// The arguments of `status`.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct StatusArgs {
@@ -74,11 +77,14 @@ fn json(body: &[u8], key: Option<&str>) -> String {
     status.to_string().chars().map(escape).collect()
 }
 
-fn text(status: &Report, sources: &[Source], details: Option<Table>) -> String {
-    let shown = [Some(tables::sources(status, sources)), details].into_iter().flatten();
-    let shown = shown.filter(|table| !table.rows.is_empty());
+fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {
+    let more = details.as_ref().map_or(0, |it| it.rows.len().saturating_sub(MAX_DETAILS));
+    details.iter_mut().for_each(|it| it.rows.truncate(MAX_DETAILS));
+    let shown = [tables::sources(status, sources), tables::backlogs(sources)];
+    let shown = shown.into_iter().chain(details).filter(|table| !table.rows.is_empty());
     let mut blocks: Vec<String> =
         shown.map(|it| report::table(it.head, &it.rows).trim_end().to_owned()).collect();
+    blocks.extend((more > 0).then(|| format!("{more} more rows; --json shows all")));
     let problems = sources.iter().flat_map(|source| tables::problems(status, source));
     for problem in tables::shard_problems(status).chain(problems) {
         let lines: Vec<String> =
@@ -119,6 +125,26 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
         assert_eq!(text(&status, &status.sources, None), expected);
         assert_eq!(exit(&status, &status.sources), Exit::Findings);
         assert_eq!(exit(&status, &status.sources[1..]), Exit::Ok);
+    }
+
+    #[test]
+    fn a_thousand_topics_are_shown_worst_first_on_one_page() {
+        let mut orders = mirror(&[Some(1); 1000], Some(1));
+        for part in ["/totals", "/feeds/700"] {
+            let part = orders.pointer_mut(part).unwrap();
+            (part["lag_seconds"], part["lag_bytes"]) = (7300.5.into(), 2048.into());
+            part["retention_headroom_seconds"] = 90.into();
+        }
+        let finding = json!({"status": "Degraded", "reason": "waiting_upstream"});
+        orders["findings"] = vec![finding; 500].into();
+        let status = report([orders]);
+        let partitions = tables::partitions(&status, &status.sources[0]);
+        assert_eq!(partitions.rows[0][1], "700");
+        let text = text(&status, &status.sources, Some(partitions));
+        for words in ["orders  2h 1m  2.00 KiB  -     1m 30s", "950 more rows", "and 497 more"] {
+            assert!(text.contains(words), "{words}: {text}");
+        }
+        assert!(text.lines().count() < 70, "{text}");
     }
 
     #[test]

@@ -1,14 +1,18 @@
 //! The tables and the list of problems that `status` and `top` both show, as plain strings.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount};
 
 use super::lag::{Lag, Unit};
-use super::model::{Condition, Destination, Report, Source};
+use super::model::{Backlog, Condition, Destination, Feed, Finding, Report, Source};
 use crate::status::Status;
 use crate::status::advice::TO_DO;
+
+/// Further findings of a source with the same reason are only counted.
+const FINDINGS_PER_REASON: usize = 3;
 
 pub(super) struct Table {
     pub head: &'static [&'static str],
@@ -38,26 +42,63 @@ pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
     Table { head, rows: sources.iter().map(row).collect() }
 }
 
-/// The partitions of a mirror, those that do not run first.
+/// The mirrors that are behind. The columns with a `~` are estimates.
+pub(super) fn backlogs(sources: &[Source]) -> Table {
+    let behind = sources.iter().filter(|it| it.totals.lag_messages > Some(0));
+    let behind = behind.filter(|it| it.totals.backlog.lag_seconds.is_some());
+    let rows = behind.map(|it| [it.key.to_string()].into_iter().chain(cells(&it.totals.backlog)));
+    let head = &["BEHIND", "AGE", "~SIZE", "~ETA", "~HEADROOM"];
+    Table { head, rows: rows.map(Iterator::collect).collect() }
+}
+
+/// The age, the size, the ETA and the retention headroom.
+fn cells(it: &Backlog) -> [String; 4] {
+    let time = |seconds: Option<f64>| Duration::try_from_secs_f64(seconds?.ceil()).ok().map(span);
+    let size = it.lag_bytes.map(|bytes| HumanBytes(bytes).to_string());
+    [time(it.lag_seconds), size, time(it.catch_up_eta_seconds), time(it.retention_headroom_seconds)]
+        .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+}
+
+/// The partitions of a mirror: first those that do not run, then those nearest to a loss, then
+/// those furthest behind.
 pub(super) fn partitions(report: &Report, source: &Source) -> Table {
     let age = Lag::of(report, source).age;
     let mut feeds: Vec<_> = source.feeds.iter().collect();
-    feeds.sort_by_key(|feed| feed.condition.is(Status::Running));
+    let rank = |feed: &&Feed| {
+        let Backlog { lag_seconds, retention_headroom_seconds: headroom, .. } = feed.backlog;
+        let behind = (lag_seconds.map(|it| it as u64), feed.lag_messages.unwrap_or(u64::MAX));
+        let state = (feed.condition.is(Status::Running), !feed.condition.is(Status::Error));
+        (state, headroom.map_or(u64::MAX, |it| it as u64), Reverse(behind))
+    };
+    feeds.sort_by_cached_key(rank);
     let all_run = source.condition.is(Status::Running);
     let rows = feeds.into_iter().map(|feed| {
         // The source's age is that of its oldest feed. A feed that has stopped explains it.
         let is_current = !all_run && feed.condition.is(Status::Running);
         let age = if is_current { Some(Duration::ZERO) } else { age };
-        vec![
+        let mut row = vec![
             feed.upstream.to_string(),
             feed.partition.to_string(),
             feed.condition.to_string(),
             rate(feed.messages_per_second),
             Lag { unit: Some(Unit::Messages), amount: feed.lag_messages, age }.to_string(),
             feed.position.to_string(),
-        ]
+        ];
+        row.extend(cells(&feed.backlog));
+        row
     });
-    let head = &["TOPIC", "PARTITION", "STATE", "RATE", "LAG", "POSITION"];
+    let head = &[
+        "TOPIC",
+        "PARTITION",
+        "STATE",
+        "RATE",
+        "LAG",
+        "POSITION",
+        "AGE",
+        "~SIZE",
+        "~ETA",
+        "~HEADROOM",
+    ];
     Table { head, rows: rows.collect() }
 }
 
@@ -113,11 +154,19 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
         feeds.entry(&feed.condition.reason).or_insert_with(|| (subject(), &feed.condition, 0)).2 +=
             1;
     }
-    let findings = source.findings.iter().map(|it| {
-        (it.topic.as_ref().map(ToString::to_string).unwrap_or_default(), &it.condition, 1)
-    });
+    let mut findings: Vec<(String, &Condition, usize)> = Vec::new();
+    for Finding { topic, condition } in &source.findings {
+        let mut same = findings.iter_mut().filter(|it| it.1.reason == condition.reason);
+        match same.nth(FINDINGS_PER_REASON - 1) {
+            Some(last) => last.2 += 1,
+            None => {
+                let subject = topic.as_ref().map(ToString::to_string).unwrap_or_default();
+                findings.push((subject, condition, 1));
+            }
+        }
+    }
     let routed = source.routed().map(|it| (String::new(), &it.condition, 1));
-    let mut parts: Vec<_> = findings.chain(feeds.into_values()).chain(routed).collect();
+    let mut parts: Vec<_> = findings.into_iter().chain(feeds.into_values()).chain(routed).collect();
     let own = &source.condition;
     if !parts.iter().any(|(_, it, _)| it.reason == own.reason && it.status == own.status) {
         parts.push((source.subject.to_string(), own, 1));

@@ -473,7 +473,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         };
         self.longest = Duration::ZERO;
         let (routed, lag_times) = (self.decide.routed(now), self.decide.lag_times(now));
-        let status = ShardStatus { shard: snapshot, routed, lag_times };
+        let status = ShardStatus { shard: snapshot, routed, lag_times, lags: Default::default() };
         let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::parts::Parts;
 use super::waits::Waits;
 use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::shard::event::{Command, ConnId, Failure, Wake};
 use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
@@ -27,6 +28,8 @@ pub(super) const IDLE_LOOKUP: Duration = Duration::from_millis(50);
 pub(super) const IDLE_POLL: Duration = Duration::from_secs(5);
 /// How often the end offsets of feeds that do not poll are looked up.
 const LAG_LOOKUP: Duration = Duration::from_secs(1);
+/// At most this many of those lookups are sent per [`IDLE_LOOKUP`]. The others take their turn.
+const LAG_LOOKUPS_AT_ONCE: usize = 12;
 /// A stream with more due topics than this is listed.
 const FEW_TOPICS: usize = 4;
 /// The listing interval grows by [`IDLE_LOOKUP`] per this many topics, because the cost does too.
@@ -119,6 +122,8 @@ pub(crate) struct Watches {
     /// No watch is due before this time.
     next_at: Wake,
     lag_lookup_at: Millis,
+    /// One feed of each topic that is yet to be looked up for its lag.
+    stale: VecDeque<FeedId>,
 }
 
 #[derive(Debug, Default)]
@@ -215,10 +220,31 @@ impl Watches {
             return self.next_at;
         }
         if cx.now >= self.lag_lookup_at {
-            self.lag_lookup_at = cx.now + LAG_LOOKUP;
-            look_up_lag(cx);
+            self.look_up_lag(cx);
         }
         earlier(self.next_at, self.lag_lookup_at)
+    }
+
+    /// Looks up the next topics that have a feed with a stale lag.
+    fn look_up_lag(&mut self, cx: &mut WatchCtx<'_>) {
+        if self.stale.is_empty() {
+            let mut seen = BTreeSet::new();
+            let feeds = cx.feeds.mirrors_mut().map(|feed| feed.watched());
+            let stale = feeds.filter(|it| cx.conns.is_up(it.parts.up) && it.has_stale_lag(cx.now));
+            self.stale.extend(stale.filter(|it| seen.insert(it.key())).map(|it| it.parts.id));
+        }
+        for _ in 0..LAG_LOOKUPS_AT_ONCE {
+            // A topic keeps its turn while the reserve has no room.
+            if cx.reserve.waiting() > 0 || cx.reserve.lent() + TOPIC_REPLY > SHARD_RESERVE {
+                break;
+            }
+            let Some(id) = self.stale.pop_front() else { break };
+            let feed = cx.feed(id).map(|it| (it.parts.up, look_up(&it.parts.topic.upstream)));
+            if let Some((_, lookup)) = feed.filter(|(up, _)| cx.conns.is_up(*up)) {
+                cx.request(id, lookup, Purpose::Look, TOPIC_REPLY);
+            }
+        }
+        self.lag_lookup_at = cx.now + if self.stale.is_empty() { LAG_LOOKUP } else { IDLE_LOOKUP };
     }
 
     /// The due topics by stream. They are due again after [`IDLE_LOOKUP`] in any case.
@@ -380,24 +406,11 @@ fn earlier(known: Wake, at: Millis) -> Wake {
     Some(known.map_or(at, |known| known.min(at)))
 }
 
-/// Looks up each topic that has a feed with a stale lag.
-fn look_up_lag(cx: &mut WatchCtx<'_>) {
-    let mut seen = BTreeSet::new();
-    let feeds = cx.feeds.mirrors_mut().map(|feed| feed.watched());
-    let stale = feeds.filter(|feed| cx.conns.is_up(feed.parts.up) && feed.has_stale_lag(cx.now));
-    let first = stale.filter(|feed| seen.insert(feed.key()));
-    let lookups: Vec<_> =
-        first.map(|it| (it.parts.id, look_up(&it.parts.topic.upstream))).collect();
-    for (feed, lookup) in lookups {
-        cx.request(feed, lookup, Purpose::Look, TOPIC_REPLY);
-    }
-}
-
 fn update_lag(cx: &mut WatchCtx<'_>, key: &TopicKey, info: &TopicInfo) {
     for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
         let Parts { plan, topic, ledger, history, partition, .. } = &*feed.parts;
         let known = ledger.started().map_or(history.created_at(), |it| it.upstream_created_at);
-        let is_same = (&plan.key, &topic.upstream, known) == (&key.0, &key.1, info.created_at);
+        let is_same = (known, &plan.key, &topic.upstream) == (info.created_at, &key.0, &key.1);
         if is_same
             && feed.has_stale_lag(cx.now)
             && let Some(row) = info.partition(*partition)

@@ -13,6 +13,7 @@ mod files;
 mod first_sight;
 mod history;
 mod holes;
+mod lag;
 mod limits;
 mod nodes;
 mod outage;

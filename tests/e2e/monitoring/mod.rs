@@ -153,6 +153,15 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     let mut stage = Stage::on(pg, "CREATE TABLE orders (id int PRIMARY KEY)", capture);
     let topic = unique_topic("monitoring");
     stage.pair.up.create_topic(&topic, 1);
+    let expiring = unique_topic("expiring");
+    let up = stage.pair.up.clone();
+    let (control, options) = (up.control().expect("a built-in broker"), [("message_expiry", "1h")]);
+    control.create_topic_with(&expiring.stream, &expiring.topic, 1, &options).expect("a topic");
+    stage.source += &format!(
+        "[sources.behind]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
+         include = [{{ stream = {:?}, topic = \"events\" }}]\n",
+        expiring.stream
+    );
     stage.source += &format!(
         "[clusters.east]\naddress = {:?}\nusername = \"iggy\"\npassword = \"iggy\"\n\
          allow_untested_server = true\n\
@@ -172,9 +181,17 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     let writer = Writer::start(stage.pair.up.clone(), &topic, 1, 100, 1);
     eventually(limit(), "a message", || (writer.written() > 0).then_some(()));
     writer.stop();
-    let daemon = stage.streaming();
-    let (code, reply) = daemon.order("/sources/hooks/pause").expect("a reply");
-    assert_eq!(code, 200, "{reply}");
+    let mut daemon = stage.streaming();
+    daemon.wait_for_reason(limit(), &expiring, 0, "");
+    for source in ["hooks", "behind"] {
+        let (code, reply) = daemon.order(&format!("/sources/{source}/pause")).expect("a reply");
+        assert_eq!(code, 200, "{reply}");
+    }
+    // Only a backlog has a retention headroom.
+    daemon.wait_for_reason(limit(), &expiring, 0, "paused");
+    let writer = Writer::start(up, &expiring, 1, 100, 1);
+    eventually(limit(), "a message", || (writer.written() > 0).then_some(()));
+    writer.stop();
     (stage, daemon)
 }
 

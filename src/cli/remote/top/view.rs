@@ -33,9 +33,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
     let stale = screen.staleness(now);
     let banner = banner(screen, stale.as_deref());
     let problems = problems(screen);
-    let [top, sources, plots, notes, details, shards, keys] = Layout::vertical([
+    let behind = tables::backlogs(screen.source().map_or(&[][..], std::slice::from_ref));
+    let behind_rows = behind.rows.len() * (1 + TABLE_CHROME);
+    let [top, sources, backlog, plots, notes, details, shards, keys] = Layout::vertical([
         Constraint::Length(at_most(height(std::slice::from_ref(&banner), area.width), 3)),
         Constraint::Length(at_most(report.sources.len() + TABLE_CHROME, (area.height / 3).max(3))),
+        Constraint::Length(from(HEIGHT_FOR_PLOTS, at_most(behind_rows, area.height))),
         Constraint::Length(from(HEIGHT_FOR_PLOTS, PLOT_HEIGHT)),
         Constraint::Length(at_most(height(&problems, area.width), area.height / 3)),
         Constraint::Fill(1),
@@ -49,6 +52,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
     let mut selection = TableState::new().with_selected(screen.selected);
     let table = grid("Sources", &tables::sources(report, &report.sources), 0, usize::MAX);
     frame.render_stateful_widget(table, sources, &mut selection);
+    frame.render_widget(grid("Backlog", &behind, 0, 1), backlog);
     if let Some(source) = screen.source() {
         draw_plots(frame, plots, screen, source);
         if let Some(table) = screen.details() {

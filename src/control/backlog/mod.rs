@@ -1,0 +1,180 @@
+//! Measures the lag of a mirror's feeds in time and bytes, whether or not the feeds poll.
+//!
+//! The reports of the shards give positions and ends, from which [`estimate`] derives the figures.
+//! For a feed that is behind, the source's task also looks up the topic's sizes and limits, and
+//! reads one message if its age is unknown. A mirror that is caught up causes no request.
+
+mod estimate;
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use self::estimate::{Backlog, Oldest, Retention, Sample, mean};
+use crate::batch::{FeedId, TopicName};
+use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
+use crate::shard::driver::link::Link;
+use crate::shard::event::{Failure, RequestError};
+use crate::shard::pipeline::conns::look_up;
+use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
+use crate::status::Status;
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The least time between two lookups of a topic.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between two reads for a feed, and before the first: most backlogs end sooner.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
+/// The requests that one report of a shard may cause, the most overdue first.
+const MAX_PROBES: usize = 64;
+/// A larger message is not read, and its age is then a lower bound.
+const REPLY_LIMIT: u32 = 8 << 20;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Probe {
+    Topic(TopicName),
+    Oldest { feed: FeedId, topic: TopicName, partition: u32, position: u64 },
+}
+
+#[derive(Debug, Default)]
+struct Tracked {
+    backlog: Backlog,
+    shard: u16,
+    /// The number of the report that showed the feed last.
+    report: u64,
+    epoch: u64,
+    read_at: Option<Millis>,
+}
+
+/// The backlogs of one source.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs {
+    feeds: HashMap<FeedId, Tracked>,
+    /// The topics that have had a backlog, each with the time of its next lookup.
+    topics: HashMap<TopicName, (Millis, Retention)>,
+    /// The due requests of each shard's latest report, with their due times.
+    due: Vec<(Millis, u16, Probe)>,
+    reports: u64,
+}
+
+impl Backlogs {
+    /// Adds the figures of the source's feeds to a report. Returns whether requests are due.
+    pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardStatus) -> bool {
+        let (shard, report) = (status.shard.shard, self.reports + 1);
+        self.reports = report;
+        self.due.retain(|(_, of, _)| *of != shard);
+        for feed in status.shard.feeds.iter().filter(|it| it.knows_end && *it.source == *source) {
+            let tracked = self.feeds.entry(feed.id).or_default();
+            if tracked.epoch != feed.epoch {
+                *tracked = Tracked::default();
+            }
+            (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
+            tracked.backlog.handle_sample(now.mono, sample_of(feed));
+            let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));
+            let (lookup_at, mut retention) = known.flatten().copied().unwrap_or_default();
+            let copied = mean(feed.counters.bytes, feed.counters.messages);
+            retention.message_bytes = retention.message_bytes.or(copied);
+            status.lags.insert(feed.id, tracked.backlog.figures(now, retention));
+            if !tracked.backlog.can_measure() {
+                tracked.read_at = None;
+                continue;
+            }
+            let read_at = *tracked.read_at.get_or_insert(now.mono + READ_INTERVAL);
+            if lookup_at <= now.mono {
+                self.due.push((lookup_at, shard, Probe::Topic(feed.upstream.clone())));
+            }
+            if let Some(position) = tracked.backlog.undated().filter(|_| read_at <= now.mono) {
+                let (feed, topic, partition) = (feed.id, feed.upstream.clone(), feed.partition);
+                self.due.push((read_at, shard, Probe::Oldest { feed, topic, partition, position }));
+            }
+        }
+        self.feeds.retain(|_, it| it.shard != shard || it.report == report);
+        self.due.sort_by_key(|(at, ..)| *at);
+        self.due.dedup_by(|a, b| a.2 == b.2);
+        self.due.truncate(MAX_PROBES);
+        !self.due.is_empty()
+    }
+
+    fn poll_probe(&mut self, now: Millis) -> Option<Probe> {
+        let probe = (!self.due.is_empty()).then(|| self.due.remove(0).2)?;
+        self.due.retain(|(.., other)| *other != probe);
+        match &probe {
+            Probe::Topic(name) => {
+                self.topics.entry(name.clone()).or_default().0 = now + LOOKUP_INTERVAL;
+            }
+            Probe::Oldest { feed, .. } => {
+                self.feeds.entry(*feed).and_modify(|it| it.read_at = Some(now + READ_INTERVAL));
+            }
+        }
+        Some(probe)
+    }
+
+    fn handle_answer(&mut self, probe: Probe, answer: Result<Reply, RequestError>) {
+        match (probe, answer) {
+            (Probe::Topic(name), Ok(Reply::Topic(info))) => {
+                let retention = info.as_ref().map(Retention::of).unwrap_or_default();
+                self.topics.entry(name).or_default().1 = retention;
+            }
+            (Probe::Oldest { feed, position, .. }, answer) => {
+                if let (Some(it), Some(oldest)) =
+                    (self.feeds.get_mut(&feed), oldest_of(position, answer))
+                {
+                    it.backlog.handle_oldest(oldest);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn sample_of(feed: &FeedSnapshot) -> Sample {
+    Sample {
+        position: feed.position,
+        end: feed.upstream_end,
+        is_current: feed.upstream_node.is_some(),
+        is_running: feed.condition.status == Status::Running,
+    }
+}
+
+/// `None` if the poll is to be repeated.
+fn oldest_of(position: u64, answer: Result<Reply, RequestError>) -> Option<Oldest> {
+    match answer {
+        Ok(Reply::Polled(polled)) => {
+            let first = polled.scan(Verify::FramingOnly).ok()?.first().map(Record::first_offset);
+            // A server that is starting shows an empty log.
+            let is_loaded = first.is_some() || polled.current_offset >= position.max(1);
+            let appended_at = polled.first_appended_at().map(UnixMicros);
+            is_loaded.then_some(Oldest { position, appended_at, is_gone: first != Some(position) })
+        }
+        Err(RequestError::Failed(Failure::TooLarge { .. })) => {
+            Some(Oldest { position, appended_at: None, is_gone: false })
+        }
+        _ => None,
+    }
+}
+
+/// Sends one due request, so that provisioning gets every other turn. Returns whether more are due.
+pub(super) async fn measure(
+    backlogs: &RefCell<Backlogs>,
+    upstream: &mut Link,
+    now: Millis,
+) -> bool {
+    let Some(probe) = backlogs.borrow_mut().poll_probe(now) else { return false };
+    let request = match &probe {
+        Probe::Topic(name) => look_up(name),
+        Probe::Oldest { topic, partition, position, .. } => Request::Poll {
+            stream: topic.stream.clone(),
+            topic: topic.topic.clone(),
+            partition: *partition,
+            from: PollFrom::Offset(*position),
+            count: 1,
+        },
+    };
+    let answer = upstream.ask_within(&request, REPLY_LIMIT).await;
+    let mut backlogs = backlogs.borrow_mut();
+    if matches!(answer, Err(RequestError::Unreachable(_))) {
+        // The feeds and the provisioner report the cause.
+        backlogs.due.clear();
+    }
+    backlogs.handle_answer(probe, answer);
+    !backlogs.due.is_empty()
+}

@@ -1,0 +1,79 @@
+//! The lag in time and bytes, above all while the feeds do not poll.
+
+use serde_json::Value;
+use tidegate::batch::TopicName;
+
+use super::{Rig, limit, loopbacks, number, ready, source, write};
+use crate::support::{Daemon, Pair, eventually};
+
+#[track_caller]
+fn totals(daemon: &Daemon, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    eventually(limit(), what, || Some(source(daemon, "mirror")?["totals"].clone()).filter(&holds))
+}
+
+fn age(totals: &Value) -> Option<f64> {
+    totals["lag_seconds"].as_f64()
+}
+
+#[test]
+fn a_paused_backlog_ages_and_keeps_its_age_over_a_restart() {
+    let rig = Rig::new(&Pair::start(), 1);
+    let mut daemon = rig.start();
+    rig.write(0, 0..20);
+    rig.copied(&mut daemon);
+    let idle = totals(&daemon, "no lag", |it| it["messages"] == 20 && age(it) == Some(0.0));
+    assert_eq!((&idle["lag_bytes"], &idle["catch_up_eta_seconds"]), (&0.into(), &0.0.into()));
+    assert_eq!(daemon.order("/sources/mirror/pause").expect("a reply").0, 200);
+    rig.reason(&mut daemon, 0, "paused");
+    rig.write(0, 20..50);
+    let before = totals(&daemon, "an old backlog", |it| age(it) >= Some(5.0));
+    assert!(number(&before["lag_bytes"]) > 0 && before["catch_up_eta_seconds"].is_null());
+    assert!(before["retention_headroom_seconds"].is_null(), "the topic has no limit");
+    daemon.stop();
+
+    let daemon = rig.start();
+    // The origin times of the messages are years old, and must not count.
+    let after = totals(&daemon, "an age", |it| age(it).is_some());
+    assert!((5.0..86_400.0).contains(&age(&after).expect("an age")), "{after}");
+    assert_eq!(daemon.order("/sources/mirror/resume").expect("a reply").0, 200);
+    totals(&daemon, "no lag", |it| age(it) == Some(0.0));
+    daemon.stop();
+}
+
+#[test]
+fn every_one_of_many_topics_shows_its_headroom_after_a_restart_without_a_destination() {
+    let Some(both) = loopbacks("lag") else { return };
+    let pair = both.pair.clone();
+    let (up, down) = (&both.up, &both.down);
+    let mut rig = Rig::new(&pair, 1);
+    // More than a shard looks up at once.
+    let topics: Vec<_> = (0..30).map(|n| TopicName::new("expiring", &format!("t{n}"))).collect();
+    for topic in &topics {
+        let options = [("message_expiry", "1h")];
+        up.create_topic_with(&topic.stream, &topic.topic, 1, &options).expect("a topic");
+        rig.set(|config| config.topic(topic));
+    }
+    rig.set(|config| config.daemon("shards", 1));
+    let mut daemon = rig.start();
+    ready(&mut daemon);
+    topics.iter().for_each(|topic| _ = daemon.wait_for_reason(limit(), topic, 0, ""));
+    daemon.stop();
+    down.stop();
+    topics.iter().for_each(|topic| write(&*pair.up, topic, &rig.workload, 0, 0..10));
+
+    let daemon = rig.start();
+    let shown = eventually(limit(), "a headroom for every topic", || {
+        source(&daemon, "mirror").filter(|source| {
+            let feeds = source["feeds"].as_array().into_iter().flatten();
+            feeds.filter(|it| it["retention_headroom_seconds"].is_number()).count() == topics.len()
+        })
+    });
+    let totals = &shown["totals"];
+    let sum = totals["retention_headroom_seconds"].as_f64().zip(age(totals)).map(|(a, b)| a + b);
+    assert!(sum.is_some_and(|it| (it - 3600.0).abs() < 1.0), "{totals}");
+    assert!(number(&totals["lag_bytes"]) > 0 && totals["catch_up_eta_seconds"].is_null());
+    let (_, metrics) = daemon.get("/metrics").expect("a reply");
+    assert!(metrics.contains("tidegate_mirror_retention_headroom_seconds{source=\"mirror\"} 3"));
+    assert!(!metrics.contains("tidegate_mirror_catch_up_eta_seconds{"));
+    daemon.kill();
+}
