@@ -28,6 +28,7 @@ pub mod saves;
 pub(crate) mod scratch;
 mod session;
 mod testbed;
+mod verify;
 pub(crate) mod wait;
 pub(crate) mod webhooks;
 mod workload;
@@ -131,6 +132,8 @@ pub(crate) enum SourceBench {
     File(file::FileArgs),
     /// Mirror two hot partitions on one shard, side by side with the same on two shards
     Placement(placement::PlacementArgs),
+    /// Compare a copy with its original, side by side with the mirror that made it
+    Verify(verify::VerifyArgs),
 }
 
 impl SourceBench {
@@ -141,6 +144,7 @@ impl SourceBench {
             SourceBench::Poll(args) => args.json,
             SourceBench::File(args) => args.json,
             SourceBench::Placement(args) => args.json,
+            SourceBench::Verify(args) => args.json,
         }
     }
 
@@ -150,6 +154,7 @@ impl SourceBench {
             SourceBench::Poll(args) => poll::run(args),
             SourceBench::File(args) => file::run(args),
             SourceBench::Placement(args) => placement::run(args),
+            SourceBench::Verify(args) => verify::run(args),
         }
     }
 }

@@ -6,9 +6,11 @@
 //! wrong configuration.
 
 pub mod announce;
+mod authority;
 pub mod check;
 mod check_listeners;
 pub mod check_online;
+mod clusters;
 mod config_command;
 mod confirm;
 mod exit;
@@ -28,6 +30,7 @@ pub mod state;
 pub mod statedir;
 #[allow(dead_code, reason = "not every command uses it yet")]
 mod topics;
+mod verify;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -94,6 +97,8 @@ enum LaterCommand {
     PluginHost(plugin::HostArgs),
     #[command(flatten)]
     Remote(remote::RemoteCommand),
+    /// Compare the topics of mirrors with their copies, message by message
+    Verify(verify::VerifyArgs),
 }
 
 impl LaterCommand {
@@ -104,6 +109,7 @@ impl LaterCommand {
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
             Self::PluginHost(args) => plugin::host(&args, level),
             Self::Remote(command) => with_logs(level, command.json(), || command.run()),
+            Self::Verify(args) => with_logs(level, args.json, || verify::run(&args)),
         }
     }
 }

@@ -28,3 +28,4 @@ mod sizing;
 mod support;
 mod takeover;
 mod transforms;
+mod verify;

@@ -1,8 +1,8 @@
 //! `tidegate state rebuild`: reads lost or contradicted positions back from the destination, or
 //! accepts the offsets that the operator gives for named partitions.
 //!
-//! [`tail`] parses those offsets, [`look`] queries the clusters, [`authority`] finds the
-//! authoritative destination node, [`outcome`] decides the result, and [`super::forget`] writes it.
+//! [`tail`] parses those offsets, [`look`] queries the clusters, [`outcome`] decides the result,
+//! and [`super::forget`] writes it.
 //! The lock is held throughout. Each partition is decided separately, and one without a clear
 //! position keeps its saved entry. The destination's end offsets are read again before the write,
 //! to detect a writer that is still active.
@@ -12,7 +12,6 @@
 //! partitions then start as new, so the rebuild fails unless that start would stop them
 //! (`check_refused`).
 
-mod authority;
 mod look;
 mod outcome;
 mod tail;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::authority::AuthoritySearch;
 use crate::batch::TopicName;
+use crate::cli::authority::{AuthoritySearch, NodeLinks};
 use crate::cli::state::forget::Selection;
 use crate::cli::{report, topics};
 use crate::config::{Config, MirrorPlan, TopicPlan};
@@ -77,8 +77,8 @@ struct Links<'a> {
     up: Link,
     down: Link,
     /// The destination node that is read for the current partition. A single server needs none.
-    authority: Option<Link>,
-    resolver: Rc<Resolver>,
+    authority: Option<Arc<str>>,
+    nodes: NodeLinks,
 }
 
 /// The source with the topics that its patterns match.
@@ -134,9 +134,10 @@ fn with_links<T>(
         let resolver = resolver.and_then(Resolver::new).map_err(failed)?;
         let up = Link::new(source.from.clone(), resolver.clone());
         let down = Link::new(source.to.clone(), resolver.clone());
-        let mut links = Links { source, up, down, authority: None, resolver };
+        let nodes = NodeLinks::new(source.to.clone(), resolver);
+        let mut links = Links { source, up, down, authority: None, nodes };
         let done = work(&mut links).await;
-        links.leave_authority().await;
+        links.nodes.close().await;
         links.up.close().await;
         links.down.close().await;
         done
@@ -307,9 +308,10 @@ impl Links<'_> {
     }
 
     fn side(&mut self, side: Side) -> &mut Link {
-        match side {
-            Side::Upstream => &mut self.up,
-            Side::Destination => self.authority.as_mut().unwrap_or(&mut self.down),
+        match (side, &self.authority) {
+            (Side::Upstream, _) => &mut self.up,
+            (Side::Destination, Some(node)) => self.nodes.link(node),
+            (Side::Destination, None) => &mut self.down,
         }
     }
 
@@ -349,23 +351,14 @@ impl Links<'_> {
         partition: u32,
         created_at: u64,
     ) -> Result<(), String> {
-        self.leave_authority().await;
+        self.authority = None;
         let nodes = &self.nodes().await?;
         if nodes.are_several() {
-            let (cluster, resolver) = (&self.source.to, &self.resolver);
-            let search = AuthoritySearch { cluster, resolver, nodes, topic, partition, created_at };
-            self.authority = match search.primary(self.down.place()).await {
-                None => Some(search.highest().await?),
-                primary => primary,
-            };
+            let start = self.down.place();
+            let search = AuthoritySearch { nodes, start, topic, partition, created_at };
+            self.authority = Some(self.nodes.authority(search).await?);
         }
         Ok(())
-    }
-
-    async fn leave_authority(&mut self) {
-        if let Some(mut link) = self.authority.take() {
-            link.close().await;
-        }
     }
 
     fn explain(&self, side: Side, error: RequestError) -> String {

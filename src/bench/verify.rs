@@ -1,0 +1,188 @@
+//! `tidegate bench verify`: how fast a copy is compared, beside the mirror that made it.
+#![allow(clippy::disallowed_methods)] // the clock
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::client::Endpoint;
+use super::error::BenchError;
+use super::figures::{HEADING, MIB, Spread, json_report, text_report};
+use super::process::{Process, daemon_command};
+use super::scratch::Scratch;
+use super::wait::Waiter;
+use super::{finish, flags, machine, procfs};
+use crate::cli::{Exit, report};
+use crate::loopback::{Control, Message, Server, ServerOptions};
+
+/// How long one copy or one comparison may take.
+const RUN_LIMIT: Duration = Duration::from_secs(600);
+/// The messages of an upstream record, unless they exceed the bytes.
+const RECORD_MESSAGES: u64 = 1_000;
+const RECORD_BYTES: u64 = 1 << 20;
+/// The limit on the copy, which the destination holds in memory.
+const MOST_BYTES: u64 = 8 << 30;
+const STREAM: &str = "bench";
+const MIRROR: &str = "tidegate run";
+const VERIFY: &str = "tidegate verify";
+
+/// Arguments of `tidegate bench verify`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each round mirrors a backlog between two built-in brokers on default settings, stops the daemon, and
+runs `tidegate verify`. Both times count from the start of the process. The ratio is the rate of the
+comparison over that of the mirror, round by round. The destination holds the copy in memory.")]
+pub(crate) struct VerifyArgs {
+    /// Messages in all, rounded up to whole records in each partition
+    #[arg(long, value_name = "N", default_value_t = 4_000_000,
+          value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    messages: u64,
+    /// Bytes of a payload
+    #[arg(long, value_name = "BYTES", default_value_t = 200,
+          value_parser = flags::bytes::<u32>(1..=1 << 20))]
+    size: u32,
+    /// Topics
+    #[arg(long, value_name = "N", default_value_t = 1,
+          value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    topics: u32,
+    /// Partitions of each topic
+    #[arg(long, value_name = "N", default_value_t = 4,
+          value_parser = clap::value_parser!(u32).range(1..=64))]
+    partitions: u32,
+    /// Rounds
+    #[arg(long, value_name = "N", default_value_t = 7,
+          value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// One process. Its CPU time is in seconds per million messages.
+struct Pass {
+    rate: f64,
+    cpu: f64,
+    peak_mib: f64,
+}
+
+struct Run {
+    mirror: Pass,
+    verify: Pass,
+}
+
+/// The JSON name, the heading and the decimals of a figure, and its value in one run.
+type Figure = (&'static str, &'static str, usize, fn(&Run) -> f64);
+
+const FIGURES: [Figure; 7] = [
+    ("messages_per_second", "verify: messages a second", 0, |run| run.verify.rate),
+    ("mirror_messages_per_second", "mirror: messages a second", 0, |run| run.mirror.rate),
+    ("ratio", "ratio", 2, |run| run.verify.rate / run.mirror.rate),
+    ("cpu_seconds_per_million", "verify: CPU s per million", 3, |run| run.verify.cpu),
+    ("mirror_cpu_seconds_per_million", "mirror: CPU s per million", 3, |run| run.mirror.cpu),
+    ("peak_rss_mib", "verify: largest memory, MiB", 1, |run| run.verify.peak_mib),
+    ("mirror_peak_rss_mib", "mirror: largest memory, MiB", 1, |run| run.mirror.peak_mib),
+];
+
+/// Measures and prints.
+pub(crate) fn run(args: &VerifyArgs) -> Exit {
+    finish(args.json, perform(args))
+}
+
+fn perform(args: &VerifyArgs) -> Result<String, BenchError> {
+    let waiter = Waiter::for_bench(RUN_LIMIT)?;
+    let up = broker()?;
+    let messages = fill(&up.control(), args)?;
+    let round = |_| measure(&up, args.topics, messages, &waiter);
+    let runs: Vec<Run> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
+    let spread = |of| Spread::of(runs.iter().map(of));
+    if args.json {
+        let VerifyArgs { size, topics, partitions, .. } = args;
+        let mut report =
+            json!({"messages": messages, "size": size, "topics": topics, "partitions": partitions});
+        FIGURES.iter().for_each(|(name, _, _, of)| spread(*of).add_to(&mut report, name));
+        return Ok(json_report(report, runs.len(), machine(json!({}))).to_string());
+    }
+    let lines = FIGURES.map(|(_, head, digits, of)| vec![head.into(), spread(of).shown(digits)]);
+    Ok(text_report(&report::table(&["", HEADING], &lines), runs.len()))
+}
+
+fn broker() -> Result<Server, BenchError> {
+    Server::start(ServerOptions::default()).map_err(BenchError::machine("a broker"))
+}
+
+/// Writes the backlog, and returns the number of its messages.
+fn fill(up: &Control, args: &VerifyArgs) -> Result<u64, BenchError> {
+    let (feeds, size) = (u64::from(args.topics * args.partitions), u64::from(args.size));
+    let each = args.messages.div_ceil(feeds);
+    let record = each.min(RECORD_MESSAGES).min(RECORD_BYTES / size);
+    let records = each.div_ceil(record);
+    let messages = feeds * records * record;
+    if messages * size > MOST_BYTES {
+        let why = format!("the copy exceeds {} GiB; lower --messages or --size", MOST_BYTES >> 30);
+        return Err(BenchError::Refused(why));
+    }
+    let message = |number: u64| Message {
+        id: u128::from(number) + 1,
+        origin_timestamp: 1_700_000_000_000_000 + number,
+        payload: std::iter::repeat_with(|| fastrand::u8(..)).take(args.size as usize).collect(),
+        user_headers: Bytes::new(),
+    };
+    let batch: Vec<Message> = (0..record).map(message).collect();
+    for topic in (0..args.topics).map(|number| format!("t{number}")) {
+        up.create_topic(STREAM, &topic, args.partitions);
+        for partition in 0..args.partitions {
+            up.append_copies(STREAM, &topic, partition, &batch, records)?;
+        }
+    }
+    Ok(messages)
+}
+
+fn measure(up: &Server, topics: u32, messages: u64, waiter: &Waiter) -> Result<Run, BenchError> {
+    let down = broker()?;
+    let dir = Scratch::create("bench-verify").map_err(BenchError::machine("a directory"))?;
+    let include = |number| format!("{{ stream = \"{STREAM}\", topic = \"t{number}\" }},\n");
+    let text = format!(
+        "[daemon]\nstate_dir = {}\n\n{}\n{}\n\
+         [sources.bench]\nkind = \"iggy\"\nfrom = \"up\"\nto = \"down\"\ninclude = [\n{}]\n",
+        toml::Value::from(dir.state_dir().display().to_string()),
+        Endpoint::local(up.address()).config_table("up"),
+        Endpoint::local(down.address()).config_table("down"),
+        (0..topics).map(include).collect::<String>(),
+    );
+    let file = dir.write_private("tidegate.toml", &text);
+    let file = file.map_err(BenchError::machine("a configuration file"))?;
+    let pass = |elapsed: Duration, cpu: Duration, peak: u64| Pass {
+        rate: messages as f64 / elapsed.as_secs_f64(),
+        cpu: cpu.as_secs_f64() * 1e6 / messages as f64,
+        peak_mib: peak as f64 / MIB,
+    };
+
+    let started = Instant::now();
+    let daemon = daemon_command(&file).and_then(Process::spawn);
+    let mut daemon = daemon.map_err(BenchError::machine(MIRROR))?;
+    let is_done = || Ok(down.control().acked().messages >= messages);
+    waiter.while_running(&format!("{messages} acked messages"), MIRROR, &mut daemon, is_done)?;
+    let (elapsed, peak) = (started.elapsed(), procfs::peak_memory(daemon.id()));
+    let mirror = pass(elapsed, daemon.stop(MIRROR, "an orderly stop")?.cpu, peak);
+
+    let mut command = Command::new(std::env::current_exe().map_err(BenchError::machine(VERIFY))?);
+    command.args(["verify", "--json", "--config"]).arg(&file);
+    let (started, mut peak) = (Instant::now(), 0);
+    let mut process = Process::spawn(command).map_err(BenchError::machine(VERIFY))?;
+    waiter.until("the comparison", || {
+        peak = procfs::peak_memory(process.id()).max(peak);
+        Ok(process.try_wait().is_some())
+    })?;
+    let (elapsed, ended) = (started.elapsed(), process.kill());
+    if !ended.status.success() {
+        return Err(process.failure(VERIFY, "the comparison"));
+    }
+    let report = process.lines().iter().find_map(|line| {
+        serde_json::from_str::<Value>(line).ok()?["messages"]["compared"].as_u64()
+    });
+    BenchError::check_count("messages that were compared", report.unwrap_or(0), messages)?;
+    Ok(Run { mirror, verify: pass(elapsed, ended.cpu, peak) })
+}

@@ -1,0 +1,309 @@
+//! The comparison against two logs in memory.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::*;
+use crate::batch::{Gap, OffsetMap, TopicName};
+use crate::iggy_wire::record::{Message, build_record};
+use crate::statefile::LastMessage;
+
+const ALL: Options = Options {
+    from: 0,
+    share: 1.0,
+    seed: 0,
+    message_bytes: POLL_BYTES / 7,
+    upstream_expires: true,
+    destination_expires: true,
+};
+
+/// Id, origin time, headers and payload.
+type Content = [u64; 4];
+
+#[derive(Clone, Default)]
+struct Log {
+    messages: BTreeMap<u64, Content>,
+    end: u64,
+}
+
+impl Log {
+    fn append(&mut self, content: Content) {
+        self.messages.insert(self.end, content);
+        self.end += 1;
+    }
+
+    fn expire(&mut self, below: u64) {
+        self.messages.retain(|offset, _| *offset >= below);
+    }
+
+    fn cut(&mut self, end: u64) {
+        self.messages.retain(|offset, _| *offset < end);
+        self.end = end;
+    }
+
+    /// Returns at most `most` messages, as a server with a limit on its replies does.
+    fn poll(&self, from: PollFrom, count: u32, most: usize) -> Polled {
+        let from = match from {
+            PollFrom::Offset(offset) => offset,
+            PollFrom::First => 0,
+            PollFrom::Last => self.end.saturating_sub(count.into()),
+        };
+        let (mut records, mut found) = (Vec::new(), 0);
+        for (offset, content) in self.messages.range(from..).take(most.min(count as usize)) {
+            let [id, origin_timestamp, headers, payload] = *content;
+            let (payload, user_headers) = (&payload.to_le_bytes(), &headers.to_le_bytes());
+            let message = Message { id: id.into(), origin_timestamp, payload, user_headers };
+            records.extend_from_slice(&build_record(&[message]).unwrap().stored(0, *offset, 1));
+            found += 1;
+        }
+        let current_offset = self.end.saturating_sub(1);
+        Polled { partition: 0, current_offset, count: found, records: records.into() }
+    }
+}
+
+#[derive(Clone)]
+struct Mirror {
+    up: Log,
+    down: Log,
+    entry: FeedState,
+}
+
+impl Mirror {
+    fn new() -> Mirror {
+        let name = TopicName::new("s", "t");
+        let mut entry = FeedState::fresh(name.clone(), name, 0);
+        entry.deltas = OffsetMap::starting(0, 0).pieces().to_vec();
+        Mirror { up: Log::default(), down: Log::default(), entry }
+    }
+
+    fn of(count: u64) -> Mirror {
+        let mut mirror = Mirror::new();
+        mirror.copy(count);
+        mirror
+    }
+
+    fn write(&mut self, count: u64) -> Range<u64> {
+        let from = self.up.end;
+        (from..from + count).for_each(|offset| self.up.append([offset; 4]));
+        from..self.up.end
+    }
+
+    fn copy(&mut self, count: u64) {
+        self.write(count).for_each(|offset| self.down.append([offset; 4]));
+        self.entry.position = self.up.end;
+    }
+
+    fn remap(&mut self, change: fn(&mut OffsetMap, u64, u64)) {
+        let mut map = self.entry.map();
+        change(&mut map, self.up.end, self.down.end);
+        (self.entry.deltas, self.entry.position) = (map.pieces().to_vec(), self.up.end);
+    }
+
+    fn gap(&mut self, count: u64) {
+        let skipped = self.write(count);
+        self.entry.record_gap(Gap { first: skipped.start, last: skipped.end - 1, found_at: 0 }, 0);
+        self.remap(OffsetMap::push);
+    }
+
+    /// Calls `meanwhile` before each pair of polls.
+    fn run(
+        &mut self,
+        options: Options,
+        mut meanwhile: impl FnMut(&mut Log, &mut Log),
+    ) -> (Tally, Option<Difference>) {
+        let mut comparison = Comparison::new(&self.entry, options).unwrap();
+        while let Some(Polls { upstream, destination, count }) = comparison.polls() {
+            meanwhile(&mut self.up, &mut self.down);
+            let (up, down) =
+                (self.up.poll(upstream, count, 9), self.down.poll(destination, count, 5));
+            if let Some(aligned) = comparison.handle_replies(&up, &down).unwrap() {
+                comparison.handle_compared(aligned.compare());
+            }
+        }
+        comparison.finish()
+    }
+
+    #[track_caller]
+    fn equal(&mut self, options: Options) -> Tally {
+        let (tally, difference) = self.run(options, |_, _| ());
+        assert_eq!(difference, None);
+        tally
+    }
+
+    #[track_caller]
+    fn different(&mut self, options: Options) -> (Option<u64>, Option<u64>, Field) {
+        let it = self.run(options, |_, _| ()).1.expect("a difference");
+        (it.upstream_offset, it.destination_offset, it.field)
+    }
+}
+
+/// A mirror with gaps and with holes on both sides.
+fn eventful(random: &mut fastrand::Rng) -> Mirror {
+    let mut mirror = Mirror::new();
+    for _ in 0..random.u32(1..8) {
+        match random.u32(0..4) {
+            0 => mirror.gap(random.u64(1..5)),
+            1 => {
+                mirror.up.end += random.u64(1..100);
+                mirror.remap(OffsetMap::push);
+            }
+            2 => {
+                mirror.down.end += random.u64(1..100);
+                mirror.remap(OffsetMap::push_hole);
+            }
+            _ => {}
+        }
+        mirror.copy(random.u64(1..20));
+    }
+    mirror
+}
+
+#[test]
+fn every_copy_is_compared_and_any_change_is_found_where_it_is() {
+    let fields = [Field::Id, Field::OriginTime, Field::Headers, Field::Payload];
+    for seed in 0..200 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut mirror = eventful(&mut random);
+        let pending = random.u64(0..3);
+        mirror.write(pending);
+        let (tally, copies) = (mirror.equal(ALL), mirror.down.messages.len());
+        assert_eq!((tally.compared, tally.not_yet_copied), (copies as u64, pending), "{seed}");
+        assert_eq!((tally.compared_bytes, tally.expired), (16 * tally.compared, 0), "{seed}");
+
+        let (at, content) = mirror.down.messages.iter().nth(random.usize(..copies)).unwrap();
+        let (at, original, field) = (*at, content[0], random.usize(..4));
+        let mut changed = mirror.clone();
+        changed.down.messages.get_mut(&at).unwrap()[field] += 1;
+        assert_eq!(changed.different(ALL), (Some(original), Some(at), fields[field]), "{seed}");
+        mirror.down.messages.remove(&at);
+        let strict = Options { destination_expires: false, ..ALL };
+        assert_eq!(mirror.different(strict), (Some(original), Some(at), Field::MissingCopy));
+    }
+}
+
+#[test]
+fn every_offset_is_counted_once_whatever_is_left_out() {
+    for seed in 0..200 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut mirror = eventful(&mut random);
+        let copies = mirror.down.messages.len() as u64;
+        let from = random.u64(0..40);
+        let options = Options { from, share: random.f64().max(0.01), seed, ..ALL };
+        let mut starts = [0, 0];
+        let (tally, difference) = mirror.run(options, |up, down| {
+            for (start, log) in starts.iter_mut().zip([up, down]) {
+                *start += random.u64(0..6);
+                log.expire(*start);
+            }
+        });
+        assert_eq!(difference, None, "{seed}");
+        let Tally { compared, expired, sampled_out, before_since, .. } = tally;
+        assert_eq!(compared + expired + sampled_out + before_since, copies, "{seed}");
+    }
+}
+
+#[test]
+fn a_sample_has_its_share_and_both_ends() {
+    let mut mirror = Mirror::of(10_000);
+    mirror.up.expire(1_000);
+    let sample = Options { share: 0.1, ..ALL };
+    let tally = mirror.equal(sample);
+    assert!((600..1_300).contains(&tally.compared), "{tally:?}");
+    assert_eq!((tally.expired, tally.compared + tally.sampled_out), (1_000, 9_000));
+    for offset in [9_999, 1_000] {
+        mirror.down.messages.insert(offset, [0; 4]);
+        let tiny = Options { share: 1e-30, ..ALL };
+        assert_eq!(mirror.different(tiny), (Some(offset), Some(offset), Field::Id));
+    }
+}
+
+#[test]
+fn a_short_log_is_a_difference_on_either_side() {
+    let mut mirror = Mirror::of(30);
+    mirror.up.cut(20);
+    assert_eq!(mirror.different(ALL), (Some(20), Some(20), Field::MissingOriginal));
+    mirror.down.cut(0);
+    assert_eq!(mirror.different(ALL), (Some(0), Some(0), Field::MissingCopy));
+    let mut mirror = Mirror::of(30);
+    mirror.up.expire(30);
+    mirror.down.cut(20);
+    assert_eq!(mirror.different(ALL), (Some(29), Some(29), Field::MissingCopy));
+}
+
+#[test]
+fn a_sole_message_may_have_expired() {
+    let mut mirror = Mirror::of(1);
+    mirror.up.expire(1);
+    assert_eq!(mirror.equal(ALL), Tally { expired: 1, ..Tally::default() });
+    mirror.down.expire(1);
+    assert_eq!(mirror.equal(ALL).expired, 1);
+    let strict = Options { destination_expires: false, ..ALL };
+    assert_eq!(mirror.different(strict).2, Field::MissingCopy);
+}
+
+#[test]
+fn the_saved_fingerprint_stands_in_for_an_expired_last_message() {
+    let mut mirror = Mirror::of(30);
+    let polled = mirror.up.poll(PollFrom::Last, 1, 1);
+    let last = fingerprint(&polled.scan(Verify::Full).unwrap()[0].last());
+    mirror.entry.last = Some(LastMessage { offset: 29, fingerprint: last });
+    mirror.up.expire(30);
+    assert_eq!(mirror.equal(ALL).expired, 30);
+    mirror.down.messages.insert(29, [0; 4]);
+    assert_eq!(mirror.different(ALL), (None, Some(29), Field::Foreign));
+}
+
+#[test]
+fn copies_above_the_saved_position_are_told_from_foreign_messages() {
+    for hole in [0, 50] {
+        let mut mirror = Mirror::of(10);
+        mirror.down.end += hole;
+        mirror.copy(5);
+        mirror.entry.position = 10;
+        assert_eq!(mirror.equal(ALL).not_yet_copied, 5);
+        mirror.down.append([0; 4]);
+        let found = (Some(15), Some(15 + hole), Field::Foreign);
+        assert_eq!(mirror.different(ALL), found, "upstream ends there");
+        mirror.write(3);
+        assert_eq!(mirror.different(ALL), found, "upstream has another message");
+    }
+}
+
+#[test]
+fn offsets_that_the_map_skips_must_be_unused_or_a_gap() {
+    let mut mirror = Mirror::of(10);
+    mirror.gap(3);
+    mirror.copy(10);
+    mirror.down.end += 5;
+    mirror.remap(OffsetMap::push_hole);
+    mirror.copy(10);
+    assert_eq!(mirror.equal(ALL).compared, 30);
+    mirror.down.messages.insert(22, [0; 4]);
+    assert_eq!(mirror.different(ALL), (None, Some(22), Field::Foreign));
+    mirror.entry.gaps.clear();
+    assert_eq!(mirror.different(ALL), (Some(10), None, Field::MissingCopy));
+}
+
+#[test]
+fn messages_before_the_start_of_the_copy_are_counted() {
+    let mut mirror = Mirror::new();
+    mirror.write(20);
+    mirror.up.expire(5);
+    mirror.remap(OffsetMap::push);
+    mirror.copy(3);
+    let tally = mirror.equal(ALL);
+    assert_eq!((tally.before_start, tally.compared), (15, 3));
+}
+
+#[test]
+fn a_reply_from_below_the_cursor_is_refused_and_a_large_one_narrows_the_poll() {
+    let mirror = Mirror::of(30);
+    let mut comparison = Comparison::new(&mirror.entry, Options { from: 10, ..ALL }).unwrap();
+    let last = mirror.up.poll(PollFrom::Last, 1, 1);
+    comparison.handle_replies(&last, &last).unwrap();
+    let (polls, first) = (comparison.polls(), mirror.up.poll(PollFrom::First, 1, 1));
+    let error = comparison.handle_replies(&first, &first).unwrap_err();
+    assert_eq!((&*error, comparison.polls()), ("upstream: asked for offset 10, got 0", polls));
+    comparison.handle_too_large(7);
+    assert_eq!(comparison.polls().unwrap().count, 1);
+}
