@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods)] // threads and the clock of the tests themselves
 
 mod agenda;
+mod births;
 mod blame;
 mod capture;
 mod cluster;

@@ -7,6 +7,7 @@ use crate::config::Config;
 use crate::shard::snapshot::FeedSnapshot;
 
 use crate::sim::agenda::Due;
+use crate::sim::births::Births;
 use crate::sim::capture::Captures;
 use crate::sim::coverage::{Coverage, Met, Reach, State};
 use crate::sim::crash::skips_offsets;
@@ -58,6 +59,7 @@ pub struct Sim {
     pub daemon: Option<Daemon>,
     pub topics: Vec<Topic>,
     pub lines: Vec<Line>,
+    pub births: Option<Births>,
     pub captures: Captures,
     pub figures: Figures,
     pub crashes_often: bool,
@@ -76,6 +78,7 @@ pub struct Sim {
 pub fn run(seed: u64, is_told: bool) -> Figures {
     let mut sim = Sim::new(seed, is_told);
     sim.start();
+    sim.await_first_listing();
     sim.strike_early();
     let turns = sim.rng.u64(TURNS);
     for _ in 0..MOST_ACTS {
@@ -103,7 +106,9 @@ impl Sim {
         sources.extend(senders.iter().map(|it| &*it.config));
         let table = poll::Table::of(seed);
         sources.extend(table.iter().map(|it| &*it.config));
-        let scenario = Scenario::new(&mut rng, sources);
+        let mut scenario = Scenario::new(&mut rng, sources);
+        let births = Births::of(seed).filter(|_| !scenario.is_tight);
+        scenario.has_patterns = births.is_some();
         let mut clusters = scenario.clusters(&mut rng, seed);
         if seed % 9 == 4 {
             clusters[crate::sim::scenario::WEST].send_limit = 20_000;
@@ -118,6 +123,7 @@ impl Sim {
             daemon: None,
             topics,
             lines,
+            births,
             captures,
             figures,
             crashes_often: skips_offsets(seed),
@@ -160,6 +166,7 @@ impl Sim {
     }
 
     fn act(&mut self) {
+        self.change_topics();
         match self.rng.u8(0..100) {
             0..=14 => {
                 let fault = self.any_fault();
@@ -181,6 +188,9 @@ impl Sim {
     pub fn write(&mut self, line: usize, count: u64) {
         let size = [count, 1, 3][self.rng.usize(0..3)];
         let Line { topic, partition, next, .. } = self.lines[line];
+        if self.births.as_ref().is_some_and(|it| it.is_deleted(topic)) {
+            return;
+        }
         let name = &self.topics[topic].name;
         self.world.story.tell(|| format!("{count} messages to {name}/{partition} from {next} on"));
         let is_large = self.scenario.is_tight && self.rng.u8(0..4) == 0;
@@ -300,6 +310,7 @@ impl Sim {
     /// copied.
     fn rest(&mut self) {
         self.mend();
+        self.undelete();
         if self.daemon.is_none() {
             self.start();
         }
@@ -427,6 +438,7 @@ impl Sim {
         for _ in 0..self.rng.u32(0..4) {
             let pause = self.rng.u64(0..1000);
             self.run_for(pause);
+            self.change_topics();
             match self.rng.bool() {
                 true => {
                     let fault = self.any_fault();

@@ -12,6 +12,7 @@ use crate::loopback::ServerVersion;
 
 use crate::sim::REGRESSIONS;
 use crate::sim::agenda::EPOCH;
+use crate::sim::births;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{GRACE, MOST_PARTITIONS, SETTLE};
 
@@ -43,6 +44,8 @@ pub struct Scenario {
     pub policy: Policy,
     /// Buffers are as small as they may be, and some messages large.
     pub is_tight: bool,
+    /// The mirror discovers its topics.
+    pub has_patterns: bool,
     nodes: usize,
     /// Those that the configuration names.
     named: &'static [usize],
@@ -86,6 +89,7 @@ impl Scenario {
             topics,
             policy: [Policy::Stop, Policy::GoOn][rng.usize(0..2)],
             is_tight: kind == 0,
+            has_patterns: false,
             nodes,
             named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
             state_interval: [0, 50, 500][rng.usize(0..3)],
@@ -155,7 +159,8 @@ impl Scenario {
              discovery_interval = \"2s\"\n{policies}",
             self.state_interval
         );
-        for topic in &self.topics {
+        text.extend(self.has_patterns.then_some(births::KEYS));
+        for topic in self.topics.iter().filter(|_| !self.has_patterns) {
             let TopicName { stream, topic } = &topic.name;
             let _ = write!(
                 text,

@@ -152,6 +152,12 @@ impl Config {
         self
     }
 
+    /// Mirrors the topics that match.
+    pub fn pattern(mut self, stream: &str, topic: &str) -> Config {
+        self.include.push(format!("{{ stream = {stream:?}, topic = {topic:?} }}"));
+        self
+    }
+
     /// A key of `[daemon]`.
     pub fn daemon(self, key: &str, value: impl Into<toml::Value>) -> Config {
         self.with(DAEMON, key, value.into())

@@ -17,6 +17,7 @@ mod lag;
 mod limits;
 mod nodes;
 mod outage;
+mod patterns;
 mod refusals;
 mod remote;
 mod saved_stops;
