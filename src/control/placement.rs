@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 use twox_hash::XxHash32;
 
 use crate::batch::TopicName;
-use crate::config::Config;
+use crate::config::selection::Selection;
+use crate::config::{Config, MirrorPlan};
+use crate::statefile::FeedState;
 
 /// Above the number of every topic of a plan.
 const FIRST_DISCOVERED: usize = 1 << 31;
@@ -23,6 +25,29 @@ const FIRST_DISCOVERED: usize = 1 << 31;
 /// The number of a topic that a pattern has added.
 pub(crate) fn discovered_number(upstream: &TopicName) -> usize {
     FIRST_DISCOVERED | XxHash32::oneshot(0, upstream.to_string().as_bytes()) as usize
+}
+
+/// The numbers of one mirror's topics, for its saved entries.
+pub(crate) struct TopicNumbers<'a> {
+    listed: BTreeMap<&'a TopicName, (&'a TopicName, usize)>,
+    selection: &'a Selection,
+}
+
+impl<'a> TopicNumbers<'a> {
+    pub fn new(plan: &'a MirrorPlan, selection: &'a Selection, first_topic: usize) -> Self {
+        let listed = plan.topics.iter().zip(first_topic..);
+        let listed = listed.map(|(it, number)| (&it.upstream, (&it.downstream, number))).collect();
+        TopicNumbers { listed, selection }
+    }
+
+    /// `None` if the mirror does not copy the entry's topic to that destination.
+    pub fn of(&self, FeedState { upstream, downstream, .. }: &FeedState) -> Option<usize> {
+        if let Some((listed, number)) = self.listed.get(upstream) {
+            return (*listed == downstream).then_some(*number);
+        }
+        let matching = self.selection.matching(upstream);
+        matching.filter(|it| it.downstream == *downstream).map(|_| discovered_number(upstream))
+    }
 }
 
 /// The number of each mirror's first topic, in the order of `config.mirrors`.

@@ -3,13 +3,13 @@
 //! A shard's save replaces its file with the feeds that it runs and the entries that it carries.
 //! A mirror feed that moved to another shard would be in no file between the next save of its old
 //! shard and the first save of its new one. So moved feeds are written to their new shard's file
-//! before they start. Entries of topics that are not listed stay in the file that holds them. If a
-//! pattern runs such a feed on another shard, its saves there supersede the entry.
+//! before they start. Entries of topics that are not configured stay in the file that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::placement::{Placement, discovered_number, first_routed, first_topics};
+use super::placement::{Placement, TopicNumbers, discovered_number, first_routed, first_topics};
 use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::sabotage::{self, Sabotage};
@@ -43,6 +43,18 @@ pub(crate) fn mirror_start(
     placement: Placement,
     now: UnixMicros,
 ) -> Result<SavedSource, String> {
+    mirror_start_with(plan, &Selection::default(), first_topic, found, placement, now)
+}
+
+/// The same for a mirror that may have patterns.
+pub(crate) fn mirror_start_with(
+    plan: &MirrorPlan,
+    selection: &Selection,
+    first_topic: usize,
+    found: &StateFiles,
+    placement: Placement,
+    now: UnixMicros,
+) -> Result<SavedSource, String> {
     let found = found.of(&plan.key);
     refuse_routed_entries(&found)?;
     let files: Vec<&SourceState> = found.usable().collect();
@@ -53,11 +65,10 @@ pub(crate) fn mirror_start(
     }
     saved.feeds = newest_feeds(files.iter().copied());
     saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
-    let numbers: BTreeMap<_, usize> =
-        plan.topics.iter().map(|it| (&it.upstream, &it.downstream)).zip(first_topic..).collect();
+    let numbers = TopicNumbers::new(plan, selection, first_topic);
     let entries = Entries::of(&files);
-    let home = |feed: &FeedState| match numbers.get(&(&feed.upstream, &feed.downstream)) {
-        Some(number) => Some(placement.shard(*number, feed.partition)),
+    let home = |feed: &FeedState| match numbers.of(feed) {
+        Some(number) => Some(placement.shard(number, feed.partition)),
         // The file of a shard that no longer exists is never written and keeps its entries.
         None => {
             let mut running = files.iter().map(|it| it.shard).filter(|it| *it < placement.shards);
@@ -225,17 +236,11 @@ pub(crate) fn known_feeds(plan: &Config, found: &[FoundFile]) -> BTreeSet<(usize
     for (source, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
         let files = found.iter().filter(|file| file.source == source.key);
         let saved = newest_feeds(files.filter_map(|file| file.state.as_ref().ok()));
-        let listed = source.topics.iter().map(|it| (&it.upstream, &it.downstream));
-        let listed: BTreeMap<_, usize> = listed.zip(first_topic..).collect();
         let selection = &plan.mirror_options(&source.key).selection;
-        for FeedState { upstream, downstream, partition, .. } in &saved {
-            let discovered = selection.matching(upstream).filter(|it| it.downstream == *downstream);
-            let discovered = discovered.map(|_| discovered_number(upstream));
-            let number = listed.get(&(upstream, downstream)).copied().or(discovered);
-            feeds.extend(number.map(|number| (number, *partition)));
-        }
+        let numbers = TopicNumbers::new(source, selection, first_topic);
+        feeds.extend(saved.iter().filter_map(|it| Some((numbers.of(it)?, it.partition))));
         let patterns = selection.patterns.iter().map(|it| discovered_number(&it.pattern.text()));
-        for number in listed.values().copied().chain(patterns) {
+        for number in (first_topic..).take(source.topics.len()).chain(patterns) {
             if feeds.range((number, 0)..=(number, u32::MAX)).next().is_none() {
                 feeds.insert((number, 0));
             }

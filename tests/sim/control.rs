@@ -10,7 +10,7 @@ use crate::control::large_slot::LargeSlot;
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side, reply_limit};
-use crate::control::saved::{SavedSource, mirror_start, routed_start};
+use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
 use crate::iggy_wire::Request;
 use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
 use crate::shard::mirror::event::MirrorEvent;
@@ -90,7 +90,9 @@ impl Control {
         for (mirror, first_topic) in plan.mirrors.iter().zip(first_topics(plan)) {
             control.recall_pause(world, &mirror.key);
             let now = world.agenda.clock().wall;
-            let start = mirror_start(mirror, first_topic, &found, control.placement, now);
+            let selection = &plan.mirror_options(&mirror.key).selection;
+            let start =
+                mirror_start_with(mirror, selection, first_topic, &found, control.placement, now);
             let saved = start.unwrap_or_else(|_| {
                 control.broken.push(mirror.key.clone());
                 SavedSource::default()

@@ -358,13 +358,13 @@ impl Watches {
             .iter()
             .map(|it| (it.name.as_str(), (it.created_at, it.messages_count, it.size)))
             .collect();
-        for ((source, name), watch) in &mut self.topics {
-            let is_of_stream = (source, &name.stream) == (&key.0, &key.1);
+        let first = (key.0.clone(), TopicName { stream: key.1.clone(), topic: Arc::default() });
+        for ((source, name), watch) in self.topics.range_mut(first..) {
+            if (source, &name.stream) != (&key.0, &key.1) {
+                break;
+            }
             let listed = shown.get(&*name.topic).copied();
-            if is_of_stream
-                && !watch.idle.is_empty()
-                && (listed.is_none() || listed != watch.listed)
-            {
+            if !watch.idle.is_empty() && (listed.is_none() || listed != watch.listed) {
                 // A topic's first listing leads to one lookup, for messages since its last poll.
                 let period = if watch.listed.is_some() { CHANGED_FOR } else { Duration::ZERO };
                 (watch.listed, watch.changed_until) = (listed, Some(now + period));
