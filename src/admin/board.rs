@@ -96,6 +96,7 @@ impl From<&MirrorPlan> for ConfiguredSource {
 impl From<&RoutedPlan> for ConfiguredSource {
     fn from(plan: &RoutedPlan) -> ConfiguredSource {
         let from = plan.postgres().map(|it| it.redacted()).unwrap_or_default().into();
+        let from = plan.mirror().map_or(from, |it| it.from.key.clone());
         let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
         // After a crash, messages that were sent after the saved checkpoint are sent again.
         let guarantee = "at_least_once";
@@ -200,6 +201,7 @@ impl SourceOverview {
     /// The lag summed over the mirror feeds that know theirs; `None` if none does.
     pub fn lag_messages(&self) -> Option<u64> {
         let sum = self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add);
+        let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.snapshot.status.lag_messages));
         // Patterns may match nothing, or only deleted topics.
         sum.or(self.lag_as_of.filter(|_| self.info.kind == MIRROR).map(|_| 0))
     }

@@ -173,7 +173,11 @@ fn plan_notes(plan: &Config) -> Vec<Finding> {
     for (key, cluster) in &plan.clusters {
         let is_mirrored =
             plan.mirrors.iter().any(|s| s.from.key == cluster.key || s.to.key == cluster.key);
-        if !is_mirrored && !plan.routed.iter().any(|it| it.delivery.to.key == cluster.key) {
+        let is_read = plan.routed.iter().filter_map(|it| it.mirror()).any(|it| it.from.key == *key);
+        if !is_mirrored
+            && !is_read
+            && !plan.routed.iter().any(|it| it.delivery.to.key == cluster.key)
+        {
             notes.push(Finding::note(format!("clusters.{key}"), "used by no source"));
         }
     }

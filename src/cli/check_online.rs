@@ -10,6 +10,7 @@ mod access;
 mod alias;
 mod database;
 mod files;
+mod iggy_routed;
 mod judge;
 mod poller;
 mod rights;
@@ -77,6 +78,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     for source in &plan.routed {
         findings.extend(poller::finding(source));
         findings.extend(files::findings(source));
+        findings.extend(iggy_routed::findings(source, &survey));
         findings.extend(routed::findings(source, &survey, running));
     }
     findings.extend(rights::findings(plan, &survey));

@@ -28,7 +28,7 @@ pub struct ExplainArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Source of any kind but iggy
+    /// Any source but a mirror without transforms
     #[arg(long, value_name = "SOURCE")]
     pub source: String,
     /// Table of the row: schema.name, or a name in public

@@ -86,7 +86,7 @@ macro_rules! convert_snapshots {
             fn from(old: CaptureSnapshot) -> RoutedSnapshot {
                 let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } =
                     old.counters;
-                let status = SourceStatus { files: None,
+                let status = SourceStatus { lag_messages: None, files: None,
                     position: Lsn(old.position).to_string(),
                     durable_position: Lsn(old.durable_position).to_string(),
                     slot: Some(SlotStatus { transactions, gap_count: gaps, $($slot: old.$slot,)* }),

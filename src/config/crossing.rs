@@ -39,7 +39,12 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
         written.insert(to, index);
         graph.add(from, to, index);
     }
+    refuse_routed_circles(doc, &graph, &sources.routed, &identity);
     for Routed { plan, path, at } in &mut sources.routed {
+        let reads =
+            plan.mirror().filter(|it| identity(&it.from.key) == identity(&plan.delivery.to.key));
+        let reads: Vec<TopicName> =
+            reads.iter().flat_map(|it| &it.topics).map(|topic| topic.upstream.clone()).collect();
         let delivery = Arc::make_mut(&mut plan.delivery);
         let cluster = identity(&delivery.to.key);
         for to in delivery.literals() {
@@ -49,6 +54,8 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
         }
         let mirrored = written.keys().filter(|(at, _)| *at == cluster);
         delivery.routing.admission.mirrored = mirrored.map(|(_, topic)| (*topic).clone()).collect();
+        // A mapping that is fetched later must not name them either.
+        delivery.routing.admission.mirrored.extend(reads);
         if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
             Arc::make_mut(capture).routing = delivery.routing.clone();
         }
@@ -131,6 +138,37 @@ impl<'e> Graph<'e> {
             }
         }
         None
+    }
+}
+
+/// Refuses a routed mirror whose messages come back to a topic that it reads.
+fn refuse_routed_circles(
+    doc: &Document<'_>,
+    mirrors: &Graph<'_>,
+    routed: &[Routed],
+    identity: &impl Fn(&str) -> usize,
+) {
+    let destinations: Vec<_> = routed.iter().map(|it| it.plan.delivery.literals()).collect();
+    let mut graph = Graph { next: mirrors.next.clone() };
+    for (source, destinations) in routed.iter().zip(&destinations) {
+        let Some(plan) = source.plan.mirror() else { continue };
+        let (from, to) = (identity(&plan.from.key), identity(&source.plan.delivery.to.key));
+        let reads = || plan.topics.iter().map(|topic| (from, &topic.upstream));
+        let returns = destinations.iter().find_map(|name| {
+            Some((name, reads().find(|read| graph.path((to, name), *read).is_some())?.1))
+        });
+        if let Some((name, read)) = returns {
+            let said = words(
+                format!("messages that go to {name} come back to {read}, which the source reads"),
+                "destinations from which no message returns: copies would go round for ever",
+                "choose another cluster in to, or another destination",
+            );
+            doc.fail(source.at, source.path.clone(), said);
+            continue;
+        }
+        for read in reads() {
+            destinations.iter().for_each(|name| graph.add(read, (to, name), usize::MAX));
+        }
     }
 }
 

@@ -58,6 +58,9 @@ pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
 pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
+#[cfg(test)]
+pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
+pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};
 pub(crate) use sources::plugin::{Abi, PluginPlan};
 pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};

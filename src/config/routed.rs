@@ -10,6 +10,7 @@ use super::postgres::PostgresPlan;
 use super::routing_plan::RoutingPlan;
 use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
+use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
 use super::{Assertion, OnRowMoved, RouteTransform, Transform};
 use crate::batch::{SourceKey, TopicName};
@@ -28,6 +29,12 @@ impl RoutedPlan {
     pub fn capture(&self) -> Option<&Arc<CapturePlan>> {
         let SourcePlan::PostgresCdc(capture) = &self.source else { return None };
         Some(capture)
+    }
+
+    /// The settings of a routed mirror.
+    pub fn mirror(&self) -> Option<&Arc<RoutedMirrorPlan>> {
+        let SourcePlan::RoutedMirror(mirror) = &self.source else { return None };
+        Some(mirror)
     }
 
     /// The settings of a webhook source.
@@ -107,6 +114,10 @@ pub(crate) struct DeliveryPlan {
     pub transforms: Vec<Transform>,
     /// Its messages are rows of tables.
     pub has_tables: bool,
+    /// Column 0 of each message is its partition key, a number, wherever the message is routed.
+    pub is_keyed: bool,
+    /// The destination of each topic of a routed mirror that keeps its topics.
+    pub copies: Vec<TopicName>,
     /// `envelope = "iggy"`, a kind of record that the released [`EnvelopePlan`] cannot name.
     pub has_iggy_envelope: bool,
     /// Iggy's connector has read the slot, so it must exist. A start that imports sets this.
@@ -151,12 +162,13 @@ impl DeliveryPlan {
         self.route().into_iter().flat_map(|route| route.mapping.values())
     }
 
-    /// [`RoutingPlan::literals`], and the admitted destinations of the route transform.
+    /// [`RoutingPlan::literals`], and those of the mapping and of `copies` that are admitted.
     pub fn literals(&self) -> Vec<TopicName> {
         let mut literals = self.routing.literals();
         let admission = &self.routing.admission;
         let is_new = |to: &&TopicName| !literals.contains(to);
-        let admitted = self.targets().filter(|to| admission.admits(&to.stream, &to.topic));
+        let named = self.targets().chain(&self.copies);
+        let admitted = named.filter(|to| admission.admits(&to.stream, &to.topic));
         let targets: BTreeSet<&TopicName> = admitted.filter(is_new).collect();
         literals.extend(targets.into_iter().cloned());
         literals
@@ -172,6 +184,8 @@ impl DeliveryPlan {
             on_row_moved: OnRowMoved::UpdateOnly,
             transforms: Vec::new(),
             has_tables: true,
+            is_keyed: false,
+            copies: Vec::new(),
             has_iggy_envelope: false,
             has_imported_slot: false,
             tests: capture.tests.iter().cloned().map(Assertion::from).collect(),

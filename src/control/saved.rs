@@ -169,7 +169,15 @@ pub(crate) struct SavedRouted {
 /// Reads the files of a routed source. An error says why it cannot start.
 pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<SavedRouted, String> {
     let key = &plan.delivery.key;
+    let has_starts = !found.control(key).is_empty();
     let found = found.of(key);
+    if plan.mirror().is_some() && (has_starts || found.usable().any(|it| !it.feeds.is_empty())) {
+        return Err(format!(
+            "source {key:?} has the positions of an exactly-once mirror, which a mirror with \
+             transforms or routing cannot continue: remove those tables, or choose initial_offset \
+             and run `tidegate state reset`"
+        ));
+    }
     let slots = newest_captures(found.usable()).into_iter().map(RoutedState::from);
     let opaque = found.newest_opaque(key).into_iter().map(|(_, entry)| {
         let OpaqueState { delivery, checkpoint } = entry.clone();

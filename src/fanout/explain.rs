@@ -107,6 +107,7 @@ pub(crate) fn explain_sample(
     };
     let partition = partition(routing, route.wish(&message), partitions, key, &mut why);
     why.extend(move_words(plan, &bound));
+    why.extend(mirror_words(plan));
     let (verdict, reason) = match ignored {
         Some(_) => ("drop", Some("not_captured")),
         None => verdict(routing, routed, is_outside),
@@ -135,6 +136,13 @@ fn lossy((stream, topic): (&[u8], &[u8])) -> TopicName {
 fn names_of(route: &BoundRoute, row: &impl Columns) -> [Option<String>; 2] {
     let texts = row.two_texts(route.columns.name_positions());
     texts.map(|text| Some(String::from_utf8_lossy(text?).into_owned()))
+}
+
+fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
+    let topic = "the sample counts as a message of the first topic in include";
+    let key = "a real message has a key, which is the number of its upstream partition";
+    let steps = [(plan.copies.len() > 1, topic), (plan.is_keyed, key)];
+    steps.into_iter().filter(|(applies, _)| *applies).map(|(_, step)| step.to_owned())
 }
 
 fn move_words(plan: &DeliveryPlan, route: &BoundRoute) -> Option<String> {

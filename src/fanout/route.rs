@@ -90,6 +90,12 @@ impl BoundRoute {
         BoundRoute { place, meant, key: Key::None, stripped, columns }
     }
 
+    /// The same route with the key that every message of the source has, if there is one.
+    fn with_source_key(self, plan: &DeliveryPlan) -> BoundRoute {
+        let key = Key::Column { index: 0, encoding: KeyEncoding::KeyU32 };
+        if plan.is_keyed { BoundRoute { key, ..self } } else { self }
+    }
+
     /// Which partition a row asks for.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
@@ -218,13 +224,14 @@ impl Router {
         let refusal =
             target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
         let (reserved, counters) = (dead_letter.zip(refusal), RouteCounters::default());
-        let bind = |to: Option<&TopicName>| match to {
+        let mut bind = |to: Option<&TopicName>| match to {
             Some(name) => {
                 let (stream, topic) = (name.stream.as_bytes(), name.topic.as_bytes());
                 BoundRoute::fixed(admit(admission, table, stream, topic), to)
             }
             None => BoundRoute::fixed(Verdict::Missing(OnMissingDestination::Default), None),
         };
+        let bind = |to: Option<&TopicName>| bind(to).with_source_key(&plan);
         let transforms =
             (!plan.transforms.is_empty()).then(|| Arc::new(Transforms::new(plan.clone(), bind)));
         Router { plan, seen: BTreeMap::new(), dead_letter, reserved, counters, transforms }
@@ -346,6 +353,7 @@ impl Router {
     }
 
     fn with_transforms(&self, route: BoundRoute) -> BoundRoute {
+        let route = route.with_source_key(&self.plan);
         let Some(transforms) = self.transforms.clone() else { return route };
         BoundRoute { place: Place::Transformed(Box::new(route.clone()), transforms), ..route }
     }

@@ -26,6 +26,7 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
         SourcePlan::PostgresPoll(plan) => {
             super::postgres_poll::import::import(plan, bytes).map(Some)
         }
+        SourcePlan::RoutedMirror(plan) => super::iggy_routed::import(plan, bytes).map(Some),
         SourcePlan::Random(_) => super::random::import(bytes).map(Some),
         SourcePlan::Plugin(plan) => super::plugin::import::import(plan, bytes).map(Some),
         _ => Err(format!("a source of kind {:?} cannot import a state", routed.kind)),

@@ -8,6 +8,7 @@ pub mod history;
 pub(crate) mod holes;
 pub(crate) mod http;
 pub mod iggy;
+pub(crate) mod iggy_routed;
 pub(crate) mod import;
 pub(crate) mod io;
 pub(crate) mod pg_io;
@@ -61,6 +62,9 @@ pub(crate) fn open(
         SourcePlan::File(plan) => Box::new(file::Files::new(plan.clone(), saved)?),
         SourcePlan::PostgresPoll(plan) => {
             Box::new(postgres_poll::PostgresPoll::new(id, plan.clone(), saved)?)
+        }
+        SourcePlan::RoutedMirror(plan) => {
+            Box::new(iggy_routed::RoutedMirror::new(plan.clone(), saved)?)
         }
         SourcePlan::Random(plan) => Box::new(random::Random::new(plan.clone(), saved)?),
         SourcePlan::Plugin(plan) => {

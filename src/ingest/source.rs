@@ -190,6 +190,8 @@ pub(crate) struct SourceStatus {
     pub slot: Option<SlotStatus>,
     /// The figures of a source that reads files.
     pub files: Option<FileStatus>,
+    /// The upstream messages that are not acked, if the source counts them.
+    pub lag_messages: Option<u64>,
 }
 
 /// Why a source cannot restart from a saved checkpoint.

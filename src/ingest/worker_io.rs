@@ -5,6 +5,7 @@
 
 use super::file::io::{FileEvent, FileRequest};
 use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
+use super::iggy_routed::io::{LinkAnswer, LinkRequest};
 use super::plugin::io::{PluginAnswer, PluginCall, Session};
 use super::poller::io::{Answer, Query};
 
@@ -12,6 +13,7 @@ use super::poller::io::{Answer, Query};
 #[derive(Debug)]
 pub(crate) enum WorkerRequest {
     Poller(Query),
+    Link(Box<LinkRequest>),
     File(FileRequest),
     Http(RequestId, HttpReply),
     Listener(ListenerUpdate),
@@ -22,6 +24,7 @@ pub(crate) enum WorkerRequest {
 #[derive(Debug)]
 pub(crate) enum WorkerEvent {
     Poller(Answer),
+    Link(Box<LinkAnswer>),
     File(FileEvent),
     Http(RequestId, HttpEvent),
     Plugin(Session, PluginAnswer),

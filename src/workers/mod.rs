@@ -13,6 +13,7 @@
 pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod http_client;
+mod link;
 pub(crate) mod plugin;
 pub(crate) mod poller;
 
@@ -41,6 +42,7 @@ impl Workers {
     pub fn connect(&mut self, plan: &RoutedPlan, port: Port) -> io::Result<Option<WorkerHandle>> {
         match &plan.source {
             SourcePlan::Poller(plan) => poller::start(plan.clone(), port).map(Some),
+            SourcePlan::RoutedMirror(plan) => link::start(plan.clone(), port).map(Some),
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
             SourcePlan::Plugin(plan) => {

@@ -22,6 +22,7 @@ mod polling;
 mod random;
 mod rebuild;
 mod route;
+mod routed_mirror;
 mod service;
 mod sizing;
 #[path = "../support/mod.rs"]

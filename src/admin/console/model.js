@@ -24,6 +24,7 @@ export function lagOf(source) {
   const isStale = Boolean(source.isLagStale);
   switch (kind) {
     case "iggy":
+    case "iggy_routed":
       return lag("messages", "messages", totals.lag_messages, isStale || feeds.some(isOutOfDate));
     case "postgres_cdc":
       return lag("bytes", "of WAL", totals.lag_bytes, isStale || !capture?.confirmed);

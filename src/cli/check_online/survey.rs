@@ -172,6 +172,10 @@ fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<st
         }
     }
     for source in &plan.routed {
+        if let Some(mirror) = source.mirror() {
+            let up = all.entry(mirror.from.key.clone()).or_default();
+            up.topics.extend(mirror.topics.iter().map(|topic| topic.upstream.clone()));
+        }
         let down = all.entry(source.delivery.to.key.clone()).or_default();
         down.topics.extend(source.delivery.literals());
     }

@@ -45,7 +45,7 @@ impl Lag {
         let as_of = totals.lag_as_of.as_ref().and_then(Option::as_ref);
         let mut age = as_of.and_then(|it| report.age(it));
         let (unit, amount) = match &*source.kind {
-            "iggy" => (Some(Unit::Messages), totals.lag_messages),
+            "iggy" | "iggy_routed" => (Some(Unit::Messages), totals.lag_messages),
             "postgres_cdc" => (Some(Unit::WalBytes), totals.backlog.lag_bytes),
             "postgres_poll" | "elasticsearch" | "influxdb" => (Some(Unit::Rows), age.map(|_| 0)),
             "file" => {

@@ -41,10 +41,12 @@ pub(super) fn keys_of(section: &Section<'_>, types: &Types) -> Option<&'static K
                 || section.text(name).is_some_and(|text| words.iter().any(|word| text.is(word)))
         })
     };
-    types.0.iter().find_map(|it| match it {
+    let fitting = types.0.iter().filter_map(|it| match it {
         Type::Table(name) => TABLES.get(name).filter(fits),
         _ => None,
-    })
+    });
+    // Both kinds of mirror have the same `kind`, and differ in their keys.
+    fitting.min_by_key(|keys| section.names().filter(|name| !keys.contains_key(*name)).count())
 }
 
 fn table(record: &Record, section: &Section<'_>, types: &Types) -> Vec<Entry> {

@@ -82,9 +82,12 @@ pub(super) fn read(
     }
     let transforms = transforms::read(&input.table("transforms"));
     check_schema(&source, payload, findings);
-    match payload {
-        Payload::Mirrored => refuse_on_a_mirror(routing, &transforms, findings),
-        _ => add_routing(&mut source, routing, applied(transforms, payload, findings)),
+    let transforms = applied(transforms, payload, findings);
+    if payload != Payload::Mirrored {
+        add_routing(&mut source, routing, transforms);
+    } else if routing.is_some() || !transforms.is_empty() {
+        to_routed_mirror(&mut source.table);
+        add_routing(&mut source, routing, transforms);
     }
     if let Some(place) = input.enabled("exactly_once", false) {
         let advice = "leave this source to Iggy's runtime; repeats here keep their message ids";
@@ -158,11 +161,18 @@ fn check_schema(source: &Source, payload: Payload, findings: &Findings) {
     findings.fail(place, said);
 }
 
-fn refuse_on_a_mirror(routing: Option<Item>, transforms: &[(String, Item)], findings: &Findings) {
-    for item in routing.iter().chain(transforms.iter().map(|(_, item)| item)) {
-        let seen = "transforms and routing are not available on a mirror";
-        findings.fail(&item.place, words(seen, "a plain copy", "remove the table"));
+/// Removes the keys that only a mirror without transforms and routing has.
+fn to_routed_mirror(table: &mut Item) {
+    table.remove("partitions");
+    table.remove("on_nonempty_destination");
+    let Some(mut include) = table.remove("include") else { return };
+    if let Value::List(entries) = &mut include.value {
+        for entry in entries {
+            entry.remove("to_stream");
+            entry.remove("to_topic");
+        }
     }
+    table.put("include", include);
 }
 
 /// Iggy edits only the payloads that their source declares as JSON.

@@ -181,7 +181,6 @@ fn what_cannot_be_honoured_refuses_its_source_alone() {
     let random = |more| connector("x", RANDOM, more);
     let mirror = "connection_string = \"iggy://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
                   upstream_topic = \"b\"\n";
-    let delete = "[transforms.delete_fields]\nenabled = true\nfields = [\"a\"]";
     for (text, expected) in [
         (random("").replace("json", "avro"), "10:1: streams[0].schema: the schema \"avro\""),
         (random("[[streams]]\nstream = \"a\""), "streams[1]: several [[streams]]"),
@@ -191,7 +190,6 @@ fn what_cannot_be_honoured_refuses_its_source_alone() {
         (random("partition_id = 1"), "a fixed partition"),
         (format!("exactly_once = true\n{}", random("")), "1:1: exactly_once"),
         (random("").replace("enabled = true", ""), "enabled: the key is missing"),
-        (plugin("iggy", &format!("{mirror}{delete}")), "not available on a mirror"),
         (plugin("iggy", &format!("{mirror}include_user_headers = false")), "user headers"),
     ] {
         let refusal = refusal(&text);
@@ -476,4 +474,14 @@ proptest! {
             prop_assert!(!finding.to_string().contains("hunter2"), "{}", finding);
         }
     }
+}
+
+#[test]
+fn a_mirror_with_a_route_is_a_routed_mirror() {
+    let keys = "connection_string = 'iggy://u:p@up.invalid:1'\nupstream_stream = 'a'\n\
+                upstream_topic = 'b'\n[transforms.route]\nenabled = true\n\
+                topic_field = 'k'\nmapping = { v = 'w' }";
+    let config = with(&plugin("iggy", keys)).config();
+    let source = config.routed.iter().find(|it| it.mirror().is_some()).expect("a routed mirror");
+    assert_eq!(source.delivery.literals(), [crate::batch::TopicName::new("s", "w")]);
 }

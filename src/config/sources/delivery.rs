@@ -105,6 +105,8 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         on_row_moved: OnRowMoved::UpdateOnly,
         transforms: Vec::new(),
         has_tables: false,
+        is_keyed: false,
+        copies: Vec::new(),
         has_iggy_envelope: false,
         has_imported_slot: false,
         tests: Vec::new(),

@@ -66,12 +66,12 @@ const LATER: &[&str] = &["routing", "transforms"];
 const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 10..=1 << 40;
 
 // The first choice of each policy is its default.
-const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
+pub(super) const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
     ("earliest_available", OnOffsetExpired::EarliestAvailable),
     ("initial_offset", OnOffsetExpired::InitialOffset),
     ("fail", OnOffsetExpired::Fail),
 ];
-const HISTORY_CHANGED: [(&str, OnHistoryChanged); 2] =
+pub(super) const HISTORY_CHANGED: [(&str, OnHistoryChanged); 2] =
     [("fail", OnHistoryChanged::Fail), ("restart", OnHistoryChanged::Restart)];
 const DESTINATION_LOST: [(&str, OnDestinationLost); 2] =
     [("fail", OnDestinationLost::Fail), ("refill", OnDestinationLost::Refill)];

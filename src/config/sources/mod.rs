@@ -7,6 +7,7 @@ pub(super) mod delivery;
 pub(crate) mod file;
 pub(crate) mod http;
 pub(super) mod iggy;
+pub(crate) mod iggy_routed;
 mod import;
 pub(crate) mod plugin;
 pub(crate) mod poller;
@@ -39,6 +40,7 @@ pub(crate) enum SourcePlan {
     PostgresCdc(Arc<CapturePlan>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
+    RoutedMirror(Arc<iggy_routed::RoutedMirrorPlan>),
     Plugin(Arc<plugin::PluginPlan>),
 }
 
@@ -58,6 +60,9 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
 
 /// Reads one routed source; `None` if it has errors.
 type ReadRouted = fn(&SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)>;
+
+/// The name of a kind, and its reader if it is routed.
+type Kind = (&'static str, Option<ReadRouted>);
 
 /// One `[sources.<key>]` table, and the settings from elsewhere in the file that its keys refer to.
 struct SourceTable<'a> {
@@ -130,9 +135,10 @@ pub(super) fn read(
         section.require("kind", expected, advice);
         let import = import::read(&section, is_available("import_state"));
         sources.imports.extend(import.map(|path| (key.into(), path)));
-        match section.choice("kind", &kinds, &later) {
+        let allows_transforms = is_available("transforms");
+        let kind = section.choice("kind", &kinds, &later);
+        match kind.map(|kind| variant(kind, &section, allows_transforms)) {
             Some((kind, Some(read))) => {
-                let allows_transforms = is_available("transforms");
                 let table = SourceTable {
                     key,
                     section: &section,
@@ -161,6 +167,12 @@ pub(super) fn read(
         }
     }
     sources
+}
+
+/// A mirror with transforms or routing has a kind and a reader of its own.
+fn variant(kind: Kind, section: &Section<'_>, allows_transforms: bool) -> Kind {
+    let is_routed = kind.1.is_none() && allows_transforms && iggy_routed::is_routed(section);
+    if is_routed { (iggy_routed::KIND, Some(iggy_routed::read as ReadRouted)) } else { kind }
 }
 
 /// The key by which a source asks for the background mode of Iggy's producer.

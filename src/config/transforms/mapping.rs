@@ -131,7 +131,7 @@ impl DeliveryPlan {
         }
         let admission = &plan.routing.admission;
         if let Some(to) = plan.targets().find(|to| admission.is_mirrored(&to.stream, &to.topic)) {
-            return Err(format!("the mapping names {to}, which a mirror writes to"));
+            return Err(format!("the mapping names {to}, which a mirror writes to or reads"));
         }
         let (named, limit) = (plan.literals().len(), admission.max_destinations);
         if named > limit as usize {

@@ -433,7 +433,7 @@ impl Source for Plugin {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.show(self.acked.batches), self.show(self.durable));
-        SourceStatus { position, durable_position, slot: None, files: None }
+        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
     }
 }
 

@@ -391,6 +391,6 @@ impl Source for PostgresPoll {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let [position, durable_position] = self.positions();
-        SourceStatus { position, durable_position, slot: None, files: None }
+        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
     }
 }

@@ -589,6 +589,12 @@ impl Source for PostgresCdc {
         };
         let (position, durable_position) =
             (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
-        SourceStatus { position, durable_position, slot: Some(figures), files: None }
+        SourceStatus {
+            position,
+            durable_position,
+            slot: Some(figures),
+            files: None,
+            lag_messages: None,
+        }
     }
 }

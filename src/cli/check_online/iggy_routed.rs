@@ -1,0 +1,42 @@
+//! Turns the answers of a routed mirror's upstream cluster into findings. No I/O.
+
+use super::judge::refused;
+use super::survey::{Look, Survey};
+use crate::batch::TopicName;
+use crate::cli::report::{Class, Finding};
+use crate::config::RoutedPlan;
+
+pub(super) fn findings(source: &RoutedPlan, survey: &Survey) -> Vec<Finding> {
+    let Some(plan) = source.mirror() else { return Vec::new() };
+    let (delivery, from) = (&source.delivery, &plan.from.key);
+    let look = |cluster: &str, name: &TopicName| survey.reached(cluster)?.topics.get(name);
+    let destinations = delivery.literals();
+    let judge = |name: &TopicName| {
+        let subject = format!("sources.{}: {name}", delivery.key);
+        let (class, seen, expected, advice) = match look(from, name)? {
+            Look::Refused(error) => return Some(refused(subject, from, name, *error, false)),
+            Look::Missing => (
+                if plan.requires_upstream { Class::Other } else { Class::Warning },
+                format!("does not exist on cluster {from}"),
+                "a topic to read",
+                "create it, or correct include",
+            ),
+            Look::Found(up) => match look(&delivery.to.key, name)? {
+                Look::Found(down)
+                    if down.created_at == up.created_at && destinations.contains(name) =>
+                {
+                    (
+                        Class::Other,
+                        "would be copied onto itself: both clusters are the same server".to_owned(),
+                        "a destination that the source does not read",
+                        "correct the clusters' addresses, or choose another destination",
+                    )
+                }
+                _ => return None,
+            },
+        };
+        let (expected, advice) = (expected.to_owned(), advice.to_owned());
+        Some(Finding { class, subject, seen, expected, advice })
+    };
+    plan.topics.iter().filter_map(|topic| judge(&topic.upstream)).collect()
+}

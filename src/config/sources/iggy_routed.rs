@@ -1,0 +1,185 @@
+//! `[sources.<key>]` of `kind = "iggy"` with `transforms` or `routing`: a routed mirror.
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::iggy::{HISTORY_CHANGED, OFFSET_EXPIRED, read_start, topics};
+use super::{SourcePlan, SourceTable, delivery, policy, read_cluster_key};
+use crate::config::access::AccessPlan;
+use crate::config::describe::Used;
+use crate::config::reader::{Section, words};
+use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
+use crate::config::transforms::route_table;
+use crate::config::{
+    ClusterPlan, DeliveryPlan, InitialOffset, OnHistoryChanged, OnOffsetExpired, TopicPlan,
+};
+
+/// The kind that status and the state files show, which tells it from an exactly-once mirror.
+pub(crate) const KIND: &str = "iggy_routed";
+
+const KEYS: &[&str] = &[
+    "from",
+    "include",
+    "stream_prefix",
+    "topic_prefix",
+    "initial_offset",
+    "poll_interval",
+    "discovery_interval",
+    "reset_grace",
+    "verify_checksums",
+    "on_offset_expired",
+    "on_history_changed",
+    "on_missing_upstream",
+];
+
+/// The keys of the exactly-once mirror that have no meaning here, each with the reason.
+const MIRROR_KEYS: [(&[&str], &str); 8] = [
+    (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
+    (&["partitions"], "the number of the upstream partition is the partition key"),
+    (&["state_interval"], "it saves its position after each acked batch"),
+    (&["on_destination_lost", "on_nonempty_destination"], "it appends to any destination"),
+    (&["on_bad_record", "dead_letter"], "routing.admission has the policy for refused messages"),
+    (&["sync_topic_options"], "routing.topic_defaults has the options of its topics"),
+    (&["sync_consumer_offsets", "consumer_offsets_interval"], "it keeps no map of offsets"),
+    (&["max_bytes_per_second"], "it has no bandwidth limit"),
+];
+
+/// The topics of one source, whose names must fit a state file.
+const MAX_TOPICS: usize = 1000;
+
+/// What a routed mirror reads.
+#[derive(Clone, Debug)]
+pub(crate) struct RoutedMirrorPlan {
+    pub from: Arc<ClusterPlan>,
+    /// TLS and renewable credentials of `from`.
+    pub access: Option<AccessPlan>,
+    pub topics: Vec<TopicPlan>,
+    /// Each topic goes to its `downstream`, because nothing else names a destination.
+    pub keeps_topics: bool,
+    pub initial_offset: InitialOffset,
+    /// `initial_offset` as a time, in microseconds since the Unix epoch.
+    pub start_time: Option<u64>,
+    /// The pause after a poll without new messages.
+    pub poll_interval: Duration,
+    /// The pause after a poll of a log that is too short.
+    pub retry_interval: Duration,
+    pub discovery_interval: Duration,
+    pub reset_grace: Duration,
+    pub verify_checksums: bool,
+    pub on_offset_expired: OnOffsetExpired,
+    pub on_history_changed: OnHistoryChanged,
+    /// `on_missing_upstream = "fail"`.
+    pub requires_upstream: bool,
+}
+
+/// Whether a source of `kind = "iggy"` runs on the routed path.
+pub(super) fn is_routed(section: &Section<'_>) -> bool {
+    section.has("transforms") || section.has("routing")
+}
+
+pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
+    let section = table.section;
+    refuse_mirror_keys(section)?;
+    let from = read_cluster_key(section, "from", table.clusters);
+    let keeps_topics =
+        route_table(section).is_none() && !DESTINATION_KEYS.iter().any(|key| section.has(key));
+    let topics = read_topics(section, keeps_topics);
+    let (initial_offset, time) =
+        read_start(section, true).unwrap_or((InitialOffset::Earliest, None));
+    let poll_interval = section.interval_or("poll_interval", Duration::from_millis(50));
+    let discovery_interval = section.interval_or("discovery_interval", Duration::from_secs(5));
+    let reset_grace = section.interval_or("reset_grace", Duration::from_secs(60));
+    let verify_checksums = section.boolean_or("verify_checksums", true);
+    let on_offset_expired = policy(section, "on_offset_expired", &OFFSET_EXPIRED);
+    let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED);
+    let requires_upstream =
+        policy(section, "on_missing_upstream", &[("wait", false), ("fail", true)]);
+    let mut delivery = delivery::read(table, KEYS, &[], read_plugin_routing(section))?;
+    let (from, topics) = (from?.1?, topics?);
+    delivery.is_keyed = true;
+    if keeps_topics {
+        add_destinations(section, &mut delivery, &topics);
+    }
+    let plan = RoutedMirrorPlan {
+        access: table.clusters.access.get(&from.key).cloned(),
+        from,
+        topics,
+        keeps_topics,
+        initial_offset,
+        start_time: time.map(|time| u64::try_from(time.0).unwrap_or(0).div_ceil(1000)),
+        poll_interval,
+        retry_interval: delivery.retry_interval,
+        discovery_interval,
+        reset_grace,
+        verify_checksums,
+        on_offset_expired,
+        on_history_changed,
+        requires_upstream,
+    };
+    Some((delivery, SourcePlan::RoutedMirror(Arc::new(plan))))
+}
+
+/// `None` if there is such a key. The others are not read then, or it would be unknown as well.
+fn refuse_mirror_keys(section: &Section<'_>) -> Option<()> {
+    let mut result = Some(());
+    for (keys, why) in MIRROR_KEYS {
+        for key in keys.iter().filter(|key| section.has(key)) {
+            let seen = format!("not a key of a mirror with transforms or routing: {why}");
+            let advice = "remove the key, or remove transforms and routing for an exact copy";
+            section.fail(key, words(seen, "the keys of a routed mirror", advice));
+            result = None;
+        }
+    }
+    result
+}
+
+fn read_topics(section: &Section<'_>, keeps_topics: bool) -> Option<Vec<TopicPlan>> {
+    let listed = topics::read(section, false)?.listed;
+    section.record("max_topics", Used::Nothing);
+    if listed.len() > MAX_TOPICS {
+        let (seen, expected) =
+            (format!("{} topics", listed.len()), format!("{MAX_TOPICS} at most"));
+        section.fail("include", words(seen, expected, "divide them among several sources"));
+    }
+    if !keeps_topics {
+        refuse_renames(section, ["stream_prefix", "topic_prefix"]);
+        for entry in section.table_array("include", "").unwrap_or_default() {
+            refuse_renames(&entry, ["to_stream", "to_topic"]);
+        }
+    }
+    Some(listed)
+}
+
+fn refuse_renames(section: &Section<'_>, keys: [&str; 2]) {
+    for key in keys {
+        section.record(key, Used::Nothing);
+        if section.has(key) {
+            let seen =
+                format!("{key} next to transforms.route, or to the source's stream and topic");
+            let expected = "one place that says where messages go";
+            section.fail(key, words(seen, expected, "remove the key"));
+        }
+    }
+}
+
+/// Makes the copy of each topic a destination that the configuration names.
+fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, topics: &[TopicPlan]) {
+    delivery.copies = topics.iter().map(|topic| topic.downstream.clone()).collect();
+    // A sample of `route explain` has no topic, and counts as a message of the first one.
+    delivery.routing.bound = delivery.copies.first().cloned();
+    let admission = &delivery.routing.admission;
+    if let Some(to) = delivery.copies.iter().find(|to| !admission.admits(&to.stream, &to.topic)) {
+        let advice = "list it in the allowlist, take it off the denylist, or rename the copy";
+        let seen = format!("admission refuses {to}");
+        section.fail("include", words(seen, "destinations that are admitted", advice));
+    }
+    let (named, limit) = (delivery.literals().len(), admission.max_destinations);
+    if named > limit as usize {
+        let seen = format!("{named} destinations, and max_destinations is {limit}");
+        let advice = "raise max_destinations in routing.admission";
+        section.fail("include", words(seen, "a place for each destination", advice));
+    }
+}

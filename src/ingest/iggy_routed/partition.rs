@@ -1,0 +1,240 @@
+//! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
+//!
+//! A poll begins one message early. That message must equal the last one read, which proves the
+//! history. A large message is compared in a poll of its own, and only when there is doubt.
+//!
+//! A reply that begins above the cursor is not used. A poll of the earliest message then tells
+//! retention from a hole, and both from the loss of messages that were read.
+
+use super::position::{Basis, Cursor};
+use crate::iggy_wire::{PollFrom, Polled, Record};
+use crate::ingest::history::{end_of_log_read, end_of_reply};
+use crate::ingest::holes::is_first_after_crash;
+use crate::ingest::source::MAX_INPUT;
+use crate::time::Millis;
+
+/// The messages of the first poll, and the most of any.
+const FIRST_COUNT: u32 = 16;
+const MAX_COUNT: u32 = 8192;
+/// The factor by which the count grows after a reply.
+const GROWTH: u32 = 8;
+
+/// Whether the message before the cursor is still the one that was read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Proof {
+    #[default]
+    Due,
+    /// The last reply has shown it.
+    Fresh,
+    /// It is large, and nothing has raised a doubt.
+    Assumed,
+}
+
+/// A reply that skipped the cursor.
+#[derive(Clone, Copy, Debug)]
+struct Jump {
+    /// Its first offset; `None` if it was empty although the log reports a later end.
+    found: Option<u64>,
+    /// It lacked the last message that was read.
+    lacks_last: bool,
+}
+
+/// What a reply means.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// The records from the cursor on. Offsets between two of them are a hole.
+    Records(Vec<Record>),
+    CaughtUp,
+    /// The next poll follows at once.
+    Again,
+    /// The log ends before the cursor, which a starting or lagging server may show too.
+    Short,
+    /// The first message of a copy from the earliest one has this offset, or will have.
+    Begins(u64),
+    /// The server has no messages from the cursor to this offset since a crash.
+    Hole(u64),
+    /// Retention has removed the messages from the cursor to this offset.
+    Expired(u64),
+    /// The log reports this end, and has no message from the cursor to it.
+    Vanished(u64),
+    /// Messages that were read are gone or different.
+    Lost(String),
+    /// The reply does not fit the request.
+    Wrong(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Partition {
+    /// When the next poll is due, and the number of the last one, which orders equal times.
+    pub due: (Millis, u64),
+    /// The end of the log, and the time up to which it counts every message.
+    pub end: Option<(u64, Millis)>,
+    /// Since when the log has been too short.
+    pub short_since: Option<Millis>,
+    proof: Proof,
+    jump: Option<Jump>,
+    /// An end that the log reports although it has no message from the cursor to it.
+    vanished_end: Option<u64>,
+    /// The new messages to ask for; `None` before the first reply.
+    count: Option<u32>,
+    /// The reply size to allow for, after a large message.
+    large: u64,
+}
+
+impl Partition {
+    pub fn due_at(due: (Millis, u64)) -> Partition {
+        Partition { due, ..Partition::default() }
+    }
+
+    /// The start and the count of the next poll.
+    pub fn poll(&self, cursor: Cursor) -> (PollFrom, u32) {
+        let count = self.count.unwrap_or(FIRST_COUNT);
+        match self.overlaps(cursor) {
+            _ if self.jump.is_some() => (PollFrom::First, 1),
+            false => (PollFrom::Offset(cursor.next), count),
+            true if cursor.has_large_message() => (PollFrom::Offset(cursor.next - 1), 1),
+            true => (PollFrom::Offset(cursor.next - 1), count + 1),
+        }
+    }
+
+    /// The limit on the next reply, given the `usual` one.
+    pub fn limit(&self, usual: u64) -> u64 {
+        usual.max(self.large).min(MAX_INPUT)
+    }
+
+    /// The next poll asks for one new message. Returns false if the last one did.
+    pub fn narrow(&mut self, cursor: Cursor) -> bool {
+        self.poll(cursor).1 > 1 && self.count.replace(1) != Some(1)
+    }
+
+    /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
+    pub fn handle_too_large(&mut self, cursor: Cursor, size: u64) -> bool {
+        if self.narrow(cursor) {
+            return true;
+        }
+        self.large = size + size / 4;
+        size <= MAX_INPUT
+    }
+
+    /// Interprets the reply to the poll that was sent at `asked_at`.
+    pub fn handle_reply(
+        &mut self,
+        cursor: Cursor,
+        (polled, records): (&Polled, Vec<Record>),
+        asked_at: Millis,
+        has_retention: bool,
+    ) -> Outcome {
+        let first = records.first().map(Record::first_offset);
+        let end = records.last().map(|last| end_of_reply(polled, last));
+        let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
+        if let Some(jump) = self.jump.take() {
+            return self.explain(cursor, jump, (first, end), has_retention);
+        }
+        self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
+        let end = if self.vanished_end.is_some() { cursor.next } else { end };
+        self.end = Some((end, asked_at));
+        let (overlaps, proof) = (self.overlaps(cursor), self.proof);
+        let asked = cursor.next - u64::from(overlaps);
+        self.proof = Proof::Assumed;
+        match first {
+            Some(first) if first < asked => {
+                Outcome::Wrong(format!("asked for offset {asked}, got {first}"))
+            }
+            Some(first) if first <= cursor.next => self.accept(cursor, records, end),
+            None if end < cursor.next && cursor.basis != Basis::Configured => {
+                self.proof = Proof::Due;
+                Outcome::Short
+            }
+            None if end == 0 && cursor.basis == Basis::Earliest && self.vanished_end.is_none() => {
+                Outcome::Begins(0)
+            }
+            None if end <= cursor.next => Outcome::CaughtUp,
+            _ if cursor.has_message() && !overlaps && proof != Proof::Fresh => {
+                self.proof = Proof::Due;
+                Outcome::Again
+            }
+            found => {
+                self.jump = Some(Jump { found, lacks_last: overlaps });
+                Outcome::Again
+            }
+        }
+    }
+
+    /// Sizes the next poll by a reply, for half of the `usual` limit.
+    pub fn measure(&mut self, polled: &Polled, usual: u64) {
+        let bytes = polled.body_len();
+        let each = bytes.div_ceil(u64::from(polled.count.max(1)));
+        self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+        if polled.count > 0 {
+            let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
+            let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
+            self.count = Some(grown.min(fits).clamp(1, MAX_COUNT));
+        }
+    }
+
+    fn overlaps(&self, cursor: Cursor) -> bool {
+        let is_assumed = self.proof == Proof::Assumed && cursor.has_large_message();
+        cursor.has_message() && cursor.next > 0 && self.proof != Proof::Fresh && !is_assumed
+    }
+
+    /// Takes records that begin at the cursor, or with the message before it.
+    fn accept(&mut self, cursor: Cursor, records: Vec<Record>, end: u64) -> Outcome {
+        let first = records.iter().flat_map(Record::messages).next();
+        if let Some(seen) = first.filter(|it| it.offset < cursor.next)
+            && Cursor::after(&seen) != cursor
+        {
+            let offset = seen.offset;
+            return Outcome::Lost(format!("offset {offset} holds another message than was read"));
+        }
+        let new: Vec<Record> =
+            records.into_iter().filter_map(|record| record.from_offset(cursor.next)).collect();
+        if new.windows(2).any(|pair| pair[1].first_offset() < pair[0].next_offset()) {
+            return Outcome::Wrong("the offsets of a reply do not ascend".to_owned());
+        }
+        if !new.is_empty() {
+            return Outcome::Records(new);
+        }
+        if end <= cursor.next {
+            return Outcome::CaughtUp;
+        }
+        self.proof = Proof::Fresh;
+        Outcome::Again
+    }
+
+    /// Explains a jump by the `earliest` offset of the log.
+    fn explain(
+        &mut self,
+        cursor: Cursor,
+        Jump { found, lacks_last }: Jump,
+        (earliest, end): (Option<u64>, u64),
+        has_retention: bool,
+    ) -> Outcome {
+        let next = cursor.next;
+        match (earliest, found) {
+            (Some(earliest), _) if earliest > next => match cursor.basis {
+                Basis::Earliest => Outcome::Begins(earliest),
+                _ if next == 0 && is_first_after_crash(earliest) => Outcome::Hole(earliest),
+                _ if !is_first_after_crash(earliest) || has_retention => Outcome::Expired(earliest),
+                Basis::Message { .. } => Outcome::Lost(format!(
+                    "the log begins at offset {earliest} as after a crash, and retention cannot \
+                     have removed the messages that were read"
+                )),
+                _ => Outcome::Hole(earliest),
+            },
+            (Some(earliest), _) if earliest == next => Outcome::Short,
+            (Some(_), Some(found)) if lacks_last => Outcome::Lost(format!(
+                "the log skips to offset {found}, and the message that was read at offset {} is \
+                 gone",
+                next - 1
+            )),
+            (Some(_), Some(found)) => Outcome::Hole(found),
+            (Some(_), None) if lacks_last => Outcome::Short,
+            // The cursor stays: a server that is starting may yet return these messages.
+            (_, None) if end > next => {
+                self.vanished_end = Some(end);
+                Outcome::Vanished(end)
+            }
+            _ => Outcome::Short,
+        }
+    }
+}

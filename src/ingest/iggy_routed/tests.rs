@@ -1,0 +1,335 @@
+//! The source against a model of one upstream topic. The test plays the feed and the worker.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::config::{RoutedPlan, parse_routed_mirror};
+use crate::fanout::producer::Producer;
+use crate::fanout::writer::BatchWriter;
+use crate::iggy_wire::record::{self, build_record};
+use crate::iggy_wire::{self as wire, PartitionInfo, PollFrom, Reply, Request, TopicInfo};
+use crate::statefile::routed::OpaqueCheckpoint;
+use crate::time::{Now, UnixMicros};
+
+/// A partition: the offset, id and payload size of each message, and the next offset.
+#[derive(Clone, Default)]
+struct Log {
+    messages: Vec<(u64, u128, usize)>,
+    end: u64,
+}
+
+struct Rig {
+    plan: RoutedPlan,
+    logs: Vec<Log>,
+    created_at: u64,
+    ids: u128,
+    source: RoutedMirror,
+    producer: Producer,
+    now: Millis,
+    asked: Option<(Request, u32)>,
+    is_saving: bool,
+    saved: Option<Checkpoint>,
+    batches: u64,
+    /// The ids that were appended since the last ack, and those that were acked.
+    pending: Vec<u128>,
+    delivered: Vec<u128>,
+    warnings: String,
+}
+
+impl Rig {
+    fn new(keys: &str, partitions: usize) -> Rig {
+        let include = "include = [{ stream = 's', topic = 't' }]";
+        let keys = format!("to = 'b'\n{include}\nrouting = {{}}\nreset_grace = '2s'\n{keys}");
+        let plan = parse_routed_mirror(&keys).unwrap();
+        let mut rig = Rig {
+            source: RoutedMirror::new(plan.mirror().unwrap().clone(), None).unwrap(),
+            producer: Producer::with_plan(plan.delivery.clone()),
+            plan,
+            logs: vec![Log::default(); partitions],
+            created_at: 1,
+            ids: 0,
+            now: Millis(1),
+            asked: None,
+            is_saving: false,
+            saved: None,
+            batches: 0,
+            pending: Vec::new(),
+            delivered: Vec::new(),
+            warnings: String::new(),
+        };
+        rig.restart();
+        rig
+    }
+
+    fn write(&mut self, partition: usize, count: u64, size: usize) {
+        let log = &mut self.logs[partition];
+        for _ in 0..count {
+            self.ids += 1;
+            log.messages.push((log.end, self.ids, size));
+            log.end += 1;
+        }
+    }
+
+    fn reply(&self, request: &Request, limit: u32) -> LinkAnswer {
+        let Request::Poll { partition, from, count, .. } = *request else {
+            let is_lookup = matches!(request, Request::Topic { .. });
+            let reply = if is_lookup { Reply::Topic(Some(self.info())) } else { Reply::Done };
+            return LinkAnswer::Reply(reply);
+        };
+        let log = &self.logs[partition as usize];
+        let from = if let PollFrom::Offset(offset) = from { offset } else { 0 };
+        let (mut records, mut found) = (Vec::<u8>::new(), 0);
+        for &(offset, id, size) in
+            log.messages.iter().filter(|it| it.0 >= from).take(count as usize)
+        {
+            let payload = &vec![b'x'; size];
+            let message = record::Message { id, payload, ..Default::default() };
+            records
+                .extend_from_slice(&build_record(&[message]).unwrap().stored(partition, offset, 1));
+            found += 1;
+        }
+        if records.len() > limit as usize {
+            return LinkAnswer::TooLarge(records.len() as u32);
+        }
+        let (current_offset, records) = (log.end.saturating_sub(1), records.into());
+        let polled = wire::Polled { partition, current_offset, count: found, records };
+        LinkAnswer::Reply(Reply::Polled(polled))
+    }
+
+    fn info(&self) -> TopicInfo {
+        let row = |(id, log): (u32, &Log)| PartitionInfo {
+            id,
+            created_at: self.created_at,
+            current_offset: log.end.saturating_sub(1),
+            messages_count: log.messages.len() as u64,
+        };
+        TopicInfo {
+            name: "t".into(),
+            created_at: self.created_at,
+            partitions_count: self.logs.len() as u32,
+            message_expiry: 1,
+            compression: 1,
+            max_size: 0,
+            size: 0,
+            messages_count: 0,
+            options: Vec::new(),
+            partitions: (0..).zip(&self.logs).map(row).collect(),
+        }
+    }
+
+    fn call<T>(&mut self, call: impl FnOnce(&mut RoutedMirror, &mut SourceCtx<'_>) -> T) -> T {
+        let (mut rng, mut actions) = (fastrand::Rng::with_seed(0), Vec::new());
+        let yield_at = self.producer.open_bytes() + 500;
+        let batch = BatchWriter::new(&mut self.producer, yield_at, false);
+        let now = Now { mono: self.now, wall: UnixMicros(9) };
+        let mut cx = SourceCtx { now, rng: &mut rng, batch, is_idle: false, actions: &mut actions };
+        let result = call(&mut self.source, &mut cx);
+        for action in actions {
+            match action {
+                Action::Worker(WorkerRequest::Link(request)) => {
+                    let LinkRequest::Ask(request, limit) = *request else { continue };
+                    assert!(self.asked.replace((request, limit)).is_none(), "two requests");
+                }
+                Action::SaveNow => self.is_saving = true,
+                Action::Log { text, .. } => self.warnings += &text,
+                _ => {}
+            }
+        }
+        result
+    }
+
+    /// Polls the source, and notes the messages of its page that the position has passed.
+    fn poll(&mut self) -> Result<(), SourceError> {
+        let mut page_ids = Vec::new();
+        if let Stage::Received(page) = &self.source.stage {
+            page_ids.extend(page.records.iter().flat_map(wire::Record::messages).map(|it| it.id));
+        }
+        let before = self.producer.open_messages();
+        self.call(|source, cx| source.poll(cx))?;
+        self.pending.extend(&page_ids[..(self.producer.open_messages() - before) as usize]);
+        Ok(())
+    }
+
+    fn step(&mut self) -> Result<(), SourceError> {
+        self.now.0 += 20;
+        let event = if let Some((request, limit)) = self.asked.take() {
+            SourceEvent::Worker(WorkerEvent::Link(Box::new(self.reply(&request, limit))))
+        } else if std::mem::take(&mut self.is_saving) {
+            self.saved = Some(self.source.checkpoint());
+            SourceEvent::Saved
+        } else if self.source.input().wanted.is_some() {
+            SourceEvent::Credit { linger: Default::default() }
+        } else {
+            return self.poll();
+        };
+        self.call(|source, cx| source.handle_event(cx, event))
+    }
+
+    fn seal(&mut self) {
+        self.source.sealed(self.batches, self.producer.open_messages());
+        self.producer.close(self.now);
+        self.batches += 1;
+    }
+
+    fn ack(&mut self) {
+        self.seal();
+        self.source.acked(self.batches);
+        self.delivered.append(&mut self.pending);
+    }
+
+    fn restart(&mut self) {
+        self.call(|source, cx| {
+            source.rewind(cx);
+            source.stop(cx, Stop::Suspend);
+        });
+        self.pending.clear();
+        (self.producer, self.is_saving) = (Producer::with_plan(self.plan.delivery.clone()), false);
+        self.call(|source, cx| source.start(cx)).unwrap();
+    }
+
+    fn crash(&mut self) {
+        let plan = self.plan.mirror().unwrap().clone();
+        (self.source, self.asked) = (RoutedMirror::new(plan, self.saved.as_ref()).unwrap(), None);
+        self.restart();
+    }
+
+    /// Runs for longer than `reset_grace` and `discovery_interval`. Returns the code of a stop.
+    fn settle(&mut self) -> Option<&'static str> {
+        for _ in 0..600 {
+            let result = self.step();
+            self.ack();
+            match result {
+                Ok(()) => {}
+                Err(SourceError::BadMessage(reason, _)) => return Some(reason.code),
+                Err(error) => panic!("{error:?}"),
+            }
+        }
+        None
+    }
+}
+
+#[test]
+fn crashes_and_rewinds_lose_no_message_and_keep_the_order() {
+    for seed in 0..40 {
+        let (mut rng, mut rig) = (fastrand::Rng::with_seed(seed), Rig::new("", 2));
+        for _ in 0..400 {
+            let partition = rng.usize(..rig.logs.len());
+            match rng.u8(..100) {
+                0 => rig.crash(),
+                1 => rig.restart(),
+                2 if rig.logs.len() < 4 => rig.logs.push(Log::default()),
+                3 if rig.logs[partition].end > 0 => {
+                    rig.logs[partition].end += 1000;
+                    rig.write(partition, 1, 10);
+                }
+                4 => rig.write(partition, 1, 20_000),
+                5..10 => rig.write(partition, rng.u64(1..9), 10),
+                10..14 => rig.seal(),
+                14..18 => rig.ack(),
+                18..21 => rig.saved = Some(rig.source.checkpoint()),
+                _ => rig.step().unwrap(),
+            }
+        }
+        assert_eq!(rig.settle(), None, "seed {seed}");
+        for log in &rig.logs {
+            let written: Vec<u128> = log.messages.iter().map(|it| it.1).collect();
+            let mut seen = BTreeSet::new();
+            let first = rig.delivered.iter().filter(|id| written.contains(id) && seen.insert(**id));
+            assert_eq!(first.copied().collect::<Vec<_>>(), written, "seed {seed}");
+        }
+        assert_eq!(rig.source.status(rig.now).lag_messages, Some(0), "seed {seed}");
+    }
+}
+
+#[test]
+fn latest_is_saved_before_the_first_poll_and_new_partitions_start_at_their_first_message() {
+    let mut rig = Rig::new("initial_offset = 'latest'", 1);
+    rig.write(0, 3, 10);
+    while !matches!(rig.asked, Some((Request::Poll { .. }, _))) {
+        rig.step().unwrap();
+    }
+    rig.logs.push(Log::default());
+    rig.write(0, 1, 10);
+    rig.write(1, 1, 10);
+    rig.crash();
+    assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[4, 5][..]));
+}
+
+#[test]
+fn retention_is_reported_or_stops_the_source() {
+    for (keys, stop, delivered) in [
+        ("", None, &[1, 2, 5, 6][..]),
+        ("on_offset_expired = 'fail'", Some("offset_expired"), &[1, 2][..]),
+    ] {
+        let mut rig = Rig::new(keys, 1);
+        rig.write(0, 2, 10);
+        rig.settle();
+        rig.write(0, 4, 10);
+        rig.logs[0].messages.drain(..4);
+        assert_eq!((rig.settle(), &rig.delivered[..]), (stop, delivered));
+        assert_eq!(rig.warnings.contains("removed offsets 2 to 3"), stop.is_none());
+    }
+}
+
+#[test]
+fn another_history_stops_the_source_or_is_copied_from_its_first_message() {
+    let changes: [fn(&mut Rig); 4] = [
+        // Purged and shorter, purged and longer, recreated, and a lost tail before a hole.
+        |rig| rig.logs[0] = Log::default(),
+        |rig| {
+            rig.logs[0] = Log::default();
+            rig.write(0, 9, 10);
+        },
+        |rig| (rig.logs[0], rig.created_at) = (Log::default(), 2),
+        |rig| {
+            rig.logs[0].messages.pop();
+            rig.logs[0].end = 65_537;
+        },
+    ];
+    for (change, policy) in changes.into_iter().flat_map(|it| [(it, "fail"), (it, "restart")]) {
+        let mut rig = Rig::new(&format!("on_history_changed = '{policy}'"), 1);
+        rig.write(0, 3, 10);
+        rig.settle();
+        change(&mut rig);
+        rig.write(0, 1, 10);
+        assert_eq!(rig.settle(), (policy == "fail").then_some("history_changed"));
+        let now = rig.logs[0].messages.iter().map(|it| it.1).filter(|_| policy == "restart");
+        assert_eq!(rig.delivered[3..], now.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_hole_is_crossed_and_logged_also_after_a_large_message() {
+    for size in [10, 3 << 20] {
+        let mut rig = Rig::new("", 1);
+        rig.write(0, 2, size);
+        rig.settle();
+        rig.logs[0].end = 65_537;
+        rig.write(0, 1, 10);
+        assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[1, 2, 3][..]));
+        assert!(rig.warnings.contains("offsets 2 to 65536"), "{}", rig.warnings);
+    }
+}
+
+#[test]
+fn a_checkpoint_of_version_1_opens_and_is_written_again_unchanged() {
+    let bytes = b"\x01\x01s\x01t\x01\x01\x07\x04\x00\x05\x03\x09\x01\x01\x00\x00\x02\x08\x01\
+                  \x03\x06\x02\x02";
+    let display = "s/t/0=5 s/t/1=0 s/t/2=8 s/t/3=6 (2 offsets expired)".to_owned();
+    let saved =
+        OpaqueCheckpoint { kind: "iggy_routed".into(), version: 1, bytes: bytes.into(), display };
+    let mut rig = Rig::new("", 1);
+    rig.saved = Some(Checkpoint::Opaque(saved));
+    rig.crash();
+    assert_eq!(Some(rig.source.checkpoint()), rig.saved);
+}
+
+#[test]
+fn the_offsets_of_iggys_connector_are_continued() {
+    let mut rig = Rig::new("", 1);
+    rig.write(0, 7, 10);
+    let state = b"\x93\x81\x00\x04\x05\x00";
+    rig.saved = Some(import(rig.plan.mirror().unwrap(), state).unwrap());
+    rig.crash();
+    assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[6, 7][..]));
+}

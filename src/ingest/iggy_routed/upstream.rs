@@ -1,0 +1,474 @@
+//! The upstream topics of a routed mirror: which request is next, and what its answer means for the
+//! position under the source's policies.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::io::{LinkAnswer, LinkRequest};
+use super::partition::{Outcome, Partition};
+use super::position::{Basis, Cursor, Position, TopicPosition};
+use crate::batch::TopicName;
+use crate::config::{InitialOffset, OnHistoryChanged, OnOffsetExpired, RoutedMirrorPlan};
+use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::source::SourceError;
+use crate::status::reason::{self, Reason};
+use crate::time::{Millis, UnixMicros};
+
+/// The limit on an ordinary reply. A topic with a thousand partitions takes a tenth of it.
+const USUAL_REPLY: u64 = 1 << 20;
+/// The partitions of one source, whose checkpoint must fit a state file.
+const MAX_PARTITIONS: usize = 16_384;
+
+// The mirror's advice for these reasons names commands that work on its own state only.
+const HISTORY_LOST: Reason = Reason {
+    advice: "the upstream topic was purged or lost messages in a crash; to copy all that the \
+             partition has now, set `on_history_changed = \"restart\"` in [sources.<source>] and \
+             restart the daemon with `tidegate run --config <config>`",
+    ..reason::HISTORY_LOST
+};
+const UPSTREAM_BEHIND: Reason = Reason {
+    advice: "wait if the upstream node lags, or name one that does not first in addresses; or if \
+             the topic was purged, start all topics over with `tidegate state reset --config \
+             <config> --source <source> --yes`, then `tidegate run --config <config>`",
+    ..reason::UPSTREAM_BEHIND
+};
+const MISSING_UPSTREAM: Reason = Reason {
+    advice: "create the upstream topic, then <restart>; or set `on_missing_upstream = \"wait\"` \
+             in [sources.<source>] and restart the daemon with `tidegate run --config <config>`",
+    ..reason::MISSING_UPSTREAM
+};
+const BAD_RECORD: Reason = Reason {
+    advice: "remove the message upstream and <restart>; or if only its checksum is wrong, set \
+             `verify_checksums = false` in [sources.<source>] and restart the daemon with \
+             `tidegate run --config <config>`",
+    ..reason::BAD_RECORD
+};
+
+/// A request. A topic goes by its index in the plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Roster,
+    Lookup(usize),
+    Poll(usize, u32),
+}
+
+/// The messages of one reply that are not appended yet.
+pub(super) struct Page {
+    pub topic: usize,
+    pub partition: u32,
+    pub records: VecDeque<Record>,
+    pub bytes: u64,
+}
+
+/// What an answer leaves for the source to do.
+pub(super) enum Effect {
+    None,
+    Page(Page),
+    /// The position has changed without a message.
+    Moved,
+    /// The topic at this place has its starting point, which every earlier position takes too.
+    Started(usize),
+}
+
+#[derive(Default)]
+struct Topic {
+    /// The index in the position.
+    place: usize,
+    lookup_at: Millis,
+    /// Empty while the topic is not there.
+    partitions: Vec<Partition>,
+    /// Why it is not, once it was looked up.
+    absence: Option<String>,
+    has_retention: bool,
+}
+
+/// What the current session knows. Each start of the source begins with a new one.
+pub(super) struct Upstream {
+    plan: Arc<RoutedMirrorPlan>,
+    topics: Vec<Topic>,
+    /// Whether the cluster has several nodes, so that the one that answers may lag.
+    may_lag: Option<bool>,
+    polls: u64,
+}
+
+impl Upstream {
+    pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut Position) -> Upstream {
+        let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
+        let topics = places.map(|place| Topic { place, ..Topic::default() }).collect();
+        Upstream { plan, topics, may_lag: None, polls: 0 }
+    }
+
+    pub fn place(&self, topic: usize) -> usize {
+        self.topics[topic].place
+    }
+
+    /// The request that has been due for the longest time, and that time.
+    pub fn next(&self) -> (Millis, Step) {
+        let mut next = ((Millis::NEVER, 0), Step::Roster);
+        if self.may_lag.is_none() {
+            return (Millis(0), Step::Roster);
+        }
+        for (index, topic) in self.topics.iter().enumerate() {
+            let polls =
+                (0..).zip(&topic.partitions).map(|(id, it)| (it.due, Step::Poll(index, id)));
+            for step in [((topic.lookup_at, 0), Step::Lookup(index))].into_iter().chain(polls) {
+                next = if step.0 < next.0 { step } else { next };
+            }
+        }
+        (next.0.0, next.1)
+    }
+
+    /// The limit on the reply, in bytes.
+    pub fn limit(&self, step: Step) -> u64 {
+        let Step::Poll(topic, id) = step else { return USUAL_REPLY };
+        self.topics[topic].partitions[id as usize].limit(USUAL_REPLY)
+    }
+
+    pub fn request(&self, step: Step, position: &Position) -> LinkRequest {
+        let ask = |request| LinkRequest::Ask(request, self.limit(step) as u32);
+        let (Step::Lookup(index) | Step::Poll(index, _)) = step else {
+            return ask(Request::ClusterMetadata);
+        };
+        let TopicName { stream, topic } = self.name(index).clone();
+        let Step::Poll(_, partition) = step else { return ask(Request::Topic { stream, topic }) };
+        let cursor = position.cursor(self.place(index), partition);
+        if let Basis::Since(time) = cursor.basis {
+            let name = TopicName { stream, topic };
+            return LinkRequest::FirstSince(name, partition, UnixMicros(time));
+        }
+        let (from, count) = self.topics[index].partitions[partition as usize].poll(cursor);
+        ask(Request::Poll { stream, topic, partition, from, count })
+    }
+
+    /// The offsets from `position` to the ends, and the time up to which they count every message.
+    pub fn lag(&self, position: &Position) -> Option<(u64, Millis)> {
+        let (mut lag, mut as_of) = (0_u64, Millis::NEVER);
+        for topic in &self.topics {
+            topic.partitions.first()?;
+            for (id, partition) in (0..).zip(&topic.partitions) {
+                let (end, at) = partition.end?;
+                lag = lag.saturating_add(end.saturating_sub(position.cursor(topic.place, id).next));
+                as_of = as_of.min(at);
+            }
+        }
+        Some((lag, as_of))
+    }
+
+    /// The first topic or partition that is waited for.
+    pub fn obstacle(&self, now: Millis) -> Option<(Reason, String)> {
+        self.topics.iter().enumerate().find_map(|(index, topic)| {
+            if let Some(absence) = &topic.absence {
+                return Some((reason::WAITING_UPSTREAM, absence.clone()));
+            }
+            let mut partitions = topic.partitions.iter().enumerate();
+            let (id, since) = partitions.find_map(|(id, it)| Some((id, it.short_since?)))?;
+            let is_recent = now.since(since) < self.plan.reset_grace;
+            let reason = if is_recent { reason::WAITING_UPSTREAM } else { UPSTREAM_BEHIND };
+            let name = self.name(index);
+            Some((reason, format!("{name} partition {id} does not return the position's offset")))
+        })
+    }
+
+    /// Takes the answer to the request that was sent at `asked_at`.
+    pub fn handle_answer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &mut Position,
+        (step, asked_at): (Step, Millis),
+        answer: LinkAnswer,
+    ) -> Result<Effect, SourceError> {
+        match (step, answer) {
+            (_, LinkAnswer::Failed(reason, detail)) => {
+                return Err(SourceError::Retry(reason, detail));
+            }
+            (Step::Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
+                self.may_lag = Some(nodes.len() > 1);
+            }
+            (Step::Roster, LinkAnswer::Refused(error)) if error.is_passing() => {
+                return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
+            }
+            (Step::Roster, _) => self.may_lag = Some(self.plan.from.addresses.len() > 1),
+            (Step::Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
+                return self.handle_lookup(cx, position, topic, info.as_ref());
+            }
+            (Step::Poll(topic, id), LinkAnswer::Reply(Reply::Polled(polled))) => {
+                return self.handle_polled(cx, position, (topic, id, asked_at), &polled);
+            }
+            (Step::Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
+                position.topics[self.place(topic)].partitions.insert(id, Cursor::reached(offset));
+                return Ok(Effect::Moved);
+            }
+            (Step::Poll(topic, id), LinkAnswer::Offset(None)) => {
+                let due = (cx.now.mono + self.plan.poll_interval, self.polls);
+                let partition = self.partition(topic, id);
+                (partition.due, partition.end) = (due, Some((0, asked_at)));
+                partition.short_since = None;
+            }
+            (Step::Poll(topic, id), LinkAnswer::TooLarge(size)) => {
+                let cursor = position.cursor(self.place(topic), id);
+                if !self.partition(topic, id).handle_too_large(cursor, size.into()) {
+                    let why = format!("a message of {size} bytes exceeds every frame");
+                    return Err(SourceError::BadMessage(BAD_RECORD, self.about(topic, id, &why)));
+                }
+            }
+            (Step::Poll(topic, id), LinkAnswer::Refused(error)) if error.is_not_found() => {
+                self.wait(cx.now.mono, topic, id);
+            }
+            (Step::Lookup(topic) | Step::Poll(topic, _), LinkAnswer::Refused(error)) => {
+                return Err(refusal(self.name(topic), error));
+            }
+            (Step::Lookup(topic) | Step::Poll(topic, _), _) => {
+                let detail = format!("{}: the reply does not fit the request", self.name(topic));
+                return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
+            }
+        }
+        Ok(Effect::None)
+    }
+
+    fn handle_lookup(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &mut Position,
+        index: usize,
+        info: Option<&TopicInfo>,
+    ) -> Result<Effect, SourceError> {
+        let (name, place) = (self.name(index).clone(), self.place(index));
+        self.topics[index].lookup_at = cx.now.mono + self.plan.discovery_interval;
+        let saved = &mut position.topics[place];
+        let is_older = |info: &TopicInfo| Some(info.created_at) < saved.created_at;
+        let absence = match info {
+            None if self.plan.requires_upstream => {
+                let detail = format!("upstream topic {name} does not exist");
+                return Err(SourceError::BadMessage(MISSING_UPSTREAM, detail));
+            }
+            None => Some("does not exist"),
+            Some(info) if info.partitions.is_empty() => Some("has no partition"),
+            Some(info) if is_older(info) && self.may_lag == Some(true) => {
+                Some("is older than the one that was read; the node may lag")
+            }
+            Some(_) => None,
+        };
+        self.topics[index].absence = absence.map(|why| format!("upstream topic {name} {why}"));
+        let mut effect = Effect::None;
+        if !saved.is_started {
+            start(saved, &self.plan, info);
+            effect = Effect::Started(place);
+        }
+        let Some(info) = info.filter(|_| absence.is_none()) else {
+            self.topics[index].partitions.clear();
+            return Ok(effect);
+        };
+        if saved.created_at != Some(info.created_at) {
+            if let Some(known) = saved.created_at {
+                let (seen, known) = (UnixMicros(info.created_at), UnixMicros(known));
+                let detail =
+                    format!("{name} was created at {seen}, the one that was read at {known}");
+                self.allow_restart(cx, reason::HISTORY_CHANGED, detail)?;
+                saved.partitions.clear();
+                self.topics[index].partitions.clear();
+            }
+            (saved.created_at, effect) = (Some(info.created_at), Effect::Moved);
+        }
+        let (topic, count) = (&mut self.topics[index], info.partitions.len());
+        if count < topic.partitions.len() {
+            report(cx, format!("{name} has {count} partitions left; unread messages are lost"));
+        }
+        let due = (cx.now.mono, 0);
+        topic.partitions.resize_with(count, || Partition::due_at(due));
+        topic.has_retention = info.may_have_removed_any(cx.now.wall);
+        if self.topics.iter().map(|it| it.partitions.len()).sum::<usize>() > MAX_PARTITIONS {
+            let detail = format!("more than {MAX_PARTITIONS} partitions; split the source");
+            return Err(SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail));
+        }
+        Ok(effect)
+    }
+
+    fn handle_polled(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &mut Position,
+        (topic, id, asked_at): (usize, u32, Millis),
+        polled: &Polled,
+    ) -> Result<Effect, SourceError> {
+        let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
+        let cursor = position.cursor(place, id);
+        let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
+        let records = match polled.scan(verify) {
+            Ok(records) => records,
+            // The messages before the bad one are delivered first.
+            Err(_) if self.partition(topic, id).narrow(cursor) => return Ok(Effect::None),
+            Err(error) => {
+                let detail = self.about(topic, id, &error.to_string());
+                return Err(SourceError::BadMessage(BAD_RECORD, detail));
+            }
+        };
+        self.polls += 1;
+        let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
+        let partition = self.partition(topic, id);
+        let outcome = partition.handle_reply(cursor, (polled, records), asked_at, has_retention);
+        if matches!(outcome, Outcome::Records(_) | Outcome::CaughtUp) {
+            partition.measure(polled, USUAL_REPLY);
+        }
+        if !matches!(outcome, Outcome::Short | Outcome::Again) {
+            partition.short_since = None;
+        }
+        let is_idle = matches!(outcome, Outcome::CaughtUp | Outcome::Vanished(_));
+        partition.due = (if is_idle { now + pause } else { now }, number);
+        if let Outcome::Records(records) = outcome {
+            let (records, bytes) = (records.into(), polled.body_len());
+            return Ok(Effect::Page(Page { topic, partition: id, records, bytes }));
+        }
+        let is_gap = matches!(outcome, Outcome::Expired(_));
+        let Some(moved) = self.apply_policy(cx, (topic, id), cursor, outcome)? else {
+            return Ok(Effect::None);
+        };
+        if is_gap {
+            position.expired = position.expired.saturating_add(moved.next - cursor.next);
+        }
+        position.topics[place].partitions.insert(id, moved);
+        Ok(Effect::Moved)
+    }
+
+    /// Where the cursor moves after a reply without usable messages.
+    fn apply_policy(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        cursor: Cursor,
+        outcome: Outcome,
+    ) -> Result<Option<Cursor>, SourceError> {
+        let next = cursor.next;
+        let lost = match outcome {
+            Outcome::Records(_) | Outcome::CaughtUp | Outcome::Again => return Ok(None),
+            Outcome::Begins(offset) => return Ok(Some(Cursor::reached(offset))),
+            Outcome::Hole(offset) => {
+                cx.warn(self.about(topic, id, &describe_hole(next, offset)));
+                return Ok(Some(Cursor::reached(offset)));
+            }
+            Outcome::Expired(earliest) => {
+                return self.skip_expired(cx, (topic, id), next, earliest).map(Some);
+            }
+            Outcome::Vanished(_) if cursor.basis == Basis::Earliest => return Ok(None),
+            Outcome::Vanished(end) => {
+                let why =
+                    format!("the log ends at {end}, but has no message from offset {next} on");
+                report(cx, self.about(topic, id, &why));
+                return Ok(None);
+            }
+            Outcome::Wrong(why) => {
+                let detail = self.about(topic, id, &why);
+                return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
+            }
+            Outcome::Short => {
+                let waited = cx.now.mono.since(self.wait(cx.now.mono, topic, id));
+                if waited < self.plan.reset_grace || self.may_lag == Some(true) {
+                    return Ok(None);
+                }
+                format!("the log no longer reaches offset {next}")
+            }
+            Outcome::Lost(why) => why,
+        };
+        self.allow_restart(cx, HISTORY_LOST, self.about(topic, id, &lost))?;
+        *self.partition(topic, id) = Partition::due_at((cx.now.mono, self.polls));
+        Ok(Some(Cursor::default()))
+    }
+
+    fn skip_expired(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        next: u64,
+        earliest: u64,
+    ) -> Result<Cursor, SourceError> {
+        let last = earliest - 1;
+        let why = format!("retention removed offsets {next} to {last} before they were copied");
+        let detail = self.about(topic, id, &why);
+        let end = self.partition(topic, id).end.map_or(0, |(end, _)| end);
+        let cursor = match (self.plan.on_offset_expired, self.plan.initial_offset) {
+            (OnOffsetExpired::Fail, _) => {
+                return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
+            }
+            (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => {
+                Cursor::reached(earliest)
+            }
+            (_, InitialOffset::Latest) => Cursor::reached(end.max(earliest)),
+            (_, InitialOffset::At(at)) => {
+                Cursor { next: at.max(earliest), basis: Basis::Configured }
+            }
+        };
+        report(cx, format!("offset_expired: {detail}; the copy continues at {}", cursor.next));
+        Ok(cursor)
+    }
+
+    /// Applies `on_history_changed`.
+    fn allow_restart(
+        &self,
+        cx: &mut SourceCtx<'_>,
+        reason: Reason,
+        detail: String,
+    ) -> Result<(), SourceError> {
+        if self.plan.on_history_changed == OnHistoryChanged::Fail {
+            return Err(SourceError::BadMessage(reason, detail));
+        }
+        report(cx, format!("{}: {detail}; the copy restarts at the first message", reason.code));
+        cx.request(Action::NewEpoch);
+        Ok(())
+    }
+
+    /// Delays a partition that seems too short, and returns since when it has. The topic is looked
+    /// up first, because it may have been replaced.
+    fn wait(&mut self, now: Millis, topic: usize, id: u32) -> Millis {
+        let pause = self.plan.retry_interval;
+        self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now + pause);
+        let partition = self.partition(topic, id);
+        partition.due = (now + pause, 1);
+        *partition.short_since.get_or_insert(now)
+    }
+
+    fn partition(&mut self, topic: usize, id: u32) -> &mut Partition {
+        &mut self.topics[topic].partitions[id as usize]
+    }
+
+    fn name(&self, topic: usize) -> &TopicName {
+        &self.plan.topics[topic].upstream
+    }
+
+    fn about(&self, topic: usize, id: u32, what: &str) -> String {
+        format!("{} partition {id}: {what}", self.name(topic))
+    }
+}
+
+/// Applies `initial_offset`. Partitions and topics that appear later begin at their first message.
+fn start(saved: &mut TopicPosition, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
+    (saved.is_started, saved.created_at) = (true, info.map(|info| info.created_at));
+    for row in info.iter().flat_map(|info| &info.partitions) {
+        saved.partitions.entry(row.id).or_insert(match plan.initial_offset {
+            InitialOffset::Earliest => {
+                Cursor { next: 0, basis: plan.start_time.map_or(Basis::Earliest, Basis::Since) }
+            }
+            InitialOffset::Latest => Cursor::reached(row.end()),
+            InitialOffset::At(next) => Cursor { next, basis: Basis::Configured },
+        });
+    }
+}
+
+pub(super) fn describe_hole(from: u64, to: u64) -> String {
+    format!("the server has no messages at offsets {from} to {}, as after a crash", to - 1)
+}
+
+/// Logs and counts a loss that does not stop the source.
+fn report(cx: &mut SourceCtx<'_>, text: String) {
+    cx.warn(text.clone());
+    cx.request(Action::CountError(text));
+}
+
+fn refusal(name: &TopicName, error: ServerError) -> SourceError {
+    if !error.is_unauthorized() {
+        return SourceError::Retry(reason::WAITING_UPSTREAM, format!("reading {name}: {error}"));
+    }
+    let [read, poll] =
+        [Right::ReadTopic, Right::Poll].map(|it| it.grant(&name.stream, &name.topic));
+    SourceError::Retry(reason::UNAUTHORIZED, format!("reading {name} needs {read}, and {poll}"))
+}

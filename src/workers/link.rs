@@ -1,0 +1,124 @@
+//! The thread that performs the requests of a routed mirror at its upstream, and decides nothing.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Port;
+use crate::batch::TopicName;
+use crate::config::RoutedMirrorPlan;
+use crate::iggy_wire::ServerError;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
+use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::driver::link::Link;
+use crate::shard::driver::resolve::{Resolver, ResolverThread};
+use crate::shard::driver::runtime::{IoDriver, Runtimes};
+use crate::shard::driver::wake::Listener;
+use crate::shard::event::{Failure, RequestError};
+use crate::shard::mailbox::{ChannelSender, Inbox, WorkerHandle, mailbox};
+use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
+
+/// The most that can wait is a close, one request, another close and the end.
+const CAPACITY: usize = 4;
+/// The wait before an answer is offered again to a full mailbox.
+const RESEND_AFTER: Duration = Duration::from_millis(1);
+
+/// A request, or `None` to end the thread.
+type Job = Option<LinkRequest>;
+
+/// Ends the thread when it is dropped.
+struct Handle(ChannelSender<Job>);
+
+impl Handle {
+    fn send(&self, job: Job) {
+        assert!(self.0.send(job).is_ok(), "the thread runs while the handle exists");
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // The thread is gone already if it has panicked.
+        let _ = self.0.send(None);
+    }
+}
+
+/// Starts the thread. It ends after the handle is dropped, and nothing waits for its last request.
+pub(super) fn start(plan: Arc<RoutedMirrorPlan>, port: Port) -> io::Result<WorkerHandle> {
+    let (sender, jobs, signal) = mailbox(CAPACITY)?;
+    let (started, outcome) = crossbeam_channel::bounded(1);
+    let thread = std::thread::Builder::new().name("tidegate-link".to_owned());
+    thread.spawn(move || {
+        let served = Runtimes::new(IoDriver::Epoll).build().and_then(|(mut runtime, _)| {
+            runtime.block_on(async {
+                let (link, listener) = prepare(&plan, signal)?;
+                let _ = started.send(Ok(()));
+                serve(link, listener, &jobs, &port).await;
+                Ok(())
+            })
+        });
+        let _ = started.try_send(served);
+    })?;
+    outcome.recv().map_err(io::Error::other)??;
+    let handle = Handle(sender);
+    Ok(Box::new(move |request| {
+        if let WorkerRequest::Link(request) = request {
+            handle.send(Some(*request));
+        }
+    }))
+}
+
+fn prepare(plan: &RoutedMirrorPlan, signal: UnixStream) -> io::Result<(Link, Listener)> {
+    let access = plan.access.iter().map(|access| (plan.from.key.clone(), access.clone()));
+    let resolver = Resolver::new(ResolverThread::for_clusters(&BTreeMap::from_iter(access))?)?;
+    Ok((Link::new(plan.from.clone(), resolver), Listener::new(signal)?))
+}
+
+async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<Job>, port: &Port) {
+    let mut unsent = None;
+    loop {
+        unsent = unsent.and_then(|event| port.send(event).err());
+        jobs.clear_bell();
+        match jobs.take() {
+            Some(Some(LinkRequest::Ask(request, limit))) => {
+                unsent = Some(event(link.ask_within(&request, limit).await.map(LinkAnswer::Reply)));
+            }
+            Some(Some(LinkRequest::FirstSince(TopicName { stream, topic }, partition, time))) => {
+                let answer = link.call(&Call::FirstSince { stream, topic, partition, time }).await;
+                unsent = Some(event(answer.map(|answer| match answer {
+                    Answer::Offset(offset) => LinkAnswer::Offset(offset),
+                    _ => LinkAnswer::Failed(UPSTREAM_PROTOCOL, "a reply without an offset".into()),
+                })));
+            }
+            Some(Some(LinkRequest::Close)) => link.close().await,
+            Some(None) => break,
+            None if unsent.is_some() => monoio::time::sleep(RESEND_AFTER).await,
+            None if listener.heard().await => {}
+            None => break,
+        }
+    }
+    link.close().await;
+}
+
+fn event(result: Result<LinkAnswer, RequestError>) -> WorkerEvent {
+    WorkerEvent::Link(Box::new(result.unwrap_or_else(failed)))
+}
+
+fn failed(error: RequestError) -> LinkAnswer {
+    let failure = match error {
+        RequestError::Unreachable(cause) => {
+            return LinkAnswer::Failed(cause.reason(UPSTREAM_UNREACHABLE), cause.to_string());
+        }
+        RequestError::Failed(failure) => failure,
+    };
+    let unreachable = |what| LinkAnswer::Failed(UPSTREAM_UNREACHABLE, format!("upstream {what}"));
+    match failure {
+        Failure::Refused(code) => LinkAnswer::Refused(ServerError { code }),
+        Failure::TooLarge { size } => LinkAnswer::TooLarge(size),
+        Failure::TimedOut => unreachable("gave no answer within request_timeout"),
+        Failure::Lost => unreachable("closed the connection"),
+        Failure::Malformed(why) => LinkAnswer::Failed(UPSTREAM_PROTOCOL, why),
+    }
+}
