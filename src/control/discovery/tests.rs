@@ -176,7 +176,8 @@ fn an_absence_is_a_deletion_after_reset_grace_until_the_topic_returns() {
 #[test]
 fn a_destination_has_one_writer_in_the_daemon() {
     let keys = format!(
-        "{ALL}on_bad_record = \"dead_letter\"\ndead_letter = {{ stream = \"s\", topic = \"dead\" }}\n\
+        "{ALL}on_bad_record = \"dead_letter\"\n\
+         dead_letter = {{ stream = \"s\", topic = \"dead\" }}\n\
          [sources.r]\nkind = \"random\"\nto = \"b\"\nstream = \"s\"\ntopic = \"routed\"\n"
     );
     let config = config("b", &keys);
