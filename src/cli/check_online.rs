@@ -4,21 +4,27 @@
 //! [`database`] does the same for each captured database. [`judge`] and [`routed`] compare the
 //! replies with the plan and the saved positions, without I/O. [`alias`] detects one server that is
 //! configured as two clusters. [`access`] reads the user's grants, and [`rights`] compares them
-//! with what each source needs.
+//! with what each source needs. [`selection`] expands the patterns of mirrors beforehand.
 
 mod access;
 mod alias;
+mod brief;
 mod database;
 mod files;
 mod iggy_routed;
 mod judge;
+pub(super) mod outlook;
 mod poller;
 mod rights;
 mod routed;
+mod selection;
 mod survey;
 
 use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
 
+use self::selection::Selected;
 use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
 pub use crate::compat::paths::cli_check_online::*;
@@ -26,6 +32,7 @@ use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::postgres_cdc::membership::Membership;
+use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -56,9 +63,9 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     };
     let surveyed = Runtimes::new(IoDriver::Epoll)
         .build()
-        .and_then(|(mut runtime, _)| runtime.block_on(Survey::take(plan, saved)));
-    let survey = match surveyed {
-        Ok(survey) => survey,
+        .and_then(|(mut runtime, _)| runtime.block_on(ask(plan, saved)));
+    let (selected, survey) = match surveyed {
+        Ok(answers) => answers,
         Err(error) => {
             return vec![Finding {
                 class: Class::Other,
@@ -70,10 +77,23 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         }
     };
     let mut findings = judge::clusters(&survey);
-    for (source, saved) in plan.mirrors.iter().zip(&mirrors) {
+    for ((listed, selected), mut saved) in plan.mirrors.iter().zip(&selected).zip(mirrors) {
+        // An unreachable cluster is reported once.
+        let is_reached =
+            [&listed.from, &listed.to].iter().all(|it| survey.reached(&it.key).is_some());
+        if has_patterns(plan, listed) && (is_reached || selected.failure.is_none()) {
+            findings.extend(selected.findings(listed));
+        }
+        let unused = selected.unused();
+        let is_known = |it: &FeedState| {
+            selected.failure.is_none() || listed.topics.iter().any(|of| of.upstream == it.upstream)
+        };
+        saved
+            .iter_mut()
+            .for_each(|all| all.retain(|it| is_known(it) && !unused.contains(&it.upstream)));
         let control =
-            files.control(&source.key).without_superseded(saved.as_deref().unwrap_or(&[]));
-        judge::source(source, &survey, saved.as_deref(), &control, running, &mut findings);
+            files.control(&listed.key).without_superseded(saved.as_deref().unwrap_or(&[]));
+        judge::source(&selected.plan, &survey, saved.as_deref(), &control, running, &mut findings);
     }
     for source in &plan.routed {
         findings.extend(poller::finding(source));
@@ -81,9 +101,34 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         findings.extend(iggy_routed::findings(source, &survey));
         findings.extend(routed::findings(source, &survey, running));
     }
-    findings.extend(rights::findings(plan, &survey));
-    findings.extend(alias::findings(plan, &survey));
-    join_notes(findings)
+    findings.extend(rights::findings(plan, &selected, &survey));
+    findings.extend(alias::findings(&expanded(plan, &selected), &survey));
+    brief::shorten(join_notes(findings))
+}
+
+fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {
+    !config.mirror_options(&mirror.key).selection.patterns.is_empty()
+}
+
+/// Expands the patterns of each mirror, and then surveys all topics.
+async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected>, Survey)> {
+    let mut selected = Vec::new();
+    for mirror in &config.mirrors {
+        selected.push(if has_patterns(config, mirror) {
+            let resolver = Resolver::new(ResolverThread::for_clusters(&config.access)?)?;
+            Selected::ask(config, mirror, resolver).await
+        } else {
+            Selected::listed(mirror)
+        });
+    }
+    let survey = Survey::take(&expanded(config, &selected), saved).await?;
+    Ok((selected, survey))
+}
+
+/// The configuration with these mirrors in place of its own.
+fn expanded(config: &Config, selected: &[Selected]) -> Config {
+    let mirrors = selected.iter().map(|it| Arc::new(it.plan.clone())).collect();
+    Config { mirrors, ..config.clone() }
 }
 
 /// Joins the notes that say the same about more than [`LISTED_TOPICS`] topics of one source.

@@ -20,6 +20,7 @@ pub mod loopback;
 mod manual;
 mod notify;
 mod outages;
+mod plan;
 mod plugin;
 mod remote;
 pub mod report;
@@ -92,6 +93,8 @@ enum LaterCommand {
     Completions(manual::CompletionsArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),
+    /// Show what the mirrors would create, change and copy; change nothing
+    Plan(plan::PlanArgs),
     /// Run a plug-in for the daemon
     #[command(hide = true)]
     PluginHost(plugin::HostArgs),
@@ -107,6 +110,7 @@ impl LaterCommand {
             Self::Config(command) => with_logs(level, command.json(), || command.run()),
             Self::Completions(args) => manual::completions(&args, command_line()).into(),
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
+            Self::Plan(args) => with_logs(level, args.json, || plan::run(&args)),
             Self::PluginHost(args) => plugin::host(&args, level),
             Self::Remote(command) => with_logs(level, command.json(), || command.run()),
             Self::Verify(args) => with_logs(level, args.json, || verify::run(&args)),

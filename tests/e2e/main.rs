@@ -16,6 +16,7 @@ mod http;
 mod iggy_connectors;
 mod mirror;
 mod monitoring;
+mod plan;
 mod plugin;
 mod pollers;
 mod polling;

@@ -1,5 +1,7 @@
 //! Compares the clusters' replies with the plan and the saved positions, without I/O.
 
+use std::collections::BTreeMap;
+
 use super::LISTED_TOPICS;
 use super::survey::{Answers, Log, Look, Survey, log_at};
 use crate::batch::TopicName;
@@ -107,25 +109,13 @@ pub(super) fn source(
     running: bool,
     findings: &mut Vec<Finding>,
 ) {
-    for topic in &source.topics {
-        let is_ours = |feed: &&FeedState| {
-            feed.upstream == topic.upstream && feed.downstream == topic.downstream
-        };
-        let entries = saved.map(|saved| saved.iter().filter(is_ours).collect());
-        let up = survey.reached(&source.from.key);
-        let down = survey.reached(&source.to.key);
-        let before = findings.len();
-        let mut judge = Judge { source, topic, up, down, entries, running, findings };
-        judge.all();
-        if judge.findings[before..].iter().all(|it| it.class == Class::Note) {
-            judge.saved_stops(control);
-        }
+    let mut by_topic = by_topic(saved.unwrap_or_default());
+    for name in &source.topics {
+        let entries = by_topic.remove(&(&name.upstream, &name.downstream)).unwrap_or_default();
+        topic(source, name, saved.map(|_| entries), (survey, control, running), findings);
     }
-    for feed in saved.into_iter().flatten() {
-        let is_planned = |topic: &TopicPlan| {
-            feed.upstream == topic.upstream && feed.downstream == topic.downstream
-        };
-        if feed.partition == 0 && !source.topics.iter().any(is_planned) {
+    for feed in by_topic.into_values().flatten() {
+        if feed.partition == 0 {
             let subject = format!("sources.{}", source.key);
             let seen = format!(
                 "a position is saved for {} to {}, which include does not list any more; it is \
@@ -135,6 +125,32 @@ pub(super) fn source(
             );
             findings.push(Finding::note(subject, seen));
         }
+    }
+}
+
+/// The entries by upstream and destination topic.
+pub(super) fn by_topic(saved: &[FeedState]) -> BTreeMap<(&TopicName, &TopicName), Vec<&FeedState>> {
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for feed in saved {
+        all.entry((&feed.upstream, &feed.downstream)).or_default().push(feed);
+    }
+    all
+}
+
+/// Checks one topic, whose positions are `entries`.
+pub(super) fn topic(
+    source: &MirrorPlan,
+    topic: &TopicPlan,
+    entries: Option<Vec<&FeedState>>,
+    (survey, control, running): (&Survey, &ControlState, bool),
+    findings: &mut Vec<Finding>,
+) {
+    let (up, down) = (survey.reached(&source.from.key), survey.reached(&source.to.key));
+    let before = findings.len();
+    let mut judge = Judge { source, topic, up, down, entries, running, findings };
+    judge.all();
+    if judge.findings[before..].iter().all(|it| it.class == Class::Note) {
+        judge.saved_stops(control);
     }
 }
 

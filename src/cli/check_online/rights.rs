@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use super::selection::Selected;
 use super::survey::{Look, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
 use crate::config::{
-    AdmissionMode, Config, DeliveryPlan, MirrorPlan, OnMissingUpstream, Partitions,
+    AdmissionMode, BadRecordPolicy, Config, DeliveryPlan, MirrorOptions, MirrorPlan,
+    OnMissingUpstream, Partitions,
 };
+use crate::control::provision::options::{Difference, differences};
 use crate::iggy_wire::grants::Right;
 
 /// One finding for each grant that a source lacks.
-pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
+pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, answers) in survey.clusters() {
         if answers.is_reached() && answers.broken_off.is_none() && answers.access.is_none() {
@@ -19,9 +22,15 @@ pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
             findings.push(Finding::note(format!("clusters.{key}"), seen.to_owned()));
         }
     }
-    for source in &plan.mirrors {
-        let mut needs = Needs::new(&source.key, survey);
+    for (listed, Selected { plan: source, .. }) in plan.mirrors.iter().zip(selected) {
+        let (mut needs, options) =
+            (Needs::new(&source.key, survey), plan.mirror_options(&source.key));
         needs.mirror(source);
+        needs.option_sync(listed, source, &options);
+        needs.later_topics(source, &options);
+        if let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record {
+            needs.dead_letters(source, topic);
+        }
         findings.extend(needs.findings);
     }
     for source in &plan.routed {
@@ -67,6 +76,65 @@ impl<'a> Needs<'a> {
         }
     }
 
+    /// Marks and consumer offsets need no more than reading a topic, but updates of options do.
+    fn option_sync(&mut self, listed: &MirrorPlan, plan: &MirrorPlan, options: &MirrorOptions) {
+        for topic in &plan.topics {
+            let up = self.look(&plan.from.key, &topic.upstream);
+            if let (Some(Look::Found(up)), Some(Look::Found(down))) =
+                (up, self.look(&plan.to.key, &topic.downstream))
+                && options.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
+            {
+                let before = self.findings.len();
+                let (action, instead) =
+                    ("update its options", ", or set sync_topic_options = false");
+                self.need(&plan.to.key, &topic.downstream, Right::ManageTopic, action, instead);
+                if !differences(up, down).iter().any(Difference::is_updatable) {
+                    self.warn_from(before);
+                }
+            }
+        }
+    }
+
+    /// The copies of the topics that a pattern will match later.
+    fn later_topics(&mut self, plan: &MirrorPlan, options: &MirrorOptions) {
+        let (before, to) = (self.findings.len(), &*plan.to.key);
+        for entry in options.selection.patterns.iter().filter(|_| plan.auto_create) {
+            let name = entry.plan(&entry.pattern.text()).downstream;
+            let right = match name.stream.ends_with('*') {
+                true => Right::CreateStream,
+                // The grants on a stream are known through its topics.
+                false if plan.topics.iter().any(|it| it.downstream.stream == name.stream) => {
+                    Right::CreateTopic
+                }
+                false => continue,
+            };
+            let instead = ", or create each copy by hand and set auto_create = false";
+            self.need(to, &name, right, "create the copies of new topics", instead);
+        }
+        self.warn_from(before);
+    }
+
+    fn dead_letters(&mut self, plan: &MirrorPlan, topic: &TopicName) {
+        let (to, subject) = (&*plan.to.key, format!("sources.{}: {topic}", self.source));
+        match self.look(to, topic) {
+            Some(Look::Refused(error)) => {
+                self.findings.push(super::judge::refused(subject, to, topic, *error, true));
+            }
+            Some(Look::Missing) if !plan.auto_create => self.findings.push(Finding {
+                class: Class::Other,
+                expected: "a topic for dead letters, since auto_create = false".to_owned(),
+                advice: "create it, or set auto_create = true".to_owned(),
+                ..Finding::note(subject, format!("does not exist on cluster {to}"))
+            }),
+            _ => self.destination(to, topic, plan.auto_create),
+        }
+    }
+
+    /// The latest findings concern something that may never happen.
+    fn warn_from(&mut self, first: usize) {
+        self.findings[first..].iter_mut().for_each(|finding| finding.class = Class::Warning);
+    }
+
     fn routed(&mut self, plan: &DeliveryPlan) {
         let (to, routing) = (&*plan.to.key, &plan.routing);
         for topic in plan.literals() {
@@ -86,9 +154,7 @@ impl<'a> Needs<'a> {
         let instead = ", or create every destination by hand and set auto_create = false";
         self.need(to, default, right, "create the destinations that messages name", instead);
         // No message may ever name a missing destination.
-        for finding in self.findings[before..].iter_mut() {
-            finding.class = Class::Warning;
-        }
+        self.warn_from(before);
     }
 
     fn destination(&mut self, cluster: &str, topic: &TopicName, auto_create: bool) {

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use super::access::Access;
 use super::database::{self, Database};
+use super::judge::by_topic;
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{ClusterPlan, Config, Partitions};
+use crate::config::{BadRecordPolicy, ClusterPlan, Config, Partitions};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::Membership;
@@ -159,14 +160,20 @@ pub(super) fn log_at(feed: &FeedState) -> LogAt {
 fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
     let mut all: BTreeMap<Arc<str>, Questions> = BTreeMap::new();
     for (source, saved) in plan.mirrors.iter().zip(saved) {
+        let by_topic = by_topic(saved.as_deref().unwrap_or_default());
+        // Patterns may select no topic yet.
+        all.entry(source.from.key.clone()).or_default();
+        let down = all.entry(source.to.key.clone()).or_default();
+        if let BadRecordPolicy::DeadLetter(topic) = &plan.mirror_options(&source.key).on_bad_record
+        {
+            down.topics.insert(topic.clone());
+        }
         for topic in &source.topics {
             let up = all.entry(source.from.key.clone()).or_default();
             up.topics.insert(topic.upstream.clone());
             let exact = source.partitions == Partitions::Preserve;
-            let entries = saved.iter().flatten().filter(|feed| {
-                exact && feed.upstream == topic.upstream && feed.downstream == topic.downstream
-            });
-            up.logs.extend(entries.map(log_at));
+            let entries = by_topic.get(&(&topic.upstream, &topic.downstream)).filter(|_| exact);
+            up.logs.extend(entries.into_iter().flatten().copied().map(log_at));
             let down = all.entry(source.to.key.clone()).or_default();
             down.topics.insert(topic.downstream.clone());
         }

@@ -18,6 +18,7 @@ mod link;
 pub(crate) mod mark;
 pub mod options;
 mod output;
+pub(crate) mod preview;
 mod records;
 mod round;
 #[cfg(test)]

@@ -1,0 +1,221 @@
+//! Works out what a start would do with each topic of a mirror, for `tidegate plan`. It only reads.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde::Serialize;
+
+use super::selection::Selected;
+use super::survey::{Look, SavedPositions, Survey, answer_of};
+use super::{expanded, judge, saved_of};
+use crate::batch::TopicName;
+use crate::cli::Exit;
+use crate::cli::report::Finding;
+use crate::config::{
+    Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
+    TopicPlan,
+};
+use crate::control::provision::options::{Difference, differences};
+use crate::control::provision::preview::{Preview, Start};
+use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::shard::driver::link::Link;
+use crate::shard::driver::resolve::{Resolver, ResolverThread};
+use crate::statefile::control::ControlState;
+use crate::statefile::{FeedState, StateFiles};
+
+/// What happens to a destination topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::cli) enum Action {
+    /// `check` has a finding that stops or delays the copy.
+    Blocked,
+    Create,
+    Grow,
+    Keep,
+}
+
+#[derive(Debug, Serialize)]
+pub(in crate::cli) struct OptionOutlook {
+    pub key: &'static str,
+    pub upstream: String,
+    pub destination: String,
+    /// The mirror gives the destination upstream's value.
+    pub changed: bool,
+}
+
+#[derive(Debug)]
+pub(in crate::cli) struct TopicOutlook {
+    pub name: TopicPlan,
+    pub action: Action,
+    pub problem: Option<String>,
+    /// The partitions that are created or added.
+    pub new_partitions: u32,
+    pub options: Vec<OptionOutlook>,
+    pub messages: u64,
+    /// An estimate from the topic's mean message size.
+    pub bytes: u64,
+}
+
+#[derive(Debug)]
+pub(in crate::cli) struct Outlook {
+    pub selected: Selected,
+    pub topics: Vec<TopicOutlook>,
+}
+
+/// Asks the clusters about one mirror. `running`: a daemon holds the state `files`.
+pub(in crate::cli) async fn ask(
+    config: &Config,
+    listed: &MirrorPlan,
+    files: &StateFiles,
+    running: bool,
+) -> Result<Outlook, (Exit, String)> {
+    let local = |error: std::io::Error| (Exit::Findings, format!("cannot connect: {error}"));
+    let peer = |why: String| (Exit::Peer, format!("source {}: {why}", listed.key));
+    let Some(saved) = saved_of(&listed.key, listed, files) else {
+        let why = "a state file is unreadable; `tidegate check` says what to do";
+        return Err((Exit::State, format!("source {}: {why}", listed.key)));
+    };
+    let resolver = ResolverThread::for_clusters(&config.access).and_then(Resolver::new);
+    let resolver: Rc<Resolver> = resolver.map_err(local)?;
+    let selected = Selected::ask(config, listed, resolver.clone()).await;
+    selected.failure.clone().map_or(Ok(()), |why| Err(peer(why)))?;
+    let alone = Config { routed: Vec::new(), ..expanded(config, std::slice::from_ref(&selected)) };
+    let positions = SavedPositions { mirrors: vec![Some(saved.clone())], ..Default::default() };
+    let survey = Survey::take(&alone, positions).await.map_err(local)?;
+    if let Some(finding) = judge::clusters(&survey).iter().find(|it| it.class.is_wrong()) {
+        return Err(peer(format!("{}: {}", finding.subject, finding.seen)));
+    }
+    let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
+    let control = files.control(&plan.key).without_superseded(&saved);
+    let preview = Preview::new(plan, &options, &control);
+    let by_topic = judge::by_topic(&saved);
+    let facts = Facts { plan, survey: &survey, control: &control, running };
+    let (mut topics, mut up) = (Vec::new(), Link::new(plan.from.clone(), resolver));
+    let mut failure = None;
+    for name in &plan.topics {
+        let entries = by_topic.get(&(&name.upstream, &name.downstream));
+        let entries = entries.map_or(&[][..], Vec::as_slice);
+        let is_discovered = !listed.topics.contains(name);
+        let syncs = options.sync_topic_options.unwrap_or(is_discovered);
+        let mut topic = facts.outlook(name, entries, syncs);
+        let info = facts.found(&plan.from.key, &name.upstream);
+        if let Some(info) = info.filter(|_| topic.action != Action::Blocked) {
+            let starts = match facts.starts_over(name, entries) {
+                true => BTreeMap::new(),
+                false => preview.starts(name, is_discovered, entries, info),
+            };
+            match uncopied(&mut up, &name.upstream, info, &starts).await {
+                Ok(messages) => (topic.messages, topic.bytes) = (messages, size(info, messages)),
+                Err(why) => {
+                    failure = Some(peer(why));
+                    break;
+                }
+            }
+        }
+        topics.push(topic);
+    }
+    up.close().await;
+    failure.map_or(Ok(Outlook { selected, topics }), Err)
+}
+
+struct Facts<'a> {
+    plan: &'a MirrorPlan,
+    survey: &'a Survey,
+    control: &'a ControlState,
+    running: bool,
+}
+
+impl<'a> Facts<'a> {
+    fn found(&self, cluster: &str, name: &TopicName) -> Option<&'a TopicInfo> {
+        match self.survey.reached(cluster)?.topics.get(name)? {
+            Look::Found(info) => Some(info),
+            _ => None,
+        }
+    }
+
+    fn sides(&self, name: &TopicPlan) -> (Option<&'a TopicInfo>, Option<&'a TopicInfo>) {
+        let (from, to) = (&self.plan.from.key, &self.plan.to.key);
+        (self.found(from, &name.upstream), self.found(to, &name.downstream))
+    }
+
+    /// Whether a policy copies everything again, because a topic is not the saved one.
+    fn starts_over(&self, name: &TopicPlan, entries: &[&FeedState]) -> bool {
+        let ((Some(up), down), Some(entry)) = (self.sides(name), entries.first()) else {
+            return false;
+        };
+        let is_replaced = entry.upstream_created_at != up.created_at;
+        let is_lost = down.is_none_or(|it| {
+            let is_purged = it.is_unwritten() && entries.iter().any(|it| it.counters.messages > 1);
+            it.created_at != entry.downstream_created_at || is_purged
+        });
+        let restarts = self.plan.on_history_changed == OnHistoryChanged::Restart;
+        let refills = self.plan.on_destination_lost == OnDestinationLost::Refill;
+        let is_allowed = (restarts || !is_replaced) && (refills || !is_lost);
+        (is_replaced || is_lost) && is_allowed && !entry.is_reversed(up.created_at)
+    }
+
+    /// Everything but the amounts.
+    fn outlook(&self, name: &TopicPlan, entries: &[&'a FeedState], syncs: bool) -> TopicOutlook {
+        let mut findings: Vec<Finding> = Vec::new();
+        let seen = (self.survey, self.control, self.running);
+        judge::topic(self.plan, name, Some(entries.to_vec()), seen, &mut findings);
+        let problem = findings.into_iter().find(|it| it.class.is_wrong());
+        let problem = problem.filter(|_| !self.starts_over(name, entries)).map(|it| {
+            let topic = it.subject.split_once(": ").map_or("", |(_, topic)| topic);
+            format!("{topic} {}", it.seen)
+        });
+        let (up, down) = self.sides(name);
+        let creates_upstream = self.plan.on_missing_upstream == OnMissingUpstream::Create;
+        let wanted = up.map_or(u32::from(creates_upstream), |it| it.partitions_count);
+        let (action, new_partitions) = match down.map(|it| it.partitions_count) {
+            _ if problem.is_some() => (Action::Blocked, 0),
+            None => (Action::Create, wanted),
+            Some(have) if have < wanted && self.plan.partitions == Partitions::Preserve => {
+                (Action::Grow, wanted - have)
+            }
+            Some(_) => (Action::Keep, 0),
+        };
+        let found = up.zip(down).map(|(up, down)| differences(up, down)).unwrap_or_default();
+        let option = |it: &Difference| OptionOutlook {
+            key: it.key,
+            upstream: it.readable(&it.upstream),
+            destination: it.readable(&it.destination),
+            changed: syncs && it.is_updatable() && problem.is_none(),
+        };
+        let options = found.iter().map(option).collect();
+        let name = name.clone();
+        TopicOutlook { name, action, problem, new_partitions, options, messages: 0, bytes: 0 }
+    }
+}
+
+/// The stored messages from each partition's start on. One without a start counts in full.
+async fn uncopied(
+    up: &mut Link,
+    name: &TopicName,
+    info: &TopicInfo,
+    starts: &BTreeMap<u32, Start>,
+) -> Result<u64, String> {
+    let mut sum = 0_u64;
+    for row in &info.partitions {
+        let start = match starts.get(&row.id) {
+            None => 0,
+            Some(Start::Offset(offset)) => *offset,
+            Some(Start::Time(time)) => {
+                let TopicName { stream, topic } = name.clone();
+                let call = Call::FirstSince { stream, topic, partition: row.id, time: *time };
+                match answer_of(up.call(&call).await)? {
+                    Ok(Answer::Offset(first)) => first.unwrap_or(row.end()),
+                    Ok(_) => return Err(format!("reading {name}: a reply of another kind")),
+                    Err(error) => return Err(format!("reading {name}: {error}")),
+                }
+            }
+        };
+        sum = sum.saturating_add(row.end().saturating_sub(start).min(row.messages_count));
+    }
+    Ok(sum)
+}
+
+fn size(info: &TopicInfo, messages: u64) -> u64 {
+    let bytes = u128::from(info.size) * u128::from(messages);
+    u64::try_from(bytes / u128::from(info.messages_count.max(1))).unwrap_or(u64::MAX)
+}

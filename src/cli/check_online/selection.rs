@@ -1,0 +1,190 @@
+//! Finds the topics that a mirror would copy, and those that it would leave out. It only reads.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use super::survey::answer_of;
+use crate::batch::TopicName;
+use crate::cli::report::{Class, Finding};
+use crate::cli::topics::{self, Refusal, Topics};
+use crate::config::selection::Selection;
+use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::control::discovery::LIST_REPLY_LIMIT;
+use crate::control::provision::mark::{self, Origin};
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request};
+use crate::shard::driver::link::Link;
+use crate::shard::driver::resolve::Resolver;
+use crate::shard::pipeline::conns::look_up;
+use crate::status::advice::Names;
+use crate::status::reason;
+
+/// A mirror whose patterns are expanded.
+#[derive(Debug)]
+pub(in crate::cli) struct Selected {
+    /// The listed topics, then the discovered ones.
+    pub plan: MirrorPlan,
+    pub excluded: Vec<TopicName>,
+    pub refused: Vec<Refusal>,
+    /// The topics whose messages came from the destination cluster, each with the explanation.
+    pub skipped: Vec<(TopicName, String)>,
+    /// The discovered topics with saved state that upstream no longer has.
+    pub deleted: Vec<TopicPlan>,
+    /// Why the lists are incomplete.
+    pub failure: Option<String>,
+}
+
+impl Selected {
+    /// The listed topics alone.
+    pub(super) fn listed(plan: &MirrorPlan) -> Selected {
+        let (excluded, refused, skipped, deleted, failure) = Default::default();
+        Selected { plan: plan.clone(), excluded, refused, skipped, deleted, failure }
+    }
+
+    pub(super) async fn ask(
+        config: &Config,
+        plan: &MirrorPlan,
+        resolver: Rc<Resolver>,
+    ) -> Selected {
+        let mut up = Link::new(plan.from.clone(), resolver.clone());
+        let mut down = Link::new(plan.to.clone(), resolver);
+        let mut selected = Selected::listed(plan);
+        selected.failure = selected.fill(config, &mut up, &mut down).await.err();
+        up.close().await;
+        down.close().await;
+        selected
+    }
+
+    async fn fill(
+        &mut self,
+        config: &Config,
+        up: &mut Link,
+        down: &mut Link,
+    ) -> Result<(), String> {
+        let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
+        // This comes first, so that a topic that is created meanwhile does not seem left out.
+        let mut left_out = matching(&options.selection, up).await?;
+        let Topics { plan, refused, deleted } = topics::discover(config, &self.plan, up).await?;
+        let taken = plan.topics.iter().map(|it| &it.upstream);
+        for name in taken.chain(refused.iter().map(|it| &it.upstream)) {
+            left_out.remove(name);
+        }
+        for name in left_out {
+            match options.selection.excludes(&name) {
+                true => self.excluded.push(name),
+                false => self.skipped.push((name, "has the name of a copy of this source".into())),
+            }
+        }
+        (self.refused, self.deleted) = (refused, deleted);
+        let mut copied = Vec::new();
+        for (index, topic) in plan.topics.into_iter().enumerate() {
+            match returning(&topic, index >= listed, up, down).await? {
+                Some(origin) => {
+                    let why = format!("is a copy of {origin} of cluster {}", self.plan.to.key);
+                    self.skipped.push((topic.upstream, why));
+                }
+                None => copied.push(topic),
+            }
+        }
+        self.plan.topics = copied;
+        Ok(())
+    }
+
+    /// The upstream topics whose saved positions are not in use, for a reason that is reported.
+    pub(super) fn unused(&self) -> BTreeSet<&TopicName> {
+        let deleted = self.deleted.iter().map(|it| &it.upstream);
+        deleted.chain(self.skipped.iter().map(|(name, _)| name)).collect()
+    }
+
+    /// What `check` says about the patterns. `listed` is the plan before their expansion.
+    pub(super) fn findings(&self, listed: &MirrorPlan) -> Vec<Finding> {
+        let source = format!("sources.{}", self.plan.key);
+        if let Some(why) = &self.failure {
+            let advice = match why.split_once("the user lacks ") {
+                Some((_, grant)) => format!("grant {grant}, or list the topics by name"),
+                None => "check again; if it stays, see the server's log and load".to_owned(),
+            };
+            let expected = "a list of the topics that include matches".to_owned();
+            return vec![Finding {
+                class: Class::Peer,
+                expected,
+                advice,
+                ..Finding::note(source, why)
+            }];
+        }
+        let about =
+            |topic: &TopicName, seen: &str| Finding::note(format!("{source}: {topic}"), seen);
+        let added = self.plan.topics.iter().filter(|it| !listed.topics.contains(it)).count();
+        let seen = format!("its patterns select {added} topics; `tidegate plan` lists them");
+        let class = if added == 0 { Class::Warning } else { Class::Note };
+        let mut findings = vec![Finding { class, ..Finding::note(&source, seen) }];
+        findings.extend(self.refused.iter().map(|it| Finding {
+            class: Class::Other,
+            expected: match it.reason.code == reason::TOO_MANY_TOPICS.code {
+                true => "at most max_topics matching topics".to_owned(),
+                false => "a valid name of the copy that no other topic has".to_owned(),
+            },
+            advice: Names::default().with("topic", &it.upstream).fill(it.reason.advice),
+            ..about(&it.upstream, &format!("is not copied: {}", it.why))
+        }));
+        let skipped = self.skipped.iter();
+        findings
+            .extend(skipped.map(|(name, why)| about(name, &format!("is not copied: it {why}"))));
+        let gone = "was deleted upstream; its copy and its position are kept";
+        findings.extend(self.deleted.iter().map(|it| about(&it.upstream, gone)));
+        findings
+    }
+}
+
+/// The topics that a pattern of `include` matches, whatever `exclude` says. Refused lists are left
+/// out: discovery reports those that it needs.
+async fn matching(selection: &Selection, up: &mut Link) -> Result<BTreeSet<TopicName>, String> {
+    let patterns = || selection.patterns.iter().map(|it| &it.pattern);
+    let mut list =
+        async |request: Request| answer_of(up.ask_within(&request, LIST_REPLY_LIMIT).await);
+    let mut streams: BTreeSet<String> =
+        patterns().filter_map(|it| it.stream.literal()).map(str::to_owned).collect();
+    if patterns().any(|it| it.stream.literal().is_none())
+        && let Ok(Reply::Streams(all)) = list(Request::Streams).await?
+    {
+        let names = all.into_iter().map(|it| it.name);
+        streams.extend(names.filter(|name| patterns().any(|it| it.stream.matches(name))));
+    }
+    let mut found = BTreeSet::new();
+    for stream in streams {
+        if let Ok(Reply::Topics(all)) =
+            list(Request::Topics { stream: stream.as_str().into() }).await?
+        {
+            let names = all.iter().map(|it| TopicName::new(&stream, &it.name));
+            found.extend(names.filter(|name| patterns().any(|it| it.matches(name))));
+        }
+    }
+    Ok(found)
+}
+
+/// The topic of the destination cluster that this one is marked as a copy of. For a listed topic,
+/// only its own destination counts.
+async fn returning(
+    topic: &TopicPlan,
+    is_discovered: bool,
+    up: &mut Link,
+    down: &mut Link,
+) -> Result<Option<Origin>, String> {
+    let call =
+        Call::Groups { stream: topic.upstream.stream.clone(), topic: topic.upstream.topic.clone() };
+    let Ok(Answer::Groups(groups)) = answer_of(up.call(&call).await)? else { return Ok(None) };
+    for origin in mark::origins(groups.iter().map(|it| &*it.name)) {
+        let name = match origin.name() {
+            _ if origin.has_name(&topic.downstream) => topic.downstream.clone(),
+            _ if !is_discovered => continue,
+            Some(name) => name,
+            None => return Ok(Some(origin)),
+        };
+        if let Ok(Reply::Topic(Some(info))) = answer_of(down.ask(&look_up(&name)).await)?
+            && origin.is(&name, info.created_at)
+        {
+            return Ok(Some(origin));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,232 @@
+//! `tidegate plan`: what each mirror would create, change and copy. It changes nothing, and reads
+//! the state directory without the lock, so it can run beside a daemon.
+
+use std::cmp::Reverse;
+use std::path::PathBuf;
+
+use clap::Args;
+use indicatif::{HumanBytes, HumanCount};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::check_online::outlook::{self, Action, Outlook, TopicOutlook};
+use super::statedir::{self, StateDirError};
+use super::{Exit, report};
+use crate::batch::TopicName;
+use crate::config::Config;
+use crate::shard::driver::runtime::{IoDriver, Runtimes};
+use crate::statefile::StateFiles;
+use crate::status::advice::is_unprintable;
+
+/// The rows of each list that are printed without `--all`.
+const MAX_ROWS: usize = 50;
+
+#[derive(Debug, Args)]
+pub(super) struct PlanArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Show only this mirror
+    #[arg(long, value_name = "SOURCE")]
+    source: Option<String>,
+    /// Print every topic, not only the first 50 of each list
+    #[arg(long)]
+    all: bool,
+    /// Print the whole plan as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Totals {
+    topics: usize,
+    create: usize,
+    grow: usize,
+    change_options: usize,
+    blocked: usize,
+    refused: usize,
+    skipped: usize,
+    excluded: usize,
+    messages: u64,
+    bytes: u64,
+}
+
+pub(super) fn run(args: &PlanArgs) -> Exit {
+    let config = match Config::load(&args.config) {
+        Ok(config) => config,
+        Err(errors) => return report::fail_config(args.json, &errors),
+    };
+    let mirrors = match ask(&config, args.source.as_deref()) {
+        Ok(mirrors) => mirrors,
+        Err((exit, why)) => return report::fail(args.json, exit, &why),
+    };
+    let totals = Totals::of(&mirrors);
+    if args.json {
+        let sources: Vec<Value> = mirrors.iter().map(source_json).collect();
+        report::out(&json!({"sources": sources, "totals": totals}).to_string());
+    } else {
+        let most = if args.all { usize::MAX } else { MAX_ROWS };
+        mirrors.iter().for_each(|mirror| report::out(&source_text(mirror, most)));
+        if mirrors.len() > 1 {
+            report::out(&format!("total: {}", totals.text()));
+        }
+    }
+    if totals.blocked + totals.refused == 0 { Exit::Ok } else { Exit::Findings }
+}
+
+fn ask(config: &Config, source: Option<&str>) -> Result<Vec<Outlook>, (Exit, String)> {
+    let all = config.mirrors.iter();
+    let chosen: Vec<_> =
+        all.clone().filter(|it| source.is_none_or(|key| *it.key == *key)).collect();
+    if chosen.is_empty() {
+        let keys: Vec<&str> = all.map(|it| &*it.key).collect();
+        let why = match source.filter(|_| !keys.is_empty()) {
+            Some(key) => format!("{key:?} is not a mirror; the mirrors are: {}", keys.join(", ")),
+            None => "the configuration has no mirror; `tidegate check` covers other sources".into(),
+        };
+        return Err((Exit::Usage, why));
+    }
+    let dir = &config.daemon.state_dir;
+    let files = match statedir::read(dir) {
+        Err(StateDirError::Missing(_)) => StateFiles::default(),
+        files => files.map_err(|error| (Exit::State, error.to_string()))?,
+    };
+    let running = statedir::holder(dir).is_some();
+    let built = Runtimes::new(IoDriver::Epoll).build();
+    let (mut runtime, _) = built.map_err(|it| (Exit::Findings, format!("cannot start: {it}")))?;
+    chosen
+        .into_iter()
+        .map(|it| runtime.block_on(outlook::ask(config, it, &files, running)))
+        .collect()
+}
+
+impl Totals {
+    fn of(mirrors: &[Outlook]) -> Totals {
+        let mut sum = Totals::default();
+        for Outlook { selected, topics } in mirrors {
+            let count = |action| topics.iter().filter(|it| it.action == action).count();
+            sum.topics += topics.len();
+            sum.create += count(Action::Create);
+            sum.grow += count(Action::Grow);
+            sum.blocked += count(Action::Blocked);
+            sum.refused += selected.refused.len();
+            sum.skipped += selected.skipped.len();
+            sum.excluded += selected.excluded.len();
+            for topic in topics {
+                sum.change_options += usize::from(topic.options.iter().any(|it| it.changed));
+                sum.messages = sum.messages.saturating_add(topic.messages);
+                sum.bytes = sum.bytes.saturating_add(topic.bytes);
+            }
+        }
+        sum
+    }
+
+    fn text(&self) -> String {
+        let counts = [
+            (self.create, "to create"),
+            (self.grow, "to grow"),
+            (self.change_options, "with options to change"),
+            (self.blocked, "blocked"),
+            (self.refused, "refused"),
+            (self.skipped, "skipped"),
+            (self.excluded, "excluded"),
+        ];
+        let mut parts = vec![format!("{} selected", self.topics)];
+        parts.extend(counts.iter().filter(|it| it.0 > 0).map(|(n, what)| format!("{n} {what}")));
+        let (messages, bytes) = (HumanCount(self.messages), HumanBytes(self.bytes));
+        format!("{}; {messages} messages to copy, about {bytes}", parts.join(", "))
+    }
+}
+
+fn action_name(action: Action) -> &'static str {
+    match action {
+        Action::Blocked => "blocked",
+        Action::Create => "create",
+        Action::Grow => "grow",
+        Action::Keep => "keep",
+    }
+}
+
+/// The topics that are not copied, by kind, each with the explanation.
+fn left_out(mirror: &Outlook) -> [(&'static str, Vec<(&TopicName, &str)>); 4] {
+    let it = &mirror.selected;
+    [
+        ("refused", it.refused.iter().map(|it| (&it.upstream, &*it.why)).collect()),
+        ("skipped", it.skipped.iter().map(|(name, why)| (name, &**why)).collect()),
+        ("deleted", it.deleted.iter().map(|it| (&it.upstream, "its copy is kept")).collect()),
+        ("excluded", it.excluded.iter().map(|name| (name, "exclude matches it")).collect()),
+    ]
+}
+
+fn source_json(mirror: &Outlook) -> Value {
+    let name = |it: &TopicName| json!({"stream": &*it.stream, "topic": &*it.topic});
+    let topic = |it: &TopicOutlook| {
+        json!({
+            "upstream": name(&it.name.upstream),
+            "downstream": name(&it.name.downstream),
+            "action": action_name(it.action),
+            "problem": it.problem,
+            "new_partitions": it.new_partitions,
+            "options": it.options,
+            "messages": it.messages,
+            "bytes": it.bytes,
+        })
+    };
+    let (plan, totals) = (&mirror.selected.plan, Totals::of(std::slice::from_ref(mirror)));
+    let mut object = json!({"key": &*plan.key, "from": &*plan.from.key, "to": &*plan.to.key});
+    object["topics"] = mirror.topics.iter().map(topic).collect();
+    for (kind, list) in left_out(mirror) {
+        object[kind] = list.iter().map(|it| json!({"upstream": name(it.0), "why": it.1})).collect();
+    }
+    object["totals"] = json!(totals);
+    object
+}
+
+fn source_text(mirror: &Outlook, most: usize) -> String {
+    let plan = &mirror.selected.plan;
+    let mut text = format!("{}: {} -> {}\n", plan.key, plan.from.key, plan.to.key);
+    let more = |count: usize, what: &str| match count.saturating_sub(most) {
+        0 => String::new(),
+        more => format!("{more} more {what}; --all shows them\n"),
+    };
+    let mut topics: Vec<_> = mirror.topics.iter().collect();
+    topics.sort_by_key(|it| (it.action, it.options.is_empty(), Reverse(it.bytes)));
+    let rows: Vec<_> = topics.iter().take(most).map(|it| row(it)).collect();
+    if !rows.is_empty() {
+        let head = ["ACTION", "UPSTREAM", "DESTINATION", "MESSAGES", "~SIZE", "DETAILS"];
+        text += &(report::table(&head, &rows) + &more(topics.len(), "topics"));
+    }
+    for (kind, list) in left_out(mirror) {
+        for (name, why) in list.iter().take(most) {
+            text += &(one_line(&format!("{kind}: {name}: {why}")) + "\n");
+        }
+        text += &more(list.len(), kind);
+    }
+    text + &format!("{}: {}", plan.key, Totals::of(std::slice::from_ref(mirror)).text())
+}
+
+fn row(topic: &TopicOutlook) -> Vec<String> {
+    let mut details: Vec<String> = topic.problem.iter().cloned().collect();
+    if topic.new_partitions > 0 {
+        details.push(format!("partitions +{}", topic.new_partitions));
+    }
+    details.extend(topic.options.iter().map(|it| match it.changed {
+        true => format!("{} {} -> {}", it.key, it.destination, it.upstream),
+        false => format!("{} stays {} (upstream {})", it.key, it.destination, it.upstream),
+    }));
+    let cells = [
+        action_name(topic.action).to_owned(),
+        topic.name.upstream.to_string(),
+        topic.name.downstream.to_string(),
+        topic.messages.to_string(),
+        HumanBytes(topic.bytes).to_string(),
+        details.join(", "),
+    ];
+    cells.iter().map(|cell| one_line(cell)).collect()
+}
+
+/// A name from a server must not start a line of its own.
+fn one_line(text: &str) -> String {
+    let show = |c: char| if is_unprintable(c) { c.escape_default().to_string() } else { c.into() };
+    text.chars().map(show).collect()
+}
