@@ -19,6 +19,7 @@ use crate::shard::snapshot::{
 use crate::status::Condition;
 use crate::status::advice::{Advisor, Names};
 use crate::status::lag::LagFigures;
+use crate::status::offsets::OffsetFigures;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -157,6 +158,8 @@ pub(crate) struct SourceOverview {
     /// What `condition` is about: a partition, a topic, or empty for the whole source.
     pub subject: String,
     pub findings: Vec<SourceFinding>,
+    /// Set if the mirror syncs consumer offsets.
+    pub offsets: Option<OffsetFigures>,
     /// The feeds of a mirror, by topic and partition.
     pub feeds: Vec<FeedView>,
     /// The feed of a routed source, once it has reported.

@@ -85,11 +85,13 @@ impl Deriver {
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
+        let mut all_offsets = Vec::new();
         let mut all_lag_times = LagTimes::default();
         let mut all_lags = HashMap::new();
-        for ShardStatus { shard: mut snapshot, routed, lag_times, lags } in statuses {
+        for ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags } in statuses {
             all_lags.extend(lags);
             all_lag_times.merge(lag_times);
+            all_offsets.extend(offsets.figures);
             let number = snapshot.shard;
             let feeds = std::mem::take(&mut snapshot.feeds);
             shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
@@ -108,6 +110,8 @@ impl Deriver {
         }
         let mut sources = sources.list;
         for source in &mut sources {
+            let offsets = all_offsets.iter().filter(|(key, _)| *key == source.info.key);
+            source.offsets = offsets.map(|(_, it)| *it).max_by_key(|it| it.rounds);
             self.derive_source(now, source);
             let is_complete = has_all_topics(source);
             source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
@@ -251,6 +255,7 @@ impl SourceList {
             info,
             subject: String::new(),
             findings: Vec::new(),
+            offsets: None,
             feeds: Vec::new(),
             routed: None,
             lag_as_of: None,

@@ -100,6 +100,7 @@ impl Collector for Exposition {
         super::lag::encode(&self.view, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::metrics::encode(&self.view, &mut out)?;
+        super::offsets::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
         self.encode_process(&mut out)
     }

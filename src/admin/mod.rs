@@ -20,6 +20,7 @@ mod derive;
 mod lag;
 mod ledger;
 mod metrics;
+mod offsets;
 mod process;
 pub(crate) mod report;
 mod routed_metrics;

@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
+use super::offsets::OffsetsReport;
 use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::shard::snapshot::SourceFinding;
@@ -116,6 +117,8 @@ pub(super) struct SourceReport {
     capture: Option<CaptureReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     routed: Option<RoutedReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer_offsets: Option<OffsetsReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -283,6 +286,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
         condition: source.into(),
         subject: source.subject.clone(),
         totals: totals_report(source),
+        consumer_offsets: source.offsets.map(OffsetsReport::from),
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),

@@ -251,6 +251,7 @@ impl From<&View> for Overview {
                 condition,
                 subject,
                 findings,
+                offsets: None,
                 feeds,
                 routed,
                 lag_as_of: None,

@@ -67,6 +67,7 @@ pub(super) fn snapshot(ShardStatus { shard, routed, .. }: ShardStatus) -> ShardS
 impl From<ShardSnapshot> for ShardStatus {
     fn from(mut shard: ShardSnapshot) -> ShardStatus {
         let routed = shard.captures.drain(..).map(RoutedSnapshot::from).collect();
-        ShardStatus { shard, routed, lag_times: Default::default(), lags: Default::default() }
+        let (offsets, lag_times, lags) = Default::default();
+        ShardStatus { shard, offsets, routed, lag_times, lags }
     }
 }

@@ -21,6 +21,7 @@ pub(crate) mod import;
 pub(crate) mod large_slot;
 mod machine;
 pub(crate) mod mirror_feeds;
+pub(crate) mod offsets;
 mod pauses;
 pub(crate) mod placement;
 pub(crate) mod provision;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::backlog::{self, Backlogs};
 use super::mirror_feeds::MirrorFeeds;
+use super::offsets::{self, task::OffsetSync};
 use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
@@ -43,6 +44,7 @@ pub(crate) struct Source {
     feeds: RefCell<MirrorFeeds>,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
+    pub(super) offsets: Option<OffsetSync>,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
     /// The task has sessions to log out before the process ends.
@@ -61,6 +63,7 @@ impl Source {
         first_topic: usize,
     ) -> Source {
         Source {
+            offsets: options.sync_consumer_offsets.map(OffsetSync::new),
             plan,
             options,
             first_topic,
@@ -101,10 +104,20 @@ impl Source {
         self.update(|provisioner| provisioner.rest(now, paused));
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused.get()
+    }
+
+    /// Whether any task of the source has a session to end.
+    pub(super) fn has_sessions(&self) -> bool {
+        self.needs_logout.get() || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
+    }
+
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
         let mut findings = self.findings.borrow().clone();
         findings.extend(self.machine.borrow().iter().flat_map(Provisioner::findings));
         findings.extend(self.save_problem.borrow().clone());
+        findings.extend(self.offsets.as_ref().and_then(|it| it.finding(&self.plan.key)));
         findings
     }
 
@@ -158,6 +171,7 @@ impl Source {
             feeds.handle_report(feed.id);
         }
         self.save_records(control, machine);
+        self.offsets.iter().for_each(|it| it.handle_status(&self.plan.key, status));
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));
@@ -211,6 +225,7 @@ pub(crate) async fn run(
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     source.machine.replace(Some(machine));
+    monoio::spawn(offsets::task::run(control.clone(), source.clone()));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
     while !source.ending.is_set() {
@@ -248,7 +263,7 @@ pub(crate) async fn run(
 /// Waits, for at most [`LOGOUT_GRACE`], until the tasks of a drained daemon have logged out.
 pub(crate) async fn await_logouts(control: &Control) {
     let deadline = control.clock.now().mono + LOGOUT_GRACE;
-    let is_pending = || control.mirrors.borrow().iter().any(|source| source.needs_logout.get());
+    let is_pending = || control.mirrors.borrow().iter().any(|source| source.has_sessions());
     while is_pending() && control.clock.now().mono < deadline {
         monoio::time::sleep(Duration::from_millis(1)).await;
     }

@@ -303,7 +303,7 @@ pub(super) fn check_node_count(nodes: usize) -> Result<(), WireError> {
     Ok(())
 }
 
-fn primary(body: &[u8]) -> Result<Node, WireError> {
+pub(super) fn primary(body: &[u8]) -> Result<Node, WireError> {
     let (route, _) = PollRoutingResponse::decode(body).map_err(cold("partition primary"))?;
     Ok(node(route.primary))
 }

@@ -147,6 +147,10 @@ pub(crate) enum Query {
     Topics(WireIdentifier),
     /// The reply begins with the topic's id and creation time.
     Topic(WireIdentifier, WireIdentifier),
+    /// Only on 0.9: where to store this offset. See [`super::management::offset_route`].
+    OffsetRoute(Bytes),
+    /// Only on 0.9: lets the connection use the memberships of the session in a route.
+    Attach(Bytes),
 }
 
 impl Query {
@@ -163,6 +167,8 @@ impl Query {
 
     fn code_and_body(&self) -> (u32, Bytes) {
         match self {
+            Query::OffsetRoute(key) => (codes::GET_CONSUMER_OFFSET_ROUTING_CODE, key.clone()),
+            Query::Attach(session) => (codes::ATTACH_CONSUMER_SESSION_CODE, session.clone()),
             Query::Me => (codes::GET_ME_CODE, Bytes::new()),
             Query::User(id) => (codes::GET_USER_CODE, WireIdentifier::numeric(*id).to_bytes()),
             Query::Stream(stream) => (codes::GET_STREAM_CODE, stream.to_bytes()),

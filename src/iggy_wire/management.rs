@@ -4,7 +4,6 @@
 //!
 //! ```text
 //! groups        stream | topic            → { id:4 partitions:4 members:4 name:1+n } to the end
-//! sync          stream | topic | group    → generation:8 | count:4 | count x partition:4
 //! get offset    02 group | stream | topic | 01 partition:4  → partition:4 current:8 stored:8
 //! store offset  the same | offset:8 | ack 01
 //! update, 0.9   stream | topic | name:1+n | options
@@ -18,12 +17,13 @@ use iggy_binary_protocol::requests::system::OPTIONS_SCOPE_TOPIC;
 use iggy_binary_protocol::{KIND_CONSUMER_GROUP, WirePollingStrategy, codes};
 
 use super::blob::BATCH_HEADER_LEN;
-use super::command::{Polled, Reply, Request, TopicOption};
+use super::command::{Node, Polled, Reply, Request, TopicOption};
 use super::decode::{self, Expect, outcome};
 use super::dialect::Dialect;
 use super::encode::{self, Draft, Envelope, Outgoing, command_code, head, topic_options};
 use super::error::{ServerError, WireError};
 use super::frame::{OP_NON_REPLICATED, ReplyHeader};
+use super::grants::Query;
 use super::layout::{Reader, put_name, put_short};
 use super::v010::{self, Context, PollLimits, Stamps};
 use crate::time::UnixMicros;
@@ -56,8 +56,6 @@ pub(crate) enum Call {
     JoinGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
     /// "Not a member" is 5006.
     LeaveGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
-    /// → [`Answer::Assigned`].
-    SyncGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
     /// → [`Answer::Offset`]: the last message that the group has processed. Needs no membership.
     GroupOffset { stream: Arc<str>, topic: Arc<str>, group: Arc<str>, partition: u32 },
     /// Only the member that owns the partition may store, and only the offset of a message that
@@ -81,8 +79,6 @@ pub(crate) enum Answer {
     Plain(Reply),
     Done,
     Groups(Vec<GroupInfo>),
-    /// The partitions that this session owns; `None` if it is not a member.
-    Assigned(Option<Vec<u32>>),
     Offset(Option<u64>),
 }
 
@@ -100,7 +96,6 @@ pub(crate) enum Expected {
     /// The result section of this operation.
     Done(u8),
     Groups,
-    Assigned,
     StoredOffset,
     FirstOffset,
 }
@@ -122,12 +117,21 @@ impl Call {
             Call::DeleteGroup { .. } => Expected::Done(OP_DELETE_GROUP),
             Call::JoinGroup { .. } => Expected::Done(OP_JOIN_GROUP),
             Call::LeaveGroup { .. } => Expected::Done(OP_LEAVE_GROUP),
-            Call::SyncGroup { .. } => Expected::Assigned,
             Call::GroupOffset { .. } => Expected::StoredOffset,
             Call::StoreGroupOffset { .. } => Expected::Done(OP_STORE_OFFSET),
             Call::UpdateTopic { .. } => Expected::Done(OP_UPDATE_TOPIC),
             Call::FirstSince { .. } => Expected::FirstOffset,
         }
+    }
+
+    /// The query for the node of a 0.9 cluster that takes this call, if it stores an offset.
+    pub fn route_query(&self) -> Option<Query> {
+        let Call::StoreGroupOffset { stream, topic, group, partition, .. } = self else {
+            return None;
+        };
+        let mut key = BytesMut::new();
+        put_offset_key(&mut key, (stream, topic), group, *partition).ok()?;
+        Some(Query::OffsetRoute(key.freeze()))
     }
 
     /// The frame for server 0.9.
@@ -158,11 +162,10 @@ impl Call {
             }
             Call::DeleteGroup { stream, topic, group }
             | Call::JoinGroup { stream, topic, group }
-            | Call::LeaveGroup { stream, topic, group }
-            | Call::SyncGroup { stream, topic, group } => {
+            | Call::LeaveGroup { stream, topic, group } => {
                 put_topic(&mut body, stream, topic)?;
                 put_name(&mut body, "group name", group)?;
-                if self.is_read() { codes::SYNC_CONSUMER_GROUP_CODE } else { 0 }
+                0
             }
             Call::GroupOffset { stream, topic, group, partition } => {
                 put_offset_key(&mut body, (stream, topic), group, *partition)?;
@@ -185,6 +188,13 @@ impl Call {
         };
         Ok(Draft::new(self.expected().operation(), code, body))
     }
+}
+
+/// Decodes the reply to [`Call::route_query`]: the primary, and the query that attaches a
+/// connection there to the session that asked.
+pub(crate) fn offset_route(body: &[u8]) -> Result<(Node, Query), WireError> {
+    let session = Reader::new(body).bytes(32, "session of a route")?;
+    Ok((decode::primary(body)?, Query::Attach(Bytes::copy_from_slice(session))))
 }
 
 fn put_topic(body: &mut BytesMut, stream: &str, topic: &str) -> Result<(), WireError> {
@@ -237,10 +247,9 @@ impl From<Expect> for Expected {
 
 impl Expected {
     /// The kinds of reply that [`Expect`] does not have.
-    pub const MANAGED: [Expected; 5] = [
+    pub const MANAGED: [Expected; 4] = [
         Expected::Done(OP_STORE_OFFSET),
         Expected::Groups,
-        Expected::Assigned,
         Expected::StoredOffset,
         Expected::FirstOffset,
     ];
@@ -266,7 +275,6 @@ impl Expected {
             Expected::Done(OP_STORE_OFFSET) => "store consumer offset",
             Expected::Done(_) => "change consumer group",
             Expected::Groups => "consumer groups",
-            Expected::Assigned => "sync consumer group",
             Expected::StoredOffset => "consumer offset",
             Expected::FirstOffset => "poll by time",
         }
@@ -293,7 +301,6 @@ impl Expected {
             }
             Expected::Done(_) => |_| Ok(Answer::Done),
             Expected::Groups => groups,
-            Expected::Assigned => assigned,
             Expected::StoredOffset => stored_offset,
         };
         match outcome(header, body)? {
@@ -318,17 +325,6 @@ fn groups(payload: &[u8]) -> Result<Answer, WireError> {
         groups.push(GroupInfo { name: text.to_owned(), members });
     }
     Ok(Answer::Groups(groups))
-}
-
-fn assigned(payload: &[u8]) -> Result<Answer, WireError> {
-    if payload.is_empty() {
-        return Ok(Answer::Assigned(None));
-    }
-    let mut rest = Reader::new(payload);
-    rest.u64("group generation")?;
-    let count = rest.u32("assigned partition count")?;
-    let partitions = (0..count).map(|_| rest.u32("assigned partition"));
-    Ok(Answer::Assigned(Some(partitions.collect::<Result<_, _>>()?)))
 }
 
 fn stored_offset(payload: &[u8]) -> Result<Answer, WireError> {

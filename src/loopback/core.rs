@@ -225,7 +225,8 @@ impl Core {
     /// A peer connected to this node.
     pub fn connect_to(&mut self, node: usize, peer: String) -> u64 {
         self.last_connection += 1;
-        self.connections.insert(self.last_connection, Connection { node, peer, bound: None });
+        self.connections
+            .insert(self.last_connection, Connection { node, peer, bound: None, parent: None });
         self.last_connection
     }
 

@@ -267,7 +267,8 @@ impl Core {
         }
         let topic = self.topic(target.stream, target.topic)?;
         let (id, _, group) = topic.groups.entry(&consumer.id)?;
-        let assigned = group.assigned(call.connection, topic.width())?;
+        let parent = self.connections.get(&call.connection).and_then(|it| it.parent);
+        let assigned = group.assigned(parent.unwrap_or(call.connection), topic.width())?;
         let partition = asked.or(assigned.first().copied()).filter(|id| assigned.contains(id))?;
         Some((ConsumerKey::group(id), Target { partition, ..target }))
     }

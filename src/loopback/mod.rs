@@ -19,6 +19,8 @@ mod control;
 pub mod core;
 pub mod faults;
 pub mod frame;
+#[cfg(test)]
+mod groups;
 mod hub;
 mod in_process;
 mod inbound;

@@ -49,7 +49,7 @@ impl Core {
     }
 
     /// `Ok(None)` is an empty body: done, or nothing there.
-    fn ask(&self, call: &Call, body: &[u8]) -> Result<Option<Bytes>, u32> {
+    fn ask(&mut self, call: &Call, body: &[u8]) -> Result<Option<Bytes>, u32> {
         let release = self.settings.flavour == Flavour::Release && self.nodes.knows_routes();
         let answer = match call.head.code {
             codes::PING_CODE => None,
@@ -71,7 +71,9 @@ impl Core {
             codes::GET_CONSUMER_GROUP_CODE => self.group_row(&decode(body)?),
             codes::GET_CONSUMER_GROUPS_CODE => Some(self.group_rows(&decode(body)?).to_bytes()),
             codes::SYNC_CONSUMER_GROUP_CODE => self.assignment(&decode(body)?, call),
-            codes::ATTACH_CONSUMER_SESSION_CODE if release => None,
+            codes::ATTACH_CONSUMER_SESSION_CODE if release => {
+                self.share_memberships(call, body).map(|()| None)?
+            }
             codes::GET_POLL_ROUTING_CODE | codes::GET_CONSUMER_OFFSET_ROUTING_CODE if release => {
                 Some(self.routing(call, body)?.to_bytes())
             }

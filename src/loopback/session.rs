@@ -5,12 +5,13 @@
 
 use std::collections::VecDeque;
 
+use iggy_binary_protocol::requests::system::AttachConsumerSessionRequest;
 use iggy_binary_protocol::requests::users::{LoginRegisterRequest, LoginRegisterWithPatRequest};
 use iggy_binary_protocol::{
     ClientVersionInfo, EvictionReason, WireDecode, WireEncode, WireName, is_protocol_compatible,
 };
 
-use super::answer::{Answer, Call, local_status};
+use super::answer::{Answer, Call, INVALID_COMMAND, local_status};
 use super::core::Core;
 use super::frame::{Frame, RequestHead};
 use super::nodes::NOT_ACCEPTED;
@@ -25,6 +26,8 @@ pub(super) struct Connection {
     pub peer: String,
     /// `None` until the login.
     pub bound: Option<Bound>,
+    /// On 0.9, the connection whose group memberships this one uses.
+    pub parent: Option<u64>,
 }
 
 /// Who a connection is logged in as.
@@ -198,6 +201,17 @@ impl Core {
             true => self.bound(connection).map_or(0, |bound| bound.session),
             false => connection,
         }
+    }
+
+    /// Lets the connection use the memberships of another session of its user.
+    pub(super) fn share_memberships(&mut self, call: &Call, body: &[u8]) -> Result<(), u32> {
+        let asked = AttachConsumerSessionRequest::decode_from(body).map_err(|_| INVALID_COMMAND)?;
+        let user = self.bound(call.connection).map(|bound| bound.user);
+        let is_it = |it: Bound| it.session == asked.session && Some(it.user) == user;
+        let parent = self.sessions.get(&asked.client_id).map(|session| session.connection);
+        let parent = parent.filter(|it| self.bound(*it).is_some_and(is_it)).ok_or(NOT_ACCEPTED)?;
+        self.connections.entry(call.connection).and_modify(|it| it.parent = Some(parent));
+        Ok(())
     }
 
     pub(super) fn leave_groups(&mut self, member: u64) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::{FeedId, Gap, Repeat, SourceKey, TopicName};
+use crate::batch::{FeedId, Gap, OffsetMap, Repeat, SourceKey, TopicName};
 pub use crate::compat::paths::shard_snapshot::*;
 pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
@@ -20,6 +20,7 @@ use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{self, Advisor, Names};
 use crate::status::lag::LagFigures;
+use crate::status::offsets::OffsetFigures;
 use crate::status::reason;
 pub use crate::status::{Condition, Status};
 
@@ -28,10 +29,30 @@ pub use crate::status::{Condition, Status};
 pub(crate) struct ShardStatus {
     /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
     pub shard: ShardSnapshot,
+    pub offsets: OffsetStatus,
     pub routed: Vec<RoutedSnapshot>,
     pub lag_times: LagTimes,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
     pub lags: HashMap<FeedId, LagFigures>,
+}
+
+/// What a report carries for and about the sync of consumer offsets.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OffsetStatus {
+    /// From the shard, for the control thread: the feeds that have a position.
+    pub maps: FeedMaps,
+    /// From the control thread, for status.
+    pub figures: Vec<(SourceKey, OffsetFigures)>,
+}
+
+pub(crate) type FeedMaps = BTreeMap<FeedId, FeedMap>;
+
+/// The offset map of a feed, at the moment of its [`FeedSnapshot`].
+#[derive(Clone, Debug)]
+pub(crate) struct FeedMap {
+    pub map: OffsetMap,
+    /// The creation times of the upstream and the destination topic.
+    pub created_at: (u64, u64),
 }
 
 /// For each source, the time up to which the lag of all its feeds counts everything that upstream

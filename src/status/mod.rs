@@ -2,6 +2,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod lag;
+pub(crate) mod offsets;
 pub(crate) mod reason;
 pub(crate) mod requests;
 

@@ -116,6 +116,10 @@ reasons! {
     FOREIGN_NODE = Running "foreign_node",
         "correct the address that the cluster's nodes advertise, or name every node in addresses; \
          meanwhile the configured addresses are used";
+    /// The last round could not sync the offsets of some consumer group.
+    OFFSETS_NOT_SYNCED = Running "offsets_not_synced",
+        "give the user the grant that the detail names, or correct its other cause; messages are \
+         copied all the same, and the offsets are retried by themselves";
     /// No longer reported: any number of partitions runs within `max_buffered_bytes`.
     BUFFERS_SHORT = Running "buffers_short", "raise max_buffered_bytes, or lower shards";
     /// The destination closes the connection on large sends, so they are kept smaller.

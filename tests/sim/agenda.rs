@@ -22,6 +22,8 @@ pub enum Owner {
     Shard(u16),
     /// The control thread's work for a source, by number.
     Control(usize),
+    /// The sync of consumer offsets.
+    Offsets,
 }
 
 /// A scheduled event.

@@ -46,6 +46,8 @@ pub struct Daemon {
     pub shards: Vec<Shard>,
     pub control: Control,
     pub wires: Wires,
+    /// For the sync of consumer offsets, which takes them.
+    pub offset_events: Vec<Event>,
     /// What sources have sent to their workers. The model of each worker takes its own.
     pub worker_requests: Vec<WorkerRequest>,
 }
@@ -73,7 +75,14 @@ impl Daemon {
         };
         let all = (0..shards).map(shard).collect();
         let control = Control::start(world, &plan, shards);
-        Daemon { plan, shards: all, control, wires: Wires::default(), worker_requests: Vec::new() }
+        Daemon {
+            plan,
+            shards: all,
+            control,
+            wires: Wires::default(),
+            offset_events: Vec::new(),
+            worker_requests: Vec::new(),
+        }
     }
 
     /// Kills the process. Its sent requests are still in flight.
@@ -126,6 +135,7 @@ impl Daemon {
                 let feeds = || shards.iter().flat_map(|s| s.pipeline.snapshot(clock)).collect();
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
+            Due::News(Owner::Offsets, event) => self.offset_events.push(event),
             Due::AddRouted(shard, source) => {
                 self.shards[usize::from(shard)].add_routed(world, source);
             }

@@ -24,6 +24,7 @@ mod file_system;
 mod invariants;
 mod memory;
 mod newer;
+mod offsets;
 mod oracle;
 mod poll;
 mod postgres;

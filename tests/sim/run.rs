@@ -15,6 +15,7 @@ use crate::sim::daemon::{Daemon, Shard};
 use crate::sim::faults::{self, Fault};
 use crate::sim::file::Logs;
 use crate::sim::invariants;
+use crate::sim::offsets::{Consumers, Task};
 use crate::sim::oracle;
 use crate::sim::poll;
 use crate::sim::random::Generator;
@@ -68,6 +69,7 @@ pub struct Sim {
     senders: Option<Senders>,
     plan: Arc<Config>,
     logs: Option<Logs>,
+    consumers: Option<Consumers>,
     /// When a poll was damaged last.
     damaged_at: Option<u64>,
     /// Steps since time passed.
@@ -76,7 +78,15 @@ pub struct Sim {
 
 /// Runs a seed; panics where something is wrong.
 pub fn run(seed: u64, is_told: bool) -> Figures {
-    let mut sim = Sim::new(seed, is_told);
+    play(Sim::new(seed, is_told))
+}
+
+/// The same with consumer groups, whose offsets the daemon syncs.
+pub fn run_with_consumers(seed: u64, is_told: bool) {
+    play(Sim { consumers: Some(Consumers::new(seed)), ..Sim::new(seed, is_told) });
+}
+
+fn play(mut sim: Sim) -> Figures {
     sim.start();
     sim.await_first_listing();
     sim.strike_early();
@@ -86,11 +96,13 @@ pub fn run(seed: u64, is_told: bool) -> Figures {
             break;
         }
         sim.act();
+        sim.consumers.iter_mut().for_each(|it| it.act(&mut sim.world, &sim.topics, &sim.lines));
         let pause = [0, 5, 5, 50, 400, 3000][sim.rng.usize(0..6)];
         let pause = sim.rng.u64(0..=pause);
         sim.run_for(pause);
     }
     sim.rest();
+    sim.rest_consumers();
     Figures { lists: sim.world.lists, slots: sim.world.slots, ..sim.figures }
 }
 
@@ -132,6 +144,7 @@ impl Sim {
             senders,
             plan,
             logs,
+            consumers: None,
             damaged_at: None,
             at_once: 0,
         }
@@ -143,6 +156,7 @@ impl Sim {
         self.world.story.tell(|| format!("the daemon starts with {shards} shards"));
         let tight = self.scenario.tight_part(shards, self.plan.routed.len());
         self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards, tight));
+        self.consumers.iter_mut().for_each(|it| it.task = Task::new());
     }
 
     /// The process is gone at once.
@@ -262,7 +276,11 @@ impl Sim {
     /// Lets the next thing happen unless that is later than `end`.
     fn step(&mut self, end: u64) -> bool {
         let later = self.answer_later();
-        let wake = self.daemon.as_ref().map_or(u64::MAX, Daemon::wake).min(later);
+        let mut wake = self.daemon.as_ref().map_or(u64::MAX, Daemon::wake).min(later);
+        if let Some(consumers) = &mut self.consumers {
+            consumers.observe(&mut self.world, &self.topics, &self.lines);
+            wake = self.daemon.as_ref().map_or(wake, |_| wake.min(consumers.task.wake()));
+        }
         let next = self.world.agenda.next_at().unwrap_or(u64::MAX).min(wake);
         if next > end {
             self.world.pass_to(end);
@@ -289,6 +307,10 @@ impl Sim {
         let Some(daemon) = &mut self.daemon else { return true };
         let turns = daemon.turn(&mut self.world);
         self.senders.iter_mut().for_each(|it| it.turn(&mut self.world, daemon));
+        if let Some(consumers) = &mut self.consumers {
+            consumers.task.turn(&mut self.world, daemon);
+            consumers.check(&mut self.world, &self.topics, &self.lines);
+        }
         self.figures.steps += turns;
         self.logs.iter_mut().for_each(|it| it.turn(&mut self.world, daemon));
         let seen =
@@ -352,6 +374,20 @@ impl Sim {
             {
                 assert!(self.step(end), "shard {shard} keeps {bytes} bytes at rest");
             }
+        }
+    }
+
+    /// Every consumer group must come to its exact place at the destination.
+    fn rest_consumers(&mut self) {
+        self.consumers.iter().for_each(|it| it.stop(&mut self.world, &self.topics, &self.lines));
+        let end = self.world.agenda.now() + PATIENCE / 4;
+        while let Some(consumers) = &self.consumers
+            && let feeds = self.feeds()
+            && let Some(why) =
+                consumers.inexact(&mut self.world, (&self.topics, &self.lines), &feeds)
+        {
+            assert!(self.world.agenda.now() < end, "{why}");
+            self.run_for(500);
         }
     }
 

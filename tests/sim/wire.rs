@@ -9,8 +9,9 @@ use bytes::Bytes;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
+use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::session::Outgoing;
-use crate::iggy_wire::{Request, SendTo};
+use crate::iggy_wire::{Reply, Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
 use crate::shard::client::{
@@ -80,6 +81,8 @@ pub struct Wires {
     links: BTreeMap<u64, Link>,
     memories: Vec<((Owner, usize), Memory)>,
     last: u64,
+    /// To the one call of the offset sync. It outlives the connection, as its event does.
+    answer: Option<Answer>,
 }
 
 impl Wires {
@@ -142,6 +145,21 @@ impl Wires {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
             link.client.request(now(world), (ticket, request), limit, timeout);
         });
+    }
+
+    /// Sends a call of the offset sync; [`Wires::take_answer`] follows its event.
+    pub fn call(&mut self, world: &mut World, to: (Owner, ConnId), call: &Call, timeout: Duration) {
+        let Some(number) = self.find(to.0, to.1) else {
+            let lost = Event::Replied { ticket: Ticket(0), result: Err(Failure::Lost) };
+            return world.agenda.later(0, Agendum::News(to.0, lost));
+        };
+        self.drive(world, number, |link, world| {
+            link.client.call(now(world), (Ticket(0), call.clone()), 1 << 20, timeout);
+        });
+    }
+
+    pub fn take_answer(&mut self) -> Answer {
+        self.answer.take().expect("a reply has its answer")
     }
 
     /// Starts or cancels a wait of a shard.
@@ -231,6 +249,11 @@ impl Wires {
         let Some(link) = self.links.get_mut(&number) else { return };
         act(link, world);
         while let Some(output) = link.client.poll_output() {
+            if link.owner == Owner::Offsets
+                && let Output::Event(Event::Replied { ticket, result: Ok(reply) }) = &output
+            {
+                self.answer = Some(link.client.take_answer(*ticket, Reply::clone(reply)));
+            }
             link.perform(world, output);
         }
         let due = link.client.poll_timeout();

@@ -132,10 +132,16 @@ pub(super) fn read(
         section.choice("on_bad_record", &[("fail", ())], &["skip", "dead_letter"]);
         MirrorOptions::default()
     };
+    let partitions = policy(section, "partitions", &partitions);
+    if partitions == Partitions::Balanced && options.sync_consumer_offsets.is_some() {
+        let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
+        let advice = "remove one of them: balanced offsets do not correspond to upstream's";
+        section.fail("sync_consumer_offsets", words(seen, "partitions = \"preserve\"", advice));
+    }
     // The fields that may return early come last, so that every key is checked.
     let plan = MirrorPlan {
         initial_offset: initial_offset.unwrap_or(InitialOffset::Earliest),
-        partitions: policy(section, "partitions", &partitions),
+        partitions,
         auto_create: section.boolean_or("auto_create", true),
         retry_interval,
         max_retry_interval,

@@ -3,7 +3,7 @@
 use iggy_binary_protocol::requests::consumer_offsets::StoreConsumerOffsetRequest;
 use iggy_binary_protocol::requests::topics::UpdateTopicRequest;
 use iggy_binary_protocol::responses::consumer_groups::{
-    ConsumerGroupResponse, GetConsumerGroupsResponse, SyncConsumerGroupResponse,
+    ConsumerGroupResponse, GetConsumerGroupsResponse,
 };
 use iggy_binary_protocol::responses::consumer_offsets::ConsumerOffsetResponse;
 use iggy_binary_protocol::{WireDecode, WireEncode, WireName};
@@ -47,13 +47,10 @@ fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
             name: WireName::new(info.name.as_str()).unwrap(),
         };
         let listed = GetConsumerGroupsResponse { groups: infos.iter().map(row).collect() };
-        let owned: Vec<u32> = (0..rng.usize(..9)).map(|_| rng.u32(..)).collect();
-        let synced = SyncConsumerGroupResponse { generation: 4, partitions: owned.clone() };
         let stored_offset = rng.u64(..);
         let stored = ConsumerOffsetResponse { partition_id: 1, current_offset: 2, stored_offset };
         for (expected, body, answer) in [
             (Expected::Groups, listed.to_bytes(), Answer::Groups(infos.clone())),
-            (Expected::Assigned, synced.to_bytes(), Answer::Assigned(Some(owned))),
             (Expected::StoredOffset, stored.to_bytes(), Answer::Offset(Some(stored_offset))),
         ] {
             assert_eq!(format!("{:?}", decoded(expected, &body).unwrap()), format!("{answer:?}"));
@@ -68,7 +65,6 @@ fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
 #[test]
 fn an_empty_reply_means_that_there_is_nothing() {
     assert!(matches!(decoded(Expected::Groups, &[]), Ok(Answer::Groups(all)) if all.is_empty()));
-    assert!(matches!(decoded(Expected::Assigned, &[]), Ok(Answer::Assigned(None))));
     assert!(matches!(decoded(Expected::StoredOffset, &[]), Ok(Answer::Offset(None))));
     assert!(matches!(decoded(Expected::FirstOffset, &[0; 16]), Ok(Answer::Offset(None))));
 }

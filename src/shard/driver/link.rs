@@ -6,6 +6,7 @@
 //! must report the same nodes. Otherwise it belongs to another cluster, and requests would act on
 //! the wrong one.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -15,8 +16,9 @@ use super::conn::{Conn, Dial};
 use super::queue::EventQueue;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
+use crate::iggy_wire::decode::MOST_NODES;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::client::Memory;
 use crate::shard::cluster::nodes::{address_of, next_after};
@@ -47,6 +49,8 @@ pub struct Link {
     /// A leader that the cluster named and that could not be reached.
     unreachable: Option<Arc<str>>,
     ticket: u64,
+    /// On 0.9, the links that store offsets at other nodes, by address.
+    attached: BTreeMap<Arc<str>, Link>,
 }
 
 impl Link {
@@ -69,6 +73,7 @@ impl Link {
             roster: Vec::new(),
             unreachable: None,
             ticket: 0,
+            attached: BTreeMap::new(),
         }
     }
 
@@ -90,9 +95,37 @@ impl Link {
     pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, RequestError> {
         let limit =
             if matches!(call, Call::FirstSince { .. }) { MESSAGE_LIMIT } else { REPLY_LIMIT };
-        let reply = self.send(call.clone(), limit).await?;
+        let reply = self.send(call.clone(), limit).await;
+        if matches!(reply, Err(RequestError::Failed(Failure::Refused(ServerError::NOT_ACCEPTED))))
+            && let Some(stored) = self.store_at_primary(call).await
+        {
+            return stored;
+        }
+        let reply = reply?;
         let conn = self.conn.as_ref().ok_or(RequestError::Failed(Failure::Lost))?;
         Ok(conn.take_answer(Ticket(self.ticket), reply))
+    }
+
+    /// On 0.9 only the metadata leader takes a join, and only the partition's primary a store. A
+    /// connection to the primary therefore borrows this session's membership. `None` if the
+    /// cluster names no other node; its edge releases never do.
+    async fn store_at_primary(&mut self, call: &Call) -> Option<Result<Answer, RequestError>> {
+        let query = call.route_query().filter(|_| !self.needs_logout())?;
+        let (primary, attach) = offset_route(&self.query(&query).await.ok()?).ok()?;
+        let place = self.place.as_ref()?;
+        let address = address_of(&primary, place).filter(|address| !place.is(address))?;
+        if self.attached.len() >= MOST_NODES && !self.attached.contains_key(&address) {
+            self.attached.pop_first()?.1.hang_up().await;
+        }
+        let link = Link::to(self.cluster.clone(), self.resolver.clone(), Some(address.clone()));
+        let link = self.attached.entry(address).or_insert(link);
+        let stored = async {
+            link.ask(&Request::Ping).await?;
+            link.query(&attach).await?;
+            link.send(call.clone(), REPLY_LIMIT).await.map(|_| Answer::Done)
+        };
+        // The cluster is reachable, and its other primaries may be.
+        Some(stored.await).filter(|it| !matches!(it, Err(RequestError::Unreachable(_))))
     }
 
     async fn send(&mut self, call: Call, limit: u32) -> Result<Reply, RequestError> {
@@ -174,6 +207,13 @@ impl Link {
 
     /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
+        while let Some((_, mut link)) = self.attached.pop_first() {
+            link.hang_up().await;
+        }
+        self.hang_up().await;
+    }
+
+    async fn hang_up(&mut self) {
         if let Some(conn) = self.conn.take()
             && self.end(conn).await == ConnError::Closed
         {

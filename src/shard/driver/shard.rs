@@ -44,7 +44,8 @@ use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
 use crate::shard::routed::RoutedSpec;
 use crate::shard::snapshot::{
-    CaptureSnapshot, FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus,
+    CaptureSnapshot, FeedMaps, FeedSnapshot, LagTimes, OffsetStatus, RoutedSnapshot, ShardSnapshot,
+    ShardStatus,
 };
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::{Millis, Now};
@@ -79,6 +80,11 @@ pub trait Decide {
     #[doc(hidden)]
     fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
         self.captures(now).into_iter().map(RoutedSnapshot::from).collect()
+    }
+    /// The offset map of each mirror feed.
+    #[doc(hidden)]
+    fn offset_maps(&self) -> FeedMaps {
+        FeedMaps::new()
     }
     /// The time up to which the lag of each source counts everything upstream.
     #[doc(hidden)]
@@ -128,6 +134,9 @@ impl Decide for Pipeline {
     }
     fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
         Pipeline::routed(self, now)
+    }
+    fn offset_maps(&self) -> FeedMaps {
+        self.feeds.offset_maps()
     }
     fn lag_times(&self, now: Now) -> LagTimes {
         self.feeds.lag_times(now)
@@ -473,7 +482,9 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         };
         self.longest = Duration::ZERO;
         let (routed, lag_times) = (self.decide.routed(now), self.decide.lag_times(now));
-        let status = ShardStatus { shard: snapshot, routed, lag_times, lags: Default::default() };
+        let offsets = OffsetStatus { maps: self.decide.offset_maps(), figures: Vec::new() };
+        let status =
+            ShardStatus { shard: snapshot, offsets, routed, lag_times, lags: Default::default() };
         let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 

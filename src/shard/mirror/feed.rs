@@ -17,13 +17,13 @@ use super::resume::Resume;
 use super::stop::{OpenStop, doubt_of};
 use super::watch::Watched;
 use super::{oversize, send};
-use crate::batch::SourceKey;
+use crate::batch::{FeedId, SourceKey};
 use crate::iggy_wire::Reply;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, FeedSpec, ToControl};
 use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::{Conns, Purpose, Waiter};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
 use crate::statefile::control::Doubt;
 use crate::status::reason::{self, Reason};
@@ -499,6 +499,12 @@ impl Feed {
         // Nothing is appended to a deleted topic.
         let for_ever = self.parts.history.is_deleted.then_some(Millis::NEVER);
         (&self.parts.plan.key, for_ever.or(self.parts.reader.end_as_of()))
+    }
+
+    pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {
+        let (map, entry) = (self.parts.ledger.map().clone(), self.parts.ledger.started()?);
+        let created_at = (entry.upstream_created_at, entry.downstream_created_at);
+        Some((self.parts.id, FeedMap { map, created_at }))
     }
 
     pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {

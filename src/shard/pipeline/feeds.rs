@@ -8,7 +8,7 @@ use crate::shard::event::{ConnError, ConnId};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::LagTimes;
+use crate::shard::snapshot::{FeedMaps, LagTimes};
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::time::{Millis, Now};
@@ -156,6 +156,10 @@ impl Feeds {
 
     pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
         self.routed.iter().copied()
+    }
+
+    pub fn offset_maps(&self) -> FeedMaps {
+        self.mirrors().filter_map(Feed::offset_map).collect()
     }
 
     pub fn lag_times(&self, now: Now) -> LagTimes {

@@ -16,6 +16,7 @@ mod holes;
 mod lag;
 mod limits;
 mod nodes;
+mod offsets;
 mod outage;
 mod patterns;
 mod refusals;

@@ -72,6 +72,8 @@ fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
     assert_eq!(options.max_bytes_per_second, Some(2 << 20));
     assert_eq!(options.start_time, Some(Timestamp(1_000_000_000)));
     assert_eq!(options.sync_consumer_offsets.map(|every| every.as_secs()), Some(10));
+    let balanced = "sync_consumer_offsets = true\npartitions = \"balanced\"";
+    refuses(&format!("{ALL}\n{balanced}"), "balanced offsets do not correspond");
     refuses(&format!("{ALL}\n{keys}"), "add dead_letter");
     refuses(&format!("{ALL}\n{letters}"), "nothing goes there");
     refuses(&format!("{ALL}\ninitial_offset = \"2026-02-30T00:00:00Z\""), "RFC 3339");

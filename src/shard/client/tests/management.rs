@@ -40,10 +40,7 @@ fn only_a_member_stores_an_offset_and_anybody_reads_it() {
         };
         assert!(matches!(call!(rig, CreateGroup { group: "g".into() }), Ok(Answer::Done)));
         assert!(matches!(store(&mut rig, 1), Err(Failure::Refused(5009))));
-        assert!(matches!(call!(rig, SyncGroup { group: "g".into() }), Ok(Answer::Assigned(None))));
         call!(rig, JoinGroup { group: "g".into() }).unwrap();
-        let assigned = call!(rig, SyncGroup { group: "g".into() });
-        assert!(matches!(assigned, Ok(Answer::Assigned(Some(all))) if all == [0, 1, 2]));
         let joined = [GroupInfo { name: "g".into(), members: 1 }];
         assert!(matches!(call!(rig, Groups {}), Ok(Answer::Groups(all)) if all == joined));
         assert!(matches!(store(&mut rig, 3), Err(Failure::Refused(4100))));

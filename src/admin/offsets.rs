@@ -1,0 +1,57 @@
+//! The sync of consumer offsets, in `/status` and `/metrics`.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::board::Overview;
+use super::metrics::Out;
+use super::report::rfc3339;
+use crate::status::offsets::{OffsetCounts, OffsetFigures};
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct OffsetsReport {
+    groups_synced: u64,
+    groups_behind: u64,
+    groups_active: u64,
+    groups_failed: u64,
+    offsets_stored: u64,
+    last_round: Option<String>,
+}
+
+impl From<OffsetFigures> for OffsetsReport {
+    fn from(figures: OffsetFigures) -> OffsetsReport {
+        OffsetsReport {
+            groups_synced: figures.groups.synced,
+            groups_behind: figures.groups.behind,
+            groups_active: figures.groups.active,
+            groups_failed: figures.groups.failed,
+            offsets_stored: figures.stored,
+            last_round: figures.completed_at.map(rfc3339),
+        }
+    }
+}
+
+/// A source that does not sync offsets has no series.
+pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+    let sources = || view.sources.iter().filter_map(|it| Some((&*it.info.key, it.offsets?)));
+    let groups = sources().flat_map(|(source, figures)| {
+        let OffsetCounts { synced, behind, active, failed } = figures.groups;
+        [("synced", synced), ("behind", behind), ("active", active), ("failed", failed)]
+            .map(|(state, count)| ([("source", source), ("state", state)], count as f64))
+    });
+    out.gauge("tidegate_mirror_consumer_groups", "Consumer groups of the last round", groups)?;
+    out.counter(
+        "tidegate_mirror_consumer_offsets_stored",
+        "Consumer offsets stored at the destination",
+        sources().map(|(source, it)| ([("source", source)], it.stored)),
+    )?;
+    let seconds = |(source, it): (_, OffsetFigures)| {
+        Some(([("source", source)], it.completed_at? as f64 / 1e6))
+    };
+    out.gauge(
+        "tidegate_mirror_consumer_offsets_round_timestamp_seconds",
+        "End of the last complete round of the offset sync",
+        sources().filter_map(seconds),
+    )
+}

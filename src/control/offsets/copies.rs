@@ -1,0 +1,106 @@
+//! What a mirror has copied of each partition, and the translation of a consumer's offset.
+
+use std::collections::BTreeMap;
+
+use crate::batch::{MAX_PIECES, OffsetMap, target};
+use crate::config::TopicPlan;
+use crate::shard::snapshot::{FeedMap, FeedSnapshot};
+use crate::statefile::FeedState;
+use crate::status::Status;
+
+/// The copied partitions of one mirror.
+#[derive(Debug, Default)]
+pub(crate) struct Copies(BTreeMap<TopicPlan, BTreeMap<u32, Option<Copied>>>);
+
+/// One partition at one moment. Everything below `position` is acked.
+#[derive(Clone, Debug)]
+pub(super) struct Copied {
+    pub epoch: u64,
+    pub position: u64,
+    pub map: OffsetMap,
+    /// The creation times of the upstream and the destination topic.
+    pub created_at: (u64, u64),
+}
+
+/// Where a consumer belongs at the destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Translated {
+    /// The offset to store. `None`: the consumer begins with the destination's first message.
+    Exact(Option<u64>),
+    /// The consumer is ahead of the copy, and this is the copy's last offset.
+    Capped(Option<u64>),
+    /// The map begins at this upstream offset, and the consumer is before it.
+    Unmapped(u64),
+}
+
+impl Copied {
+    /// Translates the offset of the last message that a consumer has processed, if any.
+    pub fn translate(&self, stored: Option<u64>) -> Translated {
+        let wanted = stored.map_or(0, |offset| offset.saturating_add(1));
+        let (next, pieces) = (wanted.min(self.position), self.map.pieces());
+        // A first start leaves only foreign messages below its map. After a rebuild, or once
+        // pieces were dropped, they may be copies that the consumer has not read.
+        let is_whole = self.epoch == 0 && pieces.len() < MAX_PIECES;
+        if let Some(first) = pieces.first().filter(|it| next < it.from_upstream && target(it) > 0)
+            && !is_whole
+        {
+            let unmapped = Translated::Unmapped(first.from_upstream);
+            return stored.map_or(Translated::Exact(None), |_| unmapped);
+        }
+        let after_gap = || pieces.iter().find(|piece| piece.from_upstream > next).map(target);
+        let offset = self.map.downstream(next).or_else(after_gap).and_then(|it| it.checked_sub(1));
+        if wanted > next { Translated::Capped(offset) } else { Translated::Exact(offset) }
+    }
+}
+
+impl Copies {
+    /// From the newest saved entry of each feed.
+    pub fn saved<'a>(entries: impl IntoIterator<Item = &'a FeedState>) -> Copies {
+        let mut copies = Copies::default();
+        for entry in entries {
+            let (upstream, downstream) = (entry.upstream.clone(), entry.downstream.clone());
+            let created_at = (entry.upstream_created_at, entry.downstream_created_at);
+            let (epoch, position, map) = (entry.epoch, entry.position, entry.map());
+            let copied = Copied { epoch, position, map, created_at };
+            copies.set(TopicPlan { upstream, downstream }, entry.partition, Some(copied));
+        }
+        copies
+    }
+
+    /// Takes a feed's report. Only a running feed has confirmed that its map fits both logs.
+    ///
+    /// The acked position is as safe as the durable one: every change of the map is saved before
+    /// the next send, so a restart finds each acked message at the same offset.
+    pub fn handle_feed(&mut self, feed: &FeedSnapshot, map: Option<FeedMap>) {
+        let (epoch, position) = (feed.epoch, feed.position);
+        let copied = map
+            .filter(|_| feed.condition.status == Status::Running)
+            .map(|FeedMap { map, created_at }| Copied { epoch, position, map, created_at });
+        let (upstream, downstream) = (feed.upstream.clone(), feed.downstream.clone());
+        self.set(TopicPlan { upstream, downstream }, feed.partition, copied);
+    }
+
+    pub(super) fn set(&mut self, topic: TopicPlan, partition: u32, copied: Option<Copied>) {
+        self.0.entry(topic).or_default().insert(partition, copied);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
+        self.0.keys()
+    }
+
+    /// A partition whose map cannot be relied on now has `None`.
+    pub(super) fn partitions(&self, topic: &TopicPlan) -> Vec<(u32, Option<Copied>)> {
+        let partitions = self.0.get(topic).into_iter().flatten();
+        partitions.map(|(id, copied)| (*id, copied.clone())).collect()
+    }
+
+    /// Whether what was translated in `epoch` still holds.
+    pub(super) fn is_current(&self, topic: &TopicPlan, partition: u32, epoch: u64) -> bool {
+        let copied = self.0.get(topic).and_then(|it| it.get(&partition)?.as_ref());
+        copied.is_some_and(|copied| copied.epoch == epoch)
+    }
+}
