@@ -15,8 +15,11 @@ use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
-use crate::control::provision::{NewFeed, Next, Notice, Output, Provisioner, Side, reply_limit};
+use crate::control::provision::{
+    NewFeed, NextCall, Notice, Output, Provisioner, Side, reply_limit,
+};
 use crate::control::saved::SavedSource;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
@@ -220,7 +223,8 @@ pub(crate) async fn run(
     }
     let now = control.clock.now();
     let (plan, seed) = (source.plan.clone(), fastrand::u64(..));
-    let mut machine = Provisioner::restore(now, plan, &saved.feeds, &file, seed);
+    let mut machine =
+        Provisioner::with_checks(now, (plan, &source.options), &saved.feeds, &file, seed);
     let (selection, known) = (&source.options.selection, (&saved.feeds[..], &file));
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
@@ -234,22 +238,25 @@ pub(crate) async fn run(
         }
         source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
         match step(&control, &source, saved.generation) {
-            Next::Ask { side, request } => {
-                let answer = match side {
-                    Side::Upstream => upstream.ask_within(&request, reply_limit(&request)).await,
-                    Side::Downstream => downstream.ask(&request).await,
+            NextCall::Ask { side, call } => {
+                let link = if side == Side::Upstream { &mut upstream } else { &mut downstream };
+                let answer = match &call {
+                    Call::Plain(request) => {
+                        link.ask_within(request, reply_limit(request)).await.map(Answer::Plain)
+                    }
+                    call => link.call(call).await,
                 };
                 source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
                 if let Some(machine) = source.machine.borrow_mut().as_mut() {
-                    if machine.lacks_partitions(&answer) {
+                    if machine.answer_lacks_partitions(&answer) {
                         let statuses = control.shards.statuses();
                         let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
                         machine.copied(source.feeds.borrow().copied(feeds));
                     }
-                    machine.answer(control.clock.now(), answer);
+                    machine.handle_answer(control.clock.now(), answer);
                 }
             }
-            Next::Sleep(until) => {
+            NextCall::Sleep(until) => {
                 let longest = Duration::from_secs(3600);
                 source.poked.wait(control.clock.until(until).min(longest)).await;
             }
@@ -270,20 +277,20 @@ pub(crate) async fn await_logouts(control: &Control) {
 }
 
 /// Performs the provisioner's outputs and returns its next action.
-fn step(control: &Control, source: &Source, generation: u64) -> Next {
+fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     let mut guard = source.machine.borrow_mut();
-    let Some(machine) = guard.as_mut() else { return Next::Sleep(Millis(u64::MAX)) };
+    let Some(machine) = guard.as_mut() else { return NextCall::Sleep(Millis(u64::MAX)) };
     let now = control.clock.now();
     let deleted = machine.poll_listing(now, &mut control.destinations.borrow_mut());
-    let next = machine.next(now);
+    let next = machine.next_call(now);
     // One write serves all the upstream lookups in a row.
-    let is_batched = matches!(next, Next::Ask { side: Side::Upstream, .. });
+    let is_batched = matches!(next, NextCall::Ask { side: Side::Upstream, .. });
     if !is_batched && source.save_problem.borrow().is_none() {
         source.save_records(control, machine);
     }
-    for key in machine.take_empty() {
+    for (key, event) in machine.take_events() {
         if let Some((shard, id)) = source.feeds.borrow().get(key) {
-            control.shards.send(shard, ShardCommand::Mirror(id, MirrorEvent::DestinationEmpty));
+            control.shards.send(shard, ShardCommand::Mirror(id, event));
         }
     }
     let outputs = machine.take_outputs();

@@ -202,6 +202,20 @@ reasons! {
     ONTO_ITSELF = Error "onto_itself",
         "correct the addresses of the clusters, or give <topic> a to_stream or to_topic in \
          [sources.<source>], and restart the daemon with `tidegate run --config <config>`";
+    /// The upstream topic is a copy of a topic of the destination cluster.
+    ECHO = Error "echo",
+        "stop the mirror that writes to <topic>; then for a failback, go on where both sides agree \
+         with `tidegate state rebuild --config <config> --source <source> --topic <topic> \
+         --accept-tail auto --yes`, then `tidegate run --config <config>`; or leave <topic> out of \
+         [sources.<source>] and restart the daemon with `tidegate run --config <config>`";
+    /// A pattern matches topics that are copies from the destination cluster.
+    COPY_SKIPPED = Running "copy_skipped",
+        "nothing is wrong; to copy such a topic to a new name all the same, list it in include";
+    /// The options of a topic and its copy differ.
+    OPTIONS_DIFFER = Running "options_differ",
+        "the copy goes on; remove the cause that the detail names, or change the topic by hand";
+    /// `initial_offset` is a time that has not come.
+    WAITING_START = Starting "waiting_start", "wait, or set an earlier initial_offset";
     /// The destination refuses to create or grow a topic.
     CREATE_REFUSED = Degraded "create_refused",
         "create the destination topic by hand with as many partitions as upstream, or correct \

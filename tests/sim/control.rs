@@ -9,9 +9,9 @@ use crate::control::discovery::Destinations;
 use crate::control::large_slot::LargeSlot;
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::placement::{Placement, first_routed, first_topics};
-use crate::control::provision::{NewFeed, Next, Output, Provisioner, Side, reply_limit};
+use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side, reply_limit};
 use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
-use crate::iggy_wire::Request;
+use crate::iggy_wire::management::Call;
 use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::FeedSnapshot;
@@ -43,7 +43,7 @@ struct Source {
     lines: [Line; 2],
     /// The last node refused to change anything: the next one is the leader.
     wants_leader: [bool; 2],
-    asked: Option<(Side, Request)>,
+    asked: Option<(Side, Call)>,
     wake: u64,
     feeds: MirrorFeeds,
 }
@@ -149,8 +149,8 @@ impl Control {
         }
         let (now, seed) = (world.agenda.clock(), world.rng.u64(..));
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
-        let mut machine =
-            Provisioner::restore(now, source.plan.clone(), &source.saved.feeds, &file, seed);
+        let plan = (source.plan.clone(), &*source.options);
+        let mut machine = Provisioner::with_checks(now, plan, &source.saved.feeds, &file, seed);
         let known = (&source.saved.feeds[..], &file);
         machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
@@ -294,7 +294,8 @@ impl Control {
                     source.wants_leader[*side as usize] = true;
                     wires.close(world, Owner::Control(index), ConnId(*side as u32));
                 }
-                result.map_err(RequestError::Failed)
+                let answer = result.map(|reply| Wires::answer(world, index, reply));
+                answer.map_err(RequestError::Failed)
             }
             other => panic!("the control thread hears {other:?}"),
         };
@@ -304,10 +305,10 @@ impl Control {
         source.asked = None;
         source.wake = 0;
         let Some(machine) = &mut source.machine else { return };
-        if machine.lacks_partitions(&answer) {
+        if machine.answer_lacks_partitions(&answer) {
             machine.copied(source.feeds.copied(feeds().iter()));
         }
-        machine.answer(now, answer);
+        machine.handle_answer(now, answer);
     }
 
     /// Does what is due.
@@ -323,10 +324,10 @@ impl Control {
                 continue;
             };
             let deleted = machine.poll_listing(now, &mut self.destinations);
-            let (next, outputs) = (machine.next(now), machine.take_outputs());
-            for key in machine.take_empty() {
+            let (next, outputs) = (machine.next_call(now), machine.take_outputs());
+            for (key, event) in machine.take_events() {
                 if let Some((shard, id)) = self.sources[index].feeds.get(key) {
-                    world.agenda.later(0, Due::Mirror(shard, id, MirrorEvent::DestinationEmpty));
+                    world.agenda.later(0, Due::Mirror(shard, id, event));
                 }
             }
             self.sources[index].save_records(world);
@@ -340,12 +341,12 @@ impl Control {
                 }
             }
             self.sources[index].wake = match next {
-                Next::Ask { side, request } => {
-                    self.sources[index].asked = Some((side, request));
+                NextCall::Ask { side, call } => {
+                    self.sources[index].asked = Some((side, call));
                     self.ask(world, wires, index);
                     u64::MAX
                 }
-                Next::Sleep(Millis(until)) => until,
+                NextCall::Sleep(Millis(until)) => until,
             };
         }
     }
@@ -408,14 +409,15 @@ impl Control {
     /// Sends the pending request, over a new connection if there is none.
     fn ask(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
         let source = &mut self.sources[index];
-        let Some((side, request)) = &source.asked else { return };
+        let Some((side, call)) = &source.asked else { return };
         let (side, conn) = (*side as usize, ConnId(*side as u32));
         let cluster: &ClusterPlan = [&source.plan.from, &source.plan.to][side];
         let to = (Owner::Control(index), conn);
         match source.lines[side] {
             Line::Up => {
                 let timeout = cluster.request_timeout;
-                wires.request(world, to, (REQUEST, request), reply_limit(request), timeout);
+                let limit = if let Call::Plain(it) = call { reply_limit(it) } else { u32::MAX };
+                wires.ask(world, to, (REQUEST, call.clone()), limit, timeout);
             }
             Line::Dialling => {}
             Line::Down => {

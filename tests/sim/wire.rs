@@ -176,6 +176,28 @@ impl Wires {
         }
     }
 
+    /// Sends a call of a provisioner. [`Wires::answer`] completes its reply.
+    pub fn ask(
+        &mut self,
+        world: &mut World,
+        (owner, conn): (Owner, ConnId),
+        (ticket, call): (Ticket, Call),
+        limit: u32,
+        timeout: Duration,
+    ) {
+        let Some(number) = self.find(owner, conn) else {
+            let lost = Event::Replied { ticket, result: Err(Failure::Lost) };
+            return world.agenda.later(0, Agendum::News(owner, lost));
+        };
+        self.drive(world, number, |link, world| {
+            link.client.call(now(world), (ticket, call), limit, timeout);
+        });
+    }
+
+    pub fn answer(world: &mut World, source: usize, reply: Reply) -> Answer {
+        world.call_answers.remove(&source).unwrap_or(Answer::Plain(reply))
+    }
+
     /// Takes what a cluster does on its transports without a request. A mute one loses it.
     pub fn deliver(&mut self, world: &mut World, cluster: usize, effects: Vec<(u64, Effect)>) {
         for (transport, effect) in effects {
@@ -283,6 +305,12 @@ impl Link {
             Output::Event(event) => {
                 if let Event::Replied { ticket, .. } = &event {
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
+                }
+                if let (Owner::Control(source), Event::Replied { ticket, result: Ok(reply) }) =
+                    (self.owner, &event)
+                {
+                    let answer = self.client.take_answer(*ticket, reply.clone());
+                    world.call_answers.insert(source, answer);
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }

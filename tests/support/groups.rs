@@ -20,6 +20,8 @@ use tidegate::iggy_wire::frame::{
 use super::client::PATIENCE;
 use super::newer::LOGIN;
 
+const UPDATE_TOPIC: u8 = 133;
+const UPDATE_RESOURCE: u8 = 150;
 const CREATE: u8 = 139;
 const DELETE: u8 = 140;
 const JOIN: u8 = 148;
@@ -66,6 +68,18 @@ impl Groups {
 
     pub fn delete(&mut self, topic: &TopicName, group: &str) {
         self.ask((DELETE, 0), 0, &[ids(topic), named(group)].concat()).expect("a group");
+    }
+
+    /// Changes one numeric option of the topic.
+    pub fn set_option(&mut self, topic: &TopicName, key: &str, value: u64) {
+        let length = u32::try_from(key.len()).expect("a short key").to_le_bytes();
+        let value = [&[12, 8, 0, 0, 0][..], &value.to_le_bytes()].concat();
+        let option = [&[2][..], &length, key.as_bytes(), &value].concat();
+        let (operation, body) = match self.is_0_10 {
+            true => (UPDATE_RESOURCE, [vec![1], ids(topic), vec![0], option]),
+            false => (UPDATE_TOPIC, [ids(topic), named(&topic.topic)[1..].into(), option, vec![]]),
+        };
+        self.ask((operation, 0), 0, &body.concat()).expect("an option that can change");
     }
 
     /// Names and member counts, sorted.

@@ -250,6 +250,9 @@ fn conclude(
         confirm(&question, &lines, stdin.is_terminal(), &mut stdin.lock())?;
     }
     check_ends(plan, source, outcomes)?;
+    let rebuilt = outcomes.iter().filter(|outcome| outcome.entry.is_some());
+    let topics = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
+    look::turn_around(plan, source, &topics).map_err(peer)?;
     let aside = set_aside(&broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         Stop::Other(Exit::State, message)

@@ -14,13 +14,18 @@
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
+mod checks;
+mod echo;
 mod link;
 pub(crate) mod mark;
+mod notes;
+mod option_sync;
 pub mod options;
 mod output;
 pub(crate) mod preview;
 mod records;
 mod round;
+mod start_time;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -29,10 +34,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use self::checks::Checks;
+pub(crate) use self::output::NextCall;
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::records::Records;
-use self::round::Rounds;
 pub(crate) use self::round::describe_failure;
+use self::round::{Rounds, into_reply};
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, Step, Topic};
@@ -41,9 +48,11 @@ use super::placement::discovered_number;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::config::selection::Selection;
-use crate::config::{InitialOffset, MirrorPlan, OnDestinationLost, TopicPlan};
+use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
+use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{FeedSpec, RequestError};
+use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::deleted;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
@@ -102,7 +111,21 @@ impl Provisioner {
         control: &ControlState,
         seed: u64,
     ) -> Provisioner {
-        let records = Records::new(control, saved, plan.initial_offset);
+        let plan = (plan, &MirrorOptions::default());
+        let mut provisioner = Provisioner::with_checks(now, plan, saved, control, seed);
+        provisioner.rounds.checks = None;
+        provisioner
+    }
+
+    /// The same with the source's options. Its requests come from [`Provisioner::next_call`].
+    pub(crate) fn with_checks(
+        now: Now,
+        (plan, options): (Arc<MirrorPlan>, &MirrorOptions),
+        saved: &[FeedState],
+        control: &ControlState,
+        seed: u64,
+    ) -> Provisioner {
+        let records = Records::new(control, saved, plan.initial_offset, options.start_time);
         let mut provisioner = Provisioner {
             plan: MirrorPlan { topics: Vec::new(), ..MirrorPlan::clone(&plan) },
             names: Vec::new(),
@@ -117,6 +140,7 @@ impl Provisioner {
             asks_nodes: false,
             paused: None,
         };
+        provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
         provisioner.add_topics(now, &plan.topics, saved, false);
         provisioner
     }
@@ -203,9 +227,10 @@ impl Provisioner {
         self.topics.extend(new);
     }
 
-    /// The listed and discovered topics, without those that upstream has deleted.
+    /// The listed and discovered topics, without skipped copies and those that upstream has
+    /// deleted.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
-        let names = self.names.iter().enumerate();
+        let names = self.names.iter().enumerate().filter(|(_, it)| !self.rounds.is_skipped(it));
         names.filter(|(index, _)| !self.deleted.contains_key(index)).map(|(_, name)| name)
     }
 
@@ -226,7 +251,9 @@ impl Provisioner {
 
     /// When the latest listing began, once each of its topics has feeds or a finding.
     pub(crate) fn listed_at(&self) -> Option<UnixMicros> {
-        self.discovery.as_ref()?.listed_at().filter(|_| self.fresh.is_empty())
+        let listed_at = self.discovery.as_ref()?.listed_at().filter(|_| self.fresh.is_empty())?;
+        let held = self.rounds.checks.as_ref().and_then(Checks::held_as_of);
+        Some(held.map_or(listed_at, |held| held.min(listed_at)))
     }
 
     /// What the control file holds. It must be saved before the next request to the destination.
@@ -234,9 +261,9 @@ impl Provisioner {
         &mut self.rounds.records
     }
 
-    /// The topic index and partition of the feeds whose destination the last reply showed empty.
-    pub(crate) fn take_empty(&mut self) -> Vec<(usize, u32)> {
-        std::mem::take(&mut self.rounds.empty)
+    /// What the last reply means for feeds, by topic index and partition.
+    pub(crate) fn take_events(&mut self) -> Vec<((usize, u32), MirrorEvent)> {
+        std::mem::take(&mut self.rounds.events)
     }
 
     /// The outputs since the last call.
@@ -268,6 +295,7 @@ impl Provisioner {
         let links = self.rounds.links.iter().filter(|_| self.paused.is_none());
         let links = links.filter_map(|link| Some(finding(None, link.condition.as_ref()?)));
         let mut findings: Vec<_> = links.chain(topics).collect();
+        findings.extend(self.rounds.checks.iter().flat_map(Checks::findings));
         match (&self.discovery, &self.paused) {
             (Some(discovery), None) => {
                 let is_new = |_: &&Condition| self.rounds.link(Side::Upstream).condition.is_none();
@@ -305,6 +333,7 @@ impl Provisioner {
         for topic in self.topics.values_mut() {
             if self.asked.as_ref() != Some(&topic.name) && of(topic.step) {
                 topic.changed = false;
+                topic.checks.forget();
                 topic.backoff.reset();
                 topic.go(Step::FindUpstream, now.mono);
             }
@@ -343,8 +372,17 @@ impl Provisioner {
     /// Whether this reply shows fewer partitions than there are feeds. If so, call
     /// [`Provisioner::copied`] first.
     pub fn lacks_partitions(&self, answer: &Result<Reply, RequestError>) -> bool {
+        answer.as_ref().is_ok_and(|reply| self.shows_too_few(reply))
+    }
+
+    /// [`Provisioner::lacks_partitions`] for the answer to a call.
+    pub(crate) fn answer_lacks_partitions(&self, answer: &Result<Answer, RequestError>) -> bool {
+        matches!(answer, Ok(Answer::Plain(reply)) if self.shows_too_few(reply))
+    }
+
+    fn shows_too_few(&self, reply: &Reply) -> bool {
         let Some(topic) = self.asked.as_ref().map(|key| &self.topics[key]) else { return false };
-        let Ok(Reply::Topic(found)) = answer else { return false };
+        let Reply::Topic(found) = reply else { return false };
         let count = found.as_ref().map_or(0, |info| info.partitions_count);
         topic.step == Step::FindDownstream && topic.added.range(count..).count() > 0
     }
@@ -377,36 +415,45 @@ impl Provisioner {
     /// The next request, or the time to sleep until. Must not be called while a request is
     /// outstanding.
     pub fn next(&mut self, now: Now) -> Next {
+        match self.next_call(now) {
+            NextCall::Ask { side, call: Call::Plain(request) } => Next::Ask { side, request },
+            NextCall::Ask { call, .. } => unreachable!("{call:?} without checks"),
+            NextCall::Sleep(until) => Next::Sleep(until),
+        }
+    }
+
+    /// [`Provisioner::next`] with the calls of the checks.
+    pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
         // A paused source still fixes which topics `initial_offset` applies to.
-        let fixes_start = self.plan.initial_offset != InitialOffset::Earliest
+        let fixes_start = !self.rounds.records.starts_at_earliest()
             && self.rounds.records.first_listing().is_none();
         let discovery = self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start);
         let Some(discovery) = discovery else { return self.next_of_rounds(now) };
         if let Some(request) = discovery.poll_request(now) {
-            return Next::Ask { side: Side::Upstream, request };
+            return NextCall::Ask { side: Side::Upstream, call: Call::Plain(request) };
         }
         let due = discovery.due();
         match self.next_of_rounds(now) {
-            Next::Sleep(until) => Next::Sleep(until.min(due)),
+            NextCall::Sleep(until) => NextCall::Sleep(until.min(due)),
             ask => ask,
         }
     }
 
-    fn next_of_rounds(&mut self, now: Now) -> Next {
+    fn next_of_rounds(&mut self, now: Now) -> NextCall {
         let at = |topic: &Topic| match topic.step {
             Step::Ended => Millis(u64::MAX),
             step => topic.due.max(topic.quiet_until).max(self.rounds.link(step.side()).retry_at),
         };
         let unseen = self.unseen.front().map(|key| &self.topics[key]);
         // The first message does not move while the source is paused.
-        let may_wait = self.paused.is_some() && self.plan.initial_offset == InitialOffset::Earliest;
+        let may_wait = self.paused.is_some() && self.rounds.records.starts_at_earliest();
         let unseen = unseen.filter(|topic| topic.step == Step::FindUpstream && !may_wait);
         if let Some(topic) = unseen.filter(|topic| at(topic) <= now.mono) {
             (self.asked, self.asks_nodes) = (Some(topic.name.clone()), false);
-            return Next::Ask { side: Side::Upstream, request: topic.request(None) };
+            return NextCall::Ask { side: Side::Upstream, call: topic.call(None) };
         }
         if self.paused.is_some() {
-            return Next::Sleep(unseen.map_or(Millis(u64::MAX), at));
+            return NextCall::Sleep(unseen.map_or(Millis(u64::MAX), at));
         }
         let has_ended = |key: &TopicPlan| self.topics[key].condition.status != Status::Starting;
         while self.fresh.front().is_some_and(has_ended) {
@@ -421,34 +468,40 @@ impl Provisioner {
             self.due.sort_by_cached_key(|(at, key)| Reverse((*at, self.topics[key].index)));
         }
         let Some(key) = fresh.or(self.due.last().map(|(_, key)| key)) else {
-            return Next::Sleep(self.topics.values().map(at).min().unwrap_or(Millis(u64::MAX)));
+            return NextCall::Sleep(self.topics.values().map(at).min().unwrap_or(Millis(u64::MAX)));
         };
         let topic = &self.topics[key];
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.
         let needs_settle = side == Side::Downstream || topic.step.changes_something();
         self.asks_nodes = needs_settle && self.rounds.link(side).several.is_none();
-        let roster = self.asks_nodes.then_some(Request::ClusterMetadata);
-        let request = roster.unwrap_or_else(|| topic.request(self.rounds.catalogue.as_ref()));
+        let roster = self.asks_nodes.then_some(Call::Plain(Request::ClusterMetadata));
+        let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
         self.asked = Some(key.clone());
-        Next::Ask { side, request }
+        NextCall::Ask { side, call }
     }
 
     /// Handles the result of the request that [`Provisioner::next`] returned.
     pub fn answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
+        self.handle_answer(now, answer.map(Answer::Plain));
+    }
+
+    /// Handles the result of the call that [`Provisioner::next_call`] returned.
+    pub(crate) fn handle_answer(&mut self, now: Now, answer: Result<Answer, RequestError>) {
         if let Some(topic) = self.asked.take().and_then(|key| self.topics.get_mut(&key)) {
             let is_upstream = topic.step == Step::FindUpstream;
             let place = self.unseen.iter().position(|key| is_upstream && *key == topic.name);
             let unseen = place.and_then(|place| self.unseen.remove(place));
             // A topic whose lookup fails waits behind the others.
-            self.unseen.extend(unseen.filter(|_| !matches!(answer, Ok(Reply::Topic(_)))));
-            self.rounds.empty.clear();
+            let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
+            self.unseen.extend(unseen.filter(|_| !is_answered));
+            self.rounds.events.clear();
             self.rounds.handle_answer(now, topic, self.asks_nodes, answer);
             self.rounds.records.handle_topic(topic);
         } else if let Some(discovery) = &mut self.discovery {
             // After a failure, the next connection may lead to another server.
             self.rounds.links[Side::Upstream as usize].several.take_if(|_| answer.is_err());
-            discovery.handle_answer(now, answer);
+            discovery.handle_answer(now, answer.map(into_reply));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::batch::FeedId;
 use crate::config::MirrorPlan;
 use crate::iggy_wire::Request;
+use crate::iggy_wire::management::Call;
 use crate::shard::event::FeedSpec;
 use crate::statefile::FeedState;
 use crate::time::Millis;
@@ -29,6 +30,13 @@ pub enum Next {
         request: Request,
     },
     /// Sleep until this time, or until a feed makes a request.
+    Sleep(Millis),
+}
+
+/// [`Next`] for any call, which is reported with [`super::Provisioner::handle_answer`].
+#[derive(Debug)]
+pub(crate) enum NextCall {
+    Ask { side: Side, call: Call },
     Sleep(Millis),
 }
 

@@ -1,20 +1,23 @@
 //! Decides what a mirror's control file holds: the starts of its partitions, fixed when upstream is
 //! first seen, and the stops that need an operator.
 
+use super::start_time::micros;
 use super::topic::{Step, Topic};
 use crate::config::{InitialOffset, TopicPlan};
-use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, Start};
 use crate::shard::mirror::stop::doubt_of;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, TopicPair, TopicStart};
 use crate::status::{Condition, Status};
-use crate::time::UnixMicros;
+use crate::time::{Timestamp, UnixMicros};
 
 pub(crate) struct Records {
     state: ControlState,
     initial: InitialOffset,
+    /// `initial_offset` as a time, in place of `initial`.
+    start_time: Option<Timestamp>,
     /// The file differs from `state`.
     is_unsaved: bool,
 }
@@ -26,9 +29,10 @@ impl Records {
         file: &ControlState,
         entries: &[FeedState],
         initial: InitialOffset,
+        start_time: Option<Timestamp>,
     ) -> Records {
         let mut state = file.clone().without_superseded(entries);
-        let setting = setting(initial);
+        let setting = setting(initial, start_time);
         for start in
             state.starts.values_mut().filter(|it| it.initial_offset != setting && !it.is_imported())
         {
@@ -36,7 +40,7 @@ impl Records {
             start.offsets.retain(|partition, _| *partition >= first_count);
             start.initial_offset.clone_from(&setting);
         }
-        Records { is_unsaved: state != *file, state, initial }
+        Records { is_unsaved: state != *file, state, initial, start_time }
     }
 
     /// The content of the file, if that has to be written.
@@ -58,6 +62,10 @@ impl Records {
         self.is_unsaved = true;
     }
 
+    pub(super) fn starts_at_earliest(&self) -> bool {
+        self.initial == InitialOffset::Earliest && self.start_time.is_none()
+    }
+
     pub(super) fn start_of(&self, name: &TopicPlan) -> Option<&TopicStart> {
         self.state.starts.get(&pair(name))
     }
@@ -71,6 +79,7 @@ impl Records {
                 offset,
                 seen_at: start.seen_at,
                 is_imported: start.is_imported(),
+                is_timed: self.start_time.is_some() && !start.is_imported(),
             })
         });
         let stop = self.state.stops.get(&(pair(name), Some(partition)));
@@ -107,7 +116,10 @@ impl Records {
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(id));
         let rows = info.partitions.iter();
         let rows = rows.filter(|row| !topic.added.contains(&row.id) && !is_fixed(&row.id));
-        let offsets = rows.map(|row| {
+        let is_timed = |row: &&PartitionInfo| self.start_time.is_some() && row.id < first_count;
+        let (timed, rows): (Vec<_>, Vec<&PartitionInfo>) = rows.partition(is_timed);
+        let is_first_sight = !timed.is_empty() && known.is_none_or(|start| start.found.is_none());
+        let offsets = rows.into_iter().map(|row| {
             // Too high if the log has holes. The feed takes the lower of this and what it polls.
             let earliest = row.end().saturating_sub(row.messages_count);
             let offset = match self.initial {
@@ -121,23 +133,44 @@ impl Records {
             (row.id, offset)
         });
         let offsets: Vec<_> = offsets.collect();
-        if !offsets.is_empty() {
-            let start = self.start_mut(&topic.name, now);
-            start.found = Some((info.created_at, first_count));
-            // The messages below a start must be older than `seen_at`, or they show a purge.
-            if offsets.iter().any(|(_, offset)| *offset > 0) {
-                start.seen_at = now.0;
-            }
-            start.offsets.extend(offsets);
-            self.is_unsaved = true;
+        if !offsets.is_empty() || is_first_sight {
+            self.fix_starts(topic, &offsets, now);
         }
+    }
+
+    /// The next partition whose start has to be found by this time.
+    pub(super) fn unresolved<'a>(
+        &self,
+        topic: &'a Topic,
+    ) -> Option<(&'a PartitionInfo, UnixMicros)> {
+        let (time, known) = (micros(self.start_time?), self.start_of(&topic.name));
+        let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(&id));
+        let is_open = |id| id < topic.first_count() && !topic.added.contains(&id) && !is_fixed(id);
+        Some((topic.upstream.as_ref()?.partitions.iter().find(|row| is_open(row.id))?, time))
+    }
+
+    /// Records the first offset to copy of these partitions of the topic's latest lookup.
+    pub(super) fn fix_starts(&mut self, topic: &Topic, offsets: &[(u32, u64)], now: UnixMicros) {
+        let start = self.start_mut(&topic.name, now);
+        start.found = topic.upstream.as_ref().map(|info| (info.created_at, topic.first_count()));
+        // The messages below a start must be older than `seen_at`, or they show a purge.
+        if offsets.iter().any(|(_, offset)| *offset > 0) {
+            start.seen_at = now.0;
+        }
+        start.offsets.extend(offsets.iter().copied());
+        self.is_unsaved = true;
+    }
+
+    /// The topic is not copied.
+    pub(super) fn forget_start(&mut self, name: &TopicPlan) {
+        self.is_unsaved |= self.state.starts.remove(&pair(name)).is_some();
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {
         self.state.starts.entry(pair(name)).or_insert_with(|| {
             self.is_unsaved = true;
-            let (initial_offset, offsets) = (setting(self.initial), Default::default());
-            TopicStart { seen_at: now.0, found: None, initial_offset, offsets }
+            let initial_offset = setting(self.initial, self.start_time);
+            TopicStart { seen_at: now.0, found: None, initial_offset, offsets: Default::default() }
         })
     }
 
@@ -188,7 +221,10 @@ fn pair(name: &TopicPlan) -> TopicPair {
     (name.upstream.clone(), name.downstream.clone())
 }
 
-fn setting(initial: InitialOffset) -> String {
+fn setting(initial: InitialOffset, start_time: Option<Timestamp>) -> String {
+    if let Some(time) = start_time {
+        return time.to_string();
+    }
     match initial {
         InitialOffset::Earliest => "earliest".to_owned(),
         InitialOffset::Latest => "latest".to_owned(),

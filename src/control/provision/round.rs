@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::checks::{Checks, Outcome};
 use super::link::Link;
 use super::records::Records;
 use super::topic::{Step, Topic};
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::reversed;
 use crate::status::reason::{self, Reason};
 use crate::time::Now;
@@ -26,20 +29,27 @@ pub(super) struct Rounds {
     logged_options: BTreeSet<String>,
     pub outputs: Vec<Output>,
     pub records: Records,
-    /// See [`super::Provisioner::take_empty`].
-    pub empty: Vec<(usize, u32)>,
+    /// `None` behind the released interface, which has no requests for them.
+    pub checks: Option<Checks>,
+    /// See [`super::Provisioner::take_events`].
+    pub events: Vec<((usize, u32), MirrorEvent)>,
 }
 
 impl Rounds {
     pub fn new(plan: Arc<MirrorPlan>, records: Records, seed: u64) -> Rounds {
         let links = [Side::Upstream, Side::Downstream].map(|side| Link::new(&plan, side));
-        let (catalogue, logged_options, outputs, empty) = Default::default();
+        let (catalogue, logged_options, outputs, checks, events) = Default::default();
         let rng = fastrand::Rng::with_seed(seed);
-        Rounds { plan, rng, links, catalogue, logged_options, outputs, records, empty }
+        Rounds { plan, rng, links, catalogue, logged_options, outputs, records, checks, events }
     }
 
     pub fn link(&self, side: Side) -> &Link {
         &self.links[side as usize]
+    }
+
+    /// See [`Checks::is_skipped`].
+    pub fn is_skipped(&self, name: &TopicPlan) -> bool {
+        self.checks.as_ref().is_some_and(|checks| checks.is_skipped(name))
     }
 
     /// Takes the answer to the topic's step, or with `is_roster` to the roster query before it.
@@ -48,7 +58,7 @@ impl Rounds {
         now: Now,
         topic: &mut Topic,
         is_roster: bool,
-        answer: Result<Reply, RequestError>,
+        answer: Result<Answer, RequestError>,
     ) {
         let side = topic.step.side() as usize;
         let link = &mut self.links[side];
@@ -61,17 +71,28 @@ impl Rounds {
         let (silent, is_lost) = (link.silent, matches!(reply, Err(Failure::Lost)));
         match reply {
             reply if is_roster => {
+                let reply = reply.map(into_reply);
                 if let Err(detail) = link.handle_roster(reply) {
                     self.retry(now, topic, silent, detail);
                 }
             }
-            Ok(reply) => self.replied(now, topic, reply),
+            answer if topic.step.is_check() => {
+                let (checks, records) = (self.checks.as_mut(), &mut self.records);
+                match checks.and_then(|it| it.handle_answer(now, topic, records, (answer, silent)))
+                {
+                    Some(outcome) => self.follow(now, topic, outcome),
+                    None => self.check(now, topic),
+                }
+            }
+            Ok(answer) => self.replied(now, topic, into_reply(answer)),
             Err(Failure::Refused(code)) => self.refused(now, topic, ServerError { code }),
             Err(failure) => {
                 let detail = topic.describe(describe_failure(&failure));
                 self.unknown(now, topic, silent, detail);
             }
         }
+        let notices = self.checks.iter_mut().flat_map(|checks| checks.notices.drain(..));
+        self.outputs.extend(notices.map(Output::Notice));
         if is_lost {
             // The next connection may lead to another server.
             self.links[side].several = None;
@@ -110,7 +131,9 @@ impl Rounds {
                 step.look_up()
             }
         };
-        topic.go(next, now.mono);
+        // A new copy keeps its turn, so that its mark follows at once.
+        let is_unmarked = topic.step == Step::CreateTopic && self.checks.is_some();
+        topic.go(next, if is_unmarked { topic.due } else { now.mono });
     }
 
     fn upstream(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo) {
@@ -123,13 +146,46 @@ impl Rounds {
             self.outputs.push(Output::Notice(Notice::Unusual(text)));
         }
         topic.found_upstream(info);
-        self.records.handle_found(topic, info, now.wall);
-        topic.go(Step::FindDownstream, now.mono);
+        if !self.is_skipped(&topic.name) {
+            self.records.handle_found(topic, info, now.wall);
+        }
+        self.checks.iter().for_each(|checks| checks.handle_upstream(now, topic, info));
+        self.check(now, topic);
+    }
+
+    /// Runs the checks that follow a lookup.
+    fn check(&mut self, now: Now, topic: &mut Topic) {
+        let outcome = self.checks.as_mut().map(|it| it.poll(now, topic, &mut self.records));
+        self.follow(now, topic, outcome.unwrap_or(Outcome::Pass));
+    }
+
+    fn follow(&mut self, now: Now, topic: &mut Topic, outcome: Outcome) {
+        match outcome {
+            Outcome::Ask(step) => topic.step = step,
+            Outcome::Pass => match topic.destination.take() {
+                Some((info, is_old)) => self.supply(now, topic, &info, is_old),
+                None => topic.go(Step::FindDownstream, now.mono),
+            },
+            Outcome::Wait(until, reason, detail) => {
+                self.answer_feeds(topic, Err(&detail));
+                topic.backoff.reset();
+                topic.go(Step::FindUpstream, until);
+                topic.condition.update(reason, detail, now);
+            }
+            Outcome::Retry(reason, detail) => self.retry(now, topic, reason, detail),
+            Outcome::Echo(detail) => {
+                let stop = |id: &u32| ((topic.index, *id), MirrorEvent::Echo(detail.clone()));
+                self.events.extend(topic.added.iter().map(stop));
+                self.answer_feeds(topic, Err(&detail));
+                topic.end(reason::ECHO, detail, now);
+            }
+        }
     }
 
     fn upstream_missing(&mut self, now: Now, topic: &mut Topic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
+        self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is
         // gone.
@@ -223,8 +279,18 @@ impl Rounds {
                     info.partitions.iter().filter(|it| it.end() == 0).map(|it| it.id).collect()
                 }
             };
-            self.empty.extend(empty.into_iter().map(|partition| (topic.index, partition)));
+            let event = |partition| ((topic.index, partition), MirrorEvent::DestinationEmpty);
+            self.events.extend(empty.into_iter().map(event));
         }
+        self.checks.iter().for_each(|checks| checks.handle_destination(now, topic, info));
+        topic.destination = Some((info.clone(), is_old));
+        self.check(now, topic);
+    }
+
+    /// Starts the feeds, once the destination has enough partitions.
+    fn supply(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo, is_old: bool) {
+        let name = topic.name.downstream.clone();
+        let is_balanced = self.plan.partitions == Partitions::Balanced;
         let wanted = topic.upstream.as_ref().map_or(0, |info| info.partitions_count);
         let have = info.partitions_count;
         if have >= wanted || is_balanced {
@@ -355,6 +421,11 @@ impl Rounds {
             }
         }
     }
+}
+
+/// The reply to a plain request. Any other answer counts as a reply of another kind.
+pub(super) fn into_reply(answer: Answer) -> Reply {
+    if let Answer::Plain(reply) = answer { reply } else { Reply::Done }
 }
 
 pub(crate) fn describe_failure(failure: &Failure) -> String {

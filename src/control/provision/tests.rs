@@ -1,8 +1,12 @@
 //! The provisioner against a model of two clusters.
 
+mod echoes;
 mod first_start;
+mod fleet;
+mod followed_options;
 mod growth;
 mod lost;
+mod timed_start;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -3,11 +3,15 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use super::checks::TopicChecks;
+use super::echo::EchoStep;
+use super::start_time::StartQuery;
 use super::{NewFeed, Output, Side, options};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::TopicPlan;
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Request, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::control::TopicStart;
@@ -36,6 +40,9 @@ pub(super) struct Topic {
     /// before the last addition.
     pub grow_at: Millis,
     pub upstream: Option<TopicInfo>,
+    /// This round's lookup of the destination while its checks run, and whether it may be stale.
+    pub destination: Option<(TopicInfo, bool)>,
+    pub checks: TopicChecks,
     /// The creation time of the destination that the feeds belong to, or 0 without feeds.
     pub downstream_created_at: u64,
     /// The creation time at the latest lookup. Before the first, the newest saved one.
@@ -55,7 +62,7 @@ pub(super) struct Topic {
     /// When upstream was first seen missing.
     pub missing_at: Option<UnixMicros>,
     /// The creation time of the upstream topic in the saved entries.
-    saved_upstream: u64,
+    pub saved_upstream: u64,
     /// Whether the topic was created or grown in this round. The next lookup must show the change.
     pub changed: bool,
     /// The user may not create streams, so a missing stream means a missing grant.
@@ -79,6 +86,9 @@ pub(super) enum Step {
     CreateStream,
     CreateTopic,
     Grow { add: u32 },
+    Echo(EchoStep),
+    FindStart(StartQuery),
+    UpdateOption,
     Ended,
 }
 
@@ -88,6 +98,8 @@ impl Step {
             Step::FindUpstream | Step::CreateUpstreamStream | Step::CreateUpstreamTopic => {
                 Side::Upstream
             }
+            Step::Echo(step) => step.side(),
+            Step::FindStart(_) => Side::Upstream,
             _ => Side::Downstream,
         }
     }
@@ -95,9 +107,14 @@ impl Step {
     /// The lookup that shows the outcome of this step.
     pub fn look_up(self) -> Step {
         match self.side() {
-            Side::Upstream => Step::FindUpstream,
-            Side::Downstream => Step::FindDownstream,
+            Side::Downstream if !self.is_check() => Step::FindDownstream,
+            _ => Step::FindUpstream,
         }
+    }
+
+    /// Whether the step belongs to [`super::checks`]. Each of those may be repeated at any time.
+    pub fn is_check(self) -> bool {
+        matches!(self, Step::Echo(_) | Step::FindStart(_) | Step::UpdateOption)
     }
 
     pub fn creates_stream(self) -> bool {
@@ -109,13 +126,14 @@ impl Step {
         match self {
             Step::CreateUpstreamStream | Step::CreateStream => Right::CreateStream,
             Step::CreateUpstreamTopic | Step::CreateTopic => Right::CreateTopic,
-            Step::Grow { .. } => Right::ManageTopic,
+            Step::Grow { .. } | Step::UpdateOption => Right::ManageTopic,
             _ => Right::ReadTopic,
         }
     }
 
     pub fn changes_something(self) -> bool {
         !matches!(self, Step::FindUpstream | Step::FindDownstream | Step::AskOptions)
+            && !self.is_check()
     }
 }
 
@@ -130,6 +148,8 @@ impl Topic {
             quiet_until: Millis(0),
             grow_at: Millis(0),
             upstream: None,
+            destination: None,
+            checks: TopicChecks::default(),
             downstream_created_at: 0,
             seen_created_at: 0,
             is_gone: false,
@@ -158,9 +178,17 @@ impl Topic {
         }
     }
 
-    pub fn request(&self, catalogue: Option<&BTreeSet<String>>) -> Request {
+    pub fn call(&self, catalogue: Option<&BTreeSet<String>>) -> Call {
         let TopicName { stream, topic } = self.subject().clone();
-        match self.step {
+        Call::Plain(match self.step {
+            Step::Echo(step) => return self.checks.echo.call(step, &self.name),
+            Step::FindStart(query) => {
+                let (partition, time) = (query.partition, query.time());
+                return Call::FirstSince { stream, topic, partition, time };
+            }
+            Step::UpdateOption => {
+                return Call::UpdateTopic { stream, topic, options: self.checks.options.update() };
+            }
             Step::FindUpstream | Step::FindDownstream | Step::Ended => {
                 Request::Topic { stream, topic }
             }
@@ -180,7 +208,7 @@ impl Topic {
             Step::Grow { add } => {
                 Request::CreatePartitions { stream, topic, add: add.min(MAX_NEW_PARTITIONS) }
             }
-        }
+        })
     }
 
     /// The status detail for a failure of the current step.
@@ -199,6 +227,11 @@ impl Topic {
             Step::Grow { add } => {
                 format!("adding {add} partitions to destination topic {downstream}")
             }
+            Step::Echo(step) => self.checks.echo.describe(step, &self.name),
+            Step::FindStart(StartQuery { partition, .. }) => {
+                format!("finding initial_offset in {upstream} partition {partition}")
+            }
+            Step::UpdateOption => format!("updating destination topic {downstream}"),
         };
         format!("{step}: {why}")
     }
@@ -264,6 +297,7 @@ impl Topic {
             self.known_count.get_or_insert(count);
         }
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
+        self.destination = None;
     }
 
     pub fn go(&mut self, step: Step, due: Millis) {

@@ -6,6 +6,8 @@ use crate::statefile::control::Doubt;
 pub(crate) enum MirrorEvent {
     /// The feed's part of the control file, with the detail of the stop. It precedes the feed.
     Recalled { start: Option<Start>, stop: Option<(Doubt, String)> },
+    /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
+    Echo(String),
     /// A lookup has shown the feed's destination with neither messages nor offsets.
     DestinationEmpty,
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
@@ -19,6 +21,8 @@ pub(crate) struct Start {
     pub created_at: u64,
     /// Everything below the offset was copied by Iggy's connector.
     pub is_imported: bool,
+    /// `initial_offset` is a time. The feed treats the offset like a fixed `latest`.
+    pub is_timed: bool,
     pub offset: u64,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.
     pub seen_at: u64,

@@ -62,6 +62,8 @@ pub(crate) struct Feed {
     durable_position: u64,
     /// See [`MirrorEvent::DestinationEmpty`]. The next turn takes it.
     is_shown_empty: bool,
+    /// See [`MirrorEvent::Echo`]. The next turn takes it.
+    echo: Option<String>,
 }
 
 impl Feed {
@@ -69,8 +71,16 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let parts = Parts::new(spec, ctx);
         let durable_position = parts.ledger.position();
-        let (poller, is_shown_empty) = Default::default();
-        Feed { stage: Stage::Waiting, parts, resume, poller, durable_position, is_shown_empty }
+        let (poller, is_shown_empty, echo) = Default::default();
+        Feed {
+            stage: Stage::Waiting,
+            parts,
+            resume,
+            poller,
+            durable_position,
+            is_shown_empty,
+            echo,
+        }
     }
 
     /// The entry for the state file, once the feed has a position.
@@ -101,6 +111,9 @@ impl Feed {
         self.poller.wait.begin_turn();
         if std::mem::take(&mut self.is_shown_empty) && self.may_be_purged(ctx) {
             self.apply(ctx, Err(Transition::Restart));
+        }
+        if let Some(detail) = self.echo.take().filter(|_| !ctx.draining) {
+            self.apply(ctx, Err(Transition::Fail(reason::ECHO, detail)));
         }
         let flow = self.advance(ctx);
         self.apply(ctx, flow);
@@ -434,6 +447,7 @@ impl Feed {
                 self.parts.history.start = start.filter(|_| self.entry().is_none());
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
+            MirrorEvent::Echo(detail) => self.echo = Some(detail),
             MirrorEvent::DestinationEmpty => self.is_shown_empty = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
         }

@@ -148,10 +148,12 @@ fn check_fixed(
 /// Partitions that were added later, refills and new histories start at the first message.
 fn initial_offset(parts: &Parts) -> InitialOffset {
     let is_late = parts.ledger.entry().first_count.is_some_and(|count| parts.partition >= count);
-    let is_replaced =
-        parts.history.start.is_some_and(|it| it.created_at < parts.history.created_at());
+    let (start, created_at) = (parts.history.start, parts.history.created_at());
+    let is_replaced = start.is_some_and(|it| it.created_at < created_at);
     if is_late || is_replaced || parts.history.reset.is_some() {
         InitialOffset::Earliest
+    } else if start.is_some_and(|it| it.is_timed && it.created_at == created_at) {
+        InitialOffset::Latest
     } else {
         parts.plan.initial_offset
     }

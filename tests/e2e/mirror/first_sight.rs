@@ -1,12 +1,13 @@
 //! A start is fixed when upstream is first seen, whatever the destination does.
 
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime};
 
 use tidegate::batch::TopicName;
 
 use super::refusals::start_with_text;
 use super::{Rig, each, limit, loopbacks, number, ready, write};
-use crate::support::{Loopbacks, compare_logs, eventually, unique_topic, when};
+use crate::support::{Loopbacks, Pair, compare_logs, eventually, unique_topic, when};
 
 /// The destination holds exactly the upstream messages from `first` on, behind `at` others.
 #[track_caller]
@@ -185,4 +186,31 @@ fn a_reset_or_another_initial_offset_fixes_the_start_again() {
         assert_copied_from(&rig, &rig.topic, 0, (30, 0));
         daemon.stop();
     });
+}
+
+#[test]
+fn a_start_by_time_is_saved_and_survives_a_kill() {
+    let mut rig = Rig::new(&Pair::start(), 2);
+    rig.write_all(0..20);
+    // The first whole second after these messages, in RFC 3339.
+    let since_epoch = || SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
+    let second = since_epoch() + 1;
+    let mut date = Command::new("date");
+    let date = date.args(["-u", "-d", &format!("@{second}"), "+%FT%TZ"]).output().expect("date");
+    let time = String::from_utf8(date.stdout).expect("a time");
+    eventually(limit(), "that second", || when(since_epoch() >= second));
+    rig.write(0, 20..30);
+    rig.set(|config| config.source("initial_offset", time.trim()).source("auto_create", false));
+    let mut daemon = rig.start();
+    rig.source_reason(&mut daemon, "waiting_destination");
+    let starts =
+        eventually(limit(), "the starts", || rig.saved("starts").filter(|it| it.len() == 2));
+    assert!(starts.iter().all(|start| start["position"] == 20), "{starts:?}");
+    daemon.kill();
+    rig.write(0, 30..40);
+    rig.write(1, 20..25);
+    rig.set(|config| config.source("auto_create", true));
+    let daemon = rig.start();
+    (0..2).for_each(|partition| assert_copied_from(&rig, &rig.topic, partition, (20, 0)));
+    daemon.stop();
 }

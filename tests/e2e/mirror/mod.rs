@@ -9,6 +9,7 @@ mod admin;
 mod advice;
 mod content;
 mod destination;
+mod echo;
 mod files;
 mod first_sight;
 mod history;
@@ -27,6 +28,7 @@ mod start;
 mod state;
 mod stop;
 mod tls;
+mod topic_options;
 mod versions;
 mod waits;
 

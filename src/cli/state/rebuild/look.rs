@@ -1,6 +1,6 @@
 //! Performs the requests of the rebuild searches on both clusters. It decides nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,8 @@ use crate::cli::authority::{AuthoritySearch, NodeLinks};
 use crate::cli::state::forget::Selection;
 use crate::cli::{report, topics};
 use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::control::provision::mark;
+use crate::iggy_wire::management::{self, Call};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::LastBelow;
@@ -119,6 +121,40 @@ pub(super) fn ends(
             ends.push(links.destination_end(topic, *partition).await?);
         }
         Ok(ends)
+    })
+}
+
+/// Removes the marks by which these upstream topics are copies of their destinations. A rebuild
+/// confirms the direction, so that a failback is not refused as an echo.
+pub(super) fn turn_around(
+    config: &Config,
+    source: &MirrorPlan,
+    topics: &BTreeSet<(&TopicName, &TopicName)>,
+) -> Result<(), String> {
+    with_links(config, source, async |links| {
+        for (upstream, downstream) in topics {
+            let (stream, topic) = (&upstream.stream, &upstream.topic);
+            let list = Call::Groups { stream: stream.clone(), topic: topic.clone() };
+            // Marks that cannot be listed do not stop the daemon either.
+            let Ok(management::Answer::Groups(groups)) = links.up.call(&list).await else {
+                continue;
+            };
+            let origins = mark::origins(groups.iter().map(|group| &*group.name));
+            for origin in origins.iter().filter(|origin| origin.has_name(downstream)) {
+                let (stream, topic, group) = (stream.clone(), topic.clone(), origin.group().into());
+                let delete = Call::DeleteGroup { stream, topic, group };
+                // A follower refuses the first attempt, and the link moves to the leader.
+                if links.up.call(&delete).await.is_err() && links.up.call(&delete).await.is_err() {
+                    return Err(format!(
+                        "cluster {} did not delete the consumer group {:?}, which marks {upstream} \
+                         as a copy; no position was changed; run the command again",
+                        source.from.key,
+                        origin.group()
+                    ));
+                }
+            }
+        }
+        Ok(())
     })
 }
 

@@ -1,0 +1,369 @@
+//! The steps of a round that follow each of its two lookups: the marks against echoes, a start by
+//! time, and the destination's options.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Notice;
+use super::echo::{EchoGuard, EchoStep, Facts, Verdict};
+use super::mark::Origin;
+use super::notes::Notes;
+use super::option_sync::OptionSync;
+use super::options::differences;
+use super::records::Records;
+use super::round::describe_failure;
+use super::start_time::{Progress, StartQuery};
+use super::topic::{CLOCK_SLACK, Step, Topic};
+use crate::config::{
+    MirrorOptions, MirrorPlan, OnHistoryChanged, OnNonemptyDestination, Partitions, TopicPlan,
+};
+use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Answer;
+use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::shard::event::Failure;
+use crate::shard::snapshot::SourceFinding;
+use crate::status::reason::{self, Reason};
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The codes for a consumer group that does not exist.
+const NO_SUCH_GROUP: [u32; 2] = [5000, 5003];
+/// The code of server 0.10 for an option that cannot change.
+const NOT_UPDATABLE: u32 = 4103;
+
+/// How the round goes on.
+pub(super) enum Outcome {
+    Ask(Step),
+    Pass,
+    /// The round ends without feeds, and the next one starts at this time.
+    Wait(Millis, Reason, String),
+    Retry(Reason, String),
+    /// The topic and its feeds stop with [`reason::ECHO`].
+    Echo(String),
+}
+
+/// One topic's state for the checks.
+#[derive(Default)]
+pub(super) struct TopicChecks {
+    pub echo: EchoGuard,
+    pub options: OptionSync,
+    /// The creation time of the first upstream topic that was seen, and when that was.
+    first_seen: Option<(u64, Millis)>,
+    /// The destination partitions whose messages keep a feed from starting.
+    foreign: BTreeSet<u32>,
+}
+
+impl TopicChecks {
+    /// The operator has resumed or restarted the source, so marks and grants may have changed.
+    pub fn forget(&mut self) {
+        self.echo.forget();
+        self.options = OptionSync::default();
+    }
+}
+
+/// What the checks of all topics share.
+pub(super) struct Checks {
+    plan: Arc<MirrorPlan>,
+    sync_topic_options: Option<bool>,
+    /// When each topic was last seen empty that has waited for a mark and has no feeds yet.
+    held: BTreeMap<TopicPlan, UnixMicros>,
+    skipped: Notes,
+    differing: Notes,
+    /// A server has refused a step for the marks, and that is logged.
+    has_warned: bool,
+    pub notices: Vec<Notice>,
+}
+
+impl Checks {
+    pub fn new(plan: Arc<MirrorPlan>, options: &MirrorOptions) -> Checks {
+        Checks {
+            plan,
+            sync_topic_options: options.sync_topic_options,
+            held: BTreeMap::new(),
+            skipped: Notes::new(reason::COPY_SKIPPED),
+            differing: Notes::new(reason::OPTIONS_DIFFER),
+            has_warned: false,
+            notices: Vec::new(),
+        }
+    }
+
+    pub fn findings(&self) -> impl Iterator<Item = SourceFinding> {
+        [&self.skipped, &self.differing].into_iter().filter_map(|it| it.finding(&self.plan.key))
+    }
+
+    /// Whether a pattern has matched this topic, which is a copy from the destination cluster.
+    pub fn is_skipped(&self, name: &TopicPlan) -> bool {
+        self.skipped.has(name)
+    }
+
+    /// A message that was appended before this time is in no topic that waits for a mark.
+    pub fn held_as_of(&self) -> Option<UnixMicros> {
+        self.held.values().min().copied()
+    }
+
+    /// Upstream lacks the topic, so there is nothing to report about it.
+    pub fn handle_missing(&mut self, name: &TopicPlan) {
+        self.held.remove(name);
+        self.skipped.remove(name);
+        self.differing.remove(name);
+    }
+
+    pub fn handle_upstream(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+        topic.checks.first_seen.get_or_insert((info.created_at, now.mono));
+        topic.checks.echo.handle_upstream(now.mono, info, self.plan.discovery_interval);
+    }
+
+    pub fn handle_destination(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+        let written = info.partitions.iter().filter(|row| row.end() > 0).map(|row| row.id);
+        let is_refused = self.plan.on_nonempty_destination == OnNonemptyDestination::Fail
+            && self.plan.partitions != Partitions::Balanced;
+        let (checks, is_new) = (&mut topic.checks, topic.added.is_empty());
+        checks.foreign =
+            written.filter(|id| is_refused && (is_new || checks.foreign.contains(id))).collect();
+        checks.echo.handle_destination(info);
+        let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
+        checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan);
+    }
+
+    /// What follows the lookups that the round has made so far.
+    pub fn poll(&mut self, now: Now, topic: &mut Topic, records: &mut Records) -> Outcome {
+        let next_round = now.mono + self.plan.discovery_interval;
+        if let Some(until) = self.unmarked_until(now, topic) {
+            self.held.insert(topic.name.clone(), now.wall);
+            return Outcome::Wait(until.min(next_round), reason::RUNNING, String::new());
+        }
+        let is_reversed = topic.is_reversed();
+        let Some(upstream) = &topic.upstream else { return Outcome::Pass };
+        let foreign = topic.checks.foreign.range(..upstream.partitions_count).count();
+        let facts = Facts {
+            name: &topic.name,
+            upstream,
+            destination: topic.destination.as_ref().map(|(info, _)| info),
+            is_discovered: topic.is_discovered,
+            has_feeds: !topic.added.is_empty(),
+            is_reversed,
+            is_foreign: foreign > 0 && foreign == upstream.partitions.len(),
+        };
+        match topic.checks.echo.poll(facts) {
+            Verdict::Ask(step) => Outcome::Ask(Step::Echo(step)),
+            Verdict::Withdrawn => {
+                let detail = format!("another mirror copies to {} too", topic.name.upstream);
+                Outcome::Retry(reason::WAITING_DESTINATION, detail)
+            }
+            Verdict::Echo(origin) => self.refuse(now, topic, &origin, records),
+            // The next lookup is the first sight of a topic that is no longer a copy.
+            Verdict::Pass if self.skipped.remove(&topic.name) => Outcome::Ask(Step::FindUpstream),
+            Verdict::Pass if topic.destination.is_some() => self.poll_options(now, topic),
+            Verdict::Pass => poll_start(now, topic, records, next_round),
+        }
+    }
+
+    /// A copy is marked right after its creation and before its first message. A pattern therefore
+    /// leaves a new topic alone until it has a message, or its mark has had time to arrive.
+    fn unmarked_until(&self, now: Now, topic: &Topic) -> Option<Millis> {
+        let (info, (_, seen_at)) = (topic.upstream.as_ref()?, topic.checks.first_seen?);
+        let is_new = info.created_at.saturating_add(CLOCK_SLACK) > now.wall.0;
+        let is_empty = info.partitions.iter().all(|row| row.end() == 0);
+        let may_be_copy = topic.is_discovered && topic.added.is_empty() && is_new && is_empty;
+        Some(seen_at + self.plan.from.request_timeout).filter(|at| may_be_copy && now.mono < *at)
+    }
+
+    fn refuse(
+        &mut self,
+        now: Now,
+        topic: &mut Topic,
+        origin: &Origin,
+        records: &mut Records,
+    ) -> Outcome {
+        self.held.remove(&topic.name);
+        let (upstream, cluster) = (&topic.name.upstream, &self.plan.to.key);
+        let place = match origin.name() {
+            Some(name) => format!("{name} on cluster {cluster}"),
+            None => format!("{origin}, perhaps on cluster {cluster}"),
+        };
+        if topic.is_discovered && topic.added.is_empty() {
+            records.forget_start(&topic.name);
+            let text = format!("{upstream} is skipped: it is a copy of {place}");
+            if self.skipped.set(now, &topic.name, &text) {
+                self.notices.push(Notice::Done(text));
+            }
+            let next_round = now.mono + self.plan.discovery_interval;
+            return Outcome::Wait(next_round, reason::RUNNING, String::new());
+        }
+        topic.checks.echo = EchoGuard::default();
+        Outcome::Echo(format!(
+            "upstream topic {upstream} is a copy of {place}, so its messages would return there; \
+             its mark is the consumer group {:?}",
+            origin.group()
+        ))
+    }
+
+    fn poll_options(&mut self, now: Now, topic: &mut Topic) -> Outcome {
+        let off = self.why_not_synced(topic);
+        if off.is_none() && topic.checks.options.poll(now.mono) {
+            return Outcome::Ask(Step::UpdateOption);
+        }
+        self.held.remove(&topic.name);
+        let TopicPlan { upstream, downstream } = &topic.name;
+        let differences = topic.checks.options.describe(off);
+        if !differences.is_empty() {
+            let text = format!("{upstream} and its copy {downstream} differ: {differences}");
+            if self.differing.set(now, &topic.name, &text) {
+                self.notices.push(Notice::Unusual(text));
+            }
+        } else if self.differing.remove(&topic.name) {
+            let text = format!("{upstream} and its copy {downstream} have the same options again");
+            self.notices.push(Notice::Done(text));
+        }
+        Outcome::Pass
+    }
+
+    /// A limit of this upstream topic must not delete messages that came from elsewhere.
+    fn why_not_synced(&self, topic: &Topic) -> Option<&'static str> {
+        let saved = Some(topic.saved_upstream).filter(|created_at| *created_at != 0);
+        let copied = saved.or(topic.checks.first_seen.map(|(created_at, _)| created_at));
+        let is_replaced = copied != topic.upstream.as_ref().map(|info| info.created_at);
+        if !self.sync_topic_options.unwrap_or(topic.is_discovered) {
+            Some("sync_topic_options is off")
+        } else if is_replaced && self.plan.on_history_changed != OnHistoryChanged::Restart {
+            Some("the upstream topic was replaced")
+        } else if !topic.checks.foreign.is_empty() {
+            Some("the destination holds other messages")
+        } else {
+            None
+        }
+    }
+
+    /// Takes the answer to a check's step. `None` leaves the next step to [`Checks::poll`].
+    /// `silent` is the reason for a cluster that does not answer.
+    pub fn handle_answer(
+        &mut self,
+        now: Now,
+        topic: &mut Topic,
+        records: &mut Records,
+        (answer, silent): (Result<Answer, Failure>, Reason),
+    ) -> Option<Outcome> {
+        match (topic.step, answer) {
+            (Step::UpdateOption, answer) => {
+                self.handle_update(now, topic, answer.err());
+                None
+            }
+            (Step::Echo(step), answer) => self.handle_echo(topic, step, answer, silent),
+            (Step::FindStart(query), Ok(Answer::Offset(first))) => {
+                match query.handle_answer(first) {
+                    Progress::Ask(query) => Some(Outcome::Ask(Step::FindStart(query))),
+                    Progress::Found(offset) => {
+                        records.fix_starts(topic, &[(query.partition, offset)], now.wall);
+                        None
+                    }
+                    Progress::NotReady => {
+                        let why = "the log answers no message although it has some";
+                        Some(Outcome::Retry(reason::WAITING_UPSTREAM, topic.describe(why)))
+                    }
+                }
+            }
+            (_, answer) => Some(failed(topic, answer.err(), silent)),
+        }
+    }
+
+    fn handle_echo(
+        &mut self,
+        topic: &mut Topic,
+        step: EchoStep,
+        answer: Result<Answer, Failure>,
+        silent: Reason,
+    ) -> Option<Outcome> {
+        let answer = answer.or_else(|failure| match (step, refusal(&failure)) {
+            (EchoStep::Mark, Some(error)) if error.is_exists() => Ok(Answer::Done),
+            (EchoStep::Withdraw | EchoStep::TurnAround, Some(error))
+                if NO_SUCH_GROUP.contains(&error.code) =>
+            {
+                Ok(Answer::Done)
+            }
+            (EchoStep::ReadMarks, Some(error)) if error.is_not_found() => {
+                Ok(Answer::Groups(Vec::new()))
+            }
+            _ => Err(failure),
+        });
+        let failure = match answer {
+            Ok(answer) => {
+                let is_taken = topic.checks.echo.handle_answer(step, &topic.name, answer);
+                return (!is_taken).then(|| failed(topic, None, silent));
+            }
+            Err(failure) => failure,
+        };
+        let is_final = match &failure {
+            Failure::Refused(code) => {
+                let error = ServerError { code: *code };
+                !(error.is_passing() || error.is_already_applied() || error.is_not_found())
+            }
+            Failure::TooLarge { .. } | Failure::Malformed(_) => true,
+            Failure::TimedOut | Failure::Lost => false,
+        };
+        // Without marks, a pattern could copy its own copies without end.
+        if !is_final || topic.is_discovered {
+            let outcome = failed(topic, Some(failure), silent);
+            topic.checks.echo.forget();
+            return Some(outcome);
+        }
+        if !std::mem::replace(&mut self.has_warned, true) {
+            let why = topic.describe(explain(topic, &failure));
+            let text = format!("{why}; the copy goes on without protection against an echo");
+            self.notices.push(Notice::Unusual(text));
+        }
+        topic.checks.echo.handle_refusal(step);
+        None
+    }
+
+    fn handle_update(&mut self, now: Now, topic: &mut Topic, failure: Option<Failure>) {
+        let error = failure.as_ref().and_then(refusal);
+        let is_final = error.is_some_and(|it| it.is_bad_option() || it.code == NOT_UPDATABLE);
+        let pause = self.plan.max_retry_interval;
+        let again = if is_final { Millis(u64::MAX) } else { now.mono + pause };
+        let outcome = failure.map_or(Ok(()), |it| Err(topic.describe(explain(topic, &it))));
+        if let Some(change) = topic.checks.options.handle_outcome(outcome, again) {
+            let text = format!("destination topic {}: {change}", topic.name.downstream);
+            self.notices.push(Notice::Done(text));
+        }
+    }
+}
+
+/// Resolves a start by time, one partition after the other. A time to come is waited for.
+fn poll_start(now: Now, topic: &Topic, records: &Records, next_round: Millis) -> Outcome {
+    let Some((row, time)) = records.unresolved(topic) else { return Outcome::Pass };
+    if time <= now.wall {
+        return Outcome::Ask(Step::FindStart(StartQuery::new(row, time)));
+    }
+    let left = Duration::from_millis((time.0 - now.wall.0).div_ceil(1000));
+    let detail = format!("the copy of {} starts at {time}", topic.name.upstream);
+    Outcome::Wait(next_round.min(now.mono + left), reason::WAITING_START, detail)
+}
+
+fn refusal(failure: &Failure) -> Option<ServerError> {
+    if let Failure::Refused(code) = *failure { Some(ServerError { code }) } else { None }
+}
+
+/// The failure of the topic's step, with the grant that it lacks.
+fn explain(topic: &Topic, failure: &Failure) -> String {
+    if !refusal(failure).is_some_and(ServerError::is_unauthorized) {
+        return describe_failure(failure);
+    }
+    let (right, name) = match topic.step {
+        Step::Echo(step) => (Right::ReadTopic, topic.checks.echo.target(step, &topic.name)),
+        step => (step.right(), topic.subject().clone()),
+    };
+    right.lacking(&name.stream, &name.topic)
+}
+
+/// Ends the round after a failure, or after an answer of another kind.
+fn failed(topic: &Topic, failure: Option<Failure>, silent: Reason) -> Outcome {
+    let Some(failure) = failure else {
+        return Outcome::Retry(reason::NOT_ACCEPTED, topic.describe("a reply of another kind"));
+    };
+    let reason = match refusal(&failure) {
+        Some(error) if error.is_unauthorized() => reason::UNAUTHORIZED,
+        Some(_) => reason::NOT_ACCEPTED,
+        None => silent,
+    };
+    Outcome::Retry(reason, topic.describe(explain(topic, &failure)))
+}

@@ -1,0 +1,248 @@
+//! Keeps a topic from being copied back to where its messages came from.
+//!
+//! ```text
+//! read upstream's marks ─▶ destination found ─▶ read its marks ─▶ add one ─▶ read upstream's again
+//!   └ for a pattern: look each origin up in the destination cluster
+//! ```
+//! A copy is marked before its first message, and upstream's marks are read after that. Of two
+//! opposite mirrors that start at once, at least one therefore sees the other's mark. A mirror that
+//! sees one before it has feeds withdraws its own and tries again later, so that one of them runs.
+//! Marks that appear later are read when upstream grows, because an idle topic cannot echo.
+
+use std::collections::BTreeSet;
+use std::iter::once;
+use std::time::Duration;
+
+use super::Side;
+use super::mark::{self, Origin};
+use crate::batch::TopicName;
+use crate::config::TopicPlan;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request, TopicInfo};
+use crate::time::Millis;
+
+/// The pause between two reads of a growing topic's marks doubles up to this.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// How many of upstream's marks count, the newest first.
+const MAX_ORIGINS: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EchoStep {
+    ReadOrigins,
+    /// Looks an origin up in the destination cluster.
+    FindOrigin,
+    ReadMarks,
+    Mark,
+    Withdraw,
+    /// Removes the mark that this source left on upstream before `from` and `to` were swapped.
+    TurnAround,
+}
+
+impl EchoStep {
+    pub fn side(self) -> Side {
+        match self {
+            EchoStep::ReadOrigins | EchoStep::TurnAround => Side::Upstream,
+            _ => Side::Downstream,
+        }
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Verdict {
+    Ask(EchoStep),
+    Pass,
+    /// The messages came from this topic of the destination cluster.
+    Echo(Origin),
+    /// The marks were withdrawn in favour of an opposite mirror, which may have done the same.
+    Withdrawn,
+}
+
+/// What the round knows of the topic.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub name: &'a TopicPlan,
+    pub upstream: &'a TopicInfo,
+    /// `None` before this round's lookup.
+    pub destination: Option<&'a TopicInfo>,
+    pub is_discovered: bool,
+    pub has_feeds: bool,
+    pub is_reversed: bool,
+    /// No feed will send, because every destination partition holds another writer's messages.
+    pub is_foreign: bool,
+}
+
+/// One topic's knowledge of the marks on both sides.
+#[derive(Default)]
+pub(super) struct EchoGuard {
+    /// Upstream's marks, unless they have to be read.
+    origins: Option<BTreeSet<Origin>>,
+    /// Upstream's creation time and the sum of its end offsets before that read.
+    read_at: (u64, u64),
+    pause: Duration,
+    read_again: Millis,
+    /// The origins that the destination cluster does not have.
+    elsewhere: BTreeSet<Origin>,
+    /// An origin that it has. It counts until its mark is removed, even if the topic is deleted.
+    returning: Option<Origin>,
+    /// The destination's marks, unless they have to be read, and its creation time.
+    marks: Option<BTreeSet<Origin>>,
+    marks_of: u64,
+    /// The origin that the current step is about.
+    subject: Option<Origin>,
+    has_withdrawn: bool,
+    /// A server has refused a step, so the marks stay as they are.
+    is_read_only: bool,
+}
+
+impl EchoGuard {
+    /// Takes a lookup of upstream. `interval` is the first pause between two reads of its marks.
+    pub fn handle_upstream(&mut self, now: Millis, info: &TopicInfo, interval: Duration) {
+        let written = info.partitions.iter().fold(0u64, |sum, row| sum.wrapping_add(row.end()));
+        if info.created_at != self.read_at.0 {
+            *self = EchoGuard { read_at: (info.created_at, written), ..EchoGuard::default() };
+        } else if written != self.read_at.1 && now >= self.read_again {
+            self.pause = (self.pause * 2).max(interval).min(LONGEST_PAUSE);
+            (self.origins, self.read_at.1, self.read_again) = (None, written, now + self.pause);
+        }
+    }
+
+    pub fn handle_destination(&mut self, info: &TopicInfo) {
+        if std::mem::replace(&mut self.marks_of, info.created_at) != info.created_at {
+            self.marks = None;
+        }
+    }
+
+    /// The marks of both sides may have changed.
+    pub fn forget(&mut self) {
+        (self.origins, self.marks, self.is_read_only) = (None, None, false);
+    }
+
+    pub fn poll(&mut self, facts: Facts<'_>) -> Verdict {
+        if std::mem::take(&mut self.has_withdrawn) {
+            (self.origins, self.returning) = (None, None);
+            return Verdict::Withdrawn;
+        }
+        let Some(origins) = &self.origins else { return Verdict::Ask(EchoStep::ReadOrigins) };
+        let downstream = &facts.name.downstream;
+        if facts.is_reversed {
+            let left = origins.iter().find(|it| it.has_name(downstream) && !self.is_read_only);
+            return self.ask_about(EchoStep::TurnAround, left.cloned());
+        }
+        let is_destination =
+            |it: &&Origin| facts.destination.is_some_and(|info| it.is(downstream, info.created_at));
+        let unknown = origins.difference(&self.elsewhere).find(|_| facts.is_discovered).cloned();
+        let unnamed = unknown.as_ref().filter(|it| it.name().is_none());
+        let returning = origins.iter().find(is_destination).or(self.returning.as_ref()).or(unnamed);
+        self.returning = returning.cloned();
+        if self.returning.is_none() && unknown.is_some() {
+            return self.ask_about(EchoStep::FindOrigin, unknown);
+        }
+        let own = Origin::of(&facts.name.upstream, facts.upstream.created_at);
+        match (self.returning.clone(), &self.marks) {
+            (Some(origin), _) if facts.has_feeds || !origin.has_name(downstream) => {
+                Verdict::Echo(origin)
+            }
+            (None, _) if facts.destination.is_none() || facts.is_foreign => Verdict::Pass,
+            (origin, _) if self.is_read_only => origin.map_or(Verdict::Pass, Verdict::Echo),
+            (_, None) => Verdict::Ask(EchoStep::ReadMarks),
+            (Some(origin), Some(marks)) if !marks.contains(&own) => Verdict::Echo(origin),
+            // The own mark goes last, because it shows that there is something to withdraw.
+            (Some(_), Some(marks)) => {
+                let inherited = origins.intersection(marks).find(|it| **it != own).cloned();
+                self.ask_about(EchoStep::Withdraw, inherited.or(Some(own)))
+            }
+            (None, Some(marks)) => {
+                let missing = once(&own).chain(origins).find(|it| !marks.contains(*it));
+                self.ask_about(EchoStep::Mark, missing.cloned())
+            }
+        }
+    }
+
+    /// The step, if there is an origin to take it for.
+    fn ask_about(&mut self, step: EchoStep, subject: Option<Origin>) -> Verdict {
+        self.subject = subject;
+        if self.subject.is_some() { Verdict::Ask(step) } else { Verdict::Pass }
+    }
+
+    /// The topic that the step's request names.
+    pub fn target(&self, step: EchoStep, name: &TopicPlan) -> TopicName {
+        let origin = self.subject.as_ref().filter(|_| step == EchoStep::FindOrigin);
+        origin.and_then(Origin::name).unwrap_or_else(|| match step.side() {
+            Side::Upstream => name.upstream.clone(),
+            Side::Downstream => name.downstream.clone(),
+        })
+    }
+
+    pub fn call(&self, step: EchoStep, name: &TopicPlan) -> Call {
+        let TopicName { stream, topic } = self.target(step, name);
+        let group = self.subject.as_ref().map_or("", Origin::group).into();
+        match step {
+            EchoStep::ReadOrigins | EchoStep::ReadMarks => Call::Groups { stream, topic },
+            EchoStep::FindOrigin => Call::Plain(Request::Topic { stream, topic }),
+            EchoStep::Mark => Call::CreateGroup { stream, topic, group },
+            EchoStep::Withdraw | EchoStep::TurnAround => Call::DeleteGroup { stream, topic, group },
+        }
+    }
+
+    /// The step as the beginning of a status detail.
+    pub fn describe(&self, step: EchoStep, name: &TopicPlan) -> String {
+        let target = self.target(step, name);
+        match step {
+            EchoStep::ReadOrigins | EchoStep::ReadMarks => {
+                format!("listing the consumer groups of {target}, which show whether it is a copy")
+            }
+            EchoStep::FindOrigin => {
+                format!("looking up {target} at the destination, as {} is its copy", name.upstream)
+            }
+            EchoStep::Mark => format!("creating the consumer group that marks {target} as a copy"),
+            EchoStep::Withdraw | EchoStep::TurnAround => {
+                format!("deleting the consumer group that marks {target} as a copy")
+            }
+        }
+    }
+
+    /// Takes the answer to a step. Returns false if it is of another kind.
+    pub fn handle_answer(&mut self, step: EchoStep, name: &TopicPlan, answer: Answer) -> bool {
+        match (step, answer, self.subject.take()) {
+            (EchoStep::ReadOrigins, Answer::Groups(groups), _) => {
+                let all = mark::origins(groups.iter().map(|group| &*group.name));
+                let origins: BTreeSet<_> = all.into_iter().rev().take(MAX_ORIGINS).collect();
+                self.returning = self.returning.take().filter(|it| origins.contains(it));
+                self.elsewhere.retain(|it| origins.contains(it));
+                self.origins = Some(origins);
+            }
+            (EchoStep::ReadMarks, Answer::Groups(groups), _) => {
+                self.marks = Some(mark::origins(groups.iter().map(|group| &*group.name)));
+            }
+            (EchoStep::FindOrigin, Answer::Plain(Reply::Topic(found)), Some(origin)) => {
+                match found.zip(origin.name()) {
+                    Some((info, name)) if origin.is(&name, info.created_at) => {
+                        self.returning = Some(origin);
+                    }
+                    _ => self.elsewhere.extend([origin]),
+                }
+            }
+            (EchoStep::Mark, Answer::Done, Some(origin)) => {
+                self.marks.get_or_insert_default().insert(origin);
+                self.origins = None;
+            }
+            (EchoStep::Withdraw, Answer::Done, Some(origin)) => {
+                self.marks.get_or_insert_default().remove(&origin);
+                self.has_withdrawn = origin.is(&name.upstream, self.read_at.0);
+            }
+            (EchoStep::TurnAround, Answer::Done, Some(origin)) => {
+                self.origins.get_or_insert_default().remove(&origin);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Goes on without a step that the server refuses for good.
+    pub fn handle_refusal(&mut self, step: EchoStep) {
+        match step {
+            EchoStep::ReadOrigins => self.origins = Some(BTreeSet::new()),
+            _ => self.is_read_only = true,
+        }
+    }
+}

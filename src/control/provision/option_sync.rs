@@ -1,0 +1,79 @@
+//! Decides when a destination's options are updated, and describes the differences that remain.
+//!
+//! A lower limit deletes messages, and a lagging upstream node may show an old one. It is therefore
+//! applied only after upstream has shown it for `reset_grace`. Each request changes one option, so
+//! that a refusal holds back no other.
+
+use std::collections::BTreeMap;
+
+use super::options::Difference;
+use crate::config::MirrorPlan;
+use crate::iggy_wire::TopicOption;
+use crate::time::Millis;
+
+/// The differences of one topic, by key.
+#[derive(Default)]
+pub(super) struct OptionSync {
+    known: BTreeMap<&'static str, Tracked>,
+    /// The option that is being updated.
+    current: &'static str,
+}
+
+struct Tracked {
+    difference: Difference,
+    /// No update is sent before this time.
+    due: Millis,
+    outcome: Option<Result<(), String>>,
+}
+
+impl OptionSync {
+    /// Takes the differences that a lookup of both sides shows.
+    pub fn handle_lookup(&mut self, now: Millis, found: Vec<Difference>, plan: &MirrorPlan) {
+        let mut before = std::mem::take(&mut self.known);
+        for difference in found {
+            let known = before.remove(difference.key).filter(|it| it.difference == difference);
+            let due = if difference.lowers_a_limit() { now + plan.reset_grace } else { now };
+            let tracked = known.unwrap_or(Tracked { difference, due, outcome: None });
+            self.known.insert(tracked.difference.key, tracked);
+        }
+    }
+
+    /// Selects the next update, if one is due.
+    pub fn poll(&mut self, now: Millis) -> bool {
+        let due = self.known.values().find(|it| it.difference.is_updatable() && it.due <= now);
+        self.current = due.map_or("", |it| it.difference.key);
+        due.is_some()
+    }
+
+    pub fn update(&self) -> Vec<TopicOption> {
+        let value = self.known.get(self.current).map(|it| it.difference.upstream.clone());
+        value.map(|value| TopicOption { key: self.current.into(), value }).into_iter().collect()
+    }
+
+    /// Takes the outcome of the update, which is not sent again before `again`: a lagging node may
+    /// show the old value until then. Returns the change, if it is done and not a repeat.
+    pub fn handle_outcome(&mut self, outcome: Result<(), String>, again: Millis) -> Option<String> {
+        let tracked = self.known.get_mut(self.current)?;
+        let is_news = outcome.is_ok() && tracked.outcome != Some(Ok(()));
+        (tracked.outcome, tracked.due) = (Some(outcome), again);
+        let it = &tracked.difference;
+        let (old, new) = (it.readable(&it.destination), it.readable(&it.upstream));
+        is_news.then(|| format!("{} is changed from {old} to {new}", it.key))
+    }
+
+    /// The differences that remain, each with its cause, or an empty string. `off` says why no
+    /// update is sent, if none is.
+    pub fn describe(&self, off: Option<&str>) -> String {
+        let describe = |Tracked { difference, outcome, .. }: &Tracked| {
+            let why = match (outcome, off) {
+                _ if !difference.is_updatable() => "it is fixed when a topic is created",
+                (_, Some(why)) => why,
+                (Some(Ok(())), _) => return None,
+                (Some(Err(why)), _) => why.as_str(),
+                (None, _) => "a lower limit follows after reset_grace",
+            };
+            Some(format!("{difference} ({why})"))
+        };
+        self.known.values().filter_map(describe).collect::<Vec<_>>().join(", ")
+    }
+}
