@@ -11,7 +11,8 @@ use super::authority::{AuthoritySearch, NodeLinks};
 use crate::batch::TopicName;
 use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo};
+use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo, Verify};
+use crate::ingest::history::end_of_last_poll;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::describe_failure;
 use crate::shard::driver::link::Link;
@@ -121,12 +122,15 @@ impl Cluster {
         }
     }
 
-    /// The offset in the answer to a call, if there is one.
-    pub async fn offset(&mut self, call: &Call) -> Result<Option<u64>, ReadError> {
-        match self.retry(async |link| link.call(call).await).await? {
-            Answer::Offset(offset) => Ok(offset),
-            _ => Err(self.unexpected()),
-        }
+    /// The offset of the next append.
+    pub async fn end(&mut self, name: &TopicName, partition: u32) -> Result<u64, ReadError> {
+        let last = self.poll(name, partition, PollFrom::Last, 1).await?;
+        let damaged = |why| ReadError::Refused(format!("cluster {}: {why}", self.plan.key));
+        Ok(end_of_last_poll(&last, &last.scan(Verify::FramingOnly).map_err(damaged)?))
+    }
+
+    pub async fn call(&mut self, call: &Call) -> Result<Answer, ReadError> {
+        self.retry(async |link| link.call(call).await).await
     }
 
     /// If the server will never name its nodes, they are the configured addresses.

@@ -13,6 +13,7 @@ pub mod check_online;
 mod clusters;
 mod config_command;
 mod confirm;
+mod cutover;
 mod exit;
 mod iggy_connectors;
 pub mod log;
@@ -91,6 +92,8 @@ enum LaterCommand {
     Config(config_command::ConfigCommand),
     /// Print the completion script for a shell
     Completions(manual::CompletionsArgs),
+    /// Stop a mirror for good once it has caught up, so that its destination can take over
+    Cutover(cutover::CutoverArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),
     /// Show what the mirrors would create, change and copy; change nothing
@@ -109,6 +112,7 @@ impl LaterCommand {
         match self {
             Self::Config(command) => with_logs(level, command.json(), || command.run()),
             Self::Completions(args) => manual::completions(&args, command_line()).into(),
+            Self::Cutover(args) => with_logs(level, args.json, || cutover::run(&args)),
             Self::Man(args) => with_logs(level, false, || manual::man(&args, command_line())),
             Self::Plan(args) => with_logs(level, args.json, || plan::run(&args)),
             Self::PluginHost(args) => plugin::host(&args, level),

@@ -5,7 +5,7 @@
 //! under it, so a difference counts only if the map is still the same afterwards.
 
 mod compare;
-mod difference;
+pub(super) mod difference;
 pub(super) mod outcome;
 mod read;
 mod spans;

@@ -22,7 +22,7 @@ type Reply = Box<dyn FnOnce(Answer) + Send>;
 /// The state that admin commands leave behind.
 #[derive(Default)]
 pub(super) struct AdminCommands {
-    /// The paused sources; with a condition if the pause marker could not be read.
+    /// The paused sources; with a condition after a cutover, or if a marker could not be read.
     paused: RefCell<BTreeMap<SourceKey, Option<Condition>>>,
     /// Callers that wait for a shard's answer, by command number.
     pending: RefCell<BTreeMap<u64, Reply>>,
@@ -42,6 +42,13 @@ impl AdminCommands {
         tracing::info!(source = %key, %action, "ordered");
         match action {
             Action::Pause => reply(self.set_paused(control, &key, true)),
+            Action::Resume | Action::Restart if cut_over(control, &key).is_some() => {
+                reply(Err(Refused::Conflict(format!(
+                    "source {key:?} was cut over and is stopped for good; to copy again, delete {} \
+                     and run `tidegate resume`",
+                    markers(control).cutover_marker(&key).display()
+                ))));
+            }
             Action::Resume => reply(self.set_paused(control, &key, false)),
             Action::Restart => reply(restart(control, &key)),
             Action::Abandon(range) => match self.abandon_target(control, &key) {
@@ -66,7 +73,11 @@ impl AdminCommands {
     /// Pauses a source that was paused before this start. A source whose marker cannot be read is
     /// paused too: running it might overrule the operator, and a pause only delays it.
     pub fn restore_pause(&self, control: &Control, source: &SourceKey) {
-        let pauses = Pauses::new(control.state_dir.path(), &control.faults);
+        if let Some(condition) = cut_over(control, source) {
+            tracing::info!(%source, "cut over before this start");
+            return self.apply_pause(control, source, true, Some(condition));
+        }
+        let pauses = markers(control);
         match pauses.is_paused(source) {
             Ok(false) => {}
             Ok(true) => {
@@ -82,7 +93,7 @@ impl AdminCommands {
         }
     }
 
-    /// Findings for unreadable pause markers, and for pauses that some shard does not show yet.
+    /// Findings for cutovers, unreadable markers, and pauses that some shard does not show yet.
     pub fn pause_findings(&self, shards: &[ShardStatus], now: Now) -> Vec<SourceFinding> {
         let finding = |(source, unknown): (&SourceKey, &Option<Condition>)| {
             let paused = || condition(reason::PAUSED, String::new(), now);
@@ -93,10 +104,10 @@ impl AdminCommands {
     }
 
     fn set_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
-        Pauses::new(control.state_dir.path(), &control.faults)
+        markers(control)
             .set_paused(key, paused)
             .map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
-        self.apply_pause(control, key, paused, None);
+        self.apply_pause(control, key, paused, cut_over(control, key).filter(|_| paused));
         // A status request that follows the reply must show the change.
         control.publish();
         Ok(match (paused, unreadable_state(control, key)) {
@@ -143,6 +154,18 @@ impl AdminCommands {
         }
         Ok(target)
     }
+}
+
+fn markers(control: &Control) -> Pauses<'_> {
+    Pauses::new(control.state_dir.path(), &control.faults)
+}
+
+/// The condition of a source that has a cutover marker. If the directory cannot be read, the pause
+/// marker beside it holds the source.
+fn cut_over(control: &Control, key: &str) -> Option<Condition> {
+    let detail = || format!("{} exists", markers(control).cutover_marker(key).display());
+    let is_cut_over = markers(control).is_cut_over(key).unwrap_or(false);
+    is_cut_over.then(|| condition(reason::CUT_OVER, detail(), control.clock.now()))
 }
 
 fn restart(control: &Control, key: &SourceKey) -> Answer {

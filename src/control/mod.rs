@@ -15,6 +15,7 @@
 mod backlog;
 mod commands;
 pub(crate) mod control_file;
+pub(crate) mod cut_over;
 pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod import;

@@ -1,9 +1,10 @@
-//! The marker files that make a pause survive restarts, one for each paused source.
+//! The marker files that make a pause or a cutover survive restarts.
 //!
 //! ```text
 //! <state_dir>/<source>.paused    0600, empty; its modification time is the start of the pause
+//! <state_dir>/<source>.cutover   the same; the pause cannot be ended while it exists
 //! ```
-//! Any directory entry of that name counts, even a dangling link. A marker is either durable or
+//! Any directory entry of such a name counts, even a dangling link. A marker is either durable or
 //! absent: a step that fails undoes the steps before it.
 //!
 //! The control thread syncs the markers itself. A slow disk therefore delays provisioning, status
@@ -34,9 +35,25 @@ impl<'a> Pauses<'a> {
 
     /// Whether the source is paused. The caller must not take an error for "no".
     pub fn is_paused(self, source: &str) -> io::Result<bool> {
-        let marker = self.marker(source);
-        self.fault("mark_look", &marker)?;
-        match fs::symlink_metadata(&marker) {
+        self.exists(&self.marker(source))
+    }
+
+    pub fn is_cut_over(self, source: &str) -> io::Result<bool> {
+        self.exists(&self.cutover_marker(source))
+    }
+
+    /// Only an operator removes this marker.
+    pub fn set_cut_over(self, source: &str) -> io::Result<()> {
+        self.mark(&self.cutover_marker(source))
+    }
+
+    pub fn cutover_marker(self, source: &str) -> PathBuf {
+        self.dir.join(format!("{source}.cutover"))
+    }
+
+    fn exists(self, marker: &Path) -> io::Result<bool> {
+        self.fault("mark_look", marker)?;
+        match fs::symlink_metadata(marker) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),

@@ -48,11 +48,12 @@ impl Publisher {
 
     pub fn publish(
         &mut self,
-        shards: Vec<ShardStatus>,
+        mut shards: Vec<ShardStatus>,
         mut findings: Vec<SourceFinding>,
         now: Now,
     ) {
         findings.extend(self.foreign_nodes.update(&shards, now));
+        super::cut_over::show_alone(&mut shards, &mut findings);
         (self.publish)(shards, findings);
     }
 }

@@ -346,6 +346,10 @@ reasons! {
          over, and restart the daemon";
     /// An operator paused the source.
     PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
+    /// `tidegate cutover` has stopped the mirror for good.
+    CUT_OVER = Stopped "cut_over",
+        "none is needed; to copy again, delete the file that the detail names, then resume the \
+         source with `tidegate resume --config <config> <source>`";
     /// The pause marker file cannot be read.
     PAUSE_UNKNOWN = Error "pause_unknown",
         "make the marker file readable, then resume the source with `tidegate resume --config \

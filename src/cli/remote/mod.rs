@@ -11,6 +11,7 @@ mod client;
 mod commands;
 #[cfg(test)]
 mod fixture;
+mod handle;
 mod lag;
 mod model;
 mod status;
@@ -22,6 +23,7 @@ mod wait;
 
 use clap::Subcommand;
 
+pub(super) use self::handle::SourceHandle;
 pub use self::target::parse_admin_address;
 use super::confirm::Declined;
 use super::exit::Exit;

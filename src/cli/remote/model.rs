@@ -13,7 +13,7 @@ use super::Error;
 use crate::config::nearest;
 use crate::status::Status;
 use crate::status::advice::is_unprintable;
-use crate::status::reason::PAUSED;
+use crate::status::reason::{CUT_OVER, PAUSED};
 
 /// One line of text, with its unprintable characters escaped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -238,7 +238,8 @@ impl Source {
         let feeds = self.feeds.iter().map(|feed| &feed.condition);
         let findings = self.findings.iter().map(|finding| &finding.condition);
         let mut all = feeds.chain(findings).chain(self.routed().map(|it| &it.condition));
-        *self.condition.reason == *PAUSED.code || all.any(|it| *it.reason == *PAUSED.code)
+        let is_pause = |it: &Condition| [PAUSED.code, CUT_OVER.code].contains(&&*it.reason);
+        is_pause(&self.condition) || all.any(is_pause)
     }
 }
 

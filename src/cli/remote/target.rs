@@ -20,13 +20,13 @@ const ADDRESS_FORMS: &str = "expected HOST:PORT, an http:// or https:// URL, or 
 pub(super) struct TargetArgs {
     /// The daemon's configuration file, of which only the admin table is read
     #[arg(long, value_name = "FILE", required_unless_present = "admin")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// The admin interface, in place of --config: HOST:PORT, a URL or unix:/path
     #[arg(long, value_name = "ADDRESS", conflicts_with = "config")]
-    admin: Option<String>,
+    pub admin: Option<String>,
     /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
-    token_file: Option<String>,
+    pub token_file: Option<String>,
 }
 
 /// Where the admin interface listens.

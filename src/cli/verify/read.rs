@@ -11,9 +11,8 @@ use super::spans::Span;
 use crate::batch::TopicName;
 use crate::cli::clusters::{Cluster, Clusters, ReadError, TRIES, in_parallel};
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{PollFrom, TopicInfo, Verify};
-use crate::ingest::history::end_of_last_poll;
+use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
@@ -139,7 +138,10 @@ impl Reader<'_> {
             Start::Since(time) => {
                 let TopicName { stream, topic } = entry.upstream.clone();
                 let call = Call::FirstSince { stream, topic, partition: entry.partition, time };
-                Ok(up.offset(&call).await?.unwrap_or(u64::MAX))
+                match up.call(&call).await? {
+                    Answer::Offset(Some(offset)) => Ok(offset),
+                    _ => Ok(u64::MAX),
+                }
             }
         }
     }
@@ -228,10 +230,7 @@ async fn unsaved(
         let copy = down.describe(&topic.downstream).await?;
         if let Some(copy) = copy.filter(|copy| partition < copy.partitions_count) {
             down.go_to(&topic.downstream, partition, copy.created_at).await?;
-            let last = down.poll(&topic.downstream, partition, PollFrom::Last, 1).await?;
-            let records = last.scan(Verify::FramingOnly);
-            let records = records.map_err(|why| ReadError::Refused(why.to_string()))?;
-            end = end_of_last_poll(&last, &records);
+            end = down.end(&topic.downstream, partition).await?;
         }
         let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
         outcomes.push(match end {

@@ -1,5 +1,6 @@
-//! `tidegate verify` with the real binary.
+//! `tidegate verify` and `tidegate cutover` with the real binary.
 
+mod cutover;
 mod rig;
 
 use std::time::SystemTime;

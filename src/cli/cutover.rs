@@ -1,0 +1,327 @@
+//! `tidegate cutover`: ends a mirror, so that its destination can take over.
+//!
+//! ```text
+//! wait ─▶ pause ─▶ tails ─▶ offsets ─▶ upstream again ─▶ marker ─▶ remove the marks
+//!         └─────── a refusal or failure resumes ────────┘ commit
+//! ```
+//!
+//! The last look at upstream follows the pause, so a message that arrives after the wait is either
+//! copied or reported. Every step can be repeated, and with the marker only the last one is.
+#![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
+
+mod destination;
+mod mirror;
+mod offsets;
+mod summary;
+mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use self::mirror::Mirror;
+use self::offsets::Offsets;
+use self::summary::{Missing, Obstacle, Summary, few};
+use self::survey::Survey;
+use super::clusters::ReadError;
+use super::verify::{self, Saved, Scope, Start};
+use super::{Exit, report, topics};
+use crate::config::{Config, MirrorPlan, TopicPlan, value};
+use crate::shard::driver::clock::wall;
+use crate::statefile::StateFiles;
+
+/// The messages at the end of each partition that are compared.
+const TAIL_MESSAGES: u64 = 1_000;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The pause between two surveys, and between two progress lines.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An exit code, and what went wrong.
+type Failure = (Exit, String);
+
+/// Arguments of `tidegate cutover`.
+#[derive(Debug, Args)]
+pub(super) struct CutoverArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The mirror to stop for good
+    #[arg(long, value_name = "NAME")]
+    source: String,
+    /// Run the checks and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Go on although upstream grows or is gone, or the copy is behind or differs
+    #[arg(long)]
+    force: bool,
+    /// How long to wait for the mirror to catch up; default: 5m, and 0 with --dry-run
+    #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+    timeout: Option<Duration>,
+    /// How long upstream must not have grown
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
+    quiet_period: Duration,
+    /// The daemon's admin interface, if the configuration does not tell: HOST:PORT, a URL or
+    /// unix:/path
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<String>,
+    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Runs the command and reports.
+pub(super) fn run(args: &CutoverArgs) -> Exit {
+    let config = match Config::load(&args.config) {
+        Ok(config) => config,
+        Err(errors) => return report::fail_config(args.json, &errors),
+    };
+    let source = verify::exact_mirror(&config, &args.source).map_err(|why| (Exit::Usage, why));
+    let (source, mirror) = match source.and_then(|it| Ok((it, Mirror::open(&config, args)?))) {
+        Ok(both) => both,
+        Err((exit, why)) => return report::fail(args.json, exit, &why),
+    };
+    let summary = Summary { is_dry_run: args.dry_run, is_forced: args.force, ..Summary::default() };
+    let topics = BTreeSet::new();
+    let mut cutover = Cutover { args, config: &config, source, mirror, topics, summary };
+    let failure = cutover.perform().err();
+    let summary = Summary { failure, ..cutover.summary };
+    report::out(&match args.json {
+        true => summary.json(&args.source).to_string(),
+        false => summary.text(&args.source),
+    });
+    summary.exit()
+}
+
+struct Cutover<'a> {
+    args: &'a CutoverArgs,
+    config: &'a Config,
+    source: &'a MirrorPlan,
+    mirror: Mirror<'a>,
+    /// Every topic that the state files or a survey have shown.
+    topics: BTreeSet<TopicPlan>,
+    summary: Summary,
+}
+
+impl Cutover<'_> {
+    fn perform(&mut self) -> Result<(), Failure> {
+        if self.mirror.is_cut_over()? {
+            self.summary.is_cut_over = true;
+            self.summary.warnings.push("the source was cut over before".to_owned());
+            self.survey()?;
+            self.summary.obstacles.clear();
+            return self.finish();
+        }
+        let first = self.wait()?;
+        if self.args.dry_run {
+            self.check(first.as_ref())?;
+            return self.finish();
+        }
+        if self.summary.is_refused() {
+            // Without upstream, this is the operator's basis for --force.
+            return if first.is_none() { self.check(None) } else { Ok(()) };
+        }
+        let was_paused = self.mirror.is_paused()?;
+        let stopped = self.stop(first.as_ref());
+        if self.summary.is_cut_over {
+            return self.finish();
+        }
+        let resumed = if was_paused { Ok(()) } else { self.mirror.resume() };
+        if was_paused || resumed.is_err() {
+            let cause = resumed.err().map(|(_, why)| format!(" ({why})")).unwrap_or_default();
+            let why = format!("the source may be paused{cause}; `tidegate resume` continues it");
+            self.summary.warnings.push(why);
+        }
+        stopped
+    }
+
+    fn stop(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
+        self.mirror.pause()?;
+        self.check(first)?;
+        if !self.summary.is_refused() {
+            // The marks can be removed only if the destination answers.
+            destination::count_marked(self.config, &self.plan()).map_err(peer)?;
+            self.mirror.stop_for_good()?;
+            self.summary.is_cut_over = true;
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        let marked = match self.args.dry_run {
+            true => destination::count_marked(self.config, &self.plan()),
+            false => {
+                // The daemon finds the marker at this command, and no longer adds marks.
+                self.mirror.pause()?;
+                destination::remove_marks(self.config, &self.plan())
+            }
+        };
+        self.summary.marked = Some(marked.map_err(peer)?);
+        Ok(())
+    }
+
+    /// The source with every topic listed.
+    fn plan(&self) -> MirrorPlan {
+        MirrorPlan { topics: self.topics.iter().cloned().collect(), ..self.source.clone() }
+    }
+
+    fn read_state(&mut self) -> Result<(StateFiles, Saved), Failure> {
+        let state = verify::read_state(self.config, &self.source.key);
+        let (files, mut saved) = state.map_err(|why| (Exit::State, why))?;
+        self.topics.extend(topics::saved(self.config, self.source, &files).topics);
+        saved.retain(|topic, _| self.topics.contains(topic));
+        Ok((files, saved))
+    }
+
+    /// Records what is missing. `None` if upstream cannot be read.
+    fn survey(&mut self) -> Result<Option<Survey>, Failure> {
+        let ((_, saved), now) = (self.read_state()?, wall());
+        match Survey::read(self.config, self.source, &saved) {
+            Ok(survey) => {
+                self.topics.extend(survey.topics.iter().cloned());
+                self.summary.missing = Missing::of_survey(&survey);
+                self.summary.upstream_seen_at = Some(report::utc(now.0));
+                Ok(Some(survey))
+            }
+            Err(error) => {
+                let why = format!("upstream cannot be read: {error}");
+                self.summary.obstacles.insert(Obstacle::UpstreamUnreachable, (Exit::Peer, why));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Waits until the copy has everything of the first survey, and returns that survey.
+    fn wait(&mut self) -> Result<Option<Survey>, Failure> {
+        let CutoverArgs { quiet_period, timeout, dry_run, force, json, .. } = *self.args;
+        let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
+        let Some(first) = self.survey()? else { return Ok(None) };
+        let (started, mut reported) = (Instant::now(), Duration::ZERO);
+        loop {
+            std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
+                Some(rest) => rest.min(SURVEY_INTERVAL),
+                None => SURVEY_INTERVAL,
+            });
+            let elapsed = started.elapsed();
+            let Some(now) = self.survey()? else { return Ok(None) };
+            let (behind, blocker) = (now.behind(&first).count(), self.blocker(&now)?);
+            let is_over = behind == 0 || blocker.is_some() || elapsed >= timeout;
+            let has_grown = !now.growth_since(&first).is_empty();
+            if (has_grown && !force) || (is_over && elapsed >= quiet_period) {
+                self.assess(&first, &now)?;
+                return Ok(Some(first));
+            }
+            if !json && behind > 0 && elapsed >= reported + PROGRESS_INTERVAL {
+                reported = elapsed;
+                report::complain(&format!("{}: waiting for {behind} partitions", self.source.key));
+            }
+        }
+    }
+
+    /// Why the partitions that are behind will not all catch up, and what to do.
+    fn blocker(&mut self, now: &Survey) -> Result<Option<String>, Failure> {
+        if !self.mirror.has_daemon() {
+            return Ok(Some("no daemon runs, so start it".to_owned()));
+        }
+        let (files, saved) = self.read_state()?;
+        let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
+        let stops = files.control(&self.source.key).without_superseded(&entries).stops;
+        let stop = stops.iter().find(|(((upstream, _), partition), _)| {
+            now.behind(now).any(|((topic, id), _)| {
+                topic == upstream && partition.is_none_or(|partition| partition == *id)
+            })
+        });
+        Ok(match stop {
+            Some((((topic, _), _), stop)) => {
+                Some(format!("{topic} has stopped with {}; see `tidegate status`", stop.reason))
+            }
+            None => self
+                .mirror
+                .is_paused()?
+                .then(|| "the source is paused; run `tidegate resume`".into()),
+        })
+    }
+
+    /// Records the obstacles that a survey shows.
+    fn assess(&mut self, first: &Survey, now: &Survey) -> Result<(), Failure> {
+        let behind = now.behind(first).map(|((topic, id), _)| format!("{topic} partition {id}"));
+        let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
+        let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
+        for (obstacle, names, seen, fix) in [
+            (Obstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
+            (Obstacle::Behind, &behind, "the copy is behind", cause.as_str()),
+            (Obstacle::TopicsRefused, &now.refused, "topics are left out", "exclude or fix them"),
+        ] {
+            self.summary.obstacles.remove(&obstacle);
+            if !names.is_empty() {
+                let why = format!("{seen} ({}): {fix}", few(names));
+                self.summary.obstacles.insert(obstacle, (Exit::Findings, why));
+            }
+        }
+        Ok(())
+    }
+
+    /// The checks of a source at rest. `first` is `None` if upstream cannot be read.
+    fn check(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
+        let ((files, saved), plan) = (self.read_state()?, self.plan());
+        let scope = Scope { start: Start::Tail(TAIL_MESSAGES), share: 1.0 };
+        let tails = match first {
+            Some(_) => verify::compare(self.config, &plan, saved.clone(), scope),
+            None => destination::compare_last(self.config, &plan, &saved),
+        };
+        if tails.exit() != Exit::Ok {
+            let why = "the tails differ or cannot be compared".to_owned();
+            self.summary.obstacles.insert(Obstacle::Tails, (tails.exit(), why));
+        }
+        self.summary.tails = Some(tails);
+        let Some(first) = first else { return self.recall(&files) };
+        if self.args.dry_run || !self.summary.is_refused() {
+            // A topic that upstream has deleted or recreated has no offsets to translate.
+            let entries = saved.values().flat_map(BTreeMap::values).filter(|entry| {
+                let found = first.partitions.get(&(entry.upstream.clone(), entry.partition));
+                found.is_some_and(|it| it.created_at == entry.upstream_created_at)
+            });
+            let offsets = Offsets::sync(self.config, &plan, entries, self.args.dry_run);
+            self.summary.warnings.extend(offsets.warnings());
+            let failure = offsets.failure().map(|why| (Obstacle::Offsets, (Exit::Peer, why)));
+            self.summary.obstacles.extend(failure);
+            self.summary.offsets = Some(offsets);
+        }
+        match self.survey()? {
+            Some(last) => self.assess(first, &last),
+            None => Ok(()),
+        }
+    }
+
+    /// Records what the daemon and the state files still know of an upstream that is gone.
+    fn recall(&mut self, files: &StateFiles) -> Result<(), Failure> {
+        let status = self.mirror.status()?.unwrap_or_default();
+        let seen_at = status["totals"]["lag_as_of"].as_str().map(str::to_owned);
+        let own = files.usable().filter(|file| file.source == self.source.key);
+        let saved_at = own.map(|file| file.saved_at).max().map_or("never".to_owned(), report::utc);
+        if seen_at.is_some() || self.summary.upstream_seen_at.is_none() {
+            self.summary.missing = Missing::of_status(&status);
+            self.summary.upstream_seen_at = seen_at;
+        }
+        self.summary.warnings.push(match &self.summary.upstream_seen_at {
+            Some(at) => {
+                format!("whether upstream received messages or topics after {at} is unknown")
+            }
+            None => format!(
+                "how much is missing is unknown, because no running daemon has seen every upstream \
+                 end; the positions were last saved {saved_at}"
+            ),
+        });
+        self.summary.warnings.push(offsets::last_sync(&status));
+        Ok(())
+    }
+}
+
+fn peer(error: ReadError) -> Failure {
+    (Exit::Peer, error.to_string())
+}

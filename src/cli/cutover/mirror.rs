@@ -1,0 +1,126 @@
+//! Pauses and stops the source: through its daemon, or without one under the directory's lock.
+//!
+//! The command writes the cutover marker itself. A daemon looks for it at every `pause`, `resume`
+//! and `restart`, and whenever it starts the source.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::{CutoverArgs, Failure};
+use crate::cli::Exit;
+use crate::cli::remote::SourceHandle;
+use crate::cli::statedir::{self, StateDir, StateDirError};
+use crate::config::Config;
+use crate::control::cut_over::Pauses;
+use crate::shard::driver::files::{FileFaults, LockError};
+
+/// How long a daemon may take to complete its sends and save, and the pause between two looks.
+const PAUSE_LIMIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Mirror<'a> {
+    config: &'a Config,
+    key: &'a str,
+    faults: FileFaults,
+    daemon: Option<SourceHandle>,
+    /// Keeps a daemon from starting meanwhile.
+    _lock: Option<StateDir>,
+}
+
+impl<'a> Mirror<'a> {
+    pub fn open(config: &'a Config, args: &'a CutoverArgs) -> Result<Mirror<'a>, Failure> {
+        let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
+        let state = |error: StateDirError| (Exit::State, error.to_string());
+        let connect = || {
+            let (admin, token_file) = (args.admin.clone(), args.token_file.clone());
+            let daemon = SourceHandle::new(key, &args.config, admin, token_file)?;
+            daemon.status().map(|_| daemon)
+        };
+        let unusable = |(exit, why): Failure| {
+            let held = "a process holds state_dir; if it is a daemon, stop it or make it reachable";
+            (exit, format!("{held}: {why}"))
+        };
+        let (daemon, lock) = match args.dry_run {
+            // The holder is invisible from another PID namespace.
+            true if statedir::holder(dir).is_none() => (connect().ok(), None),
+            true => (Some(connect().map_err(unusable)?), None),
+            false => match StateDir::open(dir) {
+                Ok(lock) => (None, Some(lock)),
+                Err(StateDirError::Lock(LockError::Held { .. })) => {
+                    statedir::probe_writable(dir).map_err(state)?;
+                    (Some(connect().map_err(unusable)?), None)
+                }
+                Err(error) => return Err(state(error)),
+            },
+        };
+        let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
+        Ok(Mirror { config, key, faults, daemon, _lock: lock })
+    }
+
+    fn markers(&self) -> Pauses<'_> {
+        Pauses::new(&self.config.daemon.state_dir, &self.faults)
+    }
+
+    fn failed(&self, error: std::io::Error) -> Failure {
+        (Exit::State, format!("a marker in {}: {error}", self.config.daemon.state_dir.display()))
+    }
+
+    pub fn has_daemon(&self) -> bool {
+        self.daemon.is_some()
+    }
+
+    /// The source's object in the status of the daemon, if one runs.
+    pub fn status(&self) -> Result<Option<Value>, Failure> {
+        self.daemon.as_ref().map(SourceHandle::status).transpose()
+    }
+
+    pub fn is_paused(&self) -> Result<bool, Failure> {
+        self.markers().is_paused(self.key).map_err(|error| self.failed(error))
+    }
+
+    pub fn is_cut_over(&self) -> Result<bool, Failure> {
+        self.markers().is_cut_over(self.key).map_err(|error| self.failed(error))
+    }
+
+    /// Returns when no partition is copied and every acked position is saved.
+    pub fn pause(&self) -> Result<(), Failure> {
+        let Some(daemon) = &self.daemon else {
+            return self.markers().set_paused(self.key, true).map_err(|error| self.failed(error));
+        };
+        daemon.command("pause")?;
+        if !self.is_paused()? {
+            let why = "the daemon that answers uses another state_dir than this configuration";
+            return Err((Exit::Usage, why.to_owned()));
+        }
+        let started = Instant::now();
+        while !is_at_rest(&daemon.status()?) {
+            if started.elapsed() > PAUSE_LIMIT {
+                let why = format!("the daemon has not paused and saved within {PAUSE_LIMIT:?}");
+                return Err((Exit::Findings, format!("{why}; see `tidegate status`")));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    pub fn resume(&self) -> Result<(), Failure> {
+        match &self.daemon {
+            Some(daemon) => daemon.command("resume"),
+            None => self.markers().set_paused(self.key, false).map_err(|error| self.failed(error)),
+        }
+    }
+
+    /// The source must be paused, so that a release that does not know the marker stops too.
+    pub fn stop_for_good(&self) -> Result<(), Failure> {
+        self.markers().set_cut_over(self.key).map_err(|error| self.failed(error))
+    }
+}
+
+fn is_at_rest(source: &Value) -> bool {
+    source["feeds"].as_array().into_iter().flatten().all(|feed| {
+        let is_stopped = matches!(feed["status"].as_str(), Some("Stopped" | "Error"));
+        // A position at which nothing was acked may never be saved.
+        is_stopped && (feed["durable_position"] == feed["position"] || feed["messages"] == 0)
+    })
+}

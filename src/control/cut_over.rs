@@ -1,0 +1,20 @@
+//! The markers and the status of a source that `tidegate cutover` has stopped for good.
+
+pub(crate) use super::pauses::Pauses;
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::status::reason;
+
+/// Makes `cut_over` the only condition of such a source. Any other one would ask the operator to
+/// resume it, or raise an alert about an upstream that no longer matters.
+pub(super) fn show_alone(shards: &mut [ShardStatus], findings: &mut Vec<SourceFinding>) {
+    let is_cut_over = |it: &&SourceFinding| it.condition.reason == reason::CUT_OVER.code;
+    for finding in findings.iter().filter(is_cut_over).cloned().collect::<Vec<_>>() {
+        findings.retain(|it| it.source != finding.source);
+        let feeds = shards.iter_mut().flat_map(|status| &mut status.shard.feeds);
+        let mut has_feeds = false;
+        for feed in feeds.filter(|feed| feed.source == finding.source) {
+            (feed.condition, has_feeds) = (finding.condition.clone(), true);
+        }
+        findings.extend((!has_feeds).then_some(finding));
+    }
+}

@@ -1,0 +1,170 @@
+//! `tidegate cutover` with the real binary.
+
+use serde_json::{Value, json};
+use tidegate::batch::TopicName;
+
+use super::rig::{LIMIT, Rig};
+use crate::support::{Daemon, Groups, Loopbacks, Pair, Writer, eventually, when};
+
+const CUTOVER: [&str; 5] = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];
+
+fn cutover<'a>(more: &[&'a str]) -> Vec<&'a str> {
+    [&CUTOVER[..], more].concat()
+}
+
+/// Which of the two markers exist.
+fn markers(rig: &Rig) -> Vec<&'static str> {
+    let exists = |kind: &&str| rig.home.state_dir().join(format!("mirror.{kind}")).exists();
+    ["paused", "cutover"].into_iter().filter(exists).collect()
+}
+
+fn is_marked(rig: &Rig) -> bool {
+    let groups = Groups::at(&rig.pair.down.address()).list(&rig.topic);
+    groups.iter().any(|(name, _)| name.starts_with("tidegate.copy-of."))
+}
+
+#[track_caller]
+fn source_reason(daemon: &Daemon, reason: &str) -> Value {
+    eventually(LIMIT, reason, || {
+        Some(daemon.status()?["sources"][0].clone()).filter(|source| source["reason"] == reason)
+    })
+}
+
+fn obstacles(report: &Value) -> Vec<&str> {
+    let all = report["obstacles"].as_array().expect("obstacles");
+    all.iter().filter_map(|it| it["kind"].as_str()).collect()
+}
+
+#[test]
+fn a_cutover_moves_offsets_and_lasts_until_it_is_undone() {
+    let mut rig = Rig::new(&Pair::start(), 2, 30);
+    rig.has_pattern = true;
+    let daemon = rig.mirror();
+    eventually(LIMIT, "a mark", || when(is_marked(&rig)));
+    let mut groups = Groups::at(&rig.pair.up.address());
+    groups.commit(&rig.topic, "billing", 1, 19);
+    groups.join(&rig.topic, "audit");
+    let offset = || Groups::at(&rig.pair.down.address()).offset(&rig.topic, "billing", 1);
+
+    rig.says(&cutover(&["--dry-run"]), 0, &["ready to cut over", "60 messages compared"]);
+    assert_eq!((markers(&rig), is_marked(&rig), offset()), (vec![], true, None));
+
+    // The daemon cannot know this topic yet.
+    let late = TopicName::new(&rig.topic.stream, "late");
+    rig.pair.up.create_topic(&late, 1);
+    rig.pair.up.append(&late, 0, &[Rig::message(0, 0)]);
+    rig.says(&CUTOVER, 0, &["61 messages compared", "audit", "mirror: cut over"]);
+    assert_eq!(rig.pair.down.end(&late, 0), 1);
+    assert_eq!((markers(&rig), is_marked(&rig)), (vec!["paused", "cutover"], false));
+    assert_eq!(offset(), Some(19));
+    assert_eq!(source_reason(&daemon, "cut_over")["status"], "Stopped");
+    let metrics = daemon.get("/metrics").expect("metrics").1;
+    assert!(metrics.contains("reason=\"cut_over\""), "{metrics}");
+
+    rig.write(&*rig.pair.up, 0, 30..35);
+    rig.says(&CUTOVER, 0, &["was cut over before", "not copied", "offsets 30 to 34"]);
+    daemon.kill();
+    std::fs::remove_file(rig.home.state_dir().join("mirror.paused")).unwrap();
+    let mut daemon = rig.start();
+    source_reason(&daemon, "cut_over");
+    for command in ["resume", "restart"] {
+        rig.says(&[command, "mirror"], 1, &["was cut over", "mirror.cutover"]);
+    }
+    assert_eq!((rig.pair.down.end(&rig.topic, 0), is_marked(&rig)), (30, false));
+
+    std::fs::remove_file(rig.home.state_dir().join("mirror.cutover")).unwrap();
+    rig.says(&["resume", "mirror"], 0, &[]);
+    rig.catch_up(&mut daemon);
+    eventually(LIMIT, "a new mark", || when(is_marked(&rig)));
+}
+
+#[test]
+fn a_growing_upstream_is_refused_unless_forced() {
+    let rig = Rig::new(&Pair::start(), 1, 10);
+    let daemon = rig.mirror();
+    let writer = Writer::start(rig.pair.up.clone(), &rig.topic, 1, 500, 1);
+    let patient = ["cutover", "--source", "mirror", "--quiet-period", "1m"];
+    rig.says(&patient, 1, &["refused: upstream still grows", "stop its producers"]);
+    assert!(markers(&rig).is_empty());
+    let before = rig.pair.up.end(&rig.topic, 0);
+    assert_eq!(rig.json(&cutover(&["--force"]), 0)["result"], "cut_over");
+    source_reason(&daemon, "cut_over");
+    writer.stop();
+    assert!(rig.pair.down.end(&rig.topic, 0) >= before);
+}
+
+#[test]
+fn without_a_daemon_only_a_complete_copy_is_cut_over() {
+    let rig = Rig::copied(&Pair::start(), 1, 10);
+    rig.write(&*rig.pair.up, 0, 10..15);
+    rig.says(&CUTOVER, 1, &["upstream offsets 10 to 14", "no daemon runs"]);
+    assert_eq!(obstacles(&rig.json(&cutover(&["--dry-run"]), 1)), ["behind"]);
+    rig.mirror().stop();
+    assert_eq!(rig.json(&CUTOVER, 0)["missing"], json!([]));
+    assert_eq!(markers(&rig), ["paused", "cutover"]);
+    let daemon = rig.start();
+    source_reason(&daemon, "cut_over");
+    rig.says(&CUTOVER, 0, &["was cut over before"]);
+}
+
+#[test]
+fn a_failure_after_the_pause_leaves_a_running_mirror() {
+    let rig = Rig::new(&Pair::start(), 2, 10);
+    let mut daemon = rig.mirror();
+    let file = rig.config_file();
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    command.args(cutover(&["--config", &file])).env("TIDEGATE_FAULT_FILES", "mark_sync:enospc");
+    let output = command.output().expect("the binary");
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert!(markers(&rig).is_empty());
+    rig.write(&*rig.pair.up, 0, 10..20);
+    rig.catch_up(&mut daemon);
+
+    rig.write(&*rig.pair.down, 1, 90..91);
+    assert_eq!(obstacles(&rig.json(&CUTOVER, 1)), ["tails"]);
+    assert!(markers(&rig).is_empty());
+    rig.write(&*rig.pair.up, 0, 20..30);
+    eventually(LIMIT, "the copy", || when(rig.pair.down.end(&rig.topic, 0) == 30));
+}
+
+#[test]
+fn a_command_that_was_killed_is_finished_by_the_next() {
+    let rig = Rig::new(&Pair::start(), 1, 10);
+    let mut daemon = rig.mirror();
+    // Killed after the pause, and upstream has grown since.
+    rig.says(&["pause", "mirror"], 0, &[]);
+    rig.write(&*rig.pair.up, 0, 10..20);
+    rig.says(&CUTOVER, 1, &["the source is paused", "tidegate resume"]);
+    rig.says(&["resume", "mirror"], 0, &[]);
+    rig.catch_up(&mut daemon);
+    // Killed after the marker.
+    rig.says(&["pause", "mirror"], 0, &[]);
+    std::fs::write(rig.home.state_dir().join("mirror.cutover"), "").unwrap();
+    assert!(is_marked(&rig));
+    assert_eq!(rig.json(&CUTOVER, 0)["marked_topics"], 1);
+    assert!(!is_marked(&rig));
+    source_reason(&daemon, "cut_over");
+}
+
+#[test]
+fn a_lost_upstream_is_reported_and_needs_force() {
+    let Some(brokers) = Loopbacks::start("cutover without upstream") else { return };
+    let rig = Rig::new(&brokers.pair, 1, 10);
+    let daemon = rig.mirror();
+    eventually(LIMIT, "a dated lag", || {
+        when(daemon.status()?["sources"][0]["totals"]["lag_as_of"].is_string())
+    });
+    brokers.up.stop();
+    let phrases = ["upstream cannot be read", "or topics after 20", "1 messages compared"];
+    rig.says(&CUTOVER, 4, &phrases);
+    assert!(markers(&rig).is_empty());
+    rig.says(&cutover(&["--force"]), 0, &["forced: upstream cannot be read", "mirror: cut over"]);
+    source_reason(&daemon, "cut_over");
+    assert!(!is_marked(&rig));
+
+    daemon.stop();
+    std::fs::remove_file(rig.home.state_dir().join("mirror.cutover")).unwrap();
+    let TopicName { stream, topic } = &rig.topic;
+    brokers.down.lose_tail(stream, topic, 0, 10).unwrap();
+    rig.says(&CUTOVER, 4, &["how much is missing is unknown", "lacks the last copy"]);
+}
