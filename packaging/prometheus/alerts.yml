@@ -15,6 +15,18 @@ groups:
             Start the daemon, or read its log for the cause of its exit. If it runs, check the
             address and the token of the scrape job. Replication slots retain WAL meanwhile.
 
+      - alert: TidegateReloadRefused
+        expr: |
+          tidegate_config_reload_refused == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The daemon at {{ $labels.instance }} has refused its configuration file
+          description: >-
+            The daemon runs its earlier configuration, and its next start may fail. Correct what
+            `tidegate status` prints, then reload.
+
       - alert: TidegateShardStuck
         expr: |
           tidegate_shard_live == 0

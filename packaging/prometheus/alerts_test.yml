@@ -3,6 +3,21 @@
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
+  - name: a refused reload is not corrected
+    interval: 1m
+    input_series:
+      - series: 'tidegate_config_reload_refused{job="tidegate", instance="left"}'
+        values: 0 1x10
+      - series: 'tidegate_config_reload_refused{job="tidegate", instance="corrected"}'
+        values: 0 1 1 0x8
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateReloadRefused, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateReloadRefused", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{instance="left"}', value: 1 }
+
   - name: a daemon is down for longer than a restart takes
     interval: 1m
     input_series:

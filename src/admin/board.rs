@@ -10,6 +10,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use super::STUCK_AFTER;
 use super::derive::Deriver;
 use super::ledger::{Change, Rates, Totals};
+use super::reloads::Reloads;
 use super::runtime::RuntimeApi;
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan};
@@ -23,7 +24,7 @@ use crate::status::offsets::OffsetFigures;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
-/// Facts that are constant while the daemon runs.
+/// Facts that only a reload changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Daemon {
     pub version: &'static str,
@@ -40,6 +41,7 @@ pub(crate) struct Daemon {
     pub routes: BTreeMap<SourceKey, RouteTransform>,
     /// Set with `iggy_api`.
     pub runtime: Option<Arc<RuntimeApi>>,
+    pub reloads: Arc<Reloads>,
 }
 
 impl Daemon {
@@ -57,7 +59,18 @@ impl Daemon {
         let webhooks = config.routed.iter().filter_map(RoutedPlan::http);
         let requests = webhooks.map(|plan| (plan.key.clone(), Arc::default())).collect();
         let (started_at, runtime) = (wall_clock().0, RuntimeApi::new(config).map(Arc::new));
-        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime }
+        let reloads = Arc::default();
+        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime, reloads }
+    }
+
+    /// The same process with another configuration. Webhook sources keep their counters.
+    pub fn reloaded(&self, config: &Config) -> Daemon {
+        let (started_at, reloads) = (self.started_at, self.reloads.clone());
+        let mut next = Daemon { started_at, reloads, ..Daemon::new(config, self.shards) };
+        for (source, counts) in &mut next.requests {
+            *counts = self.requests.get(source).unwrap_or(counts).clone();
+        }
+        next
     }
 }
 
@@ -269,6 +282,11 @@ impl Board {
         let now = self.now();
         let mut state = self.lock();
         state.view = Arc::new(state.deriver.derive(now, shards, findings));
+    }
+
+    /// The next view lists the sources of `info`.
+    pub(crate) fn reconfigure(&self, info: Daemon) {
+        self.lock().deriver.reconfigure(info);
     }
 
     /// The latest view.

@@ -122,6 +122,15 @@ impl Deriver {
         Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
     }
 
+    /// Forgets the sources that `info` lacks.
+    pub(super) fn reconfigure(&mut self, info: Daemon) {
+        let kept: BTreeSet<&SourceKey> = info.sources.iter().map(|source| &source.key).collect();
+        self.sources.retain(|source, _| kept.contains(source));
+        self.routed.retain(|source, _| kept.contains(source));
+        self.feeds.retain(|feed, _| kept.contains(&feed.source));
+        self.info = Arc::new(info);
+    }
+
     fn silent_shard(&self, number: u16) -> ShardView {
         let turned_at = self.shards.get(&number).map_or(Millis(0), |memory| memory.turned_at);
         ShardView { number, latest: None, feeds: 0, captures: 0, turned_at, loop_peak_us: 0 }

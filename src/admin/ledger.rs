@@ -23,7 +23,7 @@ const MAX_PEAKS: usize = 60;
 /// A feed's name, stable across restarts of the feed within the process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FeedKey {
-    source: SourceKey,
+    pub source: SourceKey,
     upstream: TopicName,
     downstream: TopicName,
     partition: u32,

@@ -102,6 +102,7 @@ impl Collector for Exposition {
         super::runtime::metrics::encode(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
+        self.view.info.reloads.encode(&mut out)?;
         self.encode_process(&mut out)
     }
 }

@@ -22,6 +22,7 @@ mod ledger;
 mod metrics;
 mod offsets;
 mod process;
+mod reloads;
 pub(crate) mod report;
 mod routed_metrics;
 mod routed_report;
@@ -35,6 +36,7 @@ pub use board::{Board, FeedView, ShardView};
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
 pub use process::ProcessUsage;
+pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};
 pub use server::{AdminServer, start};
 

@@ -17,6 +17,7 @@ use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advisor, TO_DO, split_detail};
+use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
 
@@ -58,6 +59,7 @@ struct DaemonReport {
     uptime_seconds: f64,
     live: bool,
     ready: bool,
+    last_reload: Option<ReloadReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -209,6 +211,7 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
             uptime_seconds: now.mono.0 as f64 / 1e3,
             live: liveness(view, now).live,
             ready: readiness(view, now).ready,
+            last_reload: view.info.reloads.last(),
         },
         shards: view.shards.iter().map(|shard| shard_report(shard, now)).collect(),
         sources: view.sources.iter().map(source_report).collect(),

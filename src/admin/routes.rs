@@ -34,7 +34,7 @@ use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
-const PATHS: [&str; 10] = [
+const PATHS: [&str; 11] = [
     "/livez",
     "/readyz",
     "/status",
@@ -45,18 +45,20 @@ const PATHS: [&str; 10] = [
     "/connectors/{key}/destinations",
     "/sources/{key}/route-mapping",
     "/console",
+    "/reload/{number}",
 ];
 /// The commands, which are sent by POST.
-const ORDERS: [&str; 4] = [
+const ORDERS: [&str; 5] = [
     "/sources/{key}/pause",
     "/sources/{key}/resume",
     "/sources/{key}/restart",
     "/sources/{key}/cdc/abandon-batch",
+    "/reload",
 ];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
 /// After this time a caller is told that its command is still running.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared by the handlers.
 #[derive(Clone)]
@@ -87,6 +89,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/sources/{key}/restart", post(restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
         .merge(console::routes())
+        .merge(super::reloads::routes())
         .merge(if shared.runtime.is_some() { runtime::routes() } else { Router::new() })
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
@@ -135,7 +138,7 @@ async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Ne
 }
 
 fn is_command(path: &str) -> bool {
-    path.starts_with("/sources/") && !path.ends_with("/route-mapping")
+    path == "/reload" || (path.starts_with("/sources/") && !path.ends_with("/route-mapping"))
 }
 
 async fn livez(State(shared): State<Arc<Shared>>) -> Response {
@@ -195,7 +198,7 @@ fn found(key: &str, report: Option<impl Serialize>) -> Response {
 }
 
 /// A request body, or the reason why it could not be read.
-type Body = Result<Bytes, BytesRejection>;
+pub(super) type Body = Result<Bytes, BytesRejection>;
 
 async fn abandon_batch(
     State(shared): State<Arc<Shared>>,
@@ -228,12 +231,20 @@ fn plain_command(action: Action) -> MethodRouter<Arc<Shared>> {
     })
 }
 
-/// A command without parameters; a body would be a misunderstanding.
 async fn without_body(shared: &Shared, key: &str, action: Action, body: Body) -> Response {
+    match refuse_body(body) {
+        Some(refusal) => refusal,
+        None => command(shared, key, action).await,
+    }
+}
+
+/// For a command without parameters, where a body would be a misunderstanding.
+pub(super) fn refuse_body(body: Body) -> Option<Response> {
+    let text = "this takes no body; nothing was changed";
     match body {
-        Err(rejection) => unread(&rejection),
-        Ok(body) if body.is_empty() || body == "{}" => command(shared, key, action).await,
-        Ok(_) => refusal(StatusCode::BAD_REQUEST, "this takes no body; nothing was changed".into()),
+        Err(rejection) => Some(unread(&rejection)),
+        Ok(body) if body.is_empty() || body == "{}" => None,
+        Ok(_) => Some(refusal(StatusCode::BAD_REQUEST, text.into())),
     }
 }
 
@@ -257,7 +268,7 @@ pub(super) async fn send_command(
 ) -> Result<String, (StatusCode, String)> {
     let is_refused = |it: &ConfiguredSource| *it.key == *key && it.kind == REFUSED;
     if shared.board.overview().info.sources.iter().any(is_refused) {
-        let text = format!("the file of {key:?} is refused; correct it and restart the daemon");
+        let text = format!("the file of {key:?} is refused; correct it and run `tidegate reload`");
         return Err((StatusCode::CONFLICT, text));
     }
     let (reply, answered) = oneshot::channel::<Answer>();
@@ -306,11 +317,11 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 #[derive(Serialize)]
 struct Refusal {
     error: String,
-    paths: [&'static str; 10],
-    orders: [&'static str; 4],
+    paths: [&'static str; 11],
+    orders: [&'static str; 5],
 }
 
-fn refusal(status: StatusCode, error: String) -> Response {
+pub(super) fn refusal(status: StatusCode, error: String) -> Response {
     json(status, &Refusal { error, paths: PATHS, orders: ORDERS })
 }
 

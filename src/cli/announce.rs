@@ -42,6 +42,20 @@ impl Announcer {
         Announcer { started_at, advisor, feeds, have_run, findings, outages, gaps, epochs }
     }
 
+    /// A reload starts new feeds `now`. Forgets the feeds that `shards` no longer show.
+    pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardStatus]) {
+        (self.started_at, self.advisor) = (now, advisor);
+        let mirrors = shards.iter().flat_map(|it| &it.shard.feeds).map(|feed| feed.id);
+        let routed = shards.iter().flat_map(|it| &it.routed).map(|feed| feed.id);
+        let kept: HashSet<FeedId> = mirrors.chain(routed).collect();
+        for (id, _) in self.feeds.extract_if(|id, _| !kept.contains(id)) {
+            self.outages.handle_end(&Part::Feed(id), Status::Stopped);
+            self.have_run.remove(&id);
+            self.gaps.remove(&id);
+            self.epochs.remove(&id);
+        }
+    }
+
     /// Logs the changes since the last call.
     pub(crate) fn log_changes(&mut self, shards: &[ShardStatus], findings: &[SourceFinding]) {
         for feed in shards.iter().flat_map(|status| &status.shard.feeds) {

@@ -20,6 +20,7 @@ pub mod log;
 pub mod loopback;
 mod manual;
 mod notify;
+mod observer;
 mod outages;
 mod plan;
 mod plugin;

@@ -1,21 +1,23 @@
 //! `tidegate run`: the daemon.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, value_parser};
 
-use super::announce::Announcer;
-use super::notify::Notifier;
+use super::observer::Observer;
 use super::report::{self, Finding};
 use super::statedir::{self, StateDir, StateDirError};
-use super::{Exit, iggy_connectors, route_mapping};
-use crate::admin::{self, AdminServer, Board, Daemon};
+use super::{Exit, route_mapping};
+use crate::admin::{self, AdminServer, Board, Daemon, Reloads};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 pub use crate::compat::paths::cli_run::*;
-use crate::config::{Config, ConfigError};
+use crate::config::Config;
+use crate::control::reload::ReloadOptions;
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
 use crate::shard::admin_command::AdminRequest;
@@ -25,7 +27,6 @@ use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
 use crate::shard::mailbox::{ChannelSender, mailbox};
 use crate::statefile::StateFiles;
-use crate::status::advice::Advisor;
 
 /// The most admin commands that may wait for the control thread.
 const MAX_PENDING_COMMANDS: usize = 64;
@@ -111,11 +112,10 @@ fn perform(
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
+    let (reloads, reload_signal) = reloads().map_err(|error| usage(format!("signals: {error}")))?;
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
     limit_memory(&sizing);
-    let info = Daemon::new(plan, sizing.shards());
-    let mut announcer = Announcer::with_advisor(info.started_at, Advisor::new(plan));
-    let refused = iggy_connectors::refusal_findings(plan, info.started_at);
+    let info = Daemon { reloads, ..Daemon::new(plan, sizing.shards()) };
     let requests = info.requests.clone();
     let board = Board::of(info);
     let waiting = mailbox(MAX_PENDING_COMMANDS);
@@ -130,24 +130,20 @@ fn perform(
         open_files,
         "started"
     );
-    warn(&plan.warnings);
     let progress = null_sink.clone();
-    let mut notifier = Notifier::from_environment();
     let mut trimmer = IdleTrimmer::start();
     let draining = Rc::new(Cell::new(false));
+    let observer = Observer::new(plan, &args.config, board, draining.clone());
+    let observer = Rc::new(RefCell::new(observer));
     let options = ControlOptions {
         sizing,
         runtimes,
         faults,
         stop: vec![stop],
-        draining: draining.clone(),
-        publish: Box::new(move |snapshots, mut findings| {
-            findings.extend_from_slice(&refused);
-            announcer.log_changes(&snapshots, &findings);
-            board.update(snapshots, findings);
-            if let Some(notifier) = &mut notifier {
-                notifier.update(&board.overview(), board.now(), draining.get());
-            }
+        draining,
+        reload: Some(ReloadOptions { signal: reload_signal, observer: observer.clone() }),
+        publish: Box::new(move |snapshots, findings| {
+            observer.borrow_mut().publish(snapshots, findings);
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
@@ -199,11 +195,10 @@ fn usage(why: impl ToString) -> (Exit, String) {
     (Exit::Usage, why.to_string())
 }
 
-fn warn(warnings: &[ConfigError]) {
-    for warning in warnings {
-        let ConfigError { file, key, advice, seen, .. } = warning;
-        tracing::warn!(file, key, advice, "{seen}");
-    }
+/// The record of reloads, and the socket on which it and SIGHUP request one.
+fn reloads() -> std::io::Result<(Arc<Reloads>, UnixStream)> {
+    let (writer, reader) = signals::reload_signal()?;
+    Ok((Arc::new(Reloads::new(writer)), reader))
 }
 
 fn admin_of(

@@ -210,8 +210,8 @@ impl From<&DaemonInfo> for Daemon {
     fn from(info: &DaemonInfo) -> Daemon {
         let DaemonInfo { version, pid, started_at, shards, sources } = info.clone();
         let sources = sources.into_iter().map(configured).collect();
-        let (requests, routes, runtime) = Default::default();
-        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime }
+        let (requests, routes, runtime, reloads) = Default::default();
+        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime, reloads }
     }
 }
 

@@ -82,6 +82,7 @@ impl From<&Plan> for Config {
             routed,
             warnings,
             refused,
+            settings: Default::default(),
         }
     }
 }

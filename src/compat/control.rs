@@ -112,6 +112,7 @@ pub fn run(
         accept_gap,
         in_process,
         requests: Default::default(),
+        reload: None,
     };
     let (ended, shards) = control::run(&plan.into(), &found.into(), options)?;
     let mut outcome = RunOutcome { ended, feeds: Vec::new(), captures: Vec::new() };

@@ -54,6 +54,7 @@ impl From<ShardMessage> for FromShard {
         match message {
             ShardMessage::Pipeline(message) => FromShard::Control(message),
             ShardMessage::Status(status) => FromShard::Snapshot(Box::new(snapshot(*status))),
+            ShardMessage::Removed(_) => unreachable!("`ToShard` cannot remove a source"),
             ShardMessage::Ended(result) => FromShard::Ended(result),
         }
     }

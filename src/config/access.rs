@@ -136,7 +136,7 @@ impl LoginPlan {
                 let now = now.map_err(|said| format!("connection_string: {}", said.seen))?;
                 // These credentials must not go to the old server, or without their TLS.
                 if !same_address(&now.address, address) || now.tls != *tls {
-                    let why = "its address or TLS options have changed; restart the daemon";
+                    let why = "its address or TLS options have changed; reload the daemon";
                     return Err(format!("connection_string: {why}"));
                 }
                 now.credentials

@@ -9,7 +9,7 @@
 //! * `daemon`, `admin`, `clusters`, `sources`, `routing`, `transforms` one module per table
 //! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
 //! * `crossing` checks across sources (loops, two writers of one partition)
-//! * `describe` the effective configuration, the JSON Schema and the starter files
+//! * `describe` the effective configuration, schema and starter files; `difference` for a reload
 //! * `iggy_connectors` the files of Iggy's connectors runtime, translated to ours
 //! * [`postgres`] connection strings and password files of Postgres
 //! * [`budget`] the arithmetic of `max_buffered_bytes`
@@ -23,6 +23,7 @@ mod connection_string;
 mod crossing;
 mod daemon;
 pub(crate) mod describe;
+mod difference;
 mod error;
 mod iggy_api;
 pub(crate) mod iggy_connectors;
@@ -46,6 +47,7 @@ use toml::de::DeTable;
 
 use reader::{Words, words};
 
+pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_effective, read_file};
@@ -110,8 +112,8 @@ pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
 ) -> Result<Config, ConfigErrors> {
-    let root = parse_toml(doc)?;
-    let root = doc.root(&root);
+    let table = parse_toml(doc)?;
+    let root = doc.root(&table);
     root.refuse_unknown(TABLES, &[]);
     let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
     let has_auto_buffers = is_auto == Some(true) && is_available("auto_buffers");
@@ -140,6 +142,7 @@ pub(crate) fn read(
             routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
             warnings: doc.take_warnings(),
             refused: Vec::new(),
+            settings: describe::Settings::of(&table, &doc.record),
         }),
         _ => Err(doc.take_errors()),
     }

@@ -46,6 +46,8 @@ pub(crate) struct Config {
     pub warnings: Vec<ConfigError>,
     /// The connectors of Iggy's files that are left out. A file of ours is refused as a whole.
     pub refused: Vec<RefusedSource>,
+    /// What a reload compares.
+    pub settings: super::describe::Settings,
 }
 
 impl Config {

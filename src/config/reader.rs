@@ -556,6 +556,9 @@ impl<'t> Section<'t> {
         let shown = raw.to_string();
         match secret::expand(raw, self.doc.secrets) {
             Ok(expanded) => {
+                if let Some(text) = &expanded {
+                    self.doc.record.set_expansion(value.span().start, text);
+                }
                 let value = expanded.unwrap_or_else(|| shown.clone());
                 Some(Text { value, shown })
             }

@@ -39,6 +39,9 @@ impl AdminCommands {
         if control.is_draining() {
             return reply(Err(Refused::Conflict("the daemon is stopping".into())));
         }
+        if control.stopping_sources.contains(&key) {
+            return reply(Err(Refused::Conflict("a reload is stopping the source".into())));
+        }
         tracing::info!(source = %key, %action, "ordered");
         match action {
             Action::Pause => reply(self.set_paused(control, &key, true)),
@@ -61,6 +64,11 @@ impl AdminCommands {
                 Err(refused) => reply(Err(refused)),
             },
         }
+    }
+
+    /// A reload has stopped the source. Its next start reads the markers again.
+    pub fn forget(&self, source: &SourceKey) {
+        self.paused.borrow_mut().remove(source);
     }
 
     /// Passes a shard's answer to the caller of command `number`.
@@ -170,7 +178,7 @@ fn cut_over(control: &Control, key: &str) -> Option<Condition> {
 
 fn restart(control: &Control, key: &SourceKey) -> Answer {
     if let Some(why) = unreadable_state(control, key) {
-        let why = format!("{why}; it is read when the daemon starts, so restart that then");
+        let why = format!("{why}; it is read when the daemon starts or reloads");
         return Err(Refused::Conflict(why));
     }
     control.broadcast(|| FromControl::Restart { source: key.clone() });
@@ -180,14 +188,19 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
     Ok("restarting from the saved positions".into())
 }
 
-/// The reason, if the source did not start because of its state. No command can change that.
+/// The reason, if the source did not start. No command can change that.
 fn unreadable_state(control: &Control, key: &SourceKey) -> Option<String> {
-    let finding = control.source_findings().into_iter().find(|finding| {
-        finding.source == *key && finding.condition.reason == reason::STATE_UNREADABLE.code
-    })?;
+    let finding = control
+        .source_findings()
+        .into_iter()
+        .find(|finding| finding.source == *key && super::sources::is_failure(finding))?;
+    let what = match finding.condition.reason == reason::START_FAILED.code {
+        true => "it has not started",
+        false => "its state cannot be read",
+    };
     let Condition { detail, advice, .. } = &finding.condition;
-    let advice = control.advisor.fill(advice, &finding.names());
-    Some(format!("its state cannot be read: {detail}; {advice}"))
+    let advice = control.advisor.borrow().fill(advice, &finding.names());
+    Some(format!("{what}: {detail}; {advice}"))
 }
 
 /// Whether some feed of the source was running at its shard's last report.

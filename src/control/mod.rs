@@ -6,9 +6,9 @@
 //! admin commands ─┘   (epoll, never blocks) └─▶ published snapshots and findings
 //! ```
 //! Each mirror has a task that runs its provisioner ([`provisioning`]); a routed source is opened
-//! once and handed to its shard. A stop drains all shards for at most `drain_timeout`, then waits
-//! at most [`STOP_TIMEOUT`] for their threads. A failed shard stops the daemon in the same way,
-//! because it means that an invariant is broken.
+//! once and handed to its shard. [`reload`] replaces sources. A stop drains all shards for at most
+//! `drain_timeout`, then waits at most [`STOP_TIMEOUT`] for their threads. A failed shard stops the
+//! daemon in the same way, because it means that an invariant is broken.
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
@@ -28,10 +28,12 @@ pub(crate) mod placement;
 pub(crate) mod provision;
 mod provisioning;
 mod publisher;
+pub(crate) mod reload;
 pub(crate) mod saved;
 mod security;
 mod shards;
 pub(crate) mod sizing;
+mod sources;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,20 +45,19 @@ use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
 use self::discovery::Destinations;
-use self::import::Imports;
 use self::large_slot::LargeSlot;
-use self::placement::{Placement, first_routed, first_topics};
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
-use self::saved::{mirror_start, routed_start};
+use self::reload::{ReloadOptions, SharedWorkers, Stopping};
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
 use self::sizing::Sizing;
+use self::sources::Start;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
 use crate::shard::admin_command::AdminRequest;
-use crate::shard::driver::clock::{Clock, wall};
-use crate::shard::driver::files::{FileFaults, StateDir, set_aside};
+use crate::shard::driver::clock::Clock;
+use crate::shard::driver::files::{FileFaults, StateDir};
 use crate::shard::driver::in_process::MakeBroker;
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -71,8 +72,6 @@ use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::requests::RequestCounts;
-use crate::status::{condition, reason};
-use crate::time::UnixMicros;
 use crate::workers::Workers;
 
 /// Capacity of the mailbox that all shards write to.
@@ -103,6 +102,7 @@ pub(crate) struct ControlOptions {
     pub in_process: Option<MakeBroker>,
     /// Where the webhook listeners count their replies.
     pub requests: RequestCounts,
+    pub reload: Option<ReloadOptions>,
 }
 
 /// How a run ended.
@@ -156,7 +156,8 @@ pub(crate) fn run(
     files: &StateFiles,
     options: ControlOptions,
 ) -> Result<(Ended, Vec<ShardStatus>), StartError> {
-    let mut workers = Workers::start(config, &options.requests, &options.sizing.cpus)?;
+    let workers = Workers::start(config, &options.requests, &options.sizing.cpus)?;
+    let workers = SharedWorkers::new(workers);
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
@@ -165,18 +166,19 @@ pub(crate) fn run(
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::start();
         let control = Rc::new(Control {
-            security: SecurityFindings::new(config, clock.now()),
+            security: RefCell::new(SecurityFindings::new(config, clock.now())),
             clock,
-            advisor: Advisor::new(config),
+            advisor: RefCell::new(Advisor::new(config)),
             state_dir,
             faults: options.faults,
-            resolver: Resolver::new(resolver)?,
-            placement: Placement::of(config, shards.count()),
+            resolver: Resolver::new(resolver.clone())?,
             shards,
             mirrors: RefCell::default(),
             destinations: RefCell::new(Destinations::new(config, files)),
             routed: RefCell::default(),
             feeds: RefCell::default(),
+            feeds_started: Cell::new(0),
+            stopping_sources: Stopping::default(),
             commands: AdminCommands::default(),
             large_slot: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
@@ -195,8 +197,15 @@ pub(crate) fn run(
         }
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
-        control.start_mirrors(config, &files, &imports);
-        control.start_routed(config, &files, &imports, &mut workers, &options.accept_gap)?;
+        if let Err(error) = spills::remove_all(control.state_dir.path()) {
+            tracing::warn!(%error, "spill files of an earlier run cannot be removed");
+        }
+        let start =
+            Start { files, imports, accept_gap: options.accept_gap, failed: BTreeMap::new() };
+        start.apply(&control, config, &mut workers.lock());
+        if let Some(options) = options.reload {
+            reload::spawn(control.clone(), config, workers.clone(), resolver, options);
+        }
         if let Some((inbox, signal)) = options.commands {
             let control = control.clone();
             monoio::spawn(listen(signal, inbox, move |request| {
@@ -206,6 +215,7 @@ pub(crate) fn run(
         }
         let ended = control.main_loop(config.daemon.drain_timeout).await;
         provisioning::await_logouts(&control).await;
+        workers.stop();
         Ok((ended, control.shards.statuses()))
     })
 }
@@ -222,20 +232,20 @@ async fn await_stop(control: Rc<Control>, waker: StopWaker) {
 /// State of the control thread, shared by its tasks.
 struct Control {
     clock: Clock,
-    advisor: Advisor,
+    advisor: RefCell<Advisor>,
     state_dir: Arc<StateDir>,
     faults: FileFaults,
     resolver: Rc<Resolver>,
     shards: ShardSet,
-    placement: Placement,
     mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
     destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
-    /// Indexed by feed id.
-    feeds: RefCell<Vec<FeedHome>>,
+    feeds: RefCell<BTreeMap<FeedId, FeedHome>>,
+    feeds_started: Cell<u32>,
+    stopping_sources: Stopping,
     commands: AdminCommands,
     large_slot: RefCell<LargeSlot>,
-    security: SecurityFindings,
+    security: RefCell<SecurityFindings>,
     publisher: RefCell<Publisher>,
     draining: Rc<Cell<bool>>,
     stopping: Cell<bool>,
@@ -258,89 +268,6 @@ struct FeedHome {
 }
 
 impl Control {
-    fn start_mirrors(self: &Rc<Self>, config: &Config, files: &StateFiles, imports: &Imports) {
-        for (plan, first_topic) in config.mirrors.iter().zip(first_topics(config)) {
-            let options = config.mirror_options(&plan.key);
-            let source = Rc::new(provisioning::Source::new(plan.clone(), options, first_topic));
-            self.mirrors.borrow_mut().push(source.clone());
-            self.commands.restore_pause(self, &plan.key);
-            let saved = imports
-                .check(&plan.key)
-                .and_then(|()| mirror_start(plan, first_topic, files, self.placement, wall()))
-                .and_then(|saved| self.set_aside(&plan.key, &saved.set_aside).map(|()| saved));
-            match saved {
-                Ok(saved) => {
-                    let file = files.control(&plan.key);
-                    monoio::spawn(provisioning::run(self.clone(), source, saved, file));
-                }
-                Err(why) => source.set_findings(vec![self.unreadable(&plan.key, why)]),
-            }
-        }
-    }
-
-    fn start_routed(
-        &self,
-        config: &Config,
-        files: &StateFiles,
-        imports: &Imports,
-        workers: &mut Workers,
-        accept_gap: &[SourceKey],
-    ) -> io::Result<()> {
-        if let Err(error) = spills::remove_all(self.state_dir.path()) {
-            tracing::warn!(%error, "spill files of an earlier run cannot be removed");
-        }
-        for (number, plan) in (first_routed(config)..).zip(&config.routed) {
-            let (key, shard) = (&plan.delivery.key, self.placement.shard(number, 0));
-            self.commands.restore_pause(self, key);
-            let saved = imports.check(key).and_then(|()| routed_start(plan, files));
-            let spec = saved.and_then(|saved| {
-                self.set_aside(key, &saved.set_aside)?;
-                if let Some(text) = saved.unused_slot(plan) {
-                    tracing::warn!(source = %key, "{text}");
-                }
-                let (id, plan) = (self.next_feed_id(), imports.plan(plan));
-                let (spec, refused) = saved.open(id, &plan, accept_gap.contains(key))?;
-                if let Some(why) = refused {
-                    let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
-                    tracing::warn!(source = %key, why, "{text}");
-                }
-                Ok(Box::new(spec))
-            });
-            let feed = match spec {
-                Ok(spec) => {
-                    let id = self.register_feed(FeedHome { shard });
-                    let worker = workers.connect(plan, self.shards.port(shard, id))?;
-                    self.shards.send(shard, ShardCommand::AddRouted(spec, worker));
-                    Ok(id)
-                }
-                Err(why) => Err(self.unreadable(key, why)),
-            };
-            self.routed.borrow_mut().insert(key.clone(), RoutedSource { plan: plan.clone(), feed });
-        }
-        Ok(())
-    }
-
-    fn unreadable(&self, source: &SourceKey, why: String) -> SourceFinding {
-        let is_mirror = self.mirrors.borrow().iter().any(|mirror| mirror.plan.key == *source);
-        let reason =
-            if is_mirror { reason::STATE_UNREADABLE } else { reason::CHECKPOINT_UNREADABLE };
-        let condition = condition(reason, why, self.clock.now());
-        SourceFinding { source: source.clone(), topic: None, condition }
-    }
-
-    fn set_aside(&self, source: &SourceKey, files: &[String]) -> Result<(), String> {
-        let UnixMicros(stamp) = wall();
-        for file in files {
-            let aside = set_aside(file.as_ref(), stamp)
-                .map_err(|error| format!("{file} cannot be set aside: {error}"))?;
-            tracing::warn!(
-                %source, file, aside = %aside.display(),
-                "unreadable state file set aside (on_corrupt_state = \"reset\")"
-            );
-        }
-        Ok(())
-    }
-
     /// Runs until every shard has ended, or until the time limits of a stop have passed.
     async fn main_loop(&self, drain_timeout: Duration) -> Ended {
         let mut deadline: Option<Instant> = None;
@@ -394,7 +321,7 @@ impl Control {
         let (statuses, now) = (self.shards.statuses(), self.clock.now());
         let mut findings = self.source_findings();
         findings.extend(self.commands.pause_findings(&statuses, now));
-        findings.extend(self.security.of_reported(&statuses));
+        findings.extend(self.security.borrow().of_reported(&statuses));
         self.publisher.borrow_mut().publish(statuses, findings, now);
     }
 
@@ -418,18 +345,22 @@ impl Control {
     }
 
     fn next_feed_id(&self) -> FeedId {
-        FeedId(self.feeds.borrow().len().try_into().expect("memory ends long before 2^32 feeds"))
+        FeedId(self.feeds_started.get())
     }
 
     fn register_feed(&self, home: FeedHome) -> FeedId {
         let id = self.next_feed_id();
-        self.feeds.borrow_mut().push(home);
+        self.feeds_started.set(id.0.checked_add(1).expect("a run starts fewer than 2^32 feeds"));
+        self.feeds.borrow_mut().insert(id, home);
         id
     }
 
     fn home(&self, feed: FeedId) -> Option<FeedHome> {
-        let index = usize::try_from(feed.0).ok()?;
-        self.feeds.borrow().get(index).cloned()
+        self.feeds.borrow().get(&feed).cloned()
+    }
+
+    fn mirror(&self, source: &str) -> Option<Rc<provisioning::Source>> {
+        self.mirrors.borrow().iter().find(|mirror| *mirror.plan.key == *source).cloned()
     }
 
     /// The mirror that a feed belongs to, and the index of its topic.
@@ -446,6 +377,11 @@ impl Control {
                 }
             }
             ShardMessage::Pipeline(message) => self.handle_pipeline_message(shard, message),
+            ShardMessage::Removed(removed) => {
+                self.feeds.borrow_mut().retain(|id, _| !removed.feeds.contains(id));
+                self.shards.handle_removed(shard, &removed.source);
+                self.stopping_sources.handle_removed(&removed);
+            }
             ShardMessage::Ended(result) => self.handle_ended(shard, result),
         }
     }

@@ -38,6 +38,8 @@ const LOGOUT_GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Source {
     pub(crate) plan: Arc<MirrorPlan>,
     pub(crate) options: Arc<MirrorOptions>,
+    /// That of the configuration which started the source. A reload does not move it.
+    pub(crate) placement: super::placement::Placement,
     pub(crate) first_topic: usize,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.
@@ -63,12 +65,13 @@ impl Source {
     pub(crate) fn new(
         plan: Arc<MirrorPlan>,
         options: Arc<MirrorOptions>,
-        first_topic: usize,
+        (placement, first_topic): (super::placement::Placement, usize),
     ) -> Source {
         Source {
             offsets: options.sync_consumer_offsets.map(OffsetSync::new),
             plan,
             options,
+            placement,
             first_topic,
             machine: RefCell::default(),
             findings: RefCell::default(),
@@ -144,7 +147,7 @@ impl Source {
         generation: u64,
     ) {
         let number = machine.topic_number(&feed, self.first_topic);
-        let shard = control.placement.shard(number, feed.partition);
+        let shard = self.placement.shard(number, feed.partition);
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
         let spec = machine.spec(feed, id, generation);
@@ -214,6 +217,9 @@ pub(crate) async fn run(
         if !write_moved(&control, &source, state).await {
             return;
         }
+    }
+    if source.ending.is_set() {
+        return;
     }
     source.set_findings(Vec::new());
     // Each shard's file must keep these entries, also before their feeds start.

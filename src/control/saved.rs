@@ -352,6 +352,7 @@ mod tests {
             routed: Vec::new(),
             warnings: Vec::new(),
             refused: Vec::new(),
+            settings: Default::default(),
         };
         let known: Vec<_> = known_feeds(&plan, &found).into_iter().collect();
         assert_eq!(known, [(0, 0), (1, 0), (2, 0), (3, 0), (3, 1), (3, 3)]);

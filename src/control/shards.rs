@@ -103,6 +103,14 @@ impl ShardSet {
         before.as_ref().map(conditions) != Some(now)
     }
 
+    /// Takes a source out of the shard's latest status, which is older than its removal.
+    pub fn handle_removed(&self, shard: u16, source: &str) {
+        if let Some(status) = &mut self.0[usize::from(shard)].borrow_mut().status {
+            status.shard.feeds.retain(|feed| *feed.source != *source);
+            status.routed.retain(|feed| *feed.source != *source);
+        }
+    }
+
     /// The latest status of every shard that has reported.
     pub fn statuses(&self) -> Vec<ShardStatus> {
         self.0.iter().filter_map(|shard| shard.borrow().status.clone()).collect()

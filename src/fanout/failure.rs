@@ -55,7 +55,7 @@ impl Failure {
             _ if self.is_denied() => right.lacking(&name.stream, &name.topic),
             Failure::Refused(ServerError::SIZE_BELOW_SEGMENT) => format!(
                 "{self}; in topic_defaults, set segment_size (1MiB at least) to max_topic_size or \
-                 less, and restart the daemon"
+                 less, and reload the daemon"
             ),
             _ => self.to_string(),
         }

@@ -9,15 +9,18 @@ use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::event::{FromControl, ToControl};
 use super::mirror::event::MirrorEvent;
+use super::pipeline::leaving::Removed;
 use super::routed::RoutedSpec;
 use super::snapshot::ShardStatus;
-use crate::batch::FeedId;
+use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_mailbox::*;
+use crate::config::ClusterPlan;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 
 /// Hands a source's request to its worker thread, and neither blocks nor locks.
@@ -30,6 +33,11 @@ pub(crate) enum ShardCommand {
     AddRouted(Box<RoutedSpec>, Option<WorkerHandle>),
     Worker(FeedId, WorkerEvent),
     Mirror(FeedId, MirrorEvent),
+    /// Drain this source for at most this long, then forget it. Nothing for it may follow until
+    /// [`ShardMessage::Removed`].
+    Remove(SourceKey, Duration),
+    /// Replace or forget a cluster that no source of the shard uses.
+    Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
     /// Close every connection and end the thread.
     Stop,
 }
@@ -39,6 +47,8 @@ pub(crate) enum ShardMessage {
     Pipeline(ToControl),
     /// Dropped when the mailbox is full.
     Status(Box<ShardStatus>),
+    /// The source has no feed, connection or save on the shard any more.
+    Removed(Removed),
     /// The thread has ended, with the error if it failed.
     Ended(Result<(), String>),
 }

@@ -9,7 +9,7 @@
 //! | setting | `key = value`, followed by ` in [table]` |
 //!
 //! "; or " separates alternatives. A template names values as `<source>`. [`Names`] supplies those
-//! of one feed, and the [`Advisor`] adds `<config>` and `<restart>`. A quoted value
+//! of one feed, and the [`Advisor`] adds `<config>`, `<restart>` and `<reload>`. A quoted value
 //! contains neither a backtick nor `<`, so a name can never become a step or a placeholder.
 //!
 //! A reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
@@ -27,6 +27,7 @@ const IN_DETAIL: &str = "see the end of the detail";
 /// Separates a detail from its fix. No quoted name contains it, so the last one counts.
 pub(crate) const TO_DO: &str = "; to do: ";
 const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <config>`";
+const RELOAD: &str = "reload with `tidegate reload --config <config>`";
 const RESTART_SOURCE: &str =
     "restart the source with `tidegate restart --config <config> <source>`";
 /// The steps that only the admin interface can take.
@@ -129,7 +130,8 @@ impl Advisor {
             return template.to_owned();
         }
         let restart = if self.has_admin { RESTART_SOURCE } else { RESTART_DAEMON };
-        let mut text = template.replace("<restart>", restart);
+        let reload = if self.has_admin { RELOAD } else { RESTART_DAEMON };
+        let mut text = template.replace("<restart>", restart).replace("<reload>", reload);
         if !self.has_admin && ADMIN_STEPS.iter().any(|step| text.contains(step)) {
             text.push_str(" (that command needs listen and token in [admin])");
         }

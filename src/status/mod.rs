@@ -4,6 +4,7 @@ pub(crate) mod advice;
 pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod reason;
+pub(crate) mod reload;
 pub(crate) mod requests;
 
 use self::reason::Reason;

@@ -75,13 +75,12 @@ reasons! {
          are copied meanwhile";
     /// More topics match than `max_topics` allows.
     TOO_MANY_TOPICS = Degraded "too_many_topics",
-        "raise max_topics, or narrow include or exclude, in [sources.<source>], and restart the \
-         daemon with `tidegate run --config <config>`; the other topics are copied meanwhile";
+        "raise max_topics, or narrow include or exclude, in [sources.<source>], and <reload>; the \
+         other topics are copied meanwhile";
     /// A matching topic cannot have a copy under the name that the source gives it.
     TOPIC_REFUSED = Degraded "topic_refused",
         "in [sources.<source>], add <topic> to exclude, or list it in include with a to_stream or \
-         to_topic, and restart the daemon with `tidegate run --config <config>`; the other topics \
-         are copied meanwhile";
+         to_topic, and <reload>; the other topics are copied meanwhile";
     /// A discovered topic was deleted upstream, and nothing is known to be missing from its copy.
     UPSTREAM_DELETED = Running "upstream_deleted",
         "the destination keeps the copy; to forget the topic, run `tidegate state reset --config \
@@ -110,8 +109,7 @@ reasons! {
          is retried by itself";
     /// The same, and the code says that the batch is too large.
     BATCH_REFUSED = Degraded "send_refused",
-        "lower `max_batch_bytes` in [sources.<source>] and restart the daemon with `tidegate run \
-         --config <config>`; nothing is skipped";
+        "lower `max_batch_bytes` in [sources.<source>] and <reload>; nothing is skipped";
     /// An advertised address belongs to another cluster.
     FOREIGN_NODE = Running "foreign_node",
         "correct the address that the cluster's nodes advertise, or name every node in addresses; \
@@ -145,21 +143,18 @@ reasons! {
     /// Retention removed messages before they were copied, and the policy is `fail`.
     OFFSET_EXPIRED = Error "offset_expired",
         "retention was faster than the copy; to go on behind the gap, set `on_offset_expired = \
-         \"earliest_available\"` in [sources.<source>] and restart the daemon with `tidegate run \
-         --config <config>`";
+         \"earliest_available\"` in [sources.<source>] and <reload>";
     /// The upstream topic was replaced, and the policy is `fail`.
     HISTORY_CHANGED = Error "history_changed",
         "the upstream topic is another one; to copy it from its first message, set \
-         `on_history_changed = \"restart\"` in [sources.<source>] and restart the daemon with \
-         `tidegate run --config <config>`";
+         `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
     /// The upstream topic lost messages that were copied, and the policy is `fail`.
     HISTORY_LOST = Error "history_changed",
         "the upstream topic is the same and lost messages that were copied; after a crash, go on \
          where both sides agree with `tidegate state rebuild --config <config> --source <source> \
          --topic <topic> --partition <partition> --accept-tail auto --yes`, then `tidegate run \
-         --config <config>`; or after a purge, copy all that is there now: set \
-         `on_history_changed = \"restart\"` in [sources.<source>] and restart the daemon with \
-         `tidegate run --config <config>`";
+         --config <config>`; or after a purge, copy all that is there now: set `on_history_changed \
+         = \"restart\"` in [sources.<source>] and <reload>";
     /// The destination's log differs from the copy. No policy overrides this.
     DIVERGED = Error "diverged",
         "somebody else wrote to the destination partition, it lost messages in the middle, or an \
@@ -176,17 +171,15 @@ reasons! {
     /// The destination topic was deleted, replaced or purged, and the policy is `fail`.
     DESTINATION_LOST = Error "destination_lost",
         "the destination topic was deleted, replaced or purged; to copy everything again, set \
-         `on_destination_lost = \"refill\"` in [sources.<source>] and restart the daemon with \
-         `tidegate run --config <config>`; or restore it from a backup, then run `tidegate state \
-         rebuild --config <config> --source <source> --topic <topic> --yes` and `tidegate run \
-         --config <config>`";
+         `on_destination_lost = \"refill\"` in [sources.<source>] and <reload>; or restore it from \
+         a backup, then run `tidegate state rebuild --config <config> --source <source> --topic \
+         <topic> --yes` and `tidegate run --config <config>`";
     /// The destination has messages but no position is saved, and the policy is `fail`.
     NONEMPTY_DESTINATION = Error "nonempty_destination",
-        "the destination has messages and there is no saved position; if they are this copy's, \
-         run `tidegate state rebuild --config <config> --source <source> --yes`, then `tidegate \
-         run --config <config>`; or to write behind them, set `on_nonempty_destination = \
-         \"append\"` in [sources.<source>] and restart the daemon with `tidegate run --config \
-         <config>`; or empty it and <restart>";
+        "the destination has messages and there is no saved position; if they are this copy's, run \
+         `tidegate state rebuild --config <config> --source <source> --yes`, then `tidegate run \
+         --config <config>`; or to write behind them, set `on_nonempty_destination = \"append\"` \
+         in [sources.<source>] and <reload>; or empty it and <restart>";
     /// A message cannot be copied, and the policy is `fail`.
     BAD_RECORD = Error "bad_record",
         "the message at upstream offset <position> cannot be copied; skip it, which leaves a gap \
@@ -196,12 +189,11 @@ reasons! {
     /// The upstream topic does not exist, and the policy is `fail`.
     MISSING_UPSTREAM = Error "missing_upstream",
         "create the upstream topic <topic>, then <restart>; or set `on_missing_upstream = \
-         \"wait\"` in [sources.<source>] and restart the daemon with `tidegate run --config \
-         <config>`";
+         \"wait\"` in [sources.<source>] and <reload>";
     /// The upstream and the destination are the same topic on the same server.
     ONTO_ITSELF = Error "onto_itself",
         "correct the addresses of the clusters, or give <topic> a to_stream or to_topic in \
-         [sources.<source>], and restart the daemon with `tidegate run --config <config>`";
+         [sources.<source>], and <reload>";
     /// The upstream topic is a copy of a topic of the destination cluster.
     ECHO = Error "echo",
         "stop the mirror that writes to <topic>; then for a failback, go on where both sides agree \
@@ -228,8 +220,9 @@ reasons! {
          --config <config> --source <source> --yes`, then `tidegate run --config <config>`";
     /// The file of one of Iggy's connectors has errors, or asks for what is not available.
     SOURCE_REFUSED = Error "source_refused",
-        "correct what the detail names, then restart the daemon with `tidegate run --config \
-         <config>`";
+        "correct what the detail names, then <reload>";
+    /// A reload could not get a source its address, its thread or the state directory.
+    START_FAILED = Error "start_failed", "correct what the detail names, then <reload>";
     /// A polled server gives no complete reply.
     SERVER_UNREACHABLE = Degraded "upstream_unreachable",
         "bring the server back, or correct url, ca_file or timeout; retried by itself";
@@ -239,9 +232,8 @@ reasons! {
          skipped, and the query is retried by itself";
     /// The reply for a single row exceeds `max_reply_bytes`.
     REPLY_TOO_LARGE = Error "reply_too_large",
-        "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and restart the daemon with \
-         `tidegate run --config <config>`; or leave the row out in the query, and restart the \
-         daemon with `tidegate run --config <config>`";
+        "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and <reload>; or leave the row \
+         out in the query, and <reload>";
     /// A capture is checking its slot and publication.
     SETTING_UP = Starting "setting_up", "";
     /// The server ended the replication stream.
@@ -261,13 +253,13 @@ reasons! {
     /// `verify-ca` has no root certificate, so it accepts every public certificate.
     TLS_ANY_AUTHORITY = Running "tls_any_authority",
         "set sslrootcert to the file of the server's authority, or set sslmode=verify-full, and \
-         restart";
+         <reload>";
     /// A spill file cannot be written or read.
     SPILL_FAILED = Degraded "spill_failed",
         "free space in state_dir or set streaming = \"off\"; retried by itself";
     /// A table lost a column that routing reads.
     ROUTING_COLUMN_MISSING = Error "routing_column_missing",
-        "name the table in by_table, or change the routing of the source, and restart: rows that \
+        "name the table in by_table, or change the routing of the source, and <reload>: rows that \
          were written without the column stay without it; put it back for the rows to come";
     /// A captured table has a name that is not configured, so its rows would be skipped silently.
     TABLE_RENAMED = Error "table_renamed",
@@ -277,20 +269,17 @@ reasons! {
     /// The payload column is missing or does not match the payload format.
     PAYLOAD_COLUMN = Error "payload_column",
         "if the detail names the form of the value, set `payload_format = \"text\"` in \
-         [sources.<source>] and restart the daemon with `tidegate run --config <config>`; or, if \
-         rows lack the column, correct payload_column, or remove it until they have passed, and \
-         restart the daemon with `tidegate run --config <config>`";
+         [sources.<source>] and <reload>; or, if rows lack the column, correct payload_column, or \
+         remove it until they have passed, and <reload>";
     /// Admission holds messages.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "correct the routing, admit the destination or raise max_destinations in \
-         [sources.<source>.routing.admission] (the detail names a row that waits), and restart \
-         the daemon with `tidegate run --config <config>`";
+         [sources.<source>.routing.admission] (the detail names a row that waits), and <reload>";
     /// Messages without a destination are held.
     NO_DESTINATION = Degraded "no_destination",
-        "give the source a default destination in [sources.<source>.routing], and restart the \
-         daemon with `tidegate run --config <config>`; or drop such rows: set \
-         `on_missing_destination = \"drop\"` in [sources.<source>.routing.admission] and restart \
-         the daemon with `tidegate run --config <config>`";
+        "give the source a default destination in [sources.<source>.routing], and <reload>; or \
+         drop such rows: set `on_missing_destination = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
     /// A destination's circuit breaker is open.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "see what the destination refuses; tried again by itself after cool_down";
@@ -301,7 +290,7 @@ reasons! {
     /// A destination acks before it writes to disk, and `require_durable` refuses that.
     NOT_DURABLE = Degraded "not_durable",
         "create the topic with durability = \"persisted\"; or set `require_durable = \"warn\"` in \
-         [sources.<source>] and restart the daemon with `tidegate run --config <config>`";
+         [sources.<source>] and <reload>";
     /// The source cannot commit its position upstream.
     COMMIT_FAILING = Degraded "commit_failing", "see the error; retried by itself";
     /// The same for a source that cannot repeat a commit.
@@ -322,7 +311,7 @@ reasons! {
     /// A file waits at a line above `max_line_bytes`.
     LINE_TOO_LONG = Degraded "line_too_long",
         "raise max_line_bytes, or set on_admission_failure to \"drop\" or \"dead_letter\", and \
-         restart the daemon; the other files are read meanwhile";
+         <reload>; the other files are read meanwhile";
     /// A polled table is missing or unsuitable, or a query on it fails.
     TABLE_UNREADABLE = Degraded "table_unreadable",
         "correct what the detail names; retried by itself, and the other tables are still read";
@@ -343,7 +332,7 @@ reasons! {
     /// A plug-in does not know the version of its saved state.
     PLUGIN_STATE_VERSION = Error "plugin_state_version",
         "put back the library that saved the state, or set on_state_mismatch = \"reset\" to start \
-         over, and restart the daemon";
+         over, and <reload>";
     /// An operator paused the source.
     PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
     /// `tidegate cutover` has stopped the mirror for good.

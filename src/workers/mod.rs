@@ -17,25 +17,53 @@ mod link;
 pub(crate) mod plugin;
 pub(crate) mod poller;
 
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
 
-use crate::batch::FeedId;
+use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::mailbox::{ChannelSender, ShardCommand, WorkerHandle};
 use crate::status::requests::RequestCounts;
 
 /// The workers of one run. They stop when this is dropped, after the shards have ended.
+#[derive(Default)]
 pub(crate) struct Workers {
     listeners: http::Listeners,
     /// The CPUs of the shards.
     pinned: Vec<u16>,
+    /// The threads that supervise a child process.
+    plugins: BTreeMap<SourceKey, JoinHandle<()>>,
 }
 
 impl Workers {
     /// Acquires what several sources share. An error refuses the start.
     pub fn start(config: &Config, requests: &RequestCounts, cpus: &[u16]) -> io::Result<Workers> {
-        Ok(Workers { listeners: http::Listeners::start(config, requests)?, pinned: cpus.to_vec() })
+        let listeners = http::Listeners::start(config, requests)?;
+        Ok(Workers { listeners, pinned: cpus.to_vec(), plugins: BTreeMap::new() })
+    }
+
+    /// The source's shard has removed it. Its webhook paths answer 503 until [`Workers::reload`].
+    pub fn disconnect(&mut self, source: &SourceKey) {
+        self.listeners.disconnect(source);
+    }
+
+    /// Waits for the child processes of the `stopped` sources, and changes the listeners to those
+    /// of `config`. Returns the sources that have no listener, with the cause. Blocks.
+    pub fn reload(
+        &mut self,
+        config: &Config,
+        requests: &RequestCounts,
+        stopped: &[SourceKey],
+    ) -> BTreeMap<SourceKey, String> {
+        for thread in stopped.iter().filter_map(|source| self.plugins.remove(source)) {
+            // The panic hook has reported a panic of that thread.
+            let _ = thread.join();
+        }
+        self.listeners.reload(config, requests)
     }
 
     /// Connects a source to its worker, if its kind has one.
@@ -45,8 +73,10 @@ impl Workers {
             SourcePlan::RoutedMirror(plan) => link::start(plan.clone(), port).map(Some),
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
-            SourcePlan::Plugin(plan) => {
-                plugin::start(plan.clone(), self.pinned.clone(), port).map(Some)
+            SourcePlan::Plugin(plugin) => {
+                let (handle, thread) = plugin::start(plugin.clone(), self.pinned.clone(), port)?;
+                self.plugins.insert(plan.delivery.key.clone(), thread);
+                Ok(Some(handle))
             }
             _ => Ok(None),
         }
@@ -58,11 +88,21 @@ impl Workers {
 pub(crate) struct Port {
     feed: FeedId,
     shard: ChannelSender<ShardCommand>,
+    /// The feed has been removed, and answers no event.
+    is_closed: Arc<AtomicBool>,
 }
 
 impl Port {
     pub fn new(feed: FeedId, shard: ChannelSender<ShardCommand>) -> Port {
-        Port { feed, shard }
+        Port { feed, shard, is_closed: Arc::default() }
+    }
+
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     /// Returns the event if the shard's mailbox is full, or if the shard has ended.

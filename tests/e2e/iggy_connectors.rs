@@ -85,12 +85,28 @@ fn the_other_sources_run_beside_a_refused_one() {
     rig.output("restart --iggy-connectors runtime.toml typed", 1);
     let shown = rig.output("status --iggy-connectors", 1);
     assert!(shown.contains("connectors/typed.toml:10:1"), "{shown}");
-    assert!(shown.contains("tidegate run --iggy-connectors /"), "{shown}");
+    assert!(shown.contains("tidegate reload --iggy-connectors /"), "{shown}");
     let listed = daemon.get("/sources/typed").expect("an answer").1;
     assert!(listed.contains("\"error\"") && listed.contains("source_refused"), "{listed}");
     daemon.stop();
     assert!(rig.home.path().join("local_state/tidegate/load.0.state").exists());
     assert!(rig.output("state show --iggy-connectors runtime.toml", 0).contains("load"));
+}
+
+#[test]
+fn a_reload_reads_the_connector_files_and_refuses_a_new_error() {
+    let rig = Rig::new();
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors"), &rig.home);
+    eventually(limit(), "a status", || daemon.status());
+    assert!(rig.output("reload --iggy-connectors", 0).contains("unchanged: load\n"));
+    rig.write("connectors/load.toml", &rig.source("load", "avro"));
+    rig.write("connectors/typed.toml", &rig.source("typed", "json"));
+    assert!(rig.output("reload --iggy-connectors --json", 2).contains("connectors/load.toml"));
+    rig.write("connectors/load.toml", &rig.source("load", "json"));
+    let said = rig.output("reload --iggy-connectors", 0);
+    assert!(said.contains("added:     typed\n") && said.contains("unchanged: load\n"), "{said}");
+    eventually(limit(), "readiness", || when(daemon.get("/readyz").ok()?.0 == 200));
+    daemon.stop();
 }
 
 #[test]

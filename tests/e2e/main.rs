@@ -22,6 +22,7 @@ mod pollers;
 mod polling;
 mod random;
 mod rebuild;
+mod reload;
 mod route;
 mod routed_mirror;
 mod service;

@@ -251,6 +251,7 @@ fn the_documents_name_every_config_key() {
         ("mirror_options", &["exclude"][..]),
         ("captures", &["sources"][..]),
         ("warnings", &[][..]),
+        ("settings", &[][..]),
         ("upstream", &["stream", "topic"][..]),
         ("downstream", &["stream", "topic"][..]),
     ]);

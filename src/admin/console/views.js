@@ -63,7 +63,12 @@ export function sources(status, history, chosen) {
 }
 
 export function findings(status) {
-  const all = findingsOf(status.sources);
+  const { error, finished_at } = status.daemon.last_reload ?? {};
+  const refused = {
+    source: "configuration", status: "Error", reason: "reload_refused", since: finished_at,
+    detail: error, advice: "correct the file and reload; the earlier configuration runs meanwhile",
+  };
+  const all = [...(error ? [refused] : []), ...findingsOf(status.sources)];
   if (all.length === 0) return muted("None.");
   const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
   const item = (it) => html("article", { class: TONES[it.status] ?? "idle" },

@@ -107,7 +107,7 @@ pub(super) async fn restart(shared: &Shared, key: &str) -> Response {
 
 async fn no_configuration() -> Response {
     let reason = "configurations hold secrets, so this API neither returns nor changes them; use \
-                  `tidegate config show`, or edit the file and restart the daemon";
+                  `tidegate config show`, or edit the file and run `tidegate reload`";
     error(StatusCode::FORBIDDEN, "configuration_not_served", reason)
 }
 

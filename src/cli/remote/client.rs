@@ -17,6 +17,7 @@ use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
 use super::{Error, unix};
 use crate::cli::Exit;
 use crate::ingest::poller::io::percent_encoded;
+use crate::status::reload::ReloadReport;
 use crate::workers::http_client;
 
 /// From the connect to the last byte. The daemon answers a command within 10 s.
@@ -78,6 +79,18 @@ impl Client {
             Error::Unreachable(format!("{error}; `tidegate status` shows if the command arrived"))
         })?;
         self.parse::<Done>(&self.accept(reply)?).map(|it| it.done)
+    }
+
+    /// Requests a reload and waits for its end. Returns its report, and the body as it came.
+    pub fn reload(&self) -> Result<(ReloadReport, Vec<u8>), Error> {
+        let mut reply = self.exchange("/reload", Some(""), REQUEST_TIMEOUT)?;
+        self.reads_need_token.set(true);
+        while reply.0 == 202 {
+            let path = format!("/reload/{}", self.parse::<ReloadReport>(&reply.1)?.number);
+            reply = self.exchange(&path, None, REQUEST_TIMEOUT)?;
+        }
+        let body = if reply.0 == 422 { reply.1 } else { self.accept(reply)? };
+        Ok((self.parse(&body)?, body))
     }
 
     fn read(&self, path: &str, timeout: Duration) -> Result<Vec<u8>, Error> {

@@ -14,6 +14,7 @@ mod fixture;
 mod handle;
 mod lag;
 mod model;
+mod reload;
 mod status;
 mod tables;
 mod target;
@@ -43,6 +44,8 @@ pub(super) enum RemoteCommand {
     Resume(commands::SourceArgs),
     /// Restart a source from its saved positions, also after an error
     Restart(commands::SourceArgs),
+    /// Make a running daemon apply its changed configuration file, as SIGHUP does
+    Reload(reload::ReloadArgs),
     /// Give up rows that a Postgres capture cannot deliver; they are lost
     AbandonBatch(commands::AbandonArgs),
 }
@@ -53,6 +56,7 @@ impl RemoteCommand {
             Self::Status(args) => args.json,
             Self::Top(_) => false,
             Self::Pause(args) | Self::Resume(args) | Self::Restart(args) => args.json,
+            Self::Reload(args) => args.json,
             Self::AbandonBatch(args) => args.source.json,
         }
     }
@@ -64,6 +68,7 @@ impl RemoteCommand {
             Self::Pause(args) => commands::run(args, "pause"),
             Self::Resume(args) => commands::run(args, "resume"),
             Self::Restart(args) => commands::run(args, "restart"),
+            Self::Reload(args) => reload::run(args),
             Self::AbandonBatch(args) => commands::abandon(args),
         };
         outcome.unwrap_or_else(|error| match &error {

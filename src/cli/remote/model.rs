@@ -59,6 +59,8 @@ pub(super) struct Daemon {
     pub version: Text,
     pub started_at: Text,
     pub now: Text,
+    /// Its strings are made safe where they are shown.
+    pub last_reload: Option<crate::status::reload::ReloadReport>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -65,7 +65,7 @@ fn exit(status: &Report, sources: &[Source]) -> Exit {
 }
 
 /// The body of `/status` with the selected sources, and with the fields that we do not know.
-fn json(body: &[u8], key: Option<&str>) -> String {
+pub(super) fn json(body: &[u8], key: Option<&str>) -> String {
     let mut status: Value = serde_json::from_slice(body).unwrap_or_default();
     if let (Some(key), Some(Value::Array(sources))) = (key, status.get_mut("sources")) {
         sources.retain(|source| source["key"] == key);
@@ -91,6 +91,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
             [problem.title.clone()].into_iter().chain(problem.details()).collect();
         blocks.push(lines.join("\n"));
     }
+    blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));
     blocks.join("\n\n")
 }
 

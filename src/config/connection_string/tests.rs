@@ -138,7 +138,7 @@ fn credentials_for_another_server_or_for_tls_are_not_taken_over() {
     let plan = config.access["c"].login.as_ref().unwrap();
     for string in ["iggy://u:hunter2@other:1", "iggy://u:hunter2@h:1?tls=true"] {
         let why = plan.read(&Always(string)).unwrap_err();
-        assert!(why.contains("restart the daemon") && !why.contains(PASSWORD), "{why}");
+        assert!(why.contains("reload the daemon") && !why.contains(PASSWORD), "{why}");
     }
     let same = plan.read(&Always("iggy+tcp://u:new@H:1?nodelay=true"));
     assert!(same.unwrap().is(&login("u", "new")));

@@ -177,7 +177,7 @@ fn masked_path(url: &str) -> Option<String> {
 }
 
 /// The value with its references in place. The TOML parser limits the nesting.
-fn verbatim(value: &DeValue<'_>) -> Node {
+pub(super) fn verbatim(value: &DeValue<'_>) -> Node {
     match value {
         DeValue::String(text) => Node::Text(text.to_string()),
         DeValue::Boolean(value) => (*value).into(),

@@ -8,6 +8,7 @@ mod effective;
 mod keys;
 mod node;
 mod schema;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use std::collections::BTreeMap;
 pub(crate) use effective::effective;
 pub(crate) use node::{Entry, Node, Origin};
 pub(crate) use schema::schema;
+pub(crate) use settings::Settings;
 
 use super::sources;
 
@@ -33,21 +35,30 @@ pub(super) enum Used {
     Nothing,
 }
 
-/// The uses of keys that the readers have reported, by the dotted path of the table.
+/// What the readers have reported.
 #[derive(Default)]
-pub(super) struct Record(RefCell<BTreeMap<String, Vec<(String, Used)>>>);
+pub(super) struct Record {
+    /// The uses of keys, by the dotted path of the table.
+    uses: RefCell<BTreeMap<String, Vec<(String, Used)>>>,
+    /// The digest of each string after its references were replaced, by its offset in the file.
+    expansions: RefCell<BTreeMap<usize, settings::Digest>>,
+}
 
 impl Record {
     /// Replaces any earlier use of the key.
     pub fn set(&self, table: &str, key: &str, used: Used) {
-        let mut tables = self.0.borrow_mut();
+        let mut tables = self.uses.borrow_mut();
         let uses = tables.entry(table.to_owned()).or_default();
         uses.retain(|(other, _)| other != key);
         uses.push((key.to_owned(), used));
     }
 
+    pub fn set_expansion(&self, at: usize, text: &str) {
+        self.expansions.borrow_mut().insert(at, settings::digest_of_text(text));
+    }
+
     fn of(&self, table: &str) -> Vec<(String, Used)> {
-        self.0.borrow().get(table).cloned().unwrap_or_default()
+        self.uses.borrow().get(table).cloned().unwrap_or_default()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The writer of each destination topic in the daemon. A second writer would break a copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::saved_topics;
@@ -47,6 +47,10 @@ impl Destinations {
                 self.insert(&delivery.to, &topic, &delivery.key, None);
             }
         }
+        self.claim_saved(config, files);
+    }
+
+    fn claim_saved(&mut self, config: &Config, files: &StateFiles) {
         for plan in &config.mirrors {
             let selection = &config.mirror_options(&plan.key).selection;
             let entries = newest_feeds(files.usable().filter(|file| file.source == plan.key));
@@ -55,6 +59,34 @@ impl Destinations {
                 let _ = self.claim(plan, &topic);
             }
         }
+    }
+
+    /// Changes to a new configuration, in which `started` start from `files`. The other sources
+    /// keep their discovered topics. Returns the sources that name the destination of such a topic.
+    pub fn reload(
+        &mut self,
+        config: &Config,
+        files: &StateFiles,
+        started: &BTreeSet<SourceKey>,
+    ) -> BTreeMap<SourceKey, String> {
+        let old = std::mem::replace(self, Destinations::new(config, &StateFiles::default()));
+        let mut conflicts = BTreeMap::new();
+        for ((_, name), writer) in old.writers {
+            let plan = config.mirrors.iter().find(|plan| plan.key == writer.source);
+            let (Some(plan), Some(upstream)) = (plan, &writer.upstream) else { continue };
+            if started.contains(&plan.key) || plan.topics.iter().any(|it| it.upstream == *upstream)
+            {
+                continue;
+            }
+            let why = format!(
+                "source {} copies {upstream} to {name} already; exclude the topic there",
+                plan.key
+            );
+            let key = (self.number(&plan.to), name);
+            conflicts.extend(self.writers.insert(key, writer).map(|other| (other.source, why)));
+        }
+        self.claim_saved(config, files);
+        conflicts
     }
 
     /// Makes the topic the writer of its destination, or describes the writer that this has.

@@ -306,7 +306,7 @@ impl Source for Http {
 
     fn stop(&mut self, cx: &mut SourceCtx<'_>, stop: Stop) {
         let why = match stop {
-            Stop::Drain | Stop::Close => "the daemon is stopping",
+            Stop::Drain | Stop::Close => "the source is stopping",
             Stop::Suspend => "the source is paused",
             Stop::Fail => "the source has stopped with an error",
         };

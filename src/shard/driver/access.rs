@@ -1,7 +1,7 @@
 //! The current credentials and TLS settings of each cluster, for all threads of a process.
 //!
 //! A connection gets them from its thread's [`super::resolve::Resolver`]. The files that they come
-//! from are read at the start, and again on a thread of the resolver after a refusal.
+//! from are read at the start, at a reload, and on a thread of the resolver after a refusal.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,9 @@ pub(crate) struct Tls {
 
 /// The clusters by key. One that is absent is plain and keeps the credentials of its plan.
 #[derive(Default)]
-pub(super) struct Accesses(BTreeMap<Arc<str>, (AccessPlan, Mutex<Current>)>);
+pub(super) struct Accesses(Mutex<BTreeMap<Arc<str>, Arc<Cluster>>>);
+
+type Cluster = (AccessPlan, Mutex<Current>);
 
 #[derive(Clone, Default)]
 struct Current {
@@ -43,15 +45,24 @@ struct Current {
 impl Accesses {
     /// Reads the authorities; blocks.
     pub fn read(plans: &BTreeMap<Arc<str>, AccessPlan>) -> Accesses {
-        let read = |(key, plan): (&Arc<str>, &AccessPlan)| {
-            let current = Current { tls: plan.tls.as_ref().map(Tls::read), ..Current::default() };
-            (key.clone(), (plan.clone(), Mutex::new(current)))
-        };
-        Accesses(plans.iter().map(read).collect())
+        let accesses = Accesses::default();
+        plans.iter().for_each(|(key, plan)| accesses.set(key, Some(plan)));
+        accesses
+    }
+
+    /// Replaces or forgets a cluster; blocks.
+    pub fn set(&self, key: &Arc<str>, plan: Option<&AccessPlan>) {
+        let Some(plan) = plan else { return drop(lock(&self.0).remove(key)) };
+        let current = Current { tls: plan.tls.as_ref().map(Tls::read), ..Current::default() };
+        lock(&self.0).insert(key.clone(), Arc::new((plan.clone(), Mutex::new(current))));
+    }
+
+    fn get(&self, key: &str) -> Option<Arc<Cluster>> {
+        lock(&self.0).get(key).cloned()
     }
 
     pub fn of(&self, cluster: &ClusterPlan) -> Access {
-        let current = self.0.get(&cluster.key).map(|(_, current)| lock(current).clone());
+        let current = self.get(&cluster.key).map(|cluster| lock(&cluster.1).clone());
         let is_configured = current.is_some();
         let Current { credentials, tls, version } = current.unwrap_or_default();
         let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
@@ -60,12 +71,13 @@ impl Accesses {
 
     /// Whether anything of the cluster comes from a file.
     pub fn has_files(&self, key: &str) -> bool {
-        self.0.get(key).is_some_and(|(plan, _)| plan.has_files())
+        self.get(key).is_some_and(|cluster| cluster.0.has_files())
     }
 
     /// Reads the cluster's files; blocks. A file that has become unusable changes nothing.
     pub fn read_again(&self, key: &str) {
-        let Some((plan, current)) = self.0.get(key) else { return };
+        let Some(cluster) = self.get(key) else { return };
+        let (plan, current) = &*cluster;
         let unusable = |why: &str| {
             tracing::warn!(cluster = key, why, "a file is not usable; its earlier content is kept");
         };
@@ -94,7 +106,7 @@ impl Accesses {
     }
 }
 
-fn lock(current: &Mutex<Current>) -> MutexGuard<'_, Current> {
+fn lock<T>(current: &Mutex<T>) -> MutexGuard<'_, T> {
     // It is held for a clone or an assignment, and neither panics.
     current.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -105,6 +105,14 @@ pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result
 /// Every state file of the directory, in order of name. A file that cannot be used is listed with
 /// its error; `Err` only if the directory itself cannot be read. Blocks.
 pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
+    read_state_files_of(dir, |_| true)
+}
+
+/// The same for the sources that are wanted.
+pub(crate) fn read_state_files_of(
+    dir: &Path,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<StateFiles, StateError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|error| unreadable(dir, &error))? {
         let entry = entry.map_err(|error| unreadable(dir, &error))?;
@@ -115,6 +123,7 @@ pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
             names.push((source.to_owned(), None, entry.path()));
         }
     }
+    names.retain(|(source, ..)| is_wanted(source));
     names.sort();
     let mut files = StateFiles::default();
     for (source, shard, path) in names {

@@ -11,7 +11,7 @@
 //! again, which can block too.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -124,6 +124,18 @@ impl ResolverThread {
     /// authorities now.
     pub(crate) fn for_clusters(plans: &BTreeMap<Arc<str>, AccessPlan>) -> io::Result<Self> {
         Ok(ResolverThread { accesses: Arc::new(Accesses::read(plans)), ..Self::start()? })
+    }
+
+    /// Replaces the `changed` clusters, which nothing may be connected to, and reads the files of
+    /// the others again. Blocks.
+    pub(crate) fn reload(
+        &self,
+        plans: &BTreeMap<Arc<str>, AccessPlan>,
+        changed: &BTreeSet<Arc<str>>,
+    ) {
+        changed.iter().for_each(|key| self.accesses.set(key, plans.get(key)));
+        let kept = plans.iter().filter(|(key, plan)| !changed.contains(*key) && plan.has_files());
+        kept.for_each(|(key, _)| self.accesses.read_again(key));
     }
 
     /// Uses the system's resolver. Connections to Iggy that use it are plain, so the program itself

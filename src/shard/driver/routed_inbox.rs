@@ -1,10 +1,13 @@
 //! The commands since the shard's last turn that the released `Event` cannot carry: new routed
-//! feeds, the events of their workers, and a few events for mirror feeds.
+//! feeds, the events of their workers, a few events for mirror feeds, and the changes of a reload.
 
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::shard::Decide;
-use crate::batch::FeedId;
+use crate::batch::{FeedId, SourceKey};
+use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::event::Command;
 use crate::shard::mailbox::WorkerHandle;
@@ -15,7 +18,11 @@ use crate::time::Now;
 #[derive(Default)]
 pub(super) struct RoutedInbox {
     pub mirror: Vec<(FeedId, MirrorEvent)>,
+    pub removals: Vec<(SourceKey, Duration)>,
+    pub clusters: Vec<(Arc<str>, Option<Arc<ClusterPlan>>)>,
     added: Vec<RoutedSpec>,
+    /// Feeds are added in the order of their ids.
+    last_added: Option<FeedId>,
     events: Vec<(FeedId, WorkerEvent)>,
     /// A worker starts before its feed is added, so its first events may have to wait.
     early: Vec<(FeedId, WorkerEvent)>,
@@ -26,28 +33,39 @@ impl RoutedInbox {
     pub fn add(&mut self, spec: RoutedSpec, worker: Option<WorkerHandle>) {
         self.workers.extend(worker.map(|worker| (spec.id, worker)));
         self.events.extend(self.early.extract_if(.., |(feed, _)| *feed == spec.id));
+        self.last_added = Some(spec.id);
         self.added.push(spec);
     }
 
     pub fn push(&mut self, feed: FeedId, event: WorkerEvent) {
         match self.workers.contains_key(&feed) {
             true => self.events.push((feed, event)),
+            // The feed has been removed.
+            false if Some(feed) <= self.last_added => {}
             false => self.early.push((feed, event)),
         }
     }
 
-    pub fn has_new_feed(&self) -> bool {
-        !self.added.is_empty()
+    /// Ends the workers of removed feeds.
+    pub fn remove_workers(&mut self, feeds: &[FeedId]) {
+        self.workers.retain(|feed, _| !feeds.contains(feed));
+    }
+
+    pub fn adds_or_removes(&self) -> bool {
+        !self.added.is_empty() || !self.removals.is_empty()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.added.is_empty() && self.events.is_empty() && self.mirror.is_empty()
+        !self.adds_or_removes() && self.events.is_empty() && self.mirror.is_empty()
     }
 
     /// Hands everything that has arrived to the decisions, before their step.
     pub fn deliver(&mut self, now: Now, decide: &mut impl Decide, out: &mut Vec<Command>) {
         self.mirror.drain(..).for_each(|(feed, event)| decide.handle_mirror(feed, event));
         self.added.drain(..).for_each(|spec| decide.add_routed(now, spec));
+        for (source, timeout) in self.removals.drain(..) {
+            decide.remove_source(source, now.mono + timeout);
+        }
         for (feed, event) in self.events.drain(..) {
             decide.handle_worker(now, feed, event, out);
         }

@@ -42,6 +42,7 @@ use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, ShardCommand, Shard
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
+use crate::shard::pipeline::leaving::Removed;
 use crate::shard::routed::RoutedSpec;
 use crate::shard::snapshot::{
     CaptureSnapshot, FeedMaps, FeedSnapshot, LagTimes, OffsetStatus, RoutedSnapshot, ShardSnapshot,
@@ -94,6 +95,14 @@ pub trait Decide {
     /// See [`Pipeline::add_routed`].
     #[doc(hidden)]
     fn add_routed(&mut self, _now: Now, _spec: RoutedSpec) {}
+    /// See [`Pipeline::remove_source`].
+    #[doc(hidden)]
+    fn remove_source(&mut self, _: SourceKey, _: Millis) {}
+    /// See [`Pipeline::take_removed`].
+    #[doc(hidden)]
+    fn take_removed(&mut self) -> Vec<Removed> {
+        Vec::new()
+    }
     /// See [`Pipeline::handle_worker`].
     #[doc(hidden)]
     fn handle_worker(&mut self, _: Now, _: FeedId, _: WorkerEvent, _: &mut Vec<Command>) {}
@@ -143,6 +152,12 @@ impl Decide for Pipeline {
     }
     fn add_routed(&mut self, now: Now, spec: RoutedSpec) {
         Pipeline::add_routed(self, now, spec);
+    }
+    fn remove_source(&mut self, source: SourceKey, deadline: Millis) {
+        Pipeline::remove_source(self, source, deadline);
+    }
+    fn take_removed(&mut self) -> Vec<Removed> {
+        Pipeline::take_removed(self)
     }
     fn handle_worker(&mut self, now: Now, id: FeedId, event: WorkerEvent, out: &mut Vec<Command>) {
         Pipeline::handle_worker(self, now, id, event, out);
@@ -257,6 +272,8 @@ struct Shard<D, Out> {
     /// By cluster.
     memories: HashMap<Arc<str>, Memory>,
     pg_conns: HashMap<PgConnId, PgConn>,
+    /// The removed sources whose connections to Postgres are closing.
+    removed: Vec<Removed>,
     saving: Rc<Cell<u32>>,
     spills: Spills,
     stopped: Rc<Cell<bool>>,
@@ -291,6 +308,10 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
                 ShardCommand::Mirror(feed, event) => {
                     arrived.borrow_mut().mirror.push((feed, event))
                 }
+                ShardCommand::Remove(key, limit) => {
+                    arrived.borrow_mut().removals.push((key, limit))
+                }
+                ShardCommand::Cluster(key, plan) => arrived.borrow_mut().clusters.push((key, plan)),
                 ShardCommand::Stop => stop.set(true),
             }
             queue.wake();
@@ -314,6 +335,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             conns: HashMap::new(),
             memories: HashMap::new(),
             pg_conns: HashMap::new(),
+            removed: Vec::new(),
             saving: Rc::default(),
             spills,
             stopped,
@@ -343,8 +365,10 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
     /// Performs all due work without waiting.
     fn turn(&mut self) -> Wake {
         let now = self.clock.now();
-        // A new source must see a pause that was sent before it, so that turn takes every event.
-        let max = if self.routed.borrow().has_new_feed() { usize::MAX } else { EVENTS };
+        // A new source must see a pause that was sent before it, and a removal every new feed, so
+        // such a turn takes every event.
+        let max = if self.routed.borrow().adds_or_removes() { usize::MAX } else { EVENTS };
+        self.begin_changes(now);
         self.events.take_into(&mut self.batch, max);
         self.routed.borrow_mut().deliver(now, &mut self.decide, &mut self.commands);
         self.forget_ended();
@@ -362,11 +386,39 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             }
         }
         self.routed.borrow().flush(&mut self.decide);
+        self.finish_removals();
         self.flush_outbox();
         if now.mono >= self.snapshot_at {
             self.publish(now);
         }
         wake
+    }
+
+    /// Takes the new clusters. A source that leaves reports once more, so that its stops are saved.
+    fn begin_changes(&mut self, now: Now) {
+        for (key, plan) in self.routed.borrow_mut().clusters.drain(..) {
+            self.memories.remove(&key);
+            self.clusters.remove(&key);
+            self.clusters.extend(plan.map(|plan| (key, plan)));
+        }
+        let is_removing = !self.routed.borrow().removals.is_empty();
+        if is_removing {
+            self.publish(now);
+        }
+    }
+
+    /// Ends the workers and the connections to Postgres of removed sources, and then reports them.
+    fn finish_removals(&mut self) {
+        for removed in self.decide.take_removed() {
+            self.routed.borrow_mut().remove_workers(&removed.feeds);
+            let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));
+            own.for_each(|(_, conn)| conn.close());
+            self.removed.push(removed);
+        }
+        let is_closed =
+            |it: &mut Removed| self.pg_conns.keys().all(|id| !it.feeds.contains(&id.feed()));
+        let closed = self.removed.extract_if(.., is_closed);
+        self.outbox.extend(closed.map(ShardMessage::Removed).map(Out::from));
     }
 
     /// Drops the connections whose end is among the events.

@@ -18,7 +18,7 @@ pub type StopWaker = UnixStream;
 
 /// Installs the signal handlers. The first SIGTERM or SIGINT requests a graceful stop; a second one
 /// exits the process from the handler, whatever its threads are doing. SIGHUP, which would end the
-/// process by default, is ignored.
+/// process by default, does not.
 pub fn stop_signals() -> io::Result<StopWaker> {
     let (writer, reader) = UnixStream::pair()?;
     let requested = Arc::new(AtomicBool::new(false));
@@ -31,6 +31,14 @@ pub fn stop_signals() -> io::Result<StopWaker> {
     // The flag is never read. Registering any handler disables the default action.
     flag::register(SIGHUP, Arc::default())?;
     Ok(reader)
+}
+
+/// A writer that never blocks, and its reader, which SIGHUP makes readable too.
+pub(crate) fn reload_signal() -> io::Result<(UnixStream, UnixStream)> {
+    let (writer, reader) = UnixStream::pair()?;
+    writer.set_nonblocking(true)?;
+    low_level::pipe::register(SIGHUP, writer.try_clone()?)?;
+    Ok((writer, reader))
 }
 
 /// Stops a daemon from within its process.

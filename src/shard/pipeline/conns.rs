@@ -139,6 +139,7 @@ pub enum Reach {
 /// One slot.
 #[derive(Debug)]
 pub struct Slot {
+    /// Empty once the source has been removed.
     source: SourceKey,
     side: Side,
     cluster: Arc<ClusterPlan>,
@@ -246,6 +247,26 @@ impl Conns {
     pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Command>) {
         (0..self.slots.len()).for_each(|index| self.release(feed, conn_of(index), out));
         self.leave(feed, out);
+    }
+
+    /// Closes every slot of a source, even one that is being dialled. True if all are down.
+    pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Command>) -> bool {
+        let mut are_down = true;
+        for (index, slot) in self.slots.iter_mut().enumerate().filter(|it| it.1.source == *source) {
+            if matches!(slot.state, State::Dialling | State::Up { .. }) {
+                slot.state = State::Closing { proven: false };
+                out.push(Command::Close { conn: conn_of(index) });
+            }
+            are_down &= matches!(slot.state, State::Down { .. });
+        }
+        are_down
+    }
+
+    /// Frees the slots of a removed source for any other. They are down and have no users.
+    pub(super) fn forget_source(&mut self, source: &SourceKey) {
+        for slot in self.slots.iter_mut().filter(|slot| slot.source == *source) {
+            (slot.source, slot.state) = (SourceKey::default(), State::Down { dial_at: Millis(0) });
+        }
     }
 
     /// Ends all of a feed's visits.
@@ -547,10 +568,10 @@ impl Slot {
         !self.feeds.is_empty() || !self.visitors.is_empty()
     }
 
-    /// No feed needs its node, and its back-off has expired.
+    /// No feed needs its node or its source is gone, and its back-off has expired.
     fn is_forgotten(&self, now: Millis) -> bool {
         let is_down = matches!(self.state, State::Down { dial_at } if dial_at <= now);
-        is_down && self.node.is_some() && !self.is_wanted()
+        is_down && (self.node.is_some() || self.source.is_empty()) && !self.is_wanted()
     }
 }
 

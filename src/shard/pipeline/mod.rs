@@ -13,6 +13,7 @@ pub mod conns;
 pub(crate) mod context;
 mod fair_queue;
 pub(crate) mod feeds;
+pub(crate) mod leaving;
 pub mod reserve;
 pub(crate) mod source;
 mod timers;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use self::budget::Budget;
 use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
+use self::leaving::{Leaving, Removed};
 use self::source::Source;
 use self::timers::Timers;
 use super::event::{
@@ -43,7 +45,7 @@ use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedSpec};
-use crate::time::Now;
+use crate::time::{Millis, Now};
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +72,7 @@ pub struct Pipeline {
     watches: Watches,
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
-    /// The feeds that drain in order to be removed, each with its last save once it has stopped.
-    leaving: BTreeMap<FeedId, Option<u64>>,
+    leaving: Leaving,
     worker_requests: Vec<(FeedId, WorkerRequest)>,
     draining: bool,
     drained: bool,
@@ -91,7 +92,7 @@ impl Pipeline {
             timers: Timers::default(),
             watches: Watches::default(),
             paused: BTreeSet::new(),
-            leaving: BTreeMap::new(),
+            leaving: Leaving::default(),
             worker_requests: Vec::new(),
             draining: false,
             drained: false,
@@ -106,18 +107,21 @@ impl Pipeline {
         }
         self.timers.handle_timeout(now.mono, &mut self.feeds, &mut self.ready);
         self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready);
+        self.leaving.begin_step(now.mono, &mut self.sources, &mut self.conns, &mut self.ready, out);
         self.take_turns(now, out);
-        while let Some(id) = self.removable() {
+        while let Some(id) = self.leaving.poll_feed(&mut self.feeds, &mut self.sources, &self.conns)
+        {
             self.drop_feed(now, id, out);
             self.take_turns(now, out);
         }
         let starved = self.budget.fair_queue.poll_timeout(now.mono);
         let watch = self.with_watches(now, out, Watches::turn);
+        let leaving = self.leaving.end_step(&mut self.sources, &mut self.conns, out);
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
         let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
-        [watch, saves, dials, timer, starved, queued].into_iter().flatten().min()
+        [watch, leaving, saves, dials, timer, starved, queued].into_iter().flatten().min()
     }
 
     /// Takes a worker's event before a step. The released [`Event`] cannot carry it.
@@ -199,10 +203,8 @@ impl Pipeline {
 
     /// State saves that succeeded and failed.
     pub fn saves(&self) -> (u64, u64) {
-        self.sources
-            .values()
-            .map(|source| source.lane.totals())
-            .fold((0, 0), |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
+        let lanes = self.sources.values().map(|source| source.lane.totals());
+        lanes.fold(self.leaving.saves, |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
     }
 
     fn handle_event(&mut self, now: Now, event: Event, out: &mut Vec<Command>) {
@@ -329,26 +331,24 @@ impl Pipeline {
     /// may get a new feed once snapshots no longer show this one, and continues from that entry.
     #[cfg_attr(not(test), expect(dead_code, reason = "for topic discovery and reload"))]
     pub(crate) fn remove_feed(&mut self, id: FeedId) {
-        self.leaving.extend(self.feeds.get(id).map(|_| (id, None)));
-        self.ready.push_back(id);
+        if self.feeds.get(id).is_some() {
+            self.leaving.add_feed(id);
+            self.ready.push_back(id);
+        }
     }
 
-    /// A leaving feed that has stopped, has received all its replies, and has its entry on disk.
-    fn removable(&mut self) -> Option<FeedId> {
-        self.leaving.iter_mut().find_map(|(&id, generation)| {
-            let Scheduled { feed, source, .. } = self.feeds.scheduled(id)?;
-            let lane = &mut self.sources.get_mut(source)?.lane;
-            if !feed.is_released() || self.conns.has_request_of(id) {
-                return None;
-            }
-            let generation = *generation.get_or_insert_with(|| lane.barrier());
-            lane.reached(generation).then_some(id)
-        })
+    /// Drains a source and then forgets it, with any feed that the next step adds. See [`leaving`].
+    pub(crate) fn remove_source(&mut self, source: SourceKey, deadline: Millis) {
+        self.leaving.add_source(source, deadline);
+    }
+
+    /// The sources that the last step has dropped. Each may now start again from its files.
+    pub(crate) fn take_removed(&mut self) -> Vec<Removed> {
+        self.leaving.take_removed(&mut self.paused)
     }
 
     /// Timers and wait queues skip a feed that is gone, so they need no update.
     fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
-        self.leaving.remove(&id);
         self.budget.remove_feed();
         self.act(now, id, out, AnyFeed::release);
         self.conns.remove_feed(id, out);
@@ -541,7 +541,7 @@ impl Pipeline {
 
     fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
         let Some(scheduled) = self.feeds.scheduled(id) else { return };
-        scheduled.draining = self.draining || self.leaving.contains_key(&id);
+        scheduled.draining = self.draining || self.leaving.contains(id);
         scheduled.paused = self.paused.contains(&scheduled.source);
         self.budget.fair_queue.begin_turn(id);
         let mut wake_at = self.act(now, id, out, AnyFeed::turn);

@@ -13,13 +13,14 @@ use tokio::time::{Instant, sleep};
 
 use super::connection::{Connection, Phase};
 use super::reply::Rejection;
+use crate::batch::FeedId;
 use crate::ingest::http::{HttpEvent, HttpReply, Submission, UNRESERVED_BYTES};
 use crate::ingest::worker_io::WorkerEvent;
 use crate::workers::Port;
 
 /// The pause before an event is offered again to a full mailbox.
 const RETRY_SEND: Duration = Duration::from_millis(5);
-const STOPPING: &str = "the daemon is stopping";
+const STOPPING: &str = "the source is stopping";
 
 /// The port of a source, which is set when its feed starts.
 pub(super) type PortCell = Arc<OnceLock<Port>>;
@@ -28,16 +29,21 @@ pub(super) type PortCell = Arc<OnceLock<Port>>;
 #[derive(Default)]
 pub(super) struct Pending {
     next_id: Cell<u64>,
-    waiting: RefCell<HashMap<u64, oneshot::Sender<HttpReply>>>,
+    waiting: RefCell<HashMap<u64, (FeedId, oneshot::Sender<HttpReply>)>>,
     is_closed: Cell<bool>,
 }
 
 impl Pending {
     /// Passes a reply to its request, unless that has ended.
     pub fn handle_reply(&self, id: u64, reply: HttpReply) {
-        if let Some(request) = self.waiting.borrow_mut().remove(&id) {
+        if let Some((_, request)) = self.waiting.borrow_mut().remove(&id) {
             let _ = request.send(reply);
         }
+    }
+
+    /// Fails the requests that wait for a feed that has been removed.
+    pub fn fail_feed(&self, removed: FeedId) {
+        self.waiting.borrow_mut().retain(|_, (feed, _)| *feed != removed);
     }
 
     /// Fails every waiting request and every later one.
@@ -103,10 +109,10 @@ impl<'r> Exchange<'r> {
         if self.pending.is_closed.get() {
             return Err(Rejection::unavailable(STOPPING));
         }
-        let port = self.port.get();
-        let port = port.ok_or_else(|| Rejection::unavailable("the source has not started"))?;
+        let port = self.port.get().filter(|port| !port.is_closed());
+        let port = port.ok_or_else(|| Rejection::unavailable("the source is not running"))?;
         let (sender, receiver) = oneshot::channel();
-        self.pending.waiting.borrow_mut().insert(self.id, sender);
+        self.pending.waiting.borrow_mut().insert(self.id, (port.feed, sender));
         let (connection, deadline) = (self.connection, now + self.time_left);
         let reply = connection.until(deadline, async {
             send(port, WorkerEvent::Http(self.id, event)).await;
@@ -154,7 +160,6 @@ mod tests {
     use tokio::runtime::{Builder, LocalOptions};
 
     use super::*;
-    use crate::batch::FeedId;
     use crate::config::http::listener::{Address, ListenerPlan};
     use crate::shard::mailbox::{ShardCommand, mailbox};
 

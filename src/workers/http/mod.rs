@@ -45,39 +45,95 @@ use crate::status::requests::RequestCounts;
 const BACKLOG: i32 = 1024;
 
 /// Every listener of the daemon. To drop it after the shards writes the last replies.
-pub(crate) struct Listeners {
-    /// The port of each source, the inbox of its listener, and its number there.
-    sources: BTreeMap<SourceKey, (PortCell, UnboundedSender<Message>, usize)>,
-    threads: Vec<JoinHandle<()>>,
+#[derive(Default)]
+pub(crate) struct Listeners(Vec<Listener>);
+
+/// One address. To drop it ends the thread, which frees the address.
+struct Listener {
+    plan: ListenerPlan,
+    inbox: UnboundedSender<Message>,
+    /// The port of each source. It is closed once the source has been removed from its shard.
+    sources: BTreeMap<SourceKey, PortCell>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Listeners {
     /// Binds every address and starts its thread. A source answers 503 until it is connected.
     pub fn start(config: &Config, counts: &RequestCounts) -> io::Result<Listeners> {
-        let mut listeners = Listeners { sources: BTreeMap::new(), threads: Vec::new() };
-        for sources in by_address(config) {
-            listeners.start_one(&sources, counts).map_err(|error| {
+        let start = |sources: Vec<&Arc<HttpPlan>>| {
+            Listener::start(&sources, counts).map_err(|error| {
                 io::Error::new(error.kind(), format!("sources.{}: {error}", sources[0].key))
-            })?;
+            })
+        };
+        by_address(config).map(start).collect::<io::Result<_>>().map(Listeners)
+    }
+
+    /// Changes to the listeners of `config`, after the sources that differ have been disconnected.
+    /// Returns the sources whose listener cannot start, with the cause. Blocks.
+    pub fn reload(
+        &mut self,
+        config: &Config,
+        counts: &RequestCounts,
+    ) -> BTreeMap<SourceKey, String> {
+        let groups: Vec<_> = by_address(config).collect();
+        // A new address may overlap with an old one, so the old ones are freed first.
+        self.0.retain(|listener| groups.iter().any(|sources| listener.suits(sources[0])));
+        let mut failed = BTreeMap::new();
+        for sources in &groups {
+            if let Some(listener) = self.0.iter_mut().find(|it| it.suits(sources[0])) {
+                listener.reload(sources, counts);
+                continue;
+            }
+            match Listener::start(sources, counts) {
+                Ok(listener) => self.0.push(listener),
+                Err(why) => {
+                    failed.extend(sources.iter().map(|it| (it.key.clone(), why.to_string())))
+                }
+            }
         }
-        Ok(listeners)
+        failed
     }
 
     /// Connects a source to its listener.
     pub fn connect(&self, source: &SourceKey, port: Port) -> WorkerHandle {
-        let (cell, inbox, number) = self.sources[source].clone();
+        let (cell, inbox) = self.find(source).expect("only a source with a listener is started");
         assert!(cell.set(port).is_ok(), "a source is connected once");
+        let (inbox, source) = (inbox.clone(), source.clone());
         // A request gets at most two replies, which bounds the channel.
         Box::new(move |request| {
-            let _ = match request {
-                WorkerRequest::Http(id, reply) => inbox.send(Message::Reply(id, reply)),
-                WorkerRequest::Listener(update) => inbox.send(Message::Update(number, update)),
-                _ => Ok(()),
+            let message = match request {
+                WorkerRequest::Http(id, reply) => Message::Reply(id, reply),
+                WorkerRequest::Listener(update) => Message::Update(source.clone(), update),
+                _ => return,
             };
+            let _ = inbox.send(message);
         })
     }
 
-    fn start_one(&mut self, sources: &[&Arc<HttpPlan>], counts: &RequestCounts) -> io::Result<()> {
+    /// Answers 503 to the waiting and later requests of a source that its shard has removed.
+    pub fn disconnect(&self, source: &SourceKey) {
+        if let Some((cell, inbox)) = self.find(source)
+            && let Some(port) = cell.get()
+        {
+            port.close();
+            let _ = inbox.send(Message::Disconnect(port.feed));
+        }
+    }
+
+    fn find(&self, source: &SourceKey) -> Option<(&PortCell, &UnboundedSender<Message>)> {
+        self.0.iter().find_map(|listener| Some((listener.sources.get(source)?, &listener.inbox)))
+    }
+}
+
+impl Drop for Listeners {
+    /// The listeners write their last replies at the same time.
+    fn drop(&mut self) {
+        self.0.iter().for_each(|listener| listener.send(Message::Stop));
+    }
+}
+
+impl Listener {
+    fn start(sources: &[&Arc<HttpPlan>], counts: &RequestCounts) -> io::Result<Listener> {
         let plan = sources[0].listener.clone();
         let tls = plan.tls.as_ref().map(tls::load).transpose().map_err(io::Error::other)?;
         let socket = bind(&plan).map_err(|error| {
@@ -87,13 +143,12 @@ impl Listeners {
         })?;
         let address = socket.local_addr()?;
         let (sender, inbox) = unbounded_channel();
+        let mut listener =
+            Listener { plan: plan.clone(), inbox: sender, sources: BTreeMap::new(), thread: None };
         let mut paths = Paths::default();
         for &source in sources {
-            let key = &source.key;
-            let (port, counts) = (PortCell::default(), counts.get(key).cloned());
-            let endpoint = Endpoint::new(source.clone(), port.clone(), counts.unwrap_or_default());
-            self.sources.insert(key.clone(), (port, sender.clone(), paths.add(endpoint)));
-            tracing::info!(source = %key, %address, tls = tls.is_some(), "webhook listener");
+            paths.add(listener.register(source, counts));
+            tracing::info!(source = %source.key, %address, tls = tls.is_some(), "webhook listener");
         }
         // A local runtime cannot move between threads, so its thread reports a failure to build it.
         let (failure, failed) = std::sync::mpsc::channel();
@@ -113,20 +168,56 @@ impl Listeners {
                 Err(error) => drop(failure.send(error)),
             }
         };
-        self.threads.push(std::thread::Builder::new().name("tidegate-http".into()).spawn(serve)?);
-        failed.recv().map_or(Ok(()), Err)
+        let thread = std::thread::Builder::new().name("tidegate-http".into());
+        listener.thread = Some(thread.spawn(serve)?);
+        failed.recv().map_or(Ok(listener), Err)
+    }
+
+    fn suits(&self, source: &HttpPlan) -> bool {
+        self.plan.address == source.listener.address
+            && self.plan.difference(&source.listener).is_none()
+    }
+
+    /// Serves these sources from now on, and reads the certificate again.
+    fn reload(&mut self, sources: &[&Arc<HttpPlan>], counts: &RequestCounts) {
+        let mut old = std::mem::take(&mut self.sources);
+        for &source in sources {
+            let is_connected = |cell: &PortCell| cell.get().is_some_and(|port| !port.is_closed());
+            if let Some(cell) = old.remove(&source.key).filter(is_connected) {
+                self.sources.insert(source.key.clone(), cell);
+            } else {
+                let endpoint = self.register(source, counts);
+                self.send(Message::Add(Box::new(endpoint)));
+            }
+        }
+        old.into_keys().for_each(|source| self.send(Message::Remove(source)));
+        match self.plan.tls.as_ref().map(tls::load) {
+            Some(Ok(tls)) => self.send(Message::Tls(tls)),
+            Some(Err(why)) => {
+                let address = &self.plan.address;
+                tracing::warn!(%address, why, "a webhook listener keeps its earlier certificate");
+            }
+            None => {}
+        }
+    }
+
+    fn register(&mut self, source: &Arc<HttpPlan>, counts: &RequestCounts) -> Endpoint {
+        let (port, counts) = (PortCell::default(), counts.get(&source.key).cloned());
+        self.sources.insert(source.key.clone(), port.clone());
+        Endpoint::new(source.clone(), port, counts.unwrap_or_default())
+    }
+
+    fn send(&self, message: Message) {
+        // It fails only if the thread has ended.
+        let _ = self.inbox.send(message);
     }
 }
 
-impl Drop for Listeners {
+impl Drop for Listener {
     fn drop(&mut self) {
-        for (_, inbox, _) in self.sources.values() {
-            let _ = inbox.send(Message::Stop);
-        }
-        for thread in self.threads.drain(..) {
-            // The panic hook has reported a panic of that thread.
-            let _ = thread.join();
-        }
+        self.send(Message::Stop);
+        // The panic hook has reported a panic of that thread.
+        let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 

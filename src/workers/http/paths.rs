@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 
 use super::endpoint::Endpoint;
 use super::reply::{self, Rejection, Response};
+use crate::batch::SourceKey;
 use crate::ingest::http::ListenerUpdate;
 
 const SECRET_PREFIX: &str = "/e/";
@@ -17,7 +18,7 @@ pub(super) struct Paths {
     named: HashMap<String, Arc<Endpoint>>,
     /// By id. The standard hasher is keyed, so the time of a lookup reveals no part of an id.
     secret: std::collections::HashMap<String, Arc<Endpoint>>,
-    sources: Vec<SourceState>,
+    sources: HashMap<SourceKey, SourceState>,
 }
 
 struct SourceState {
@@ -28,17 +29,24 @@ struct SourceState {
 }
 
 impl Paths {
-    /// Adds a source, and returns its number for [`Paths::update`].
-    pub fn add(&mut self, endpoint: Endpoint) -> usize {
+    /// Adds a source, in place of an earlier one with its key.
+    pub fn add(&mut self, endpoint: Endpoint) {
+        let key = endpoint.plan.key.clone();
+        self.remove(&key);
         let endpoint = Arc::new(endpoint);
         self.named.extend(endpoint.plan.path.clone().map(|path| (path, endpoint.clone())));
         let is_loading = endpoint.plan.has_endpoints();
-        self.sources.push(SourceState { endpoint, is_loading, is_serving: false });
-        self.sources.len() - 1
+        self.sources.insert(key, SourceState { endpoint, is_loading, is_serving: false });
     }
 
-    pub fn update(&mut self, source: usize, update: ListenerUpdate) {
-        let state = &mut self.sources[source];
+    pub fn remove(&mut self, source: &SourceKey) {
+        self.named.retain(|_, endpoint| endpoint.plan.key != *source);
+        self.secret.retain(|_, endpoint| endpoint.plan.key != *source);
+        self.sources.remove(source);
+    }
+
+    pub fn update(&mut self, source: &SourceKey, update: ListenerUpdate) {
+        let Some(state) = self.sources.get_mut(source) else { return };
         let plans = match update {
             ListenerUpdate::Serving(is_serving) => return state.is_serving = is_serving,
             ListenerUpdate::Endpoints(plans) => plans,
@@ -67,7 +75,7 @@ impl Paths {
         match self.secret.get(id).filter(|endpoint| !endpoint.has_expired()) {
             Some(endpoint) => Ok(endpoint.clone()),
             // A sender retries after 503, but may give up after 404.
-            None if self.sources.iter().any(|source| source.is_loading) => {
+            None if self.sources.values().any(|source| source.is_loading) => {
                 Err(Rejection::unavailable("a source has not loaded its endpoints"))
             }
             None => Err(Rejection::Path),
@@ -76,7 +84,7 @@ impl Paths {
 
     /// The reply to `GET /health`, which exists if a source has `iggy_api`.
     pub fn health(&self) -> Option<Response> {
-        let mut sources = self.sources.iter().filter(|it| it.endpoint.plan.iggy_api).peekable();
+        let mut sources = self.sources.values().filter(|it| it.endpoint.plan.iggy_api).peekable();
         sources.peek()?;
         Some(match sources.any(|source| source.is_serving) {
             true => reply::healthy(),

@@ -23,10 +23,12 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 
 use super::connection::{Connection, Observed, Phase};
+use super::endpoint::Endpoint;
 use super::exchange::Pending;
 use super::paths::Paths;
 use super::pool::Pool;
 use super::reply::{Rejection, Response};
+use crate::batch::{FeedId, SourceKey};
 use crate::config::http::listener::ListenerPlan;
 use crate::ingest::http::{HttpReply, ListenerUpdate};
 
@@ -47,9 +49,14 @@ const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// What other threads send to a listener.
 pub(super) enum Message {
     Reply(u64, HttpReply),
-    /// From the source with this number in [`Paths`].
-    Update(usize, ListenerUpdate),
-    /// The shards have ended, so every reply is in front of this message.
+    Update(SourceKey, ListenerUpdate),
+    /// This feed has been removed, so every reply of it is in front of this message.
+    Disconnect(FeedId),
+    Add(Box<Endpoint>),
+    Remove(SourceKey),
+    /// The certificate for new connections.
+    Tls(TlsAcceptor),
+    /// Its sources have ended, so every reply is in front of this message.
     Stop,
 }
 
@@ -63,7 +70,7 @@ struct Peer {
 
 pub(super) struct Server {
     plan: ListenerPlan,
-    tls: Option<TlsAcceptor>,
+    tls: RefCell<Option<TlsAcceptor>>,
     paths: RefCell<Paths>,
     pending: Pending,
     connections: Rc<Pool>,
@@ -73,7 +80,7 @@ impl Server {
     pub fn new(plan: ListenerPlan, tls: Option<TlsAcceptor>, paths: Paths) -> Rc<Server> {
         let (paths, pending) = (RefCell::new(paths), Pending::default());
         let connections = Pool::new(plan.max_connections);
-        Rc::new(Server { plan, tls, paths, pending, connections })
+        Rc::new(Server { plan, tls: RefCell::new(tls), paths, pending, connections })
     }
 
     /// Serves until [`Message::Stop`], and then until the replies are written.
@@ -85,7 +92,11 @@ impl Server {
             while let Some(message) = inbox.recv().await {
                 match message {
                     Message::Reply(id, reply) => server.pending.handle_reply(id, reply),
-                    Message::Update(source, it) => server.paths.borrow_mut().update(source, it),
+                    Message::Update(source, it) => server.paths.borrow_mut().update(&source, it),
+                    Message::Disconnect(feed) => server.pending.fail_feed(feed),
+                    Message::Add(endpoint) => server.paths.borrow_mut().add(*endpoint),
+                    Message::Remove(source) => server.paths.borrow_mut().remove(&source),
+                    Message::Tls(tls) => *server.tls.borrow_mut() = Some(tls),
                     Message::Stop => break,
                 }
             }
@@ -133,7 +144,8 @@ impl Server {
     async fn serve(self: Rc<Self>, mut stream: TcpStream, connection: Rc<Connection>, peer: Peer) {
         let _ = stream.set_nodelay(true);
         let served = connection.supervise(async {
-            let Some(tls) = &self.tls else {
+            let tls = self.tls.borrow().clone();
+            let Some(tls) = tls else {
                 return self.serve_http(&mut stream, &connection, peer).await;
             };
             // Boxed, so that a connection without TLS does not pay for the size of its state.

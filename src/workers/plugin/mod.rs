@@ -5,6 +5,7 @@ mod child;
 use std::fs::{self, File};
 use std::io;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
@@ -26,16 +27,17 @@ pub(super) fn start(
     plan: Arc<PluginPlan>,
     pinned: Vec<u16>,
     port: Port,
-) -> io::Result<WorkerHandle> {
+) -> io::Result<(WorkerHandle, JoinHandle<()>)> {
     let (sender, calls) = crossbeam_channel::unbounded();
     let supervisor = Supervisor { plan, pinned, calls, child: None };
     let thread = std::thread::Builder::new().name("tidegate-plugin".to_owned());
-    thread.spawn(move || supervisor.serve(&port))?;
-    Ok(Box::new(move |request| {
+    let thread = thread.spawn(move || supervisor.serve(&port))?;
+    let handle: WorkerHandle = Box::new(move |request| {
         if let WorkerRequest::Plugin(session, call) = request {
             sender.send((session, call)).expect("the thread runs while the handle exists");
         }
-    }))
+    });
+    Ok((handle, thread))
 }
 
 /// Reads the library's symbol table, and runs none of its code.

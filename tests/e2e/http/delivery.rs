@@ -103,5 +103,5 @@ fn a_source_that_cannot_start_answers_503() {
     std::fs::write(rig.home.state_dir().join("hooks.0.state"), "damaged").unwrap();
     let daemon = Daemon::start_written(&rig.home, &[]);
     daemon.says("state_unreadable");
-    rig.post("", "x").assert(503, "has not started");
+    rig.post("", "x").assert(503, "is not running");
 }

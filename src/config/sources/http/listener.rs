@@ -91,7 +91,7 @@ impl fmt::Display for Address {
 
 impl ListenerPlan {
     /// The first key in which two plans differ.
-    fn difference(&self, other: &ListenerPlan) -> Option<&'static str> {
+    pub fn difference(&self, other: &ListenerPlan) -> Option<&'static str> {
         let keys = [
             ("tls", self.tls != other.tls),
             ("max_connections", self.max_connections != other.max_connections),

@@ -1,0 +1,117 @@
+//! Shows the running daemon to the outside: the log, the admin interface and the service manager.
+//! It also reads the configuration again for a reload.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use super::announce::Announcer;
+use super::notify::Notifier;
+use super::report::Finding;
+use super::{iggy_connectors, route_mapping};
+use crate::admin::Board;
+use crate::config::iggy_connectors::unmarked;
+use crate::config::{Config, ConfigError};
+use crate::control::reload::{Load, ReloadObserver};
+use crate::shard::driver::clock::wall;
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::status::advice::Advisor;
+use crate::status::reload::ReloadReport;
+use crate::status::requests::RequestCounts;
+
+pub(super) struct Observer {
+    /// The value of `--config`.
+    file: PathBuf,
+    board: Board,
+    announcer: Announcer,
+    notifier: Option<Notifier>,
+    /// The findings about the refused sources.
+    refused: Vec<SourceFinding>,
+    draining: Rc<Cell<bool>>,
+}
+
+impl Observer {
+    pub fn new(config: &Config, file: &Path, board: Board, draining: Rc<Cell<bool>>) -> Observer {
+        let started_at = board.overview().info.started_at;
+        warn(&config.warnings);
+        Observer {
+            file: file.to_owned(),
+            board,
+            announcer: Announcer::with_advisor(started_at, Advisor::new(config)),
+            notifier: Notifier::from_environment(),
+            refused: iggy_connectors::refusal_findings(config, started_at),
+            draining,
+        }
+    }
+
+    pub fn publish(&mut self, shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
+        findings.extend_from_slice(&self.refused);
+        self.announcer.log_changes(&shards, &findings);
+        self.board.update(shards, findings);
+        if let Some(notifier) = &mut self.notifier {
+            notifier.update(&self.board.overview(), self.board.now(), self.draining.get());
+        }
+    }
+}
+
+impl ReloadObserver for Observer {
+    fn handle_begin(&mut self) -> Load {
+        self.board.overview().info.reloads.begin();
+        let file = self.file.clone();
+        Box::new(move || load(&file))
+    }
+
+    fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts {
+        let (info, now) = (self.board.overview().info.reloaded(config), wall().0);
+        let requests = info.requests.clone();
+        self.board.reconfigure(info);
+        self.announcer.reconfigure(now, Advisor::new(config), shards);
+        self.refused = iggy_connectors::refusal_findings(config, now);
+        warn(&config.warnings);
+        requests
+    }
+
+    fn handle_end(&mut self, report: ReloadReport) {
+        let ReloadReport { added, removed, restarted, failed, timed_out, .. } = &report;
+        match &report.error {
+            Some(error) => tracing::error!(error, "reload refused; nothing was changed"),
+            None => {
+                let (unchanged, failed) = (report.unchanged.len(), failed.keys());
+                tracing::info!(
+                    ?added,
+                    ?removed,
+                    ?restarted,
+                    unchanged,
+                    ?failed,
+                    ?timed_out,
+                    "reloaded"
+                );
+            }
+        }
+        let report = ReloadReport { finished_at: wall().to_string(), ..report };
+        self.board.overview().info.reloads.finish(report);
+    }
+}
+
+/// The configuration as `tidegate run` would start with it. Blocks.
+#[allow(clippy::disallowed_methods, reason = "runs on a thread of its own")]
+fn load(file: &Path) -> Result<Config, String> {
+    // Opening a pipe could block for ever.
+    if std::fs::metadata(unmarked(file).unwrap_or(file)).is_ok_and(|it| !it.is_file()) {
+        return Err(format!(
+            "{} is not a regular file, so it cannot be read again; restart the daemon",
+            file.display()
+        ));
+    }
+    let mut config = Config::load(file).map_err(|errors| errors.to_string())?;
+    let failures: Vec<_> =
+        route_mapping::fetch_all(&mut config).iter().map(Finding::text).collect();
+    if failures.is_empty() { Ok(config) } else { Err(failures.join("\n")) }
+}
+
+fn warn(warnings: &[ConfigError]) {
+    for warning in warnings {
+        let ConfigError { file, key, advice, seen, .. } = warning;
+        tracing::warn!(file, key, advice, "{seen}");
+    }
+}

@@ -1,0 +1,199 @@
+//! What a reload has to do to get from one configuration to another. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Config, RoutedPlan};
+use crate::batch::SourceKey;
+
+/// The tables that only a start applies.
+const FIXED_TABLES: [&str; 2] = ["daemon", "admin"];
+
+/// The difference between the running configuration and a new one.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Difference {
+    pub added: Vec<SourceKey>,
+    pub removed: Vec<SourceKey>,
+    /// Each with the keys that have changed.
+    pub changed: BTreeMap<SourceKey, Vec<String>>,
+    pub unchanged: Vec<SourceKey>,
+    /// The clusters that are new, gone or different.
+    pub clusters: BTreeSet<Arc<str>>,
+    /// The changed keys that need a restart of the daemon.
+    pub fixed: Vec<String>,
+}
+
+impl Difference {
+    /// Both configurations are complete: their mappings have been fetched.
+    pub fn between(old: &Config, new: &Config) -> Difference {
+        let keys = |table, name| old.settings.differences(&new.settings, table, name);
+        let mut difference = Difference::default();
+        difference.fixed.extend(FIXED_TABLES.into_iter().flat_map(|table| keys(table, None)));
+        let clusters = old.clusters.keys().chain(new.clusters.keys());
+        let clusters: BTreeMap<_, _> = clusters
+            .map(|cluster| (cluster, keys("clusters", Some(&**cluster))))
+            .filter(|(_, keys)| !keys.is_empty())
+            .collect();
+        let [before, after] =
+            [old, new].map(|it| it.sources().map(|(key, _)| key).collect::<BTreeSet<_>>());
+        difference.added.extend(after.difference(&before).map(|key| SourceKey::clone(key)));
+        difference.removed.extend(before.difference(&after).map(|key| SourceKey::clone(key)));
+        for &source in before.intersection(&after) {
+            let mut changed = keys("sources", Some(&**source));
+            let used = clusters.iter().filter(|(cluster, _)| old.settings.uses(source, cluster));
+            changed.extend(used.flat_map(|(_, keys)| keys.clone()));
+            if changed.is_empty() {
+                changed.extend(indirect(old, new, source));
+            }
+            if changed.is_empty() {
+                difference.unchanged.push(source.clone());
+            } else {
+                difference.changed.insert(source.clone(), changed);
+            }
+        }
+        difference.clusters.extend(clusters.into_keys().cloned());
+        difference
+    }
+}
+
+/// A key that is written as before and leads to something else: a mapping, or a password file.
+fn indirect(old: &Config, new: &Config, source: &SourceKey) -> Option<String> {
+    let is_it = |plan: &&RoutedPlan| plan.delivery.key == *source;
+    let (old, new) = (old.routed.iter().find(is_it)?, new.routed.iter().find(is_it)?);
+    let [before, after] = [old, new].map(|plan| plan.delivery.route().map(|it| &it.mapping));
+    if before != after {
+        return Some(format!("sources.{source}.transforms.route.mapping_url"));
+    }
+    (old.postgres() != new.postgres()).then(|| format!("sources.{source}.connection"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::TopicName;
+    use crate::config::{SecretError, Secrets, Transform};
+
+    const FILE: &str = r#"
+[daemon]
+state_dir = "/s"
+[clusters.a]
+address = "a:1"
+token = "${env:TOKEN}"
+[clusters.b]
+address = "b:1"
+token = "t"
+[sources.copy]
+kind = "iggy"
+from = "a"
+to = "b"
+include = [{ stream = "s", topic = "t" }]
+[sources.copy2]
+kind = "random"
+to = "b"
+[sources.copy2.transforms.delete_fields]
+fields = ["x"]
+[sources.copy2.transforms.route]
+topic_field = "f"
+default_stream = "r"
+default_topic = "r"
+mapping = { one = { stream = "r", topic = "one" } }
+"#;
+
+    /// The value of every reference.
+    struct Fixed(&'static str);
+
+    impl Secrets for Fixed {
+        fn env(&self, _: &str) -> Result<String, SecretError> {
+            Ok(self.0.to_owned())
+        }
+        fn file(&self, _: &str) -> Result<String, SecretError> {
+            Ok(self.0.to_owned())
+        }
+    }
+
+    fn parse(text: &str, secret: &'static str) -> Config {
+        Config::parse(text, "t.toml", &Fixed(secret)).unwrap_or_else(|errors| panic!("{errors}"))
+    }
+
+    fn after(old: &str, new: &str) -> Difference {
+        assert!(FILE.contains(old), "{old}");
+        Difference::between(&parse(FILE, "one"), &parse(&FILE.replacen(old, new, 1), "one"))
+    }
+
+    fn changed(difference: &Difference) -> String {
+        let shown = |(source, keys): (&SourceKey, &Vec<String>)| format!("{source}: {keys:?}");
+        difference.changed.iter().map(shown).collect::<Vec<_>>().join("; ").replace('"', "")
+    }
+
+    #[test]
+    fn other_text_with_the_same_meaning_is_no_difference() {
+        let same =
+            Difference { unchanged: vec!["copy".into(), "copy2".into()], ..Difference::default() };
+        for (old, new) in [
+            ("from = \"a\"\nto = \"b\"", "to = 'b' # the copy\n\nfrom = 'a'"),
+            ("{ stream = \"s\", topic = \"t\" }", "{topic = \"t\", stream = \"s\"}"),
+            ("from = \"a\"", "from = \"a\"\nstate_interval = \"1000ms\"\nauto_create = true"),
+            ("[daemon]", "[daemon]\ndrain_timeout = \"30s\""),
+            ("${env:TOKEN}", "one"),
+        ] {
+            assert_eq!(after(old, new), same, "{new}");
+        }
+    }
+
+    #[test]
+    fn a_source_changes_with_its_keys_and_with_the_clusters_that_it_uses() {
+        for (old, new, expected) in [
+            ("topic = \"t\"", "topic = \"u\"", "copy: [sources.copy.include[0].topic]"),
+            ("[\"x\"]", "[\"y\"]", "copy2: [sources.copy2.transforms.delete_fields.fields]"),
+            ("a:1", "a:2", "copy: [clusters.a.address]"),
+            ("b:1", "b:2", "copy: [clusters.b.address]; copy2: [clusters.b.address]"),
+            (
+                "from = \"a\"",
+                "from = \"a\"\nmax_bytes_per_second = \"1MiB\"",
+                "copy: [sources.copy.max_bytes_per_second]",
+            ),
+        ] {
+            assert_eq!(changed(&after(old, new)), expected);
+        }
+        assert!(
+            changed(&after("address = \"a:1\"", "address = \"a:1\"\ntls = {}")).contains("tls")
+        );
+    }
+
+    #[test]
+    fn a_new_secret_mapping_or_order_of_transforms_is_a_change() {
+        let old = parse(FILE, "one");
+        let to = |new: &Config| changed(&Difference::between(&old, new));
+        assert_eq!(to(&parse(FILE, "two")), "copy: [clusters.a.token]");
+
+        let first = "[sources.copy2.transforms.delete_fields]\nfields = [\"x\"]\n";
+        let swapped = FILE.replace(first, "") + first;
+        assert_eq!(to(&parse(&swapped, "one")), "copy2: [sources.copy2.transforms]");
+
+        let mut fetched = old.clone();
+        for transform in &mut Arc::make_mut(&mut fetched.routed[0].delivery).transforms {
+            if let Transform::Route(route) = transform {
+                route.mapping.insert("two".into(), TopicName::new("r", "two"));
+            }
+        }
+        assert_eq!(to(&fetched), "copy2: [sources.copy2.transforms.route.mapping_url]");
+    }
+
+    #[test]
+    fn sources_and_clusters_come_and_go_and_the_daemon_needs_a_restart() {
+        let text =
+            FILE.replace("copy2", "other") + "[clusters.c]\naddress = \"c:1\"\ntoken = \"t\"";
+        let difference = Difference::between(&parse(FILE, "one"), &parse(&text, "one"));
+        let expected = Difference {
+            added: vec!["other".into()],
+            removed: vec!["copy2".into()],
+            unchanged: vec!["copy".into()],
+            clusters: ["c".into()].into(),
+            ..Difference::default()
+        };
+        assert_eq!(difference, expected);
+        assert_eq!(after("[daemon]", "[daemon]\nshards = 1").fixed, ["daemon.shards"]);
+        let admin = after("[daemon]", "[admin]\nlisten = \"127.0.0.1:1\"\n[daemon]");
+        assert!(admin.fixed.contains(&"admin.listen".to_owned()), "{admin:?}");
+    }
+}

@@ -1,0 +1,150 @@
+//! Decides when the feeds and sources that are being removed from a shard can be dropped.
+//!
+//! A source drains as it does when the daemon stops. At its deadline its connections are closed, so
+//! that a send in flight ends with an unknown outcome, and a save that fails is not retried. The
+//! next start treats both as it does after a kill. A save in flight is always awaited, because it
+//! could otherwise replace a file of the source's next instance (I4).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::conns::Conns;
+use super::feeds::{Feeds, Scheduled};
+use super::source::Source;
+use crate::batch::{FeedId, SourceKey};
+use crate::shard::event::{Command, Wake};
+use crate::time::Millis;
+
+type Sources = BTreeMap<SourceKey, Source>;
+
+/// A source of which the pipeline has nothing left, and which writes no file any more.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Removed {
+    pub source: SourceKey,
+    pub feeds: Vec<FeedId>,
+    /// It has drained and saved before its deadline.
+    pub is_drained: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Leaving {
+    /// The feeds that drain, each with its last save once it has stopped.
+    feeds: BTreeMap<FeedId, Option<u64>>,
+    sources: BTreeMap<SourceKey, Departure>,
+    removed: Vec<Removed>,
+    /// The saves of removed sources that succeeded and failed.
+    pub saves: (u64, u64),
+}
+
+struct Departure {
+    deadline: Millis,
+    is_overdue: bool,
+    feeds: Vec<FeedId>,
+}
+
+impl Departure {
+    /// The last save has failed, no other is in flight, and there is no time for a retry.
+    fn cannot_save(&self, source: &Source) -> bool {
+        self.is_overdue && source.lane.failing() && source.lane.due_at().is_some()
+    }
+}
+
+impl Leaving {
+    pub fn add_feed(&mut self, id: FeedId) {
+        self.feeds.insert(id, None);
+    }
+
+    pub fn add_source(&mut self, key: SourceKey, deadline: Millis) {
+        self.sources.insert(key, Departure { deadline, is_overdue: false, feeds: Vec::new() });
+    }
+
+    pub fn contains(&self, id: FeedId) -> bool {
+        self.feeds.contains_key(&id)
+    }
+
+    /// The sources that were dropped. The next start of each says anew whether it is `paused`.
+    pub fn take_removed(&mut self, paused: &mut BTreeSet<SourceKey>) -> Vec<Removed> {
+        self.removed.iter().for_each(|removed| _ = paused.remove(&removed.source));
+        std::mem::take(&mut self.removed)
+    }
+
+    /// Starts the drain of the leaving sources' feeds, and cuts it short at the deadline.
+    pub fn begin_step(
+        &mut self,
+        now: Millis,
+        sources: &mut Sources,
+        conns: &mut Conns,
+        ready: &mut VecDeque<FeedId>,
+        out: &mut Vec<Command>,
+    ) {
+        for (key, departure) in &mut self.sources {
+            let Some(source) = sources.get_mut(key) else { continue };
+            source.lane.set_interval(Duration::ZERO);
+            for &id in &source.feeds {
+                if self.feeds.insert(id, None).is_none() {
+                    departure.feeds.push(id);
+                    ready.push_back(id);
+                }
+            }
+            departure.is_overdue |= now >= departure.deadline;
+            if departure.is_overdue {
+                conns.close_source(key, out);
+            }
+        }
+    }
+
+    /// A feed that has stopped and has received all its replies. Unless its whole source leaves,
+    /// its entry is on disk too.
+    pub fn poll_feed(
+        &mut self,
+        feeds: &mut Feeds,
+        sources: &mut Sources,
+        conns: &Conns,
+    ) -> Option<FeedId> {
+        let id = self.feeds.iter_mut().find_map(|(&id, generation)| {
+            let Scheduled { feed, source: key, .. } = feeds.scheduled(id)?;
+            let source = sources.get_mut(key)?;
+            let departure = self.sources.get(key);
+            let is_over = feed.is_released() || departure.is_some_and(|it| it.cannot_save(source));
+            if !is_over || conns.has_request_of(id) {
+                return None;
+            }
+            let lane = &mut source.lane;
+            let is_saved = departure.is_some() || {
+                let generation = *generation.get_or_insert_with(|| lane.barrier());
+                lane.reached(generation)
+            };
+            is_saved.then_some(id)
+        })?;
+        self.feeds.remove(&id);
+        Some(id)
+    }
+
+    /// Drops the sources that have no feed, save or connection left. Returns the next deadline.
+    pub fn end_step(
+        &mut self,
+        sources: &mut Sources,
+        conns: &mut Conns,
+        out: &mut Vec<Command>,
+    ) -> Wake {
+        if self.sources.is_empty() {
+            return None;
+        }
+        let is_over = |key: &SourceKey, departure: &mut Departure| {
+            let Some(source) = sources.get(key) else { return true };
+            let is_saved = source.lane.is_quiet() || departure.cannot_save(source);
+            source.feeds.is_empty() && conns.close_source(key, out) && is_saved
+        };
+        let over: Vec<_> = self.sources.extract_if(.., is_over).collect();
+        for (key, Departure { is_overdue, feeds, .. }) in over {
+            let (saves, failures) = sources.remove(&key).map_or((0, 0), |it| it.lane.totals());
+            self.saves = (self.saves.0 + saves, self.saves.1 + failures);
+            conns.forget_source(&key);
+            self.removed.push(Removed { source: key, feeds, is_drained: !is_overdue });
+        }
+        self.sources.values().filter(|it| !it.is_overdue).map(|it| it.deadline).min()
+    }
+}
+
+#[cfg(test)]
+mod tests;

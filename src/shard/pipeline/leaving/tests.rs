@@ -1,0 +1,145 @@
+//! The order of a removal's steps. `tests/sim/removal.rs` removes mirrors with sends in flight.
+
+use super::*;
+use crate::config::{Config, SystemSecrets};
+use crate::control::saved::routed_start;
+use crate::shard::event::{ConnError, Event, FromControl, SaveError};
+use crate::shard::pipeline::{Pipeline, PipelineConfig};
+use crate::statefile::StateFiles;
+use crate::time::Now;
+
+const DEADLINE: Millis = Millis(5_000);
+
+/// A shard whose dials and saves end only when the test says so.
+struct Shard {
+    pipeline: Pipeline,
+    config: Config,
+    files: StateFiles,
+    now: Now,
+    events: Vec<Event>,
+    /// The generation and the image of the save in flight.
+    saving: Option<(u64, Vec<u8>)>,
+    /// The highest slot that was dialled.
+    slots: u32,
+    wake: Wake,
+}
+
+impl Shard {
+    fn new() -> Shard {
+        let text = "[daemon]\nstate_dir = \"s\"\n[clusters.a]\naddress = \"a:1\"\ntoken = \"t\"\n\
+                    [sources.r]\nkind = \"random\"\nto = \"a\"\nstream = \"s\"\ntopic = \"t\"\n";
+        let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
+        let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
+        let (files, now, events, saving, slots, wake) = Default::default();
+        Shard { pipeline, config, files, now, events, saving, slots, wake }
+    }
+
+    /// Starts the source from its file, which begins its first save.
+    fn add(&mut self, id: u32) {
+        let plan = &self.config.routed[0];
+        let saved = routed_start(plan, &self.files).unwrap();
+        self.pipeline.add_routed(self.now, saved.open(FeedId(id), plan, false).unwrap().0);
+        assert_eq!(self.run(), []);
+    }
+
+    fn run(&mut self) -> Vec<Removed> {
+        loop {
+            let mut out = Vec::new();
+            self.wake = self.pipeline.step(self.now, &mut self.events, &mut out);
+            for command in out {
+                match command {
+                    Command::Persist { generation, image, .. } => {
+                        assert!(self.saving.replace((generation, image)).is_none(), "two saves");
+                    }
+                    Command::Connect { conn, .. } => self.slots = self.slots.max(conn.0),
+                    Command::Close { conn } => {
+                        self.events.push(Event::ConnDown { conn, cause: ConnError::Closed });
+                    }
+                    _ => {}
+                }
+            }
+            if self.events.is_empty() {
+                return self.pipeline.take_removed();
+            }
+        }
+    }
+
+    fn end_save(&mut self, is_good: bool) -> Vec<Removed> {
+        let (generation, image) = self.saving.take().expect("a save in flight");
+        let mut result = Err(SaveError::DiskFull { step: "write", path: "s".into() });
+        if is_good {
+            (result, self.files) = (Ok(()), StateFiles::default());
+            self.files.add("r", 0, "r.0.state".into(), Ok(&image));
+        }
+        self.events.push(Event::Persisted { source: "r".into(), generation, result });
+        self.run()
+    }
+
+    /// Removes the source, and lets every save succeed.
+    fn remove(&mut self) -> Removed {
+        self.pipeline.remove_source("r".into(), self.now.mono + Duration::from_secs(5));
+        let mut removed = self.run();
+        while removed.is_empty() {
+            removed = self.end_save(true);
+        }
+        removed.remove(0)
+    }
+
+    fn is_empty(&self) -> bool {
+        let pipeline = &self.pipeline;
+        pipeline.routed(self.now).is_empty() && pipeline.buffered().0 == 0 && self.saving.is_none()
+    }
+}
+
+#[test]
+fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
+    let (mut shard, mut generation, mut slots) = (Shard::new(), 0, None);
+    for id in 0..50 {
+        shard.add(id);
+        shard.events.push(Event::Control(FromControl::Pause { source: "r".into(), paused: true }));
+        let expected = Removed { source: "r".into(), feeds: vec![FeedId(id)], is_drained: true };
+        assert_eq!(shard.remove(), expected);
+        assert!(shard.is_empty() && shard.pipeline.paused.is_empty());
+        let saved = shard.files.usable().next().unwrap().generation;
+        assert!(saved > std::mem::replace(&mut generation, saved));
+        assert_eq!(shard.pipeline.saves(), (generation, 0));
+        assert_eq!(shard.slots, *slots.get_or_insert(shard.slots), "the slots are used again");
+    }
+}
+
+#[test]
+fn a_save_in_flight_is_awaited_beyond_the_deadline() {
+    let mut shard = Shard::new();
+    shard.add(0);
+    shard.pipeline.remove_source("r".into(), DEADLINE);
+    assert_eq!(shard.run(), []);
+    shard.now.mono = Millis(3_600_000);
+    assert_eq!(shard.run(), []);
+    let removed = shard.end_save(false);
+    assert!(matches!(removed[..], [Removed { is_drained: false, .. }]) && shard.is_empty());
+}
+
+#[test]
+fn a_failing_save_is_retried_until_the_deadline() {
+    let mut shard = Shard::new();
+    shard.add(0);
+    shard.pipeline.remove_source("r".into(), DEADLINE);
+    let (mut removed, mut failures) = (shard.run(), 0);
+    while removed.is_empty() {
+        if shard.saving.is_some() {
+            (removed, failures) = (shard.end_save(false), failures + 1);
+        } else {
+            shard.now.mono = shard.wake.expect("a timer").max(Millis(shard.now.mono.0 + 1));
+            removed = shard.run();
+        }
+    }
+    assert_eq!((shard.now.mono, removed[0].is_drained), (DEADLINE, false));
+    assert!(failures > 1 && shard.is_empty());
+    assert_eq!(shard.pipeline.saves(), (0, failures));
+}
+
+#[test]
+fn a_shard_without_the_source_answers_at_once() {
+    let mut shard = Shard::new();
+    assert_eq!(shard.remove(), Removed { source: "r".into(), feeds: Vec::new(), is_drained: true });
+}
