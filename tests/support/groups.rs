@@ -133,12 +133,20 @@ impl Groups {
         Some(number_at(&self.ask((OP_NON_REPLICATED, ROUTE), 0, &body).ok()?, 0))
     }
 
-    /// Asks again while a busy server does not accept the request.
+    /// Asks again while a busy server does not accept the request, or leaves its outcome open.
     fn ask(&mut self, what: (u8, u32), incarnation: u64, body: &[u8]) -> Answer {
-        for _ in 0..100 {
+        for attempt in 0..100 {
             self.number += 1;
             match self.exchange(what, incarnation, body).expect("an answer") {
-                Err(error) if error.is_not_accepted() => std::thread::sleep(PATIENCE / 200),
+                Err(error) if error.is_not_accepted() || error.is_unknown_outcome() => {
+                    std::thread::sleep(PATIENCE / 200);
+                }
+                // An earlier attempt has removed the group or the member.
+                Err(ServerError { code: 5000 | 5006 })
+                    if attempt > 0 && [DELETE, LEAVE].contains(&what.0) =>
+                {
+                    return Ok(Bytes::new());
+                }
                 answer => return answer,
             }
         }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::Ending;
 use super::copies::Copies;
-use super::report::{GroupReport, Move, Outcome, describe, refusal};
+use super::report::{GroupReport, Move, Outcome, describe, is_busy, refusal};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
@@ -108,8 +108,8 @@ impl GroupSync {
     /// because a consumer may have joined.
     pub fn retries(&mut self, error: ServerError) -> bool {
         match self.steps.front_mut() {
-            Some(step) if error.is_not_accepted() || NOT_THE_OWNER.contains(&error.code) => {
-                let Step::Store(wanted, _) = *step else { return error.is_not_accepted() };
+            Some(step) if is_busy(error) || NOT_THE_OWNER.contains(&error.code) => {
+                let Step::Store(wanted, _) = *step else { return is_busy(error) };
                 *step = Step::Read(wanted);
                 true
             }

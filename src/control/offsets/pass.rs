@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::copies::Copies;
-use super::report::{Report, describe, refusal};
+use super::report::{Report, describe, is_busy, refusal};
 use super::topic::{Settled, TopicSync};
 use super::{Ending, Next};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
 use crate::shard::event::RequestError;
@@ -94,7 +93,7 @@ impl Pass {
         let pause = PAUSES_MS.get(self.retries).copied().map(Duration::from_millis);
         let retries = |error| match &mut self.current {
             Some(sync) if !self.must_leave => sync.retries(error),
-            _ => ServerError::is_not_accepted(error),
+            _ => is_busy(error),
         };
         if let Some(pause) = pause
             && error.is_some_and(retries)

@@ -103,6 +103,11 @@ pub(super) fn refusal(ending: &Ending) -> Option<ServerError> {
     }
 }
 
+/// Whether a busy server has refused the call or left its outcome open. Any call may be repeated.
+pub(super) fn is_busy(error: ServerError) -> bool {
+    error.is_not_accepted() || error.is_unknown_outcome()
+}
+
 /// Why a call about `topic` has failed. It needs `right` there.
 pub(super) fn describe(ending: &Ending, side: Side, topic: &TopicName, right: Right) -> String {
     let why = match ending {

@@ -293,7 +293,7 @@ fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
         let report = servers.pass(false, |_, call| {
             let is_refused = matches!(call, Call::StoreGroupOffset { .. }) && left > 0;
             left -= u32::from(is_refused);
-            is_refused.then(|| refused([58, 5009][left as usize % 2]))
+            is_refused.then(|| refused([57, 58, 5009][left as usize % 3]))
         });
         let there = servers.g(Side::Downstream);
         assert_eq!((there.offset, there.is_joined), (offset, false));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Ending;
 use super::copies::{Copied, Copies, Translated};
 use super::group::{GroupSync, Wanted};
-use super::report::{GroupReport, Outcome, Report, describe, refusal};
+use super::report::{GroupReport, Outcome, Report, describe, is_busy, refusal};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
@@ -122,7 +122,7 @@ impl TopicSync {
 
     /// Prepares another attempt if the refusal may pass.
     pub fn retries(&mut self, error: ServerError) -> bool {
-        self.current.as_mut().map_or(error.is_not_accepted(), |(sync, _)| sync.retries(error))
+        self.current.as_mut().map_or(is_busy(error), |(sync, _)| sync.retries(error))
     }
 
     pub fn handle_ending(&mut self, ending: Ending) {
