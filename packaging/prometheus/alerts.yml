@@ -67,7 +67,7 @@ groups:
       - alert: TidegateSourceNotRunning
         expr: |
           sum without (status) (tidegate_source_status{status!~"Running|Error"}) == 1
-          unless ignoring (reason) tidegate_conditions{reason="paused"}
+          unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
         for: 5m
         labels:
           severity: warning
@@ -83,7 +83,7 @@ groups:
             tidegate_mirror_lag_messages > 0 and changes(tidegate_mirror_messages_total[5m]) == 0
             or tidegate_capture_oldest_pending_seconds > 300
           )
-          unless ignoring (reason) tidegate_conditions{reason="paused"}
+          unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
         for: 5m
         labels:
           severity: critical
@@ -104,7 +104,7 @@ groups:
             or min_over_time(tidegate_file_backlog_bytes[5m])
               > max_over_time(tidegate_file_backlog_bytes[5m] offset 15m) > 64 * 2^20
           )
-          unless ignoring (reason) tidegate_conditions{reason="paused"}
+          unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
         for: 15m
         labels:
           severity: warning
@@ -117,7 +117,7 @@ groups:
       - alert: TidegateLagOld
         expr: |
           tidegate_mirror_lag_seconds > 900
-          unless ignoring (reason) tidegate_conditions{reason="paused"}
+          unless ignoring (reason) tidegate_conditions{reason=~"paused|cut_over"}
         for: 5m
         labels:
           severity: warning
@@ -133,6 +133,7 @@ groups:
         expr: |
           tidegate_mirror_retention_headroom_seconds < 3600
           and tidegate_mirror_retention_headroom_seconds <= tidegate_mirror_lag_seconds
+          unless ignoring (reason) tidegate_conditions{reason="cut_over"}
         for: 1m
         labels:
           severity: critical

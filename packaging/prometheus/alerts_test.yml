@@ -113,6 +113,10 @@ tests:
         values: 1x9
       - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
         values: 1x60
+      - series: 'tidegate_source_status{job="tidegate", instance="a", source="ended", status="Stopped"}'
+        values: 1x9
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="ended", reason="cut_over"}'
+        values: 1x9
     alert_rule_test:
       - { eval_time: 4m, alertname: TidegateSourceNotRunning, exp_alerts: [] }
     promql_expr_test:
@@ -213,6 +217,12 @@ tests:
       - series: 'tidegate_mirror_retention_headroom_seconds{job="tidegate", instance="a", source="paused"}'
         values: 3600-60x50
       - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x60
+      - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="ended"}'
+        values: 0+60x50
+      - series: 'tidegate_mirror_retention_headroom_seconds{job="tidegate", instance="a", source="ended"}'
+        values: 3600-60x50
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="ended", reason="cut_over"}'
         values: 1x60
       - series: 'tidegate_mirror_lag_seconds{job="tidegate", instance="a", source="short_expiry"}'
         values: 1x50

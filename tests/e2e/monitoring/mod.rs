@@ -177,6 +177,9 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
         webhooks.address(),
         stream = stage.stream,
     );
+    stage.source += "[sources.ended]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
+                     include = [{ stream = \"ended\", topic = \"events\" }]\n";
+    std::fs::write(stage.home.state_dir().join("ended.cutover"), "").expect("a marker");
     // A mirror knows its round trip once it has sent something.
     let writer = Writer::start(stage.pair.up.clone(), &topic, 1, 100, 1);
     eventually(limit(), "a message", || (writer.written() > 0).then_some(()));
