@@ -356,7 +356,6 @@ mod tests {
             "route explain --config f --source s --table t",
             "state reset --config f",
             "state reset --config f --source orders --partition 0",
-            "state rebuild --config f --source orders --accept-tail 0:7",
             "state rebuild --config f --source orders --topic s/t --accept-tail all",
             "state rebuild --config f --source orders --topic s/t --partition 0 --accept-tail -1",
             "state",

@@ -54,8 +54,8 @@ pub struct RebuildArgs {
     pub partition: Option<u32>,
     /// Skip the search and resume at this upstream offset, the next one to copy. Without
     /// --partition, prefix each offset with its partition: 0:4711,3:99. With `auto`, search and
-    /// accept the offset up to which both sides agree
-    #[arg(long, value_name = "[N:]OFFSET", requires = "topic", value_delimiter = ',')]
+    /// accept the offset up to which both sides agree. Offsets need --topic
+    #[arg(long, value_name = "[N:]OFFSET", value_delimiter = ',')]
     pub accept_tail: Vec<Tail>,
     /// Do not ask for confirmation
     #[arg(long)]
@@ -67,6 +67,11 @@ pub struct RebuildArgs {
 
 /// Runs the command.
 pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
+    let is_auto = args.accept_tail == [Tail::AUTO];
+    if args.topic.is_none() && !args.accept_tail.is_empty() && !is_auto {
+        let message = "--accept-tail with an offset does not say of which topic: add --topic";
+        return Err(Stop::Other(Exit::Usage, message.to_owned()));
+    }
     let plan = Config::load(&args.config).map_err(Stop::Config)?;
     let (index, source) = source_of(&plan, args)?;
     let source = &look::with_discovered(&plan, source).map_err(peer)?;
@@ -84,7 +89,8 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let selection = args.topic.as_deref();
     let selection = selection.map(|topic| Selection { topic, partition: args.partition });
     let saved = newest_feeds(files.usable());
-    let wanted = Wanted { source, selection, accept, saved: &saved, quiet: args.json };
+    let skips_new = is_auto && selection.is_none();
+    let wanted = Wanted { source, selection, accept, saved: &saved, skips_new, quiet: args.json };
     let looked = look::look(&plan, wanted).map_err(peer)?;
 
     let now = wall().0;
@@ -97,7 +103,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
                 && Some(feed.partition) == partition
         };
         let saved = saved.iter().find(is_it);
-        if args.accept_tail == [Tail::AUTO] {
+        if is_auto {
             outcome::accept_agreed(&mut looked, saved);
         }
         outcomes.push(Outcome::of(looked, topic, saved, now));

@@ -115,6 +115,8 @@ fn several_partitions_go_on_where_one_command_says_each_by_its_own_offset() {
         |tails: &str| rig.rebuild(&["--topic", &topic, "--accept-tail", tails, "--yes", "--json"]);
     let refused = accept("80").exits(2).json();
     assert!(text(&refused["error"]["message"]).contains("of which partition"), "{refused:#}");
+    let refused = rig.rebuild(&["--accept-tail", "0:80", "--yes", "--json"]).exits(2).json();
+    assert!(text(&refused["error"]["message"]).contains("of which topic"), "{refused:#}");
     let report = accept("0:80,2:70").exits(0).json();
     let accepted = report["partitions"].as_array().expect("a list");
     let places: Vec<_> = accepted.iter().map(|it| (&it["partition"], &it["position"])).collect();

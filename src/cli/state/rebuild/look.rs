@@ -42,6 +42,8 @@ pub(super) struct Wanted<'a> {
     pub accept: &'a BTreeMap<u32, u64>,
     /// The newest entry of every partition.
     pub saved: &'a [FeedState],
+    /// A topic without a destination and without a saved position is left to the next start.
+    pub skips_new: bool,
     /// Progress is not reported.
     pub quiet: bool,
 }
@@ -203,6 +205,9 @@ impl Links<'_> {
             return Ok(());
         };
         let Some(down) = down else {
+            if wanted.skips_new && wanted.saved.iter().all(|it| it.upstream != topic.upstream) {
+                return Ok(());
+            }
             let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
                          the copy begin anew";
             looked.push(missing(&topic.downstream, &source.to.key, to_do));

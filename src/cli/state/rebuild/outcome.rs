@@ -74,21 +74,31 @@ impl Kind {
 /// refusal stands wherever accepting could skip messages.
 pub(super) fn accept_agreed(looked: &mut Looked, saved: Option<&FeedState>) {
     let Answer::Verdict(identity, verdict, _) = &mut looked.answer else { return };
-    let Verdict::Refused(refusal) = verdict else { return };
-    if let Some((end, position)) = agreed(refusal, identity, saved) {
+    let place = match verdict {
+        Verdict::Refused(refusal) => agreed(refusal, identity, saved),
+        // The entry of a partition that was never written to has to be turned around too.
+        Verdict::Empty => reversed(identity, saved.filter(|it| it.position == 0)).map(|it| (0, it)),
+        _ => None,
+    };
+    if let Some((end, position)) = place {
         *verdict = Verdict::Accepted { end, position, agreed: Some(position) };
     }
+}
+
+/// After a failback, upstream is the old destination, and the old copy is what both sides hold.
+/// Returns the upstream offset at which that copy ends.
+fn reversed(identity: &Identity, saved: Option<&FeedState>) -> Option<u64> {
+    let saved = saved.filter(|saved| {
+        saved.is_reversed(identity.upstream_created_at)
+            && saved.upstream_created_at == identity.downstream_created_at
+    })?;
+    saved.map().downstream(saved.position)
 }
 
 /// The destination's end and the upstream offset that belongs there.
 fn agreed(refusal: &Refusal, identity: &Identity, saved: Option<&FeedState>) -> Option<(u64, u64)> {
     let own = saved.filter(|saved| identity.is_of(saved));
-    // After a failback, upstream is the old destination, and the old copy is what both sides hold.
-    let reversed = saved.filter(|saved| {
-        saved.is_reversed(identity.upstream_created_at)
-            && saved.upstream_created_at == identity.downstream_created_at
-    });
-    let reversed = reversed.and_then(|saved| saved.map().downstream(saved.position));
+    let reversed = reversed(identity, saved);
     let known = own.map(|saved| saved.position).or(reversed);
     let lost_from = |end| lost(identity, own, end, None).map(|lost| lost.start);
     match *refusal {
