@@ -16,8 +16,20 @@ const ADDRESS: &str = r"(?x) (?<lead> ://(?:[^/@\s]*@)? )? (?<address>
 const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w./-]*)"#;
 /// The calls of these programs that use no address outside the configuration.
 const CALL: &str = r"(?m)(?:^|[|;&(])\s*(?<program>tidegate|openssl) +(?<command>\S+)";
-const COMMANDS: [&str; 8] =
-    ["abandon-batch", "check", "route", "run", "state", "status", "dgst", "rand"];
+const COMMANDS: [&str; 12] = [
+    "abandon-batch",
+    "check",
+    "cutover",
+    "plan",
+    "resume",
+    "route",
+    "run",
+    "state",
+    "status",
+    "verify",
+    "dgst",
+    "rand",
+];
 
 pub struct Places {
     /// From an address in the guides to one that the test holds.

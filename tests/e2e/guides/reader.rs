@@ -22,8 +22,8 @@ use crate::support::stage::limit;
 use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually};
 
 /// All that a block finds in its `PATH`, beside `tidegate`.
-const PROGRAMS: [&str; 9] =
-    ["bash", "cat", "chmod", "curl", "cut", "install", "jq", "openssl", "script"];
+const PROGRAMS: [&str; 11] =
+    ["bash", "cat", "chmod", "curl", "cut", "install", "jq", "openssl", "rm", "script", "sed"];
 
 pub struct Reader {
     daemon: Option<Daemon>,
@@ -40,7 +40,11 @@ pub struct Reader {
 impl Reader {
     /// `None` on real servers, because the guides use fixed names.
     pub fn new(test: &str, postgres: Option<Postgres>) -> Option<Reader> {
-        let (brokers, home) = (Loopbacks::start(test)?, Home::new());
+        Some(Reader::at(Loopbacks::start(test)?, postgres))
+    }
+
+    pub fn at(brokers: Loopbacks, postgres: Option<Postgres>) -> Reader {
+        let home = Home::new();
         let (webhooks, closed) = (Port::hold(), Port::hold());
         let mut addresses = vec![
             ("10.0.0.1:8090", brokers.pair.up.address()),
@@ -63,7 +67,7 @@ impl Reader {
         }
         let (database, config) = ("postgres".to_owned(), home.config_file());
         let _ports = [webhooks, closed];
-        Some(Reader { daemon: None, brokers, postgres, database, home, places, config, _ports })
+        Reader { daemon: None, brokers, postgres, database, home, places, config, _ports }
     }
 
     /// Follows the next `count` blocks, which must be in this section. Returns the last output.
@@ -135,14 +139,13 @@ impl Reader {
 
     #[track_caller]
     fn shell_until(&self, text: &str, shown: &str) -> String {
+        // These fail when they show a source that does not run, or a refusal.
+        let may_fail = text.starts_with("tidegate status") || text.contains("--dry-run");
         let begun = Instant::now();
         loop {
             match self.try_shell(text) {
                 Ok(output) if matches(&output, shown) => return output,
-                // It exits with 1 when it shows a source that does not run.
-                Err(output) if text.starts_with("tidegate status") && matches(&output, shown) => {
-                    return output;
-                }
+                Err(output) if may_fail && matches(&output, shown) => return output,
                 other => assert!(begun.elapsed() < limit(), "{text}gave {other:?}, not {shown:?}"),
             }
             std::thread::sleep(Duration::from_millis(100));
