@@ -143,6 +143,10 @@ impl Link {
             } else if error.is_not_accepted() && may_move {
                 self.go_elsewhere().await;
             }
+        } else if matches!(answer, Err(RequestError::Failed(Failure::TooLarge { .. }))) {
+            // Such a reply ends the connection, on 0.10 after a logout. The next request would be
+            // lost with it.
+            self.close().await;
         }
         answer
     }
