@@ -70,6 +70,8 @@ pub(super) struct Options {
     /// Whether the options of each topic let retention have removed messages.
     pub upstream_expires: bool,
     pub destination_expires: bool,
+    /// Whether the destination's messages expire at any age, even one that none has reached.
+    pub destination_has_expiry: bool,
 }
 
 /// One poll of each side.
@@ -330,11 +332,17 @@ impl<'a> Comparison<'a> {
         };
         let up = up.map(|it| start(it, span.to, upstream_expires));
         let down = down.map(|it| start(it, span.downstream(span.to), destination_expires));
-        let lacks_copy =
-            down.is_some_and(|it| it <= span.downstream(cursor) || !destination_expires);
+        // A retention that was raised since may have removed the message on both sides. That does
+        // not explain it at a destination that keeps for ever what upstream lets expire.
+        let was_raised = up.is_some_and(|start| start > cursor)
+            && (self.options.destination_has_expiry || !upstream_expires);
+        let lacks_copy = down.is_some_and(|start| {
+            start <= span.downstream(cursor) || !(destination_expires || was_raised)
+        });
         if !lacks_copy && up.is_none_or(|start| start > cursor) {
             // The last message of a span is always polled, which shows a short destination.
-            let next = up.max(down.map(|it| span.upstream(it))).unwrap_or(cursor);
+            let removed = down.filter(|_| destination_expires).map(|it| span.upstream(it));
+            let next = up.max(removed).unwrap_or(cursor);
             let next = next.min(span.to - 1).max(cursor + 1);
             self.tally.expired += next - cursor;
             return self.begin_block(next);

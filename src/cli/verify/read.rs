@@ -1,6 +1,7 @@
 //! Performs the polls of the comparisons of one source, and identifies its topics.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use indicatif::ProgressBar;
 
@@ -114,6 +115,7 @@ impl Reader<'_> {
             message_bytes: original.size.checked_div(original.messages_count).unwrap_or(u64::MAX),
             upstream_expires: original.may_have_removed_any(wall()),
             destination_expires: copy.may_have_removed_any(wall()),
+            destination_has_expiry: copy.may_have_removed(Duration::MAX),
         };
         let Some(mut comparison) = Comparison::new(entry, options) else {
             return Ok(Outcome::of_entry(entry, Verdict::NoState));

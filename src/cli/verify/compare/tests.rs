@@ -15,6 +15,7 @@ const ALL: Options = Options {
     message_bytes: POLL_BYTES / 7,
     upstream_expires: true,
     destination_expires: true,
+    destination_has_expiry: false,
 };
 
 /// Id, origin time, headers and payload.
@@ -239,6 +240,23 @@ fn a_sole_message_may_have_expired() {
     assert_eq!(mirror.equal(ALL).expired, 1);
     let strict = Options { destination_expires: false, ..ALL };
     assert_eq!(mirror.different(strict).2, Field::MissingCopy);
+}
+
+#[test]
+fn what_both_sides_removed_before_their_retention_was_raised_has_expired() {
+    let mut mirror = Mirror::of(30);
+    mirror.up.expire(10);
+    mirror.down.expire(10);
+    let archive = Options { destination_expires: false, ..ALL };
+    assert_eq!(mirror.different(archive), (Some(0), Some(0), Field::MissingCopy));
+    let longer = Options { destination_has_expiry: true, ..archive };
+    for raised in [longer, Options { upstream_expires: false, ..archive }] {
+        let mut mirror = mirror.clone();
+        let tally = mirror.equal(raised);
+        assert_eq!((tally.expired, tally.compared), (10, 20));
+        mirror.down.expire(15);
+        assert_eq!(mirror.different(raised), (Some(10), Some(10), Field::MissingCopy));
+    }
 }
 
 #[test]
