@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::batch::{MAX_PIECES, OffsetMap, target};
+use crate::batch::{OffsetMap, target};
 use crate::config::TopicPlan;
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
@@ -38,12 +38,9 @@ impl Copied {
     pub fn translate(&self, stored: Option<u64>) -> Translated {
         let wanted = stored.map_or(0, |offset| offset.saturating_add(1));
         let (next, pieces) = (wanted.min(self.position), self.map.pieces());
-        // A first start leaves only foreign messages below its map. After a rebuild, or once
-        // pieces were dropped, they may be copies that the consumer has not read.
-        let is_whole = self.epoch == 0 && pieces.len() < MAX_PIECES;
-        if let Some(first) = pieces.first().filter(|it| next < it.from_upstream && target(it) > 0)
-            && !is_whole
-        {
+        // The destination's messages below the map may be copies that the consumer has not read:
+        // from before a rebuild or a reset, by another program, or under dropped pieces.
+        if let Some(first) = pieces.first().filter(|it| next < it.from_upstream && target(it) > 0) {
             let unmapped = Translated::Unmapped(first.from_upstream);
             return stored.map_or(Translated::Exact(None), |_| unmapped);
         }

@@ -53,6 +53,8 @@ pub(super) struct GroupSync {
     is_dry: bool,
     /// The group is done when there are none.
     steps: VecDeque<Step>,
+    /// The group had members at the destination, so its offsets are only compared.
+    pub has_members: bool,
     /// The destination may count this session as a member.
     pub has_joined: bool,
     /// Every wanted offset is known to be reached.
@@ -74,7 +76,8 @@ impl GroupSync {
         } else if report.is_new {
             steps.push_front(Step::Create);
         }
-        GroupSync { topic, created_at, is_dry, steps, has_joined: false, is_settled: true, report }
+        let (has_members, has_joined, is_settled) = (false, false, true);
+        GroupSync { topic, created_at, is_dry, steps, has_members, has_joined, is_settled, report }
     }
 
     /// The next call to the destination, if there is one.
@@ -125,6 +128,9 @@ impl GroupSync {
             (Step::Create, _) if refusal(&ending).is_some_and(ServerError::is_exists) => {}
             (Step::Compare(wanted) | Step::Read(wanted), Ok(Answer::Offset(stored)))
                 if *stored >= Some(wanted.offset) => {}
+            (Step::Compare(_), Ok(Answer::Offset(_))) if self.has_members => {
+                self.give_up(Outcome::Active);
+            }
             (Step::Compare(wanted), Ok(Answer::Offset(stored))) if self.is_dry => {
                 self.report.moves.push(wanted.moved(*stored));
             }

@@ -36,7 +36,7 @@ pub(crate) enum Outcome {
     Synced,
     /// The group has read messages upstream that are not copied yet. A later pass finishes it.
     Behind,
-    /// The group has members at the destination, and was left alone.
+    /// The group is further upstream, and was left alone: it has members at the destination.
     Active,
     Failed(String),
 }

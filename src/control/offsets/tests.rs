@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::copies::{Copied, Translated};
 use super::*;
-use crate::batch::{MAX_PIECES, OffsetMap, TopicName};
+use crate::batch::{MAX_PIECES, OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
 use crate::iggy_wire::management::GroupInfo;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
@@ -40,7 +40,12 @@ fn the_next_message_at_the_destination_is_the_copy_of_the_next_one_upstream() {
         }
         let copied = copied(map, up);
         for stored in (0..up + 3).map(Some).chain([None, Some(u64::MAX)]) {
-            let translated = copied.translate(stored);
+            let (translated, first) = (copied.translate(stored), &copied.map.pieces()[0]);
+            if target(first) > 0 && stored < first.from_upstream.checked_sub(1) {
+                let unmapped = stored.map(|_| Translated::Unmapped(first.from_upstream));
+                assert_eq!(translated, unmapped.unwrap_or(Translated::Exact(None)), "seed {seed}");
+                continue;
+            }
             let (Translated::Exact(offset) | Translated::Capped(offset)) = translated else {
                 panic!("seed {seed}: {stored:?} is unmapped");
             };
@@ -54,7 +59,9 @@ fn the_next_message_at_the_destination_is_the_copy_of_the_next_one_upstream() {
 }
 
 #[test]
-fn messages_below_a_rebuilt_or_shortened_map_are_never_skipped() {
+fn messages_below_a_new_rebuilt_or_shortened_map_are_never_skipped() {
+    let after_reset = copied(OffsetMap::starting(100, 100), 120);
+    assert_eq!(after_reset.translate(Some(50)), Translated::Unmapped(100));
     let rebuilt = Copied { epoch: 1, ..copied(OffsetMap::starting(100, 90), 120) };
     assert_eq!(rebuilt.translate(Some(50)), Translated::Unmapped(100));
     assert_eq!(rebuilt.translate(None), Translated::Exact(None));
@@ -219,6 +226,20 @@ fn a_consumer_that_comes_at_any_moment_before_the_store_is_left_alone() {
             let expected = if stays { (11, Outcome::Active) } else { (17, Outcome::Synced) };
             assert_eq!((there.offset.unwrap(), report.groups[0].outcome.clone()), expected);
             assert!(!there.is_joined, "at call {moment}");
+        }
+    }
+}
+
+#[test]
+fn a_group_with_members_is_active_only_while_it_is_behind() {
+    use Outcome::{Active, Synced};
+    for is_dry in [false, true] {
+        for (offset, outcome) in [(None, Active), (Some(13), Active), (Some(14), Synced)] {
+            let mut servers = Servers::new();
+            *servers.g(Side::Downstream) = Group { offset, consumers: 1, is_joined: false };
+            let report = servers.pass(is_dry, |_, _| None);
+            assert_eq!((&report.groups[0].outcome, report.groups[0].moves.len()), (&outcome, 0));
+            assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
         }
     }
 }

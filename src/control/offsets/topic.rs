@@ -35,6 +35,8 @@ enum Step {
 struct Group {
     report: GroupReport,
     wanted: Vec<Wanted>,
+    /// At the destination.
+    has_members: bool,
 }
 
 pub(super) struct TopicSync {
@@ -101,7 +103,7 @@ impl TopicSync {
 
     fn advance(&mut self, copies: &Copies) -> Option<Call> {
         if self.current.is_none() {
-            let (Group { report, wanted }, info) =
+            let (Group { report, wanted, has_members }, info) =
                 (self.changed.pop_front()?, self.destination.as_ref()?);
             // A partition that retention has emptied takes no offset, and needs none.
             let is_emptied = |it: &Wanted| {
@@ -110,7 +112,9 @@ impl TopicSync {
             };
             let due: Vec<_> = wanted.iter().copied().filter(|it| !is_emptied(it)).collect();
             let topic = (self.topic.clone(), info.created_at);
-            self.current = Some((GroupSync::new(topic, report, &due, self.is_dry), wanted));
+            let mut sync = GroupSync::new(topic, report, &due, self.is_dry);
+            sync.has_members = has_members;
+            self.current = Some((sync, wanted));
         }
         let call = self.current.as_mut()?.0.poll_call(copies);
         if let Some((sync, wanted)) = self.current.take_if(|_| call.is_none()) {
@@ -155,7 +159,7 @@ impl TopicSync {
             if !group.starts_with(OWN_PREFIX) {
                 let (topic, outcome) = (self.topic.upstream.clone(), Outcome::Synced);
                 let report = GroupReport { topic, group, outcome, is_new: false, moves: vec![] };
-                self.unread.push_back(Group { report, wanted: Vec::new() });
+                self.unread.push_back(Group { report, wanted: Vec::new(), has_members: false });
             }
         }
         self.read_next_group();
@@ -163,7 +167,7 @@ impl TopicSync {
 
     fn handle_offset(&mut self, at: usize, stored: Option<u64>) {
         let (partition, copied) = &self.partitions[at];
-        let Some(Group { report, wanted }) = self.unread.front_mut() else { return };
+        let Some(Group { report, wanted, .. }) = self.unread.front_mut() else { return };
         let (outcome, offset) = match copied.as_ref().map(|it| it.translate(stored)) {
             None if stored.is_none() => (Outcome::Synced, None),
             None => (Outcome::Behind, None),
@@ -226,15 +230,9 @@ impl TopicSync {
 
     fn handle_members(&mut self, there: &[GroupInfo]) {
         let members: BTreeMap<_, _> = there.iter().map(|it| (&it.name, it.members)).collect();
-        for mut group in std::mem::take(&mut self.changed) {
+        for group in &mut self.changed {
             let members = members.get(&group.report.group).copied();
-            group.report.is_new = members.is_none();
-            if members > Some(0) {
-                group.report.note(Outcome::Active);
-                self.report.groups.push(group.report);
-            } else {
-                self.changed.push_back(group);
-            }
+            (group.report.is_new, group.has_members) = (members.is_none(), members > Some(0));
         }
         self.step = Step::Advance;
     }

@@ -49,7 +49,7 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
     // Upstream offset 10 becomes 30 in partition 0, and 0 in partition 1.
     pair.down.create_topic(topic, 2);
     write(&*pair.down, topic, &rig.workload, 0, 1_000..1_030);
-    for (group, offset) in [("billing", 19), ("early", 3), ("ahead", 12), ("busy", 25)] {
+    for (group, offset) in [("billing", 19), ("early", 9), ("ahead", 12), ("busy", 25)] {
         (0..2).for_each(|partition| up.commit(topic, group, partition, offset));
     }
     up.commit(topic, "tidegate.own", 0, 20);
