@@ -44,8 +44,11 @@ impl Offsets {
         Offsets { report: report.unwrap_or_else(|error| failed(error.to_string())), in_use }
     }
 
+    /// An active group counts, because its member may be a daemon's and no later run syncs it.
     pub fn failure(&self) -> Option<String> {
-        let failures: Vec<String> = self.report.failures().collect();
+        let active = self.report.groups.iter().filter(|it| it.outcome == Outcome::Active);
+        let active = active.map(|group| format!("{group}; stop its members there, or wait"));
+        let failures: Vec<String> = self.report.failures().chain(active).collect();
         (!failures.is_empty()).then(|| format!("offsets are not synced ({})", few(&failures)))
     }
 

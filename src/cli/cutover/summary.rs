@@ -143,6 +143,20 @@ impl Summary {
         }
     }
 
+    /// What the destination may lack although the positions have reached upstream's ends.
+    fn exceptions(&self) -> String {
+        let has = |obstacle| self.obstacles.contains_key(&obstacle);
+        let starts_late = self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
+        let all = [
+            (true, "gaps"),
+            (starts_late, "offsets before the start of the saved copy"),
+            (has(Obstacle::TopicsRefused), "the topics that are left out"),
+            (has(Obstacle::Tails), "what the tails show"),
+        ];
+        let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
+        named.collect::<Vec<_>>().join(" and ")
+    }
+
     pub fn text(&self, source: &str) -> String {
         let mut lines: Vec<String> = Vec::new();
         let mut add = |label: &str, text: &str| {
@@ -151,7 +165,8 @@ impl Summary {
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
         if let Some(at) = &self.upstream_seen_at {
             let rest = if self.missing.is_empty() { "nothing" } else { "nothing else" };
-            add("", &format!("apart from gaps, {rest} that upstream had at {at} is missing"));
+            let except = self.exceptions();
+            add("", &format!("apart from {except}, {rest} that upstream had at {at} is missing"));
         }
         if let Some(tails) = &self.tails {
             tails.details().iter().chain([&tails.summary()]).for_each(|it| add("tails: ", it));

@@ -79,6 +79,34 @@ fn a_cutover_moves_offsets_and_lasts_until_it_is_undone() {
 }
 
 #[test]
+fn a_group_that_a_member_keeps_from_its_offset_is_an_obstacle() {
+    let rig = Rig::copied(&Pair::start(), 1, 10);
+    let [mut up, mut down] = [&rig.pair.up, &rig.pair.down].map(|it| Groups::at(&it.address()));
+    for group in ["held", "moved"] {
+        up.commit(&rig.topic, group, 0, 4);
+    }
+    down.commit(&rig.topic, "moved", 0, 7);
+    for group in ["held", "moved"] {
+        down.join(&rig.topic, group);
+    }
+    let text = rig.says(&CUTOVER, 4, &["refused: offsets are not synced", "held"]);
+    assert!(!text.contains("\"moved\"") && markers(&rig).is_empty(), "{text}");
+    down.leave(&rig.topic, "held");
+    rig.says(&CUTOVER, 0, &["2 of 2 consumer groups"]);
+    assert_eq!(down.offset(&rig.topic, "held", 0), Some(4));
+}
+
+#[test]
+fn the_report_names_what_the_positions_do_not_cover() {
+    let mut rig = Rig::new(&Pair::start(), 1, 10);
+    rig.config = rig.config.clone().source("initial_offset", 4);
+    rig.mirror().stop();
+    rig.pair.down.purge(&rig.topic);
+    let except = "offsets before the start of the saved copy and what the tails show, nothing";
+    rig.says(&CUTOVER, 1, &[except]);
+}
+
+#[test]
 fn a_growing_upstream_is_refused_unless_forced() {
     let rig = Rig::new(&Pair::start(), 1, 10);
     let daemon = rig.mirror();
@@ -133,6 +161,7 @@ fn a_command_that_was_killed_is_finished_by_the_next() {
     let mut daemon = rig.mirror();
     // Killed after the pause, and upstream has grown since.
     rig.says(&["pause", "mirror"], 0, &[]);
+    eventually(LIMIT, "a paused feed", || when(daemon.feed(&rig.topic, 0)?["reason"] == "paused"));
     rig.write(&*rig.pair.up, 0, 10..20);
     rig.says(&CUTOVER, 1, &["the source is paused", "tidegate resume"]);
     rig.says(&["resume", "mirror"], 0, &[]);
