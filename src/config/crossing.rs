@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::clusters::{Clusters, canonical_address};
+use super::mirror_options::BadRecordPolicy;
 use super::reader::{Document, Words, words};
 use super::sources::iggy::Edge;
 use super::sources::{Routed, SourcePlan, Sources};
@@ -60,7 +61,30 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
             Arc::make_mut(capture).routing = delivery.routing.clone();
         }
     }
+    dead_letters(doc, sources, identity);
     shared_slots(doc, &sources.routed);
+}
+
+/// Refuses a dead-letter topic that a mirror writes, or would write once a pattern finds a match.
+fn dead_letters(doc: &Document<'_>, sources: &Sources, identity: impl Fn(&str) -> usize) {
+    let mirrors = || sources.mirrors.iter().map(|it| (it, &sources.mirror_options[&it.key]));
+    for (plan, options) in mirrors() {
+        let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record else { continue };
+        let mut there = mirrors().filter(|(it, _)| identity(&it.to.key) == identity(&plan.to.key));
+        let writer = there.find_map(|(other, options)| {
+            let listed = other.topics.iter().find(|it| it.downstream == *topic);
+            let listed = listed.map(|it| it.upstream.clone());
+            Some((&other.key, listed.or_else(|| options.selection.original_of(topic))?))
+        });
+        let Some((source, upstream)) = writer else { continue };
+        let said = words(
+            format!("sources.{source} copies {upstream} to {topic} on {:?}", plan.to.key),
+            "a dead-letter topic that no mirror writes",
+            format!("choose another topic, or add {upstream} to exclude in sources.{source}"),
+        );
+        let (path, at) = &sources.mirror_places[&plan.key];
+        doc.fail(*at, format!("{path}.dead_letter"), said);
+    }
 }
 
 /// Refuses two sources on one slot, because each would consume the other's changes.

@@ -92,6 +92,14 @@ impl Rename {
             Rename::To(other) => other.clone(),
         }
     }
+
+    /// The name that could have become `copy`, among those of `pattern`.
+    fn original<'a>(&self, pattern: &'a NamePattern, copy: &'a str) -> Option<&'a str> {
+        match self {
+            Rename::Prefix(prefix) => copy.strip_prefix(prefix.as_str()),
+            Rename::To(_) => pattern.literal(),
+        }
+    }
 }
 
 /// What a source copies besides the topics that it lists by name.
@@ -113,6 +121,17 @@ impl Default for Selection {
 impl Selection {
     pub fn excludes(&self, upstream: &TopicName) -> bool {
         self.exclude.iter().any(|pattern| pattern.matches(upstream))
+    }
+
+    /// The upstream topic that a pattern would copy to `downstream`.
+    pub fn original_of(&self, downstream: &TopicName) -> Option<TopicName> {
+        self.patterns.iter().find_map(|Include { pattern, stream, topic }| {
+            let upstream = TopicName::new(
+                stream.original(&pattern.stream, &downstream.stream)?,
+                topic.original(&pattern.topic, &downstream.topic)?,
+            );
+            (self.matching(&upstream)?.downstream == *downstream).then_some(upstream)
+        })
     }
 
     /// The copy that the first matching pattern makes. A listed topic keeps its own entry, so the

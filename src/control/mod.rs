@@ -13,6 +13,7 @@
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
 mod backlog;
+mod bandwidth;
 mod commands;
 pub(crate) mod control_file;
 pub(crate) mod cut_over;
@@ -25,6 +26,7 @@ pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
 mod pauses;
 pub(crate) mod placement;
+mod policies;
 pub(crate) mod provision;
 mod provisioning;
 mod publisher;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::backlog::{self, Backlogs};
 use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
+use super::policies::Policies;
 use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
@@ -47,6 +48,7 @@ pub(crate) struct Source {
     /// Why the control file cannot be written. The write is retried with every report of a shard.
     save_problem: RefCell<Option<SourceFinding>>,
     feeds: RefCell<MirrorFeeds>,
+    policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
     pub(super) offsets: Option<OffsetSync>,
@@ -70,6 +72,7 @@ impl Source {
         Source {
             offsets: options.sync_consumer_offsets.map(OffsetSync::new),
             plan,
+            policies: Policies::new(&options),
             options,
             placement,
             first_topic,
@@ -154,6 +157,7 @@ impl Source {
         if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
             control.shards.send(shard, ShardCommand::Mirror(id, event));
         }
+        self.policies.introduce(control, shard, id);
         control.send(shard, FromControl::AddFeed(Box::new(spec)));
     }
 
@@ -178,6 +182,7 @@ impl Source {
         }
         self.save_records(control, machine);
         self.offsets.iter().for_each(|it| it.handle_status(&self.plan.key, status));
+        self.policies.handle_status(control, &self.plan.key, &status.shard);
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));

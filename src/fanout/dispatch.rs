@@ -7,11 +7,12 @@
 //! empty confirmation the outcome is *unknown*: the writer drops its queue and the feed reads the
 //! destination before it sends again.
 
+use std::ops::Range;
 use std::time::Duration;
 
 pub use crate::compat::paths::fanout_dispatch::*;
 use crate::iggy_wire::run::{Limits, SMALL_RECORD};
-use crate::iggy_wire::{Batch, Relay, Run, Runs};
+use crate::iggy_wire::{Batch, MessageView, Relay, Run, Runs};
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
@@ -202,6 +203,18 @@ impl Writer {
         next
     }
 
+    /// The first message of the queue.
+    pub(crate) fn first(&self) -> Option<MessageView<'_>> {
+        self.queue.first()
+    }
+
+    /// Until these upstream offsets are acked, no send has more than `most` messages. This replaces
+    /// any earlier limit.
+    pub(crate) fn isolate(&mut self, offsets: Range<u64>, most: u32) {
+        self.most_messages = (!offsets.is_empty()).then_some(most.max(1));
+        self.unknowns = Unknowns { until: offsets.end, ..Unknowns::default() };
+    }
+
     /// Lowers the message limit while a poison message is being isolated.
     fn limits(&self, most: SendLimits) -> Limits {
         Limits {
@@ -221,17 +234,23 @@ impl Writer {
             return Ack::Diverged { expected: done.expected, confirmed };
         }
         self.next_offset = done.expected + u64::from(done.batch.count());
-        if self.most_messages.is_some() && done.batch.next_offset() >= self.unknowns.until {
+        self.lift_limit(&done.batch);
+        Ack::Done(done.batch)
+    }
+
+    /// The message limit ends with the offsets that it was set for.
+    #[inline]
+    fn lift_limit(&mut self, acked: &Batch) {
+        if self.most_messages.is_some() && acked.next_offset() >= self.unknowns.until {
             self.most_messages = None;
             self.unknowns = Unknowns::default();
         }
-        Ack::Done(done.batch)
     }
 
     /// Acked where the server picks the partition: no offset is expected.
     pub fn confirmed_anywhere(&mut self) -> Option<Batch> {
         self.refusals = 0;
-        self.in_flight.take().map(|done| done.batch)
+        self.in_flight.take().map(|done| done.batch).inspect(|batch| self.lift_limit(batch))
     }
 
     /// The server did not accept the send (58). It is retried after a pause.
@@ -273,7 +292,8 @@ impl Writer {
         }
         if self.unknowns.at != first || self.unknowns.messages != messages {
             let known = &self.unknowns;
-            let since = if first < known.until { known.since } else { at.now };
+            let is_known = first < known.until && known.messages > 0;
+            let since = if is_known { known.since } else { at.now };
             let until = until.max(known.until);
             self.unknowns = Unknowns { at: first, count: 0, messages, until, since, proven: 0 };
             self.most_messages = Some(messages);

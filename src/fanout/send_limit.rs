@@ -22,7 +22,7 @@ const RESETS: u32 = 3;
 /// vary in size, so most of them succeed even when the largest exceed the frame limit.
 const PROGRESS: usize = 16;
 /// A send of up to this size is never taken for too large.
-const SMALL_SEND: usize = 16 * 1024;
+pub(crate) const SMALL_SEND: usize = 16 * 1024;
 /// The first and the longest pause before a larger send is tried again.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);

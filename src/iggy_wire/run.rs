@@ -393,6 +393,11 @@ impl Runs {
         self.runs.front().map(Run::first_offset)
     }
 
+    /// The first message that waits.
+    pub(crate) fn first(&self) -> Option<MessageView<'_>> {
+        self.runs.front()?.first()
+    }
+
     /// Takes the next batch within `limits`: several records, one, or the first messages of one.
     /// `Err` holds the offset of a message that is too large by itself.
     pub fn take(&mut self, limits: &Limits) -> Result<Option<Batch>, u64> {

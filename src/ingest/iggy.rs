@@ -87,6 +87,8 @@ pub struct Reader {
     asked: Option<PollRequest>,
     /// The server cuts a reply at its reservation.
     limits_bytes: bool,
+    /// See [`Reader::keep_partial_records`].
+    keeps_partial: bool,
     per_message: u64,
     record: RecordSize,
     count: u32,
@@ -125,6 +127,7 @@ impl Reader {
             prove: false,
             asked: None,
             limits_bytes: false,
+            keeps_partial: false,
             per_message: SIZE_GUESS,
             record: RecordSize::default(),
             count: 1,
@@ -174,6 +177,11 @@ impl Reader {
     /// Whether the server of the next poll limits replies by bytes.
     pub(crate) fn set_limits_bytes(&mut self, limits_bytes: bool) {
         self.limits_bytes = limits_bytes;
+    }
+
+    /// Keeps the message of an idle poll although its record may go on, so that it is read once.
+    pub(crate) fn keep_partial_records(&mut self, keeps: bool) {
+        self.keeps_partial = keeps;
     }
 
     /// The next offset to read.
@@ -322,6 +330,11 @@ impl Reader {
         self.wanted().min(self.end.saturating_sub(self.cursor)).saturating_mul(self.per_message)
     }
 
+    /// The estimated bytes of one message in a reply.
+    pub(crate) fn message_size(&self) -> u64 {
+        self.per_message
+    }
+
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
         self.asked = Some(ask);
@@ -459,7 +472,8 @@ impl Reader {
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
         let cut = (count >= ask.count || self.limits_bytes) && self.end > until;
         // An idle poll asks for one message. Its record is read again whole, to be sent unchanged.
-        let run = run.filter(|run| !(cut && self.is_probing() && run.last_and_rest().1 == 0));
+        let rereads = cut && self.is_probing() && !self.keeps_partial;
+        let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
             if self.end > self.cursor {
                 // The reply held only the overlap message or a partial record, so request more.

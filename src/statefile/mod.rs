@@ -157,6 +157,11 @@ impl FeedState {
         self.gaps.drain(..self.gaps.len().saturating_sub(MAX_GAPS));
     }
 
+    /// Whether a gap record covers this upstream offset.
+    pub(crate) fn has_gap_at(&self, offset: u64) -> bool {
+        self.gaps.iter().any(|gap| (gap.first..=gap.last).contains(&offset))
+    }
+
     /// Adds a repeat record. The oldest ones beyond [`MAX_GAPS`] are dropped.
     pub(crate) fn record_repeat(&mut self, repeat: Repeat) {
         self.repeats.push(repeat);

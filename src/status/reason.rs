@@ -134,7 +134,16 @@ reasons! {
          it, to the size that the detail names or more, and the message is retried; or skip it \
          with a gap record: `tidegate state rebuild --config <config> --source <source> --topic \
          <topic> --partition <partition> --accept-tail <position+1> --yes`, then `tidegate run \
+         --config <config>`; or skip all such messages: set `on_bad_record = \"skip\"` in \
+         [sources.<source>] (\"dead_letter\" also reports them in a topic), and run `tidegate run \
          --config <config>`";
+    /// `max_bytes_per_second` delays the polls of a feed that has a backlog.
+    THROTTLED = Running "throttled",
+        "nothing is lost; to copy faster, raise max_bytes_per_second in [sources.<source>]";
+    /// A bad message cannot be written to the dead-letter topic.
+    DEAD_LETTER_UNAVAILABLE = Degraded "dead_letter_unavailable",
+        "create the dead-letter topic or remove the cause that the detail names; nothing is \
+         skipped meanwhile, and it is retried by itself";
     /// A state file cannot be saved for lack of space.
     DISK_FULL = Degraded "disk_full", "free space in state_dir; resumes by itself";
     /// A state file cannot be saved for another reason.
@@ -185,7 +194,14 @@ reasons! {
         "the message at upstream offset <position> cannot be copied; skip it, which leaves a gap \
          record, with `tidegate state rebuild --config <config> --source <source> --topic <topic> \
          --partition <partition> --accept-tail <position+1> --yes`, then `tidegate run --config \
-         <config>`; or remove it upstream and <restart>";
+         <config>`; or skip all such messages: set `on_bad_record = \"skip\"` in \
+         [sources.<source>] (\"dead_letter\" also keeps them in a topic), and run `tidegate run \
+         --config <config>`; or remove it upstream and <restart>";
+    /// Too many consecutive messages are bad for `on_bad_record` to skip them.
+    BAD_RECORDS = Error "bad_record",
+        "a fault that hits so many messages is probably not in them: remove the cause that the \
+         detail names, and <restart>; or go on at a later offset, which leaves a gap record, with \
+         the option --accept-tail of the command tidegate state rebuild";
     /// The upstream topic does not exist, and the policy is `fail`.
     MISSING_UPSTREAM = Error "missing_upstream",
         "create the upstream topic <topic>, then <restart>; or set `on_missing_upstream = \

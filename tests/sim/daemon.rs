@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres_cdc::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::event::{Command, Event, FromControl, ToControl};
+use crate::shard::event::{Command, Event, Failure, FromControl, ToControl};
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::snapshot::FeedSnapshot;
 
@@ -17,6 +17,7 @@ use crate::sim::control::{Control, tell};
 use crate::sim::faults::Fault;
 use crate::sim::invariants;
 use crate::sim::memory::Memory;
+use crate::sim::policies::{self, Policies};
 use crate::sim::poll::Table;
 use crate::sim::removal::{Again, Remover};
 use crate::sim::wire::Wires;
@@ -174,6 +175,7 @@ impl Daemon {
             let mut out = Vec::new();
             shard.events.iter().for_each(|event| shard.memory.event(event));
             shard.remover.before_step(&mut shard.pipeline, &shard.events, &mut world.rng);
+            world.policies.iter().for_each(|it| it.introduce(&mut shard.pipeline, &shard.events));
             for (feed, event) in shard.worker_events.drain(..) {
                 shard.pipeline.handle_worker(clock, feed, event, &mut out);
             }
@@ -226,6 +228,12 @@ impl Daemon {
                 self.wires.connect(world, (owner, conn), (number, cluster), node.as_deref());
             }
             Command::Close { conn } => self.wires.close(world, owner, conn),
+            Command::Request { ticket, request, .. }
+                if world.policies.is_some() && Policies::refuses(&request) =>
+            {
+                let result = Err(Failure::Refused(policies::REFUSAL));
+                world.agenda.later(0, Due::News(owner, Event::Replied { ticket, result }));
+            }
             Command::Request { conn, ticket, request, reply_limit, timeout } => {
                 // Another node refuses the send, and the end is read again.
                 if self.wires.leads(world, owner, conn) {

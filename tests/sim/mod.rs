@@ -26,6 +26,7 @@ mod memory;
 mod newer;
 mod offsets;
 mod oracle;
+mod policies;
 mod poll;
 mod postgres;
 mod random;

@@ -7,6 +7,7 @@ use crate::batch::Gap;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::status::{Status, reason};
 
+use crate::sim::policies::is_bad;
 use crate::sim::scenario::{EAST, Topic, WEST};
 use crate::sim::shadow::Line;
 use crate::sim::workload::{FOREIGN, number};
@@ -74,7 +75,12 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     }
     let last: BTreeSet<u64> = runs.last().copied().unwrap_or_default().iter().copied().collect();
     let lost: Vec<u64> = up.iter().copied().filter(|number| !last.contains(number)).collect();
-    assert!(lost.is_empty(), "{which} lacks {lost:?}, holds {runs:?}");
+    // A message that was seen damaged twice counts as bad.
+    let may_skip = |number: &u64| is_bad(*number) || line.excuses.contains(reason::BAD_RECORD.code);
+    let policies = world.policies.clone();
+    let is_excused = lost.iter().all(|number| policies.is_some() && may_skip(number));
+    assert!(is_excused, "{which} lacks {lost:?}, holds {runs:?}");
+    policies.iter().for_each(|it| it.judge(world, (name, line.partition), &lost));
     if line.repeats > 0 {
         return;
     }
@@ -84,7 +90,8 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let missing: BTreeSet<u64> = (began..line.next).filter(|n| !last.contains(n)).collect();
     let numbers = |gap: &Gap| line.number_at(gap.first)..line.number_at(gap.last + 1);
     let told: BTreeSet<u64> = feed.gaps.iter().flat_map(numbers).collect();
-    assert!(line.has_expired || feed.gaps.is_empty(), "{which} has gaps: {:?}", feed.gaps);
+    let may_have_gaps = line.has_expired || policies.is_some();
+    assert!(may_have_gaps || feed.gaps.is_empty(), "{which} has gaps: {:?}", feed.gaps);
     let skipped = line.holes.iter().filter(|_| line.has_expired);
     let skipped: u64 = skipped.map(|hole| hole.end - hole.start).sum();
     assert!(

@@ -17,6 +17,7 @@ use crate::sim::file::Logs;
 use crate::sim::invariants;
 use crate::sim::offsets::{Consumers, Task};
 use crate::sim::oracle;
+use crate::sim::policies::Policies;
 use crate::sim::poll;
 use crate::sim::random::Generator;
 use crate::sim::scenario::{Policy, Scenario, Topic};
@@ -126,7 +127,8 @@ impl Sim {
             clusters[crate::sim::scenario::WEST].send_limit = 20_000;
         }
         let plan = scenario.plan(scenario.policy);
-        let world = World { table, ..World::new(rng.u64(..), clusters, is_told) };
+        let policies = Policies::of(seed, scenario.is_tight);
+        let world = World { table, policies, ..World::new(rng.u64(..), clusters, is_told) };
         let (topics, lines) = (scenario.topics.clone(), lines(&scenario.topics));
         let figures = Figures::default();
         Sim {

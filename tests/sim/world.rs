@@ -15,6 +15,7 @@ use crate::sim::cluster::{self, Cluster};
 use crate::sim::coverage::Reach;
 use crate::sim::disk::Disk;
 use crate::sim::faults::{Fault, reach_of};
+use crate::sim::policies::Policies;
 use crate::sim::poll::Table;
 use crate::sim::postgres::Postgres;
 use crate::sim::story::Story;
@@ -27,6 +28,8 @@ pub struct World {
     /// The database of the polling source, if the seed has one.
     pub table: Option<Table>,
     pub disk: Disk,
+    /// What the mirror does about bad messages, if the seed has them.
+    pub policies: Option<Policies>,
     /// The sources that an operator has paused.
     pub paused: BTreeSet<SourceKey>,
     /// The control file of each mirror.
@@ -64,6 +67,7 @@ impl World {
             postgres: Postgres::new(seed),
             table: None,
             disk,
+            policies: None,
             paused: BTreeSet::new(),
             controls: BTreeMap::new(),
             call_answers: BTreeMap::new(),

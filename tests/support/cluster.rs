@@ -110,6 +110,11 @@ impl Pair {
             }
         }
     }
+
+    /// The same with an upstream that always has fault switches.
+    pub fn with_built_in_upstream() -> Pair {
+        Pair { up: Arc::new(Loopback::start(Versions::chosen().up)), ..Pair::start() }
+    }
 }
 
 impl Loopbacks {

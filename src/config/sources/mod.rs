@@ -81,8 +81,18 @@ pub(super) struct Sources {
     pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// Every readable entry of every `include`, for the checks across sources.
     pub edges: Vec<iggy::Edge>,
+    /// The dotted path and the byte offset of each mirror's table.
+    pub mirror_places: BTreeMap<SourceKey, (String, usize)>,
     pub imports: BTreeMap<SourceKey, PathBuf>,
     pub routed: Vec<Routed>,
+}
+
+impl Sources {
+    fn add_mirror(&mut self, section: &Section<'_>, plan: MirrorPlan, options: MirrorOptions) {
+        self.mirror_places.insert(plan.key.clone(), (section.path().to_owned(), section.at()));
+        self.mirror_options.insert(plan.key.clone(), Arc::new(options));
+        self.mirrors.push(Arc::new(plan));
+    }
 }
 
 /// A routed source, with the dotted path and the byte offset of its table.
@@ -161,8 +171,7 @@ pub(super) fn read(
                 let read = iggy::read(key, &section, clusters, auto, has_options, edges);
                 let Some((plan, options)) = read.filter(|_| named) else { continue };
                 import::check_mirror(&section, &plan, &options);
-                sources.mirrors.push(Arc::new(plan));
-                sources.mirror_options.insert(key.into(), Arc::new(options));
+                sources.add_mirror(&section, plan, options);
             }
         }
     }

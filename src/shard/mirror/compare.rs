@@ -191,7 +191,10 @@ impl Comparison {
         let last = self.seen.last().map(|(offset, _)| *offset);
         if last.is_none() && end_of_empty_reply(polled) == end {
             // Retention has removed all copies. Only the length of the upstream log can be checked.
-            let from = PollFrom::Offset(self.position.saturating_sub(1));
+            // A message that was skipped may be unreadable.
+            let before = self.position.saturating_sub(1);
+            let is_skipped = parts.ledger.entry().has_gap_at(before);
+            let from = PollFrom::Offset(if is_skipped { self.position } else { before });
             parts.poll(ctx, Purpose::CompareUpstream, from, 1);
             return Ok(Verdict::Pending);
         }

@@ -1,5 +1,6 @@
 //! What the control thread tells a mirror feed beyond the released `FromControl`.
 
+use crate::config::BadRecordPolicy;
 use crate::statefile::control::Doubt;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -12,6 +13,10 @@ pub(crate) enum MirrorEvent {
     DestinationEmpty,
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
     UpstreamDeleted(bool),
+    /// The source's policies, unless they are the defaults. They precede the feed.
+    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool },
+    /// The bytes per second that all feeds of the source on this shard may read together.
+    Rate(u64),
 }
 
 /// Where a copy begins, as it was fixed when upstream was first seen.

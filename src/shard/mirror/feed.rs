@@ -16,7 +16,7 @@ use super::poll::Poller;
 use super::resume::Resume;
 use super::stop::{OpenStop, doubt_of};
 use super::watch::Watched;
-use super::{oversize, send};
+use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
 use crate::iggy_wire::Reply;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, FeedSpec, ToControl};
@@ -115,10 +115,15 @@ impl Feed {
         if let Some(detail) = self.echo.take().filter(|_| !ctx.draining) {
             self.apply(ctx, Err(Transition::Fail(reason::ECHO, detail)));
         }
+        if let Some(rate) = self.parts.throttle.new_rate.take() {
+            ctx.bucket.set_rate(ctx.now.mono, rate);
+        }
         let flow = self.advance(ctx);
         self.apply(ctx, flow);
         self.parts.track_progress(ctx.now.mono, self.poller.wait.is_starved());
-        let is_settled = self.stage == Stage::Copying && !self.parts.leader.is_refusing();
+        let is_settled = self.stage == Stage::Copying
+            && !self.parts.leader.is_refusing()
+            && !self.parts.bad.has_verdict();
         if is_settled || matches!(self.stage, Stage::Paused | Stage::Closing(_) | Stage::Ended) {
             self.parts.leader.end_visits(ctx);
         }
@@ -145,6 +150,11 @@ impl Feed {
                 self.stage = Stage::Copying;
                 self.parts.report(ctx, reason::RUNNING, "");
                 self.advance(ctx)?;
+            }
+            Stage::Copying if self.parts.bad.has_verdict() => {
+                if bad_record::turn(&mut self.parts, ctx)? {
+                    self.poller.turn(&mut self.parts, ctx)?;
+                }
             }
             Stage::Copying => {
                 send::turn(&mut self.parts, ctx)?;
@@ -300,6 +310,7 @@ impl Feed {
         self.parts.writer.clear_queue();
         self.parts.reader.reconnected();
         self.poller.stop();
+        self.parts.bad.stop();
         self.parts.next_round(ctx);
         self.stage = next;
     }
@@ -372,6 +383,9 @@ impl Feed {
             parts.report(ctx, if is_copying { reason::RUNNING } else { reason::RESUMING }, "");
         }
         match (purpose, reply) {
+            (Purpose::Send, reply) if parts.bad.has_verdict() => {
+                bad_record::handle_reply(parts, ctx, reply)
+            }
             (Purpose::Send, reply) => send::handle_reply(parts, ctx, reply),
             (Purpose::Poll, Ok(Reply::Polled(polled))) => poller.handle_poll(parts, ctx, polled),
             (Purpose::Earliest, Ok(Reply::Polled(it))) => poller.handle_earliest(parts, ctx, &it),
@@ -422,6 +436,11 @@ impl Feed {
         }
         let mut too_large = None;
         if conn == self.parts.down() {
+            if cause.is_dial_failure() {
+                self.parts.bad.handle_outage();
+            } else if self.parts.bad.skips && self.parts.oversize.is_small_reset(cause) {
+                self.parts.poison.blame_lost_send();
+            }
             too_large = self.parts.oversize.handle_conn_down(ctx, cause);
             self.parts.rtt.forget();
             if is_fault {
@@ -429,8 +448,9 @@ impl Feed {
             }
         }
         if let Some(detail) = too_large.filter(|_| !ctx.draining) {
-            self.parts.report(ctx, reason::CONNECTING, detail);
+            self.parts.report(ctx, reason::CONNECTING, detail.clone());
             if self.parts.oversize.resets.refused_message().is_some() {
+                bad_record::handle_reset(&mut self.parts, detail);
                 // Each attempt also resets the feeds that share the connection.
                 self.apply(ctx, Err(Transition::Yield));
             }
@@ -450,6 +470,12 @@ impl Feed {
             MirrorEvent::Echo(detail) => self.echo = Some(detail),
             MirrorEvent::DestinationEmpty => self.is_shown_empty = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
+            MirrorEvent::Policies { on_bad_record, is_throttled } => {
+                self.parts.bad.set_policy(on_bad_record);
+                self.parts.throttle.is_on = is_throttled;
+                self.parts.reader.keep_partial_records(is_throttled);
+            }
+            MirrorEvent::Rate(rate) => self.parts.throttle.new_rate = Some(rate),
         }
     }
 
@@ -527,6 +553,11 @@ impl Feed {
         let (entry, position, end) = (ledger.entry(), ledger.position(), reader.reported_end());
         let own = health.shown(now, plan, self.poller.waits_for(), ledger.last_error());
         let own = self.parts.history.shown(own, end.saturating_sub(position), now);
+        let has_backlog = end > position || !reader.knows_end();
+        let is_throttled = has_backlog && self.parts.throttle.is_holding(now.mono);
+        let own = own.or_note(reason::THROTTLED, || {
+            is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
+        });
         FeedSnapshot {
             id: self.parts.id,
             source: plan.key.clone(),

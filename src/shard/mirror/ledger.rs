@@ -13,6 +13,8 @@
 //! Until then the open question is saved as a repeat record of that one message, next to a position
 //! that maps to offset 0. The record is removed if nothing was repeated.
 
+use std::ops::Range;
+
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::Batch;
@@ -274,6 +276,65 @@ impl Ledger {
         self.entry.position = to;
     }
 
+    /// Leaves out the message at the position and requests the save. A gap record that ends right
+    /// before it grows by one.
+    pub fn skip_message(&mut self, ctx: &mut Ctx<'_>) {
+        let (offset, end) = (self.entry.position, self.known_end().unwrap_or(0));
+        // A lost tail and a hole in the destination bring a skipped message up again.
+        let is_recorded = self.entry.has_gap_at(offset);
+        match self.entry.gaps.last_mut().filter(|gap| gap.last + 1 == offset) {
+            _ if is_recorded => {}
+            Some(gap) => {
+                gap.last = offset;
+                self.entry.counters.gap_messages += 1;
+            }
+            None => {
+                let gap = Gap { first: offset, last: offset, found_at: ctx.now.wall.0 };
+                self.entry.record_gap(gap, 1);
+            }
+        }
+        self.continue_at(offset + 1, end);
+        self.save_first(ctx);
+    }
+
+    /// Undoes the latest [`Ledger::skip_message`] calls, which began at `first`. Nothing has been
+    /// copied since.
+    pub fn take_back(&mut self, ctx: &mut Ctx<'_>, first: u64) {
+        let (end, skipped) = (self.known_end().unwrap_or(0), first..self.entry.position);
+        let FeedState { gaps, counters, .. } = &mut self.entry;
+        gaps.retain_mut(|gap| {
+            if !skipped.contains(&gap.last) {
+                return true;
+            }
+            let (stays, taken) = (gap.first < first, gap.last + 1 - gap.first.max(first));
+            counters.gap_messages = counters.gap_messages.saturating_sub(taken);
+            counters.gaps = counters.gaps.saturating_sub(u64::from(!stays));
+            gap.last = first.saturating_sub(1);
+            stays
+        });
+        self.continue_at(first, end);
+        self.new_epoch();
+        self.save_first(ctx);
+    }
+
+    /// The next recorded gap above the position, which a destination that lost its tail leaves.
+    /// Upstream may still have those messages, but the saved map has no place for them.
+    pub fn gap_ahead(&self) -> Option<Range<u64>> {
+        let pieces = self.map.pieces();
+        let steps = pieces.iter().zip(pieces.iter().skip(1));
+        let gaps = steps.map(|(before, piece)| {
+            target(piece).saturating_add_signed(-before.delta)..piece.from_upstream
+        });
+        let mut ahead = gaps.filter(|gap| !gap.is_empty() && gap.start >= self.entry.position);
+        ahead.find(|gap| self.entry.has_gap_at(gap.start))
+    }
+
+    /// The position has reached [`Ledger::gap_ahead`], which ends before `to`.
+    pub fn pass_gap(&mut self, ctx: &mut Ctx<'_>, to: u64) {
+        self.entry.position = to;
+        self.touch(ctx);
+    }
+
     /// The destination has skipped offsets: upstream offset `position` has landed at offset `to`.
     /// [`Ledger::adopt`] follows.
     pub fn record_hole(&mut self, ctx: &Ctx<'_>, position: u64, to: u64) {
@@ -311,8 +372,7 @@ impl Ledger {
 
     /// Whether the offset was neither sent again nor recorded as a gap.
     fn was_passed_over(&self, offset: u64) -> bool {
-        let covers = |gap: &Gap| (gap.first..=gap.last).contains(&offset);
-        offset < self.entry.position && !self.entry.gaps.iter().any(covers)
+        offset < self.entry.position && !self.entry.has_gap_at(offset)
     }
 
     /// `missing` offsets of the gap are in no earlier gap.

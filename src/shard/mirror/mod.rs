@@ -4,13 +4,16 @@
 //!
 //! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`tail`], [`locate`]
 //!   and [`compare`] as its steps.
-//! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`].
+//! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`]. [`throttle`] paces the
+//!   polls, and [`bad_record`] leaves out a message that cannot be copied.
 //!
 //! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with
 //! [`waits`] where the server can announce new messages.
 
+mod bad_record;
 mod buffers;
 mod compare;
+mod dead_letter;
 pub(crate) mod event;
 pub(crate) mod feed;
 mod gap;
@@ -30,5 +33,6 @@ mod rtt;
 mod send;
 pub(crate) mod stop;
 mod tail;
+pub(crate) mod throttle;
 mod waits;
 pub(crate) mod watch;

@@ -4,7 +4,7 @@
 
 use super::parts::Parts;
 use crate::batch::SourceKey;
-use crate::fanout::send_limit::Resets;
+use crate::fanout::send_limit::{Resets, SMALL_SEND};
 use crate::shard::event::{Command, ConnError, ToControl};
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
@@ -29,6 +29,11 @@ impl Oversize {
                 text,
             }));
         }
+    }
+
+    /// Whether the destination has closed the connection on a send that cannot be too large.
+    pub fn is_small_reset(&self, cause: &ConnError) -> bool {
+        self.is_lost && self.sent.0 <= SMALL_SEND && matches!(cause, ConnError::Lost(_))
     }
 
     /// The connection to the destination has ended. Returns the detail for status if the size of a

@@ -1,8 +1,10 @@
 //! The parts of a mirror feed that both phases use, and the way a step leaves its stage.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::bad_record::BadRecords;
 use super::buffers::{Buffers, ROSTER_REPLY};
 use super::health::Health;
 use super::history::History;
@@ -11,6 +13,7 @@ use super::ledger::Ledger;
 use super::oversize::Oversize;
 use super::poison::PoisonDetector;
 use super::rtt::RttEstimator;
+use super::throttle::Throttle;
 use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
@@ -91,6 +94,10 @@ pub(super) struct Parts {
     pub buffers: Buffers,
     pub poison: PoisonDetector,
     pub oversize: Oversize,
+    pub bad: BadRecords,
+    pub throttle: Throttle,
+    /// See [`Ledger::gap_ahead`].
+    pub gap_ahead: Option<Range<u64>>,
     pub health: Health,
     pub rtt: RttEstimator,
     pub backoff: Backoff,
@@ -129,6 +136,9 @@ impl Parts {
             buffers: Buffers::new(id),
             poison: PoisonDetector::new(backoff.clone()),
             oversize: Oversize::default(),
+            bad: BadRecords::default(),
+            throttle: Throttle::default(),
+            gap_ahead: None,
             health: Health::new(ctx.now),
             rtt: RttEstimator::default(),
             round: 0,
@@ -263,6 +273,7 @@ impl Parts {
     /// Moves the reader to the ledger's position. `last` is the message before it, if known.
     pub fn seek(&mut self, last: Option<Fingerprint>) {
         self.reader.seek(self.ledger.position(), last);
+        self.gap_ahead = self.ledger.gap_ahead();
         if self.ledger.is_at_start(self.plan.initial_offset) {
             self.reader.wait_for_cursor();
         }
@@ -271,8 +282,9 @@ impl Parts {
     /// Starts or stops the time after which the feed counts as stalled.
     pub fn track_progress(&mut self, now: Millis, is_starved: bool) {
         let position = self.ledger.position();
-        let has_work =
-            is_starved || self.reader.reported_end() > position || !self.writer.is_empty();
+        let has_work = is_starved
+            || !self.writer.is_empty()
+            || (self.reader.reported_end() > position && !self.throttle.is_holding(now));
         self.health.track(now, position, has_work);
     }
 

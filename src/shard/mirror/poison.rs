@@ -10,7 +10,8 @@
 //! Without such acks the feed retries for ever, reports an outage, and keeps no more than its share
 //! of the buffers. It never sends around the message, because that would change the order.
 
-use super::parts::{Flow, Parts, Transition, fail};
+use super::bad_record::{self, Cause};
+use super::parts::{Flow, Parts, Transition};
 use crate::commit::policy::Backoff;
 use crate::fanout::dispatch::{Lookup, Suspicion, UNKNOWNS_UNTIL_HALVED};
 use crate::fanout::send_limit::Resets;
@@ -41,6 +42,11 @@ impl PoisonDetector {
         (self.lost, self.is_unanswered) = (lost, is_unanswered);
     }
 
+    /// The destination has closed the connection on the lost send, which counts as no answer.
+    pub fn blame_lost_send(&mut self) {
+        self.is_unanswered = true;
+    }
+
     pub fn has_lost_send(&self) -> bool {
         self.lost.is_some()
     }
@@ -59,7 +65,7 @@ impl PoisonDetector {
 }
 
 /// Judges the lost send, now that the destination is known to end at upstream offset `position`.
-pub(super) fn judge(parts: &mut Parts, ctx: &Ctx<'_>, position: u64) -> Flow {
+pub(super) fn judge(parts: &mut Parts, ctx: &mut Ctx<'_>, position: u64) -> Flow {
     let poison = &mut parts.poison;
     if poison.lost.is_some_and(|(first, ..)| first != position) {
         // The send was appended, so its size was not at fault.
@@ -67,9 +73,16 @@ pub(super) fn judge(parts: &mut Parts, ctx: &Ctx<'_>, position: u64) -> Flow {
     }
     let Some(lost) = poison.lost.take().filter(|_| poison.is_unanswered) else { return Ok(()) };
     let at = Lookup { now: ctx.now.mono, behind: poison.acked_before };
-    match parts.writer.looked(position, lost, at) {
+    if position == lost.0 {
+        bad_record::handle_silence(parts, ctx)?;
+    }
+    let suspicion = match parts.writer.looked(position, lost, at) {
+        Suspicion::Message(offset) if parts.bad.doubts(offset) => Suspicion::Outage(offset),
+        suspicion => suspicion,
+    };
+    match suspicion {
         Suspicion::None if position != lost.0 => {
-            poison.end_outage();
+            parts.poison.end_outage();
             Ok(())
         }
         Suspicion::None | Suspicion::Halved(_) => Ok(()),
@@ -78,7 +91,7 @@ pub(super) fn judge(parts: &mut Parts, ctx: &Ctx<'_>, position: u64) -> Flow {
                 "the destination never takes the message at upstream offset {offset}: sent \
                  {UNKNOWNS_UNTIL_HALVED} times without an answer, while others were taken"
             );
-            fail(reason::BAD_RECORD, detail)
+            bad_record::condemn(parts, offset, Cause::Unanswered, detail)
         }
         Suspicion::Outage(offset) => {
             let detail = format!(

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use super::bad_record::{self, Cause};
 use super::gap::GapDetector;
 use super::parts::{Flow, Parts, Transition, fail};
 use super::send::is_moving;
+use super::throttle::Demand;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
-use crate::ingest::iggy::Outcome;
+use crate::ingest::iggy::{Outcome, PollRequest};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
@@ -30,6 +32,8 @@ struct BadRecord {
     seen: u32,
     /// The reader's cursor when it was found.
     cursor: u64,
+    /// The latest poll asked for that message and no other.
+    is_alone: bool,
 }
 
 #[derive(Debug, Default)]
@@ -90,7 +94,14 @@ impl Poller {
         } else if let Some(bad) = self.bad.as_ref().filter(|bad| bad.seen > 1) {
             if parts.writer.is_empty() {
                 let detail = format!("upstream offset {}: {}", bad.offset, bad.why);
-                return fail(reason::BAD_RECORD, detail);
+                ctx.wake(Some(ctx.now.mono));
+                return bad_record::condemn(parts, bad.offset, Cause::Corrupt, detail);
+            }
+        } else if let Some(to) = reached_gap(parts) {
+            if parts.writer.is_empty() {
+                parts.ledger.pass_gap(ctx, to);
+                parts.seek(None);
+                ctx.wake(Some(ctx.now.mono));
             }
         } else if !has_read_ahead(parts) {
             self.poll(parts, ctx);
@@ -137,11 +148,8 @@ impl Poller {
             // Together with the message that proves the history, the reply would never fit.
             poll = parts.reader.ask(now, 0).unwrap_or(poll);
         }
-        if let (Some(bad), PollFrom::Offset(from)) = (&self.bad, poll.from) {
-            // Poll up to the damaged record, not into it.
-            let most = bad.offset.saturating_sub(from).max(1);
-            poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
-        }
+        self.stop_short(parts, &mut poll);
+        let Some(count) = throttled(parts, ctx, poll, count) else { return };
         let (conns, backlog) = ([parts.up, parts.down()], parts.reader.appetite());
         if parts.buffers.has_slot() {
             (poll.count, poll.reserve) = (1, LARGE_SLOT);
@@ -167,7 +175,26 @@ impl Poller {
         let count = if parts.rtt.poll_size.wants_probe() { 1 } else { count };
         let poll = parts.reader.shorten(now, poll, count);
         parts.reader.asked_at(now, poll);
+        if parts.throttle.is_on {
+            parts.throttle.handle_poll();
+        }
         parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
+    }
+
+    /// Polls up to a damaged record or a recorded gap, not into it.
+    fn stop_short(&mut self, parts: &Parts, poll: &mut PollRequest) {
+        let PollFrom::Offset(from) = poll.from else { return };
+        let mut end_before = |offset: u64| {
+            let most = offset.saturating_sub(from).max(1);
+            poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
+        };
+        if let Some(bad) = &mut self.bad {
+            bad.is_alone = from == bad.offset;
+            end_before(bad.offset);
+        }
+        if let Some(gap) = &parts.gap_ahead {
+            end_before(gap.start);
+        }
     }
 
     /// Joins the fair queue. Slow feeds may hold the pool for minutes, so a large message that has
@@ -232,6 +259,11 @@ impl Poller {
             ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
         }
         let has_more = parts.reader.reported_end() > parts.reader.cursor();
+        if parts.throttle.is_on {
+            // A poll that only confirms the end is free, or an idle source could use up its limit.
+            let counted = if has_records || has_more { bytes } else { 0 };
+            parts.throttle.handle_reply(ctx.bucket, ctx.now.mono, counted);
+        }
         let keeps_slot =
             matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
         if parts.buffers.has_slot() && !keeps_slot {
@@ -331,12 +363,18 @@ impl Poller {
         let earlier = self.bad.take().filter(|bad| bad.cursor == cursor);
         if offset > cursor && earlier.is_none() {
             // The messages before it are copied first.
-            self.bad = Some(BadRecord { offset, why, seen: 0, cursor });
+            self.bad = Some(BadRecord { offset, why, seen: 0, cursor, is_alone: false });
             return;
         }
         // A damaged header may name any offset, so the damaged record is the one at the cursor.
-        let seen = 1 + earlier.filter(|bad| bad.offset == cursor).map_or(0, |bad| bad.seen);
-        self.bad = Some(BadRecord { offset: cursor, why, seen, cursor });
+        let earlier = earlier.filter(|bad| bad.offset == cursor);
+        let mut seen = 1 + earlier.as_ref().map_or(0, |bad| bad.seen);
+        if parts.bad.skips && earlier.is_some_and(|bad| !bad.is_alone) {
+            // The damage may be in the message that proves the history. It was copied before.
+            parts.reader.seek(cursor, None);
+            seen = 1;
+        }
+        self.bad = Some(BadRecord { offset: cursor, why, seen, cursor, is_alone: false });
         if seen == 1 {
             // A second connection tells damage in transit from damage on disk.
             ctx.conns.close(parts.up, ctx.out);
@@ -367,7 +405,12 @@ impl Poller {
                      {LARGE_SLOT} can be buffered",
                     parts.reader.cursor()
                 );
-                return fail(reason::BAD_RECORD, detail);
+                if !is_poll {
+                    return fail(reason::BAD_RECORD, detail);
+                }
+                let offset = parts.reader.cursor();
+                bad_record::condemn(parts, offset, Cause::TooLarge, detail)?;
+                return Err(Transition::Restart);
             }
             Failure::TooLarge { size } if is_poll => parts.reader.too_large(u64::from(*size)),
             Failure::TooLarge { .. } => {
@@ -401,6 +444,25 @@ fn poll_size(parts: &Parts) -> u64 {
     let most = u64::from(parts.plan.max_batch_bytes);
     let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);
     parts.rtt.poll_size.bytes().max(part).min(most)
+}
+
+/// The end of the recorded gap that the reader has come to.
+fn reached_gap(parts: &Parts) -> Option<u64> {
+    parts.gap_ahead.as_ref().filter(|gap| gap.start == parts.reader.cursor()).map(|gap| gap.end)
+}
+
+/// Lowers the `count` of a poll to what `max_bytes_per_second` allows, or waits. The holder of the
+/// large slot has had its turn, and must not keep the slot from others.
+fn throttled(parts: &mut Parts, ctx: &mut Ctx<'_>, poll: PollRequest, count: u64) -> Option<u64> {
+    if !parts.throttle.is_on || parts.buffers.has_slot() {
+        return Some(count);
+    }
+    let (reader, message) = (&parts.reader, parts.reader.message_size());
+    let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
+    let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
+    let demand = Demand { most, known: backlog.saturating_mul(message), message };
+    let admitted = parts.throttle.admit(ctx.bucket, ctx.now.mono, demand);
+    admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.wake(Some(at))).ok()
 }
 
 /// Whether enough is read, or being read, for the next send.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::bad_record::{self, Cause};
 use super::parts::{Flow, Parts, Transition, fail, hold};
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
@@ -67,7 +68,8 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         }
         Err(offset) => {
             let detail = format!("the message at upstream offset {offset} fits no frame");
-            return fail(reason::BAD_RECORD, detail);
+            ctx.wake(Some(now));
+            return bad_record::condemn(parts, offset, Cause::TooLarge, detail);
         }
     }
     Ok(())
@@ -194,9 +196,16 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
             let what = format!("upstream offsets {first} to {last} with {error}");
             let detail = format!("the destination refused {what}");
             match error.is_bad_record() {
+                true if parts.bad.skips => {
+                    bad_record::handle_refusal(parts, first..next, Cause::Refused, detail)
+                }
                 true => fail(reason::BAD_RECORD, detail),
                 false if error.is_too_large() => {
                     parts.rtt.send_size.handle_too_large(parts.oversize.sent.0 as u64);
+                    if parts.bad.skips {
+                        let cause = Cause::TooLarge;
+                        return bad_record::handle_refusal(parts, first..next, cause, detail);
+                    }
                     hold(reason::BATCH_REFUSED, detail)
                 }
                 false => hold(reason::SEND_REFUSED, detail),

@@ -60,10 +60,14 @@ impl Watched<'_> {
 
     /// Caught up, with nothing in flight and nothing expected soon.
     pub(super) fn is_quiet(&self) -> bool {
-        let Parts { history, reader, writer, .. } = &*self.parts;
+        let Parts { history, reader, writer, throttle, .. } = &*self.parts;
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
-        self.is_copying && history.is_verified && is_idle && writer.is_empty()
+        self.is_copying
+            && history.is_verified
+            && is_idle
+            && writer.is_empty()
+            && !throttle.is_queued()
     }
 
     fn needs_lookups(&self) -> bool {
@@ -393,6 +397,7 @@ impl Watches {
                     continue;
                 }
             }
+            parts.throttle.expects_message = true;
             parts.reader.nudge();
             cx.ready.push_back(*id);
         }

@@ -5,6 +5,7 @@ use super::conns::Conns;
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::Command;
+use crate::shard::mirror::throttle::Bucket;
 use crate::time::{Millis, Now};
 
 /// The shard's resources that a feed may use.
@@ -19,6 +20,8 @@ pub(crate) struct Ctx<'a> {
     pub acked_at: &'a mut Option<Millis>,
     /// The size limit of this source's mirror sends.
     pub send_limit: &'a mut SendLimit,
+    /// The allowance of this source's polls, if it has `max_bytes_per_second`.
+    pub bucket: &'a mut Bucket,
     /// The feed is to stop in order. Changes only at the start of a turn.
     pub draining: bool,
     /// The operator has paused the feed's source. Changes only at the start of a turn.

@@ -1,6 +1,7 @@
 //! The feeds of a shard, of both kinds, and the calls that differ by kind.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 
 use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
@@ -113,8 +114,8 @@ pub(crate) struct Feeds {
     all: BTreeMap<FeedId, Scheduled>,
     /// The routed feeds. They are woken at every ack, which must not cost a scan of `all`.
     routed: BTreeSet<FeedId>,
-    /// The first event of each mirror feed that is yet to be added.
-    early: BTreeMap<FeedId, MirrorEvent>,
+    /// The first event of each kind for the mirror feeds that are yet to be added.
+    early: BTreeMap<FeedId, Vec<MirrorEvent>>,
 }
 
 impl Feeds {
@@ -124,15 +125,18 @@ impl Feeds {
         }
         self.all
             .insert(id, Scheduled { feed, source, timer: None, draining: false, paused: false });
-        if let Some(event) = self.early.remove(&id) {
+        for event in self.early.remove(&id).unwrap_or_default() {
             self.handle_mirror(id, event);
         }
     }
 
     pub(super) fn handle_mirror(&mut self, id: FeedId, event: MirrorEvent) {
-        match self.mirror_mut(id) {
-            Some(feed) => feed.handle_event(event),
-            None => _ = self.early.entry(id).or_insert(event),
+        if let Some(feed) = self.mirror_mut(id) {
+            return feed.handle_event(event);
+        }
+        let early = self.early.entry(id).or_default();
+        if early.iter().all(|it| discriminant(it) != discriminant(&event)) {
+            early.push(event);
         }
     }
 

@@ -11,6 +11,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{Command, FeedSpec, SaveError};
+use crate::shard::mirror::throttle::Bucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
 use crate::status::{Condition, condition, reason};
@@ -25,6 +26,7 @@ pub(crate) struct Source {
     /// When the latest send of any of its feeds was acked.
     pub acked_at: Option<Millis>,
     send_limit: SendLimit,
+    bucket: Bucket,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
     carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// The same for routed entries, such as a replication slot that the source used before.
@@ -40,6 +42,7 @@ impl Source {
             acked_at: None,
             send_limit: SendLimit::default(),
             carried: BTreeMap::new(),
+            bucket: Bucket::default(),
             carried_routed: Vec::new(),
         }
     }
@@ -53,9 +56,22 @@ impl Source {
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
-        let Source { lane, acked_at, send_limit, .. } = self;
+        let Source { lane, acked_at, send_limit, bucket, .. } = self;
         let (draining, paused, wake_at) = (false, false, None);
-        Ctx { now, out, conns, budget, lane, rng, acked_at, send_limit, draining, paused, wake_at }
+        Ctx {
+            now,
+            out,
+            conns,
+            budget,
+            lane,
+            rng,
+            acked_at,
+            send_limit,
+            bucket,
+            draining,
+            paused,
+            wake_at,
+        }
     }
 
     /// Starts a save if the lane has one due.

@@ -47,9 +47,13 @@ pub fn found(
     place: Place,
     last: Fingerprint,
 ) -> Option<FeedState> {
-    let position = place.offset + 1;
     let last = Some(LastMessage { offset: place.offset, fingerprint: last });
     let mut map = saved.map(FeedState::map).unwrap_or_default();
+    // The messages that were skipped right after the last copy stay skipped.
+    let next = place.offset + 1;
+    let is_before_gap = saved.is_some_and(|it| identity.is_of(it) && it.has_gap_at(next))
+        && map.downstream(place.offset).is_some_and(|at| at + 1 == end);
+    let position = map.upstream(end).filter(|_| is_before_gap).unwrap_or(next);
     let known = saved.filter(|saved| identity.is_of(saved) && map.upstream(end) == Some(position));
     if known.is_some_and(|known| known.position == position && known.last == last) {
         return None;

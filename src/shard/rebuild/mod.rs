@@ -324,7 +324,10 @@ impl Search {
                     continue;
                 }
                 self.first.get_or_insert(message.offset);
-                self.matcher.message(message.offset, &fingerprint(&message));
+                match self.is_left_out(message.offset) {
+                    true => self.matcher.hole(0),
+                    false => self.matcher.message(message.offset, &fingerprint(&message)),
+                }
                 self.cursor = message.offset + 1;
             }
         }
@@ -338,6 +341,13 @@ impl Search {
             return self.verdict();
         }
         self.next()
+    }
+
+    /// Whether the saved map says that the copy has skipped this upstream offset.
+    fn is_left_out(&self, offset: u64) -> bool {
+        let Some(map) = &self.map else { return false };
+        let has_begun = map.pieces().first().is_some_and(|first| first.from_upstream <= offset);
+        has_begun && map.downstream(offset).is_none()
     }
 
     /// Whether the log has a hole from the cursor to `first`. Two replies must agree on it.

@@ -159,6 +159,18 @@ fn the_one_place_is_found_wherever_it_lies() {
 }
 
 #[test]
+fn messages_that_the_copy_skipped_do_not_break_the_tail() {
+    let (up, copied) = (Shown::of(10, 0..60), (0..50).filter(|it| ![40, 45, 46].contains(it)));
+    let (down, mut map) = (Shown::of(7, copied), OffsetMap::starting(0, 0));
+    map.push(41, 40);
+    map.push(47, 44);
+    let found = place(known(&up, &down, None, Some(map)).0);
+    assert_eq!(found, Place { offset: 49, from: 47, compared: 16 });
+    let without_map = refusal(search(&up, &down));
+    assert!(matches!(without_map, Refusal::Nowhere { nearest: Some(it), .. } if it.offset == 49));
+}
+
+#[test]
 fn offsets_may_differ_between_the_sides() {
     let mut down = Shown::of(5, 5_000..5_100);
     down.append(40..80);

@@ -20,6 +20,7 @@ mod nodes;
 mod offsets;
 mod outage;
 mod patterns;
+mod policies;
 mod refusals;
 mod remote;
 mod saved_stops;

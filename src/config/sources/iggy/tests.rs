@@ -25,6 +25,18 @@ fn refuses(keys: &str, words: &str) {
 }
 
 #[test]
+fn a_dead_letter_topic_that_a_mirror_writes_is_refused() {
+    let policy = "on_bad_record = 'dead_letter'\ndead_letter = { stream = 'ops', topic = 'bad' }";
+    let listed = "include = [{ stream = 'ops', topic = 'x', to_topic = 'bad' }]";
+    refuses(&format!("{listed}\n{policy}"), "sources.m copies ops/x to ops/bad");
+    refuses(&format!("{ALL}\n{policy}"), "add ops/bad to exclude");
+    refuses(&format!("{ALL}\n{policy}\nstream_prefix = 'o'"), "copies ps/bad to ops/bad");
+    for keys in ["stream_prefix = 'east.'", "exclude = [{ stream = 'ops', topic = 'bad' }]"] {
+        parse(&format!("{ALL}\n{policy}\n{keys}")).unwrap();
+    }
+}
+
+#[test]
 fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
     let config = parse(
         r#"include = [
@@ -66,6 +78,7 @@ fn patterns_that_cannot_work_are_refused() {
 fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
     let letters = "dead_letter = { stream = \"ops\", topic = \"bad\" }";
     let keys = "on_bad_record = \"dead_letter\"\nmax_bytes_per_second = \"2MiB\"\n\
+                topic_prefix = \"c-\"\n\
                 initial_offset = \"1970-01-01T01:00:01+01:00\"\nsync_consumer_offsets = true";
     let options = parse(&format!("{ALL}\n{keys}\n{letters}")).unwrap().mirror_options("m");
     assert_eq!(options.on_bad_record, BadRecordPolicy::DeadLetter(TopicName::new("ops", "bad")));

@@ -50,6 +50,15 @@ fn a_lost_entry_is_made_of_what_was_compared() {
 }
 
 #[test]
+fn messages_that_were_skipped_after_the_last_copy_stay_skipped() {
+    let (mut saved, gap) = (saved(200), Gap { first: 200, last: 201, found_at: 1 });
+    saved.deltas.push(DeltaPiece { from_upstream: 202, delta: 98 });
+    saved.record_gap(gap, 2);
+    saved.position = 202;
+    assert_eq!(found(&identity(), Some(&saved), 300, at(199), print(199)), None);
+}
+
+#[test]
 fn an_entry_that_says_the_same_is_left_alone() {
     assert_eq!(found(&identity(), Some(&saved(200)), 300, at(199), print(199)), None);
     let other = Identity { downstream_created_at: 21, ..identity() };

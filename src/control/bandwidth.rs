@@ -1,0 +1,132 @@
+//! Divides a mirror's `max_bytes_per_second` among the shards, by their reports.
+//!
+//! A shard that the limit does not hold gets a little more than it has used. The other shards share
+//! the rest by their partitions with a backlog. A part changes only in answer to a report of its
+//! shard, and grows only by what the others have given up, so the sum never exceeds the limit.
+
+use std::collections::BTreeMap;
+
+use crate::shard::snapshot::FeedSnapshot;
+use crate::status::reason;
+use crate::time::Millis;
+
+/// Idle shards together keep the limit divided by this, so that a first message need not wait.
+const IDLE_DIVISOR: u64 = 50;
+/// The bytes of a record's header in a poll reply.
+const RECORD_HEADER: u64 = 256;
+
+/// What a shard's report says about the feeds of one source.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    /// The bytes that they have read so far.
+    bytes: u64,
+    /// The feeds whose backlog waits for the limit.
+    throttled: u64,
+}
+
+impl Usage {
+    pub fn of<'a>(feeds: impl Iterator<Item = &'a FeedSnapshot>) -> Usage {
+        feeds.fold(Usage::default(), |sum, feed| {
+            // A merged send lacks the headers of all its records but one.
+            let headers = feed.sent_records.saturating_sub(feed.sends) * RECORD_HEADER;
+            let is_throttled = feed.condition.reason == reason::THROTTLED.code;
+            Usage {
+                bytes: sum.bytes.saturating_add(feed.counters.bytes).saturating_add(headers),
+                throttled: sum.throttled + u64::from(is_throttled),
+            }
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Part {
+    usage: Usage,
+    reported_at: Millis,
+    /// Bytes per second between the last two reports.
+    used: u64,
+    granted: u64,
+}
+
+impl Part {
+    fn weight(&self) -> u64 {
+        self.usage.throttled.max(1)
+    }
+}
+
+/// The parts of one source's limit, in bytes per second.
+#[derive(Debug, Default)]
+pub(super) struct Bandwidth(BTreeMap<u16, Part>);
+
+impl Bandwidth {
+    /// Takes the report of a shard, and returns its new part of `limit`.
+    pub fn handle_report(&mut self, limit: u64, now: Millis, shard: u16, usage: Usage) -> u64 {
+        let used = self.0.remove(&shard).map_or(0, |before| {
+            let millis = now.0.saturating_sub(before.reported_at.0).max(1);
+            usage.bytes.saturating_sub(before.usage.bytes).saturating_mul(1000) / millis
+        });
+        let free = limit.saturating_sub(self.0.values().map(|part| part.granted).sum());
+        self.0.insert(shard, Part { usage, reported_at: now, used, granted: 0 });
+        let granted = self.fair_part(limit, shard).min(free);
+        self.0.entry(shard).and_modify(|part| part.granted = granted);
+        granted
+    }
+
+    /// The shard has no feed of the source.
+    pub fn remove(&mut self, shard: u16) {
+        self.0.remove(&shard);
+    }
+
+    /// The weighted max-min fair part. What no shard asks for is spread evenly.
+    fn fair_part(&self, limit: u64, shard: u16) -> u64 {
+        let count = self.0.len() as u64;
+        let floor = (limit / IDLE_DIVISOR / count).max(1);
+        let wanted = |part: &Part| match part.usage.throttled {
+            1.. => u64::MAX,
+            0 => part.used.saturating_add(part.used / 4 + floor),
+        };
+        let mut parts: Vec<_> = self.0.iter().collect();
+        parts.sort_by_key(|(_, part)| wanted(part) / part.weight());
+        let (mut left, mut weights) = (limit, self.0.values().map(Part::weight).sum::<u64>());
+        let mut own = 0;
+        for (number, part) in parts {
+            let given = wanted(part).min(left.saturating_mul(part.weight()) / weights);
+            (left, weights) = (left - given, weights - part.weight());
+            own = if *number == shard { given } else { own };
+        }
+        own + left / count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: u64 = 1_000_000;
+
+    /// Each shard has this many partitions with a backlog, or else a steady flow of bytes per
+    /// second. Returns the parts after two seconds.
+    fn settle(it: &mut Bandwidth, from: u64, shards: &[(u64, u64)]) -> Vec<u64> {
+        for now in (from..from + 2000).step_by(500) {
+            for (shard, &(throttled, flow)) in (0..).zip(shards) {
+                let usage = Usage { bytes: flow * now / 1000, throttled };
+                it.handle_report(LIMIT, Millis(now), shard, usage);
+                assert!(it.0.values().map(|part| part.granted).sum::<u64>() <= LIMIT);
+            }
+        }
+        it.0.values().map(|part| part.granted).collect()
+    }
+
+    #[test]
+    fn the_limit_follows_the_backlog_and_is_never_exceeded() {
+        let it = &mut Bandwidth::default();
+        assert_eq!(settle(it, 0, &[(0, 0); 4]), [250_000; 4]);
+        let alone = settle(it, 2000, &[(0, 0), (0, 0), (1, 0), (0, 0)]);
+        assert_eq!(alone, [5000, 5000, 985_000, 5000]);
+        let by_partitions = settle(it, 4000, &[(3, 0), (0, 0), (1, 0), (0, 0)]);
+        assert_eq!(by_partitions, [742_500, 5000, 247_500, 5000]);
+        let beside_a_flow = settle(it, 6000, &[(1, 0), (0, 100_000), (0, 0), (0, 0)]);
+        assert_eq!(beside_a_flow, [860_000, 130_000, 5000, 5000]);
+        (1..4).for_each(|shard| it.remove(shard));
+        assert_eq!(settle(it, 8000, &[(1, 0)]), [LIMIT]);
+    }
+}

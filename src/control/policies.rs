@@ -1,0 +1,44 @@
+//! Tells the feeds of a mirror its `on_bad_record`, and their shards' parts of its bandwidth.
+
+use std::cell::RefCell;
+
+use super::Control;
+use super::bandwidth::{Bandwidth, Usage};
+use crate::batch::FeedId;
+use crate::config::{BadRecordPolicy, MirrorOptions};
+use crate::shard::mailbox::ShardCommand;
+use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::snapshot::ShardSnapshot;
+
+pub(super) struct Policies {
+    on_bad_record: BadRecordPolicy,
+    limit: Option<u64>,
+    bandwidth: RefCell<Bandwidth>,
+}
+
+impl Policies {
+    pub fn new(options: &MirrorOptions) -> Policies {
+        let (on_bad_record, limit) = (options.on_bad_record.clone(), options.max_bytes_per_second);
+        Policies { on_bad_record, limit, bandwidth: RefCell::default() }
+    }
+
+    /// Precedes the feed on its way to the shard.
+    pub fn introduce(&self, control: &Control, shard: u16, feed: FeedId) {
+        let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
+        if is_throttled || on_bad_record != BadRecordPolicy::Fail {
+            let event = MirrorEvent::Policies { on_bad_record, is_throttled };
+            control.shards.send(shard, ShardCommand::Mirror(feed, event));
+        }
+    }
+
+    /// Answers a shard's report with its part of the limit.
+    pub fn handle_status(&self, control: &Control, source: &str, status: &ShardSnapshot) {
+        let Some(limit) = self.limit else { return };
+        let feeds = status.feeds.iter().filter(|feed| *feed.source == *source);
+        let mut bandwidth = self.bandwidth.borrow_mut();
+        let Some(feed) = feeds.clone().next() else { return bandwidth.remove(status.shard) };
+        let now = control.clock.now().mono;
+        let rate = bandwidth.handle_report(limit, now, status.shard, Usage::of(feeds));
+        control.shards.send(status.shard, ShardCommand::Mirror(feed.id, MirrorEvent::Rate(rate)));
+    }
+}

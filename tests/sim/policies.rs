@@ -1,0 +1,100 @@
+//! Every eleventh seed has a destination that refuses certain messages, a mirror that skips them or
+//! writes dead letters, and a limit on its bandwidth.
+
+use std::collections::BTreeSet;
+
+use crate::batch::TopicName;
+use crate::config::BadRecordPolicy;
+use crate::iggy_wire::record::encode_header;
+use crate::iggy_wire::{Record, Request, Verify, record};
+use crate::shard::event::{Event, FromControl};
+use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::pipeline::Pipeline;
+
+use crate::sim::REGRESSIONS;
+use crate::sim::scenario::{STREAM, WEST};
+use crate::sim::world::World;
+
+/// "Invalid payload length".
+pub const REFUSAL: u32 = 4025;
+const DEAD_LETTERS: (&str, &str) = ("ops", "bad");
+
+#[derive(Clone, Debug)]
+pub struct Policies {
+    on_bad_record: BadRecordPolicy,
+    /// Of each shard, in bytes per second.
+    rate: Option<u64>,
+}
+
+/// The first message, single ones, and three in a row.
+pub fn is_bad(number: u64) -> bool {
+    matches!(number % 61, 0 | 17 | 40..=42)
+}
+
+impl Policies {
+    pub fn of(seed: u64, is_tight: bool) -> Option<Policies> {
+        let topic = TopicName::new(DEAD_LETTERS.0, DEAD_LETTERS.1);
+        let on_bad_record = if seed.is_multiple_of(3) {
+            BadRecordPolicy::Skip
+        } else {
+            BadRecordPolicy::DeadLetter(topic)
+        };
+        let rate = (seed % 5 < 2 && !is_tight).then_some(16_000);
+        (seed % 11 == 7 && !REGRESSIONS.contains(&seed)).then_some(Policies { on_bad_record, rate })
+    }
+
+    /// Plays the control thread for the feeds that these events add.
+    pub fn introduce(&self, pipeline: &mut Pipeline, events: &[Event]) {
+        for event in events {
+            let Event::Control(FromControl::AddFeed(spec)) = event else { continue };
+            let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
+            pipeline.handle_mirror(spec.id, MirrorEvent::Policies { on_bad_record, is_throttled });
+            if let Some(rate) = self.rate {
+                pipeline.handle_mirror(spec.id, MirrorEvent::Rate(rate));
+            }
+        }
+    }
+
+    /// Whether the request is a copy that holds a bad message.
+    pub fn refuses(request: &Request) -> bool {
+        let Request::Send { stream, record, .. } = request else { return false };
+        if **stream != *STREAM {
+            return false;
+        }
+        let records = record::scan(&record.stored(0, 0, 0), Verify::FramingOnly).expect("a batch");
+        let mut messages = records.iter().flat_map(Record::messages);
+        messages.any(|message| number_of(message.payload).is_some_and(is_bad))
+    }
+
+    /// Every message that the copy lacks is in the dead-letter topic, if there is one.
+    pub fn judge(&self, world: &mut World, (name, partition): (&TopicName, u32), lost: &[u64]) {
+        if self.on_bad_record == BadRecordPolicy::Skip {
+            return;
+        }
+        let mut place = Vec::new();
+        encode_header(&mut place, "tidegate.topic", &name.topic);
+        encode_header(&mut place, "tidegate.partition", &partition.to_string());
+        let mut letters = world.clusters[WEST].read(DEAD_LETTERS, 0);
+        letters.retain(|letter| letter.headers.windows(place.len()).any(|it| it == place));
+        let stored: BTreeSet<u64> =
+            letters.iter().filter_map(|letter| number_of(&letter.payload)).collect();
+        let described = letters.iter().filter(|it| number_of(&it.payload).is_none()).count();
+        let missing: Vec<_> = lost.iter().filter(|number| !stored.contains(number)).collect();
+        assert!(missing.len() <= described, "{name}/{partition}: no dead letter for {missing:?}");
+    }
+}
+
+fn number_of(payload: &[u8]) -> Option<u64> {
+    std::str::from_utf8(payload.split(|byte| *byte == b' ').next()?).ok()?.parse().ok()
+}
+
+#[test]
+#[ignore = "a part of every_seed"]
+fn seeds_with_bad_records() {
+    let first = crate::sim::seeds::variable("FIRST_SEED").unwrap_or(0);
+    let count = crate::sim::seeds::variable("SEEDS").unwrap_or(2000);
+    let seeds = (first..first + count).filter(|seed| Policies::of(*seed, false).is_some());
+    let fails =
+        |seed: &u64| std::panic::catch_unwind(|| crate::sim::run::run(*seed, false)).is_err();
+    assert_eq!(seeds.filter(fails).collect::<Vec<_>>(), [0; 0]);
+}
