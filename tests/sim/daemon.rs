@@ -173,6 +173,7 @@ impl Daemon {
             }
             turns += 1;
             let mut out = Vec::new();
+            shard.remover.now = clock.mono;
             shard.events.iter().for_each(|event| shard.memory.event(event));
             shard.remover.before_step(&mut shard.pipeline, &shard.events, &mut world.rng);
             world.policies.iter().for_each(|it| it.introduce(&mut shard.pipeline, &shard.events));
@@ -193,10 +194,12 @@ impl Daemon {
                 Some(Again::Routed(source)) => shard.add_routed(world, source),
                 None => {}
             }
+            let own = u16::try_from(number).expect("few shards");
+            let reloaded = shard.remover.reload(&mut shard.pipeline, own, world);
+            shard.events.extend(reloaded.into_iter().filter(|_| !self.control.is_draining));
             assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
             out.iter().for_each(|command| shard.memory.command(command));
-            let (waits, number) = (shard.pipeline.take_wait_commands(), u16::try_from(number));
-            let number = number.expect("few shards");
+            let (waits, number) = (shard.pipeline.take_wait_commands(), own);
             for command in out {
                 self.perform(world, number, command);
             }

@@ -177,11 +177,18 @@ impl Disk {
 
     /// What a start finds. It is made durable before anything relies on it.
     pub fn settle(&mut self) -> StateFiles {
+        self.settle_where(|_, _| true)
+    }
+
+    /// The same for some files, by source and shard. The others may have a save in flight.
+    pub fn settle_where(&mut self, is_wanted: impl Fn(&str, u16) -> bool) -> StateFiles {
         let found = self.read_all();
         let sync = Op::SyncDir { path: DIR.into() };
         self.files.perform(0, &sync, &[], None).expect("no fault was asked for");
         for FoundFile { source, shard, state, .. } in found.iter() {
-            if let Ok(state) = state {
+            if let Ok(state) = state
+                && is_wanted(source, *shard)
+            {
                 self.promised.insert((source.clone(), *shard), state.clone());
                 let opaque = found.opaque(source, *shard).to_vec();
                 self.checkpoints.insert((source.clone(), *shard), opaque);

@@ -4,22 +4,30 @@
 //! where to continue. It keeps its id, because the simulated control thread addresses it by that.
 //! A routed source is opened from its last saved entry under a new id, so that no event of its old
 //! sessions reaches it.
+//!
+//! A whole mirror is removed as a reload does it, half of the time with no time to drain. It
+//! returns from its file alone.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::FeedId;
-use crate::config::RoutedPlan;
+use crate::config::{MirrorPlan, RoutedPlan};
 use crate::control::saved::SavedRouted;
 use crate::shard::event::{Event, FeedSpec, FromControl};
 use crate::shard::pipeline::Pipeline;
-use crate::time::Now;
+use crate::time::{Millis, Now};
 
 use crate::sim::agenda::NewSource;
+use crate::sim::world::World;
 use crate::sim::{run, seeds};
 
 thread_local! {
     /// Removed mirror and routed feeds, if the seeds of this thread remove any.
     static REMOVED: Cell<Option<[u64; 2]>> = const { Cell::new(None) };
+    /// Mirrors that were removed after and at their deadline, if the seeds remove any.
+    static RELOADED: Cell<Option<[u64; 2]>> = const { Cell::new(None) };
 }
 
 /// The most removals in the life of a shard, so that it comes to rest.
@@ -27,10 +35,13 @@ const MOST: u32 = 4;
 
 #[derive(Default)]
 pub struct Remover {
+    /// The time of the shard's step.
+    pub now: Millis,
     feeds: Vec<FeedSpec>,
     /// Each with its `accept_gap`.
     routed: Vec<(FeedId, RoutedPlan, bool)>,
     leaving: Option<FeedId>,
+    reloading: Option<Arc<MirrorPlan>>,
     removals: u32,
 }
 
@@ -45,11 +56,18 @@ impl Remover {
     }
 
     pub fn before_step(&mut self, shard: &mut Pipeline, events: &[Event], rng: &mut fastrand::Rng) {
-        if REMOVED.get().is_none() {
+        if REMOVED.get().is_none() && RELOADED.get().is_none() {
             return;
         }
         let is_adding = events.iter().any(|event| matches!(event, Event::Control(_)));
-        if !is_adding && self.leaving.is_none() && self.removals < MOST && rng.u8(0..40) == 0 {
+        let is_idle = !is_adding && self.leaving.is_none() && self.reloading.is_none();
+        let is_due = is_idle && self.removals < MOST && rng.u8(0..40) == 0;
+        if is_due && RELOADED.get().is_some() {
+            self.reloading = rng.choice(&self.feeds).map(|spec| spec.plan.clone());
+            let deadline = self.now + Duration::from_secs(if rng.bool() { 0 } else { 30 });
+            self.reloading.iter().for_each(|plan| shard.remove_source(plan.key.clone(), deadline));
+            self.removals += 1;
+        } else if is_due {
             let feeds = self.feeds.iter().map(|spec| spec.id);
             let ids: Vec<_> = feeds.chain(self.routed.iter().map(|it| it.0)).collect();
             self.leaving = rng.choice(ids).inspect(|id| shard.remove_feed(*id));
@@ -60,6 +78,27 @@ impl Remover {
                 self.feeds.push((**spec).clone());
             }
         }
+    }
+
+    /// What adds the mirror again, once it is gone from the shard with this number.
+    pub fn reload(&mut self, shard: &mut Pipeline, number: u16, world: &mut World) -> Vec<Event> {
+        let Some(removed) = shard.take_removed().pop() else { return Vec::new() };
+        let (plan, source) = (self.reloading.take().expect("a removal"), removed.source);
+        let mut counts = RELOADED.get().expect("it was set");
+        counts[usize::from(!removed.is_drained)] += 1;
+        RELOADED.set(Some(counts));
+        let files = world.disk.settle_where(|key, it| (key, it) == (&*source, number)).of(&source);
+        let file = files.usable().find(|file| file.shard == number);
+        let (generation, entries) = file.map(|it| (it.generation, it.feeds.clone())).unzip();
+        let (generation, entries) = (generation.unwrap_or(0), entries.unwrap_or_default());
+        let paused = world.paused.contains(&source);
+        let specs = self.feeds.extract_if(.., |spec| spec.plan.key == source);
+        let feeds: Vec<_> = specs.map(|spec| FromControl::AddFeed(Box::new(spec))).collect();
+        let first = [
+            FromControl::Pause { source, paused },
+            FromControl::Carry { plan, generation, entries },
+        ];
+        first.into_iter().chain(feeds).map(Event::Control).collect()
     }
 
     /// What adds the feed again, once it is gone.
@@ -93,4 +132,16 @@ fn a_removed_feed_that_is_added_again_loses_and_repeats_nothing() {
     }
     let [feeds, captures] = REMOVED.take().expect("it was set");
     assert!(first.is_some() || (feeds >= count && captures > 0), "{feeds} and {captures} removed");
+}
+
+#[test]
+fn a_reloaded_mirror_loses_and_repeats_nothing_even_if_it_has_not_drained() {
+    let (first, count) = (seeds::variable("SEED"), seeds::variable("SEEDS").unwrap_or(40));
+    RELOADED.set(Some([0, 0]));
+    for seed in first.map_or(0..count, |seed| seed..seed + 1) {
+        eprintln!("seed {seed}");
+        run::run(seed, first.is_some());
+    }
+    let [drained, cut] = RELOADED.take().expect("it was set");
+    assert!(first.is_some() || drained.min(cut) >= count / 2, "{drained} drained, {cut} cut short");
 }
