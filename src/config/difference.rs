@@ -143,7 +143,7 @@ mapping = { one = { stream = "r", topic = "one" } }
     #[test]
     fn a_source_changes_with_its_keys_and_with_the_clusters_that_it_uses() {
         for (old, new, expected) in [
-            ("topic = \"t\"", "topic = \"u\"", "copy: [sources.copy.include[0].topic]"),
+            ("\"t\" }", "\"t\", to_topic = \"u\" }", "copy: [sources.copy.include[0].to_topic]"),
             ("[\"x\"]", "[\"y\"]", "copy2: [sources.copy2.transforms.delete_fields.fields]"),
             ("a:1", "a:2", "copy: [clusters.a.address]"),
             ("b:1", "b:2", "copy: [clusters.b.address]; copy2: [clusters.b.address]"),

@@ -182,7 +182,9 @@ impl Source {
         }
         self.save_records(control, machine);
         self.offsets.iter().for_each(|it| it.handle_status(&self.plan.key, status));
-        self.policies.handle_status(control, &self.plan.key, &status.shard);
+        if !self.ending.is_set() {
+            self.policies.handle_status(control, &self.plan.key, &status.shard);
+        }
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));
