@@ -29,7 +29,7 @@ use super::resolve::{Resolver, ResolverThread};
 use super::routed_inbox::RoutedInbox;
 use super::runtime::{IoDriver, Runtimes};
 use super::spills::Spills;
-use super::wake::listen;
+use super::wake::{listen, yield_once};
 use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
@@ -588,17 +588,4 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             monoio::time::sleep(Duration::from_millis(1)).await;
         }
     }
-}
-
-async fn yield_once() {
-    let mut yielded = false;
-    poll_fn(|cx| {
-        if yielded {
-            return Poll::Ready(());
-        }
-        yielded = true;
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

@@ -76,3 +76,17 @@ pub async fn with_alarm<W: Future>(
     })
     .await
 }
+
+/// Lets the other tasks of the thread run.
+pub(super) async fn yield_once() {
+    let mut yielded = false;
+    std::future::poll_fn(|cx| {
+        if yielded {
+            return Poll::Ready(());
+        }
+        yielded = true;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
