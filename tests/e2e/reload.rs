@@ -152,6 +152,10 @@ fn a_mirror_under_load_is_not_interrupted_while_others_are_added_changed_and_rem
         let feeds = source(&daemon, "steady")["feeds"].as_array().unwrap().clone();
         feeds.iter().map(|it| json!([it["shard"], it["since"], it["history"]])).collect::<Vec<_>>()
     };
+    // The daemon can be ready before every shard has reported its feeds.
+    eventually(limit(), "every feed", || {
+        when(source(&daemon, "steady")["feeds_by_status"]["Running"] == PARTITIONS)
+    });
     let before = course();
 
     // Its name comes first, so a start would place the other source anew.
@@ -366,7 +370,8 @@ fn many_reloads_leave_nothing_behind_and_a_stop_ends_them() {
         });
     }
     eventually(limit(), "the earlier descriptors and threads", || {
-        when(usage().0 <= before.0 && usage().1 <= before.1)
+        // The kept source may have opened connections since. A leak would take one in each round.
+        when(usage().0 < before.0 + rounds && usage().1 <= before.1)
     });
     rig.write(&[&kept, &more.concat()]);
     hang_up(&daemon);
