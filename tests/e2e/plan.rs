@@ -10,7 +10,8 @@ use tidegate::loopback::Control;
 
 use crate::support::stage::limit;
 use crate::support::{
-    Cluster, Config, Daemon, Home, Loopbacks, Pair, Workload, eventually, unique_topic, when,
+    Cluster, Config, Daemon, Groups, Home, Loopbacks, Pair, Workload, eventually, unique_topic,
+    when,
 };
 
 fn write(cluster: &dyn Cluster, topic: &TopicName, count: u64) {
@@ -100,7 +101,7 @@ fn a_plan_names_what_happens_to_each_topic_and_changes_nothing() {
 }
 
 #[test]
-fn a_plan_counts_from_the_start_or_the_saved_position() {
+fn a_plan_counts_from_the_start_or_the_saved_position_and_skips_a_copy() {
     let (pair, home, topic) = (Pair::start(), Home::new(), unique_topic("lag-plan"));
     pair.up.create_topic(&topic, 1);
     write(&*pair.up, &topic, 30);
@@ -124,6 +125,15 @@ fn a_plan_counts_from_the_start_or_the_saved_position() {
     let before = files(&home);
     assert_eq!(messages(&all_of(&pair, &topic.stream)), 5);
     assert_eq!(files(&home), before);
+
+    // The name of a mark never changes.
+    let (stream, copy) = (&topic.stream, TopicName::new(&topic.stream, "back"));
+    pair.up.create_topic(&copy, 1);
+    let created_at = pair.down.topic(&topic).expect("the copy").created_at;
+    let mark = format!("tidegate.copy-of.{created_at}.{}.{topic}", stream.len());
+    Groups::at(&pair.up.address()).create(&copy, &mark);
+    let totals = plan(&home, &all_of(&pair, stream), 0)["totals"].clone();
+    assert!(totals["skipped"] == 1 && totals["topics"] == 1, "{totals}");
     pair.up.delete_stream(&topic.stream);
     pair.down.delete_stream(&topic.stream);
 }
@@ -144,4 +154,41 @@ fn a_check_of_a_thousand_topics_fits_a_page() {
     for words in ["select 1000 topics", "and 90 more topics", "and 899 more topics"] {
         assert!(text.contains(words), "{words}: {text}");
     }
+}
+
+#[test]
+fn a_check_names_the_grants_of_discovery_option_sync_and_dead_letters() {
+    let Some(Loopbacks { pair, up, down, .. }) = Loopbacks::start("grants") else { return };
+    up.create_topic_with("s", "t", 1, &[("message_expiry", "1h")]).expect("a topic");
+    down.create_topic("s", "t", 1);
+    down.create_topic("dead", "letters", 1);
+    let home = Home::new();
+    let text =
+        text_of(&home, &all_of(&pair, "s*")).replace("username = \"iggy\"", "username = \"few\"");
+    let keys = "[sources.mirror]\non_bad_record = \"dead_letter\"\n\
+                dead_letter = { stream = \"dead\", topic = \"letters\" }\n";
+    std::fs::write(home.config_file(), text.replace("[sources.mirror]\n", keys)).expect("a file");
+    let grant = |broker: &Control, grants: &[&str]| {
+        broker.set_user("few", "iggy", grants).expect("known names");
+    };
+    grant(&up, &["read_topic s/t"]);
+    let needed = [
+        "read_topic s/t",
+        "send_messages s/t",
+        "read_topic dead/letters",
+        "manage_topic s/t",
+        "send_messages dead/letters",
+    ];
+    grant(&down, &needed[..3]);
+    for (words, broker, granted) in [
+        ("grant the global read_streams", &up, &["read_streams"][..]),
+        ("grant manage_topic on topic s/t", &down, &needed[..4]),
+        ("grant send_messages on topic dead/letters", &down, &needed[..]),
+    ] {
+        let (code, text) = run_written(&home, "check");
+        assert!(code == 4 && text.contains(words), "{words}: {text}");
+        grant(broker, granted);
+    }
+    let (code, text) = run_written(&home, "check");
+    assert!(code == 0 && text.contains("warning: sources.mirror: s*/*"), "{text}");
 }

@@ -21,6 +21,8 @@ pub(crate) struct Preview<'a> {
     plan: &'a MirrorPlan,
     control: &'a ControlState,
     start_time: Option<UnixMicros>,
+    /// A saved start that followed from another `initial_offset` is fixed again.
+    setting: String,
 }
 
 impl<'a> Preview<'a> {
@@ -30,7 +32,13 @@ impl<'a> Preview<'a> {
         control: &'a ControlState,
     ) -> Preview<'a> {
         let micros = |nanos: i64| UnixMicros(u64::try_from(nanos).unwrap_or(0).div_ceil(1000));
-        Preview { plan, control, start_time: options.start_time.map(|it| micros(it.0)) }
+        let setting = match (options.start_time, plan.initial_offset) {
+            (Some(time), _) => time.to_string(),
+            (None, InitialOffset::Earliest) => "earliest".to_owned(),
+            (None, InitialOffset::Latest) => "latest".to_owned(),
+            (None, InitialOffset::At(offset)) => offset.to_string(),
+        };
+        Preview { plan, control, start_time: options.start_time.map(|it| micros(it.0)), setting }
     }
 
     /// The start of each partition of a topic that has these entries and this upstream.
@@ -58,7 +66,10 @@ impl<'a> Preview<'a> {
         };
         let mut starts: BTreeMap<_, _> =
             info.partitions.iter().map(|it| (it.id, initial(it))).collect();
-        let known = known.filter(|it| it.found.is_some_and(|(at, _)| at == info.created_at));
+        // An imported start belongs to the topic that is seen first.
+        let known =
+            known.filter(|it| it.found.is_some_and(|(at, _)| at == info.created_at || at == 0));
+        let known = known.filter(|it| it.is_imported() || it.initial_offset == self.setting);
         let fixed = known.into_iter().flat_map(|start| &start.offsets);
         starts.extend(fixed.map(|(partition, offset)| (*partition, Start::Offset(*offset))));
         starts.extend(entries.iter().map(|it| (it.partition, Start::Offset(it.position))));
