@@ -10,14 +10,12 @@ use super::echo::{EchoGuard, EchoStep, Facts, Verdict};
 use super::mark::Origin;
 use super::notes::Notes;
 use super::option_sync::OptionSync;
-use super::options::differences;
+use super::options::{accepts_other_messages, differences};
 use super::records::Records;
 use super::round::describe_failure;
 use super::start_time::{Progress, StartQuery};
 use super::topic::{CLOCK_SLACK, Step, Topic};
-use crate::config::{
-    MirrorOptions, MirrorPlan, OnHistoryChanged, OnNonemptyDestination, Partitions, TopicPlan,
-};
+use crate::config::{MirrorOptions, MirrorPlan, OnHistoryChanged, TopicPlan};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{ServerError, TopicInfo};
@@ -47,7 +45,8 @@ pub(super) enum Outcome {
 pub(super) struct TopicChecks {
     pub echo: EchoGuard,
     pub options: OptionSync,
-    /// The creation time of the first upstream topic that was seen, and when that was.
+    /// The creation time of the upstream topic that the feeds start with, and when it was first
+    /// seen.
     first_seen: Option<(u64, Millis)>,
     /// The destination partitions whose messages keep a feed from starting.
     foreign: BTreeSet<u32>,
@@ -109,17 +108,17 @@ impl Checks {
     }
 
     pub fn handle_upstream(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+        let has_feeds = !topic.added.is_empty();
+        topic.checks.first_seen.take_if(|(known, _)| !has_feeds && *known != info.created_at);
         topic.checks.first_seen.get_or_insert((info.created_at, now.mono));
         topic.checks.echo.handle_upstream(now.mono, info, self.plan.discovery_interval);
     }
 
     pub fn handle_destination(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
         let written = info.partitions.iter().filter(|row| row.end() > 0).map(|row| row.id);
-        let is_refused = self.plan.on_nonempty_destination == OnNonemptyDestination::Fail
-            && self.plan.partitions != Partitions::Balanced;
-        let (checks, is_new) = (&mut topic.checks, topic.added.is_empty());
-        checks.foreign =
-            written.filter(|id| is_refused && (is_new || checks.foreign.contains(id))).collect();
+        let (checks, is_refused) = (&mut topic.checks, !accepts_other_messages(&self.plan));
+        let is_foreign = |id: &u32| !topic.added.contains(id) || checks.foreign.contains(id);
+        checks.foreign = written.filter(|id| is_refused && is_foreign(id)).collect();
         checks.echo.handle_destination(info);
         let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
         checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan);

@@ -21,6 +21,8 @@ pub(super) struct OptionSync {
 
 struct Tracked {
     difference: Difference,
+    /// See [`Difference::may_follow`].
+    may_follow: bool,
     /// No update is sent before this time.
     due: Millis,
     outcome: Option<Result<(), String>>,
@@ -33,14 +35,15 @@ impl OptionSync {
         for difference in found {
             let known = before.remove(difference.key).filter(|it| it.difference == difference);
             let due = if difference.lowers_a_limit() { now + plan.reset_grace } else { now };
-            let tracked = known.unwrap_or(Tracked { difference, due, outcome: None });
+            let may_follow = difference.may_follow(plan);
+            let tracked = known.unwrap_or(Tracked { difference, may_follow, due, outcome: None });
             self.known.insert(tracked.difference.key, tracked);
         }
     }
 
     /// Selects the next update, if one is due.
     pub fn poll(&mut self, now: Millis) -> bool {
-        let due = self.known.values().find(|it| it.difference.is_updatable() && it.due <= now);
+        let due = self.known.values().find(|it| it.may_follow && it.due <= now);
         self.current = due.map_or("", |it| it.difference.key);
         due.is_some()
     }
@@ -64,10 +67,11 @@ impl OptionSync {
     /// The differences that remain, each with its cause, or an empty string. `off` says why no
     /// update is sent, if none is.
     pub fn describe(&self, off: Option<&str>) -> String {
-        let describe = |Tracked { difference, outcome, .. }: &Tracked| {
+        let describe = |Tracked { difference, may_follow, outcome, .. }: &Tracked| {
             let why = match (outcome, off) {
                 _ if !difference.is_updatable() => "it is fixed when a topic is created",
                 (_, Some(why)) => why,
+                _ if !may_follow => "a lower limit could delete other writers' messages",
                 (Some(Ok(())), _) => return None,
                 (Some(Err(why)), _) => why.as_str(),
                 (None, _) => "a lower limit follows after reset_grace",

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::config::{MirrorPlan, OnNonemptyDestination, Partitions};
 use crate::iggy_wire::{TopicInfo, TopicOption};
 
 /// The keys that are copied, in the order they are sent. Preallocation is left to the server, and
@@ -76,6 +77,12 @@ pub(crate) fn differences(upstream: &TopicInfo, destination: &TopicInfo) -> Vec<
     COPIED.into_iter().filter_map(compare).collect()
 }
 
+/// Whether the mirror starts a copy in a partition that holds messages.
+pub(super) fn accepts_other_messages(plan: &MirrorPlan) -> bool {
+    plan.on_nonempty_destination != OnNonemptyDestination::Fail
+        || plan.partitions == Partitions::Balanced
+}
+
 /// A server reports the value that its default stands for. A limit of 0 is therefore no limit.
 fn effective(topic: &TopicInfo, key: &str) -> Option<String> {
     let limit = |value: u64| Some(if value == 0 { u64::MAX } else { value }.to_string());
@@ -99,6 +106,12 @@ impl Difference {
     pub fn lowers_a_limit(&self) -> bool {
         let values = self.upstream.parse::<u64>().ok().zip(self.destination.parse::<u64>().ok());
         self.is_updatable() && values.is_some_and(|(new, old)| new < old)
+    }
+
+    /// Whether a mirror that syncs options applies upstream's value. One that accepts other
+    /// writers' messages at its destination must not delete them.
+    pub fn may_follow(&self, plan: &MirrorPlan) -> bool {
+        self.is_updatable() && !(self.lowers_a_limit() && accepts_other_messages(plan))
     }
 
     /// A value of this option as a configuration file would have it.

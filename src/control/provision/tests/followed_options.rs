@@ -2,6 +2,8 @@
 
 use super::fleet::{Fleet, Override};
 use super::*;
+use crate::control::provision::option_sync::OptionSync;
+use crate::control::provision::options::Difference;
 
 const HOUR: u64 = 3_600_000_000;
 
@@ -89,4 +91,51 @@ fn a_limit_never_deletes_messages_that_came_from_another_topic() {
     (0..2).for_each(|cluster| foreign.create(cluster, "x", 1).expiry = 24 * HOUR);
     foreign.start([0, 1], Some(""));
     assert_eq!(change(&mut foreign, 1, 120), 24);
+}
+
+#[test]
+fn other_messages_in_a_partition_without_a_position_are_kept_after_a_restart() {
+    let mut fleet = Fleet::default();
+    let mut create = |cluster| {
+        let stored = fleet.create(cluster, "x", cluster);
+        stored.expiry = 24 * HOUR;
+        stored.created_at
+    };
+    let name = TopicName::new("s", "x");
+    let entry = FeedState {
+        upstream_created_at: create(0),
+        downstream_created_at: create(1),
+        ..FeedState::fresh(name.clone(), name, 1)
+    };
+    let options = MirrorOptions { sync_topic_options: Some(true), ..MirrorOptions::default() };
+    fleet.start_with([0, 1], None, &options, (&[entry], &ControlState::default()));
+    assert_eq!((change(&mut fleet, 1, 120), fleet.reasons(0)), (24, vec!["options_differ"]));
+}
+
+#[test]
+fn a_mirror_that_accepts_other_messages_raises_a_limit_and_never_lowers_one() {
+    let appending =
+        MirrorPlan { on_nonempty_destination: OnNonemptyDestination::Append, ..plan(&[]) };
+    for plan in [appending, MirrorPlan { partitions: Partitions::Balanced, ..plan(&[]) }] {
+        for (upstream, follows) in [("3", true), ("1", false)] {
+            let (upstream, destination) = (upstream.into(), "2".into());
+            let found = vec![Difference { key: "message_expiry", upstream, destination }];
+            let mut sync = OptionSync::default();
+            sync.handle_lookup(Millis(0), found, &plan);
+            assert_eq!(sync.poll(Millis(3_600_000)), follows);
+            assert_eq!(sync.describe(None).contains("other writers"), !follows);
+        }
+    }
+}
+
+#[test]
+fn a_topic_that_is_replaced_before_its_copy_starts_is_followed() {
+    let mut fleet = Fleet::default();
+    fleet.create(0, "x", 0);
+    fleet.start([0, 1], Some(""));
+    fleet.run(1, 0);
+    assert_eq!(fleet.content(1), [], "a new topic waits for a mark");
+    fleet.create(0, "x", 1).expiry = 24 * HOUR;
+    fleet.run(10, 0);
+    assert_eq!(change(&mut fleet, 720, 10), 720);
 }
