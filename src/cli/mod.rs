@@ -31,7 +31,6 @@ mod route_mapping;
 pub mod run;
 pub mod state;
 pub mod statedir;
-#[allow(dead_code, reason = "not every command uses it yet")]
 mod topics;
 mod verify;
 

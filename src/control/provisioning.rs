@@ -15,7 +15,7 @@ use super::policies::Policies;
 use super::{Control, FeedHome, control_file};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
-use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
+use crate::config::{MirrorOptions, MirrorPlan};
 use crate::control::provision::{
     NewFeed, NextCall, Notice, Output, Provisioner, Side, reply_limit,
 };
@@ -128,12 +128,6 @@ impl Source {
         findings.extend(self.save_problem.borrow().clone());
         findings.extend(self.offsets.as_ref().and_then(|it| it.finding(&self.plan.key)));
         findings
-    }
-
-    /// The listed and discovered topics, without those that upstream has deleted.
-    #[allow(dead_code, reason = "for the source's other tasks")]
-    pub(crate) fn topics(&self) -> Vec<TopicPlan> {
-        self.machine.borrow().iter().flat_map(Provisioner::topics).cloned().collect()
     }
 
     /// The index of the topic of a feed of this source.
@@ -298,7 +292,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     let next = machine.next_call(now);
     // One write serves all the upstream lookups in a row.
     let is_batched = matches!(next, NextCall::Ask { side: Side::Upstream, .. });
-    if !is_batched && source.save_problem.borrow().is_none() {
+    if !is_batched && machine.records().is_urgent() && source.save_problem.borrow().is_none() {
         source.save_records(control, machine);
     }
     for (key, event) in machine.take_events() {

@@ -229,6 +229,7 @@ impl Provisioner {
 
     /// The listed and discovered topics, without skipped copies and those that upstream has
     /// deleted.
+    #[cfg(test)]
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
         let names = self.names.iter().enumerate().filter(|(_, it)| !self.rounds.is_skipped(it));
         names.filter(|(index, _)| !self.deleted.contains_key(index)).map(|(_, name)| name)

@@ -18,8 +18,10 @@ pub(crate) struct Records {
     initial: InitialOffset,
     /// `initial_offset` as a time, in place of `initial`.
     start_time: Option<Timestamp>,
-    /// The file differs from `state`.
+    /// The file lacks a change of `state` that must precede the next request to the destination.
     is_unsaved: bool,
+    /// The file still holds the start of a topic that is not copied, which does no harm.
+    has_leftovers: bool,
 }
 
 impl Records {
@@ -40,16 +42,21 @@ impl Records {
             start.offsets.retain(|partition, _| *partition >= first_count);
             start.initial_offset.clone_from(&setting);
         }
-        Records { is_unsaved: state != *file, state, initial, start_time }
+        Records { is_unsaved: state != *file, has_leftovers: false, state, initial, start_time }
     }
 
     /// The content of the file, if that has to be written.
     pub fn unsaved(&self) -> Option<&ControlState> {
-        self.is_unsaved.then_some(&self.state)
+        (self.is_unsaved || self.has_leftovers).then_some(&self.state)
+    }
+
+    /// Whether that write must precede the next request to the destination.
+    pub fn is_urgent(&self) -> bool {
+        self.is_unsaved
     }
 
     pub fn handle_saved(&mut self) {
-        self.is_unsaved = false;
+        (self.is_unsaved, self.has_leftovers) = (false, false);
     }
 
     /// See [`ControlState::first_listing`].
@@ -163,7 +170,7 @@ impl Records {
 
     /// The topic is not copied.
     pub(super) fn forget_start(&mut self, name: &TopicPlan) {
-        self.is_unsaved |= self.state.starts.remove(&pair(name)).is_some();
+        self.has_leftovers |= self.state.starts.remove(&pair(name)).is_some();
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {

@@ -189,3 +189,22 @@ fn no_feed_starts_while_the_outcome_of_its_mark_is_unknown() {
     fleet.run(61, 0);
     assert_eq!((fleet.topic(1, "x").groups.len(), fleet.content(1)), (1, vec![("x", 1)]));
 }
+
+#[test]
+fn a_skipped_copy_costs_no_write_of_its_own() {
+    let mut fleet = Fleet::default();
+    fleet.create(0, "x", 1);
+    fleet.start([0, 1], None);
+    fleet.run(1, 0);
+    fleet.daemons.clear();
+    // The first sight is saved before the origin is looked up.
+    fleet.fault = Some(|it| matches!(it, Call::Groups { .. }).then_some(Err(Failure::TimedOut)));
+    fleet.start([1, 0], Some("west."));
+    fleet.run(1, 0);
+    fleet.daemons[0].machine.records().handle_saved();
+    fleet.fault = None;
+    fleet.run(20, 0);
+    assert_eq!(fleet.reasons(0), ["copy_skipped"]);
+    let records = fleet.daemons[0].machine.records();
+    assert!(!records.is_urgent() && records.unsaved().is_some_and(ControlState::is_empty));
+}
