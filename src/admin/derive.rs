@@ -15,7 +15,7 @@ use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
 use crate::status::lag::LagFigures;
-use crate::status::{Condition, Status};
+use crate::status::{Condition, Status, reason};
 use crate::time::{Millis, Now};
 
 /// Changes of status kept per feed and per source.
@@ -295,7 +295,15 @@ impl SourceList {
 /// Whether every configured topic of a mirror has feeds. Otherwise its lag leaves a topic out.
 fn has_all_topics(source: &SourceOverview) -> bool {
     let topics = source.feeds.iter().map(|it| (&it.snapshot.upstream, &it.snapshot.downstream));
-    topics.collect::<BTreeSet<_>>().len() >= source.info.topics
+    let topics: BTreeSet<_> = topics.collect();
+    let copied: BTreeSet<_> = topics.iter().map(|(upstream, _)| *upstream).collect();
+    // A topic that a pattern matches is known only by its feeds or by a finding.
+    let lacks_a_topic = |finding: &SourceFinding| match &finding.topic {
+        _ if matches!(finding.condition.status, Status::Running | Status::Stopped) => false,
+        Some(topic) => !copied.contains(topic),
+        None => finding.condition.reason == reason::TOO_MANY_TOPICS.code,
+    };
+    topics.len() >= source.info.topics && !source.findings.iter().any(lacks_a_topic)
 }
 
 /// The condition of a source before its first report.
@@ -416,6 +424,20 @@ mod tests {
         assert_eq!(as_of(1, [Some(7), Some(5)]), Some(5));
         assert_eq!(as_of(1, [None, Some(5)]), None);
         assert_eq!(as_of(2, [Some(7), Some(5)]), None, "a topic has no feeds yet");
+    }
+
+    #[test]
+    fn a_discovered_topic_without_feeds_makes_a_zero_lag_unknown() {
+        let is_zero = |topic, reason| {
+            let feed = running("orders", 0, 0);
+            let mut status = ShardStatus::from(shard(0, 1, vec![feed.clone()]));
+            status.lags.insert(feed.id, LagFigures::CAUGHT_UP);
+            let mut deriver = super::Deriver::new(Daemon::from(&info(1, &["orders"])));
+            let view = deriver.derive(at(1), vec![status], vec![finding("orders", topic, reason)]);
+            view.sources[0].lag == LagFigures::CAUGHT_UP
+        };
+        assert!(is_zero(Some("events"), "create_refused") && is_zero(None, "not_accepted"));
+        assert!(!is_zero(Some("audit"), "create_refused") && !is_zero(None, "too_many_topics"));
     }
 
     #[test]

@@ -17,7 +17,8 @@ use crate::shard::driver::link::Link;
 use crate::shard::event::{Failure, RequestError};
 use crate::shard::pipeline::conns::look_up;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
-use crate::status::Status;
+use crate::status::lag::LagFigures;
+use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The least time between two lookups of a topic.
@@ -62,7 +63,13 @@ impl Backlogs {
         let (shard, report) = (status.shard.shard, self.reports + 1);
         self.reports = report;
         self.due.retain(|(_, of, _)| *of != shard);
-        for feed in status.shard.feeds.iter().filter(|it| it.knows_end && *it.source == *source) {
+        for feed in status.shard.feeds.iter().filter(|it| *it.source == *source) {
+            if !feed.knows_end {
+                // A topic that was deleted before the start never shows an end.
+                let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
+                status.lags.extend(is_deleted.then_some((feed.id, LagFigures::CAUGHT_UP)));
+                continue;
+            }
             let tracked = self.feeds.entry(feed.id).or_default();
             if tracked.epoch != feed.epoch {
                 *tracked = Tracked::default();
@@ -127,10 +134,14 @@ impl Backlogs {
 }
 
 fn sample_of(feed: &FeedSnapshot) -> Sample {
+    // Upstream then shows another log than the feed's, or none, so the known end says nothing.
+    let is_lost = [reason::HISTORY_CHANGED, reason::WAITING_UPSTREAM, reason::UPSTREAM_BEHIND]
+        .iter()
+        .any(|it| it.code == feed.condition.reason);
     Sample {
         position: feed.position,
         end: feed.upstream_end,
-        is_current: feed.upstream_node.is_some(),
+        is_current: feed.upstream_node.is_some() && !is_lost,
         is_running: feed.condition.status == Status::Running,
     }
 }

@@ -77,3 +77,18 @@ fn every_one_of_many_topics_shows_its_headroom_after_a_restart_without_a_destina
     assert!(!metrics.contains("tidegate_mirror_catch_up_eta_seconds{"));
     daemon.kill();
 }
+
+#[test]
+fn the_lag_of_a_replaced_topic_is_unknown_and_not_zero() {
+    let rig = Rig::new(&Pair::start(), 1);
+    rig.write(0, 0..20);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    totals(&daemon, "no lag", |it| age(it) == Some(0.0));
+    rig.pair.up.delete_topic(&rig.topic);
+    rig.pair.up.create_topic(&rig.topic, 1);
+    rig.write(0, 0..5);
+    rig.reason(&mut daemon, 0, "history_changed");
+    totals(&daemon, "an unknown lag", |it| age(it).is_none());
+    daemon.stop();
+}

@@ -154,6 +154,8 @@ fn a_deletion_is_reported_and_neither_propagated_nor_undone() {
     let mut daemon = it.rig.start();
     let feed = daemon.wait_for_reason(limit(), &gone, 0, "upstream_deleted");
     it.wait_caught_up();
+    let has_no_lag = || when(source(&daemon, "mirror")?["totals"]["lag_seconds"] == 0.0);
+    eventually(limit(), "a lag of zero beside the deleted topic", has_no_lag);
     let daemon = Advice::of(&feed).follow(&it.rig.home, Some(daemon), None).expect("a daemon");
     it.write(&kept, 10..20);
     it.assert_copied(&kept, &kept);
