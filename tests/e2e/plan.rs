@@ -134,6 +134,8 @@ fn a_plan_counts_from_the_start_or_the_saved_position_and_skips_a_copy() {
     Groups::at(&pair.up.address()).create(&copy, &mark);
     let totals = plan(&home, &all_of(&pair, stream), 0)["totals"].clone();
     assert!(totals["skipped"] == 1 && totals["topics"] == 1, "{totals}");
+    Groups::at(&pair.up.address()).create(&topic, &mark);
+    assert_eq!(plan(&home, &config, 1)["totals"]["refused"], 1, "a listed copy stops with echo");
     pair.up.delete_stream(&topic.stream);
     pair.down.delete_stream(&topic.stream);
 }

@@ -87,7 +87,7 @@ pub(in crate::cli) async fn ask(
     }
     let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
     let control = files.control(&plan.key).without_superseded(&saved);
-    let preview = Preview::new(plan, &options, &control);
+    let mut preview = Preview::new(plan, &options, &saved, &control);
     let by_topic = judge::by_topic(&saved);
     let facts = Facts { plan, survey: &survey, control: &control, running };
     let (mut topics, mut up) = (Vec::new(), Link::new(plan.from.clone(), resolver));
@@ -180,7 +180,7 @@ impl<'a> Facts<'a> {
             key: it.key,
             upstream: it.readable(&it.upstream),
             destination: it.readable(&it.destination),
-            changed: syncs && it.is_updatable() && problem.is_none(),
+            changed: syncs && it.may_follow(self.plan) && problem.is_none(),
         };
         let options = found.iter().map(option).collect();
         let name = name.clone();

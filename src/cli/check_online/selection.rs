@@ -81,7 +81,13 @@ impl Selected {
             match returning(&topic, index >= listed, up, down).await? {
                 Some(origin) => {
                     let why = format!("is a copy of {origin} of cluster {}", self.plan.to.key);
-                    self.skipped.push((topic.upstream, why));
+                    let upstream = topic.upstream;
+                    if index < listed {
+                        let why = format!("it {why}, so it stops with echo");
+                        self.refused.push(Refusal { upstream, reason: reason::ECHO, why });
+                    } else {
+                        self.skipped.push((upstream, why));
+                    }
                 }
                 None => copied.push(topic),
             }
@@ -93,7 +99,8 @@ impl Selected {
     /// The upstream topics whose saved positions are not in use, for a reason that is reported.
     pub(super) fn unused(&self) -> BTreeSet<&TopicName> {
         let deleted = self.deleted.iter().map(|it| &it.upstream);
-        deleted.chain(self.skipped.iter().map(|(name, _)| name)).collect()
+        let refused = self.refused.iter().map(|it| &it.upstream);
+        deleted.chain(refused).chain(self.skipped.iter().map(|(name, _)| name)).collect()
     }
 
     /// What `check` says about the patterns. `listed` is the plan before their expansion.
@@ -120,10 +127,7 @@ impl Selected {
         let mut findings = vec![Finding { class, ..Finding::note(&source, seen) }];
         findings.extend(self.refused.iter().map(|it| Finding {
             class: Class::Other,
-            expected: match it.reason.code == reason::TOO_MANY_TOPICS.code {
-                true => "at most max_topics matching topics".to_owned(),
-                false => "a valid name of the copy that no other topic has".to_owned(),
-            },
+            expected: expected(it).to_owned(),
             advice: Names::default().with("topic", &it.upstream).fill(it.reason.advice),
             ..about(&it.upstream, &format!("is not copied: {}", it.why))
         }));
@@ -133,6 +137,14 @@ impl Selected {
         let gone = "was deleted upstream; its copy and its position are kept";
         findings.extend(self.deleted.iter().map(|it| about(&it.upstream, gone)));
         findings
+    }
+}
+
+fn expected(refusal: &Refusal) -> &'static str {
+    match refusal.reason.code {
+        code if code == reason::TOO_MANY_TOPICS.code => "at most max_topics matching topics",
+        code if code == reason::ECHO.code => "a topic that is not a copy of its destination",
+        _ => "a valid name of the copy that no other topic has",
     }
 }
 

@@ -69,7 +69,7 @@ struct Discovered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub upstream: TopicName,
-    /// `topic_refused` or `too_many_topics`.
+    /// `topic_refused` or `too_many_topics`; in a plan also `echo`.
     pub reason: Reason,
     pub why: String,
 }

@@ -1,11 +1,13 @@
-//! Where a daemon that starts now would begin each partition.
+//! Where a daemon that starts now would begin each partition, by the provisioner's own rules.
 
 use std::collections::BTreeMap;
 
+use super::records::Records;
+use super::start_time::micros;
 use super::topic::Topic;
 use crate::commit::policy::Backoff;
-use crate::config::{InitialOffset, MirrorOptions, MirrorPlan, TopicPlan};
-use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
+use crate::iggy_wire::TopicInfo;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::time::{Now, UnixMicros};
@@ -17,60 +19,53 @@ pub(crate) enum Start {
     Time(UnixMicros),
 }
 
-pub(crate) struct Preview<'a> {
-    plan: &'a MirrorPlan,
-    control: &'a ControlState,
+pub(crate) struct Preview {
+    records: Records,
+    backoff: Backoff,
     start_time: Option<UnixMicros>,
-    /// A saved start that followed from another `initial_offset` is fixed again.
-    setting: String,
 }
 
-impl<'a> Preview<'a> {
+impl Preview {
     pub fn new(
-        plan: &'a MirrorPlan,
+        plan: &MirrorPlan,
         options: &MirrorOptions,
-        control: &'a ControlState,
-    ) -> Preview<'a> {
-        let micros = |nanos: i64| UnixMicros(u64::try_from(nanos).unwrap_or(0).div_ceil(1000));
-        let setting = match (options.start_time, plan.initial_offset) {
-            (Some(time), _) => time.to_string(),
-            (None, InitialOffset::Earliest) => "earliest".to_owned(),
-            (None, InitialOffset::Latest) => "latest".to_owned(),
-            (None, InitialOffset::At(offset)) => offset.to_string(),
-        };
-        Preview { plan, control, start_time: options.start_time.map(|it| micros(it.0)), setting }
+        saved: &[FeedState],
+        control: &ControlState,
+    ) -> Preview {
+        Preview {
+            records: Records::new(control, saved, plan.initial_offset, options.start_time),
+            backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
+            start_time: options.start_time.map(micros),
+        }
     }
 
     /// The start of each partition of a topic that has these entries and this upstream.
     pub fn starts(
-        &self,
+        &mut self,
         name: &TopicPlan,
         is_discovered: bool,
         entries: &[&FeedState],
         info: &TopicInfo,
     ) -> BTreeMap<u32, Start> {
-        let backoff = Backoff::new(self.plan.retry_interval, self.plan.max_retry_interval);
-        let mut topic = Topic::new(name.clone(), 0, backoff, Now::default());
+        let (records, now) = (&mut self.records, Now::default());
+        let mut topic = Topic::new(name.clone(), 0, self.backoff.clone(), now);
         entries.iter().for_each(|entry| topic.resume(entry));
-        let known = self.control.starts.get(&(name.upstream.clone(), name.downstream.clone()));
-        known.into_iter().for_each(|start| topic.recall(start));
-        let first_listing = self.control.first_listing().filter(|_| is_discovered).map(UnixMicros);
+        records.start_of(name).into_iter().for_each(|start| topic.recall(start));
+        let first_listing = records.first_listing().filter(|_| is_discovered);
         topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
+        if let Some(seen_at) = records.take_replaced(name, info.created_at)
+            && entries.is_empty()
+        {
+            topic.forget_first_sight(seen_at);
+        }
         topic.found_upstream(info);
-        let initial = |row: &PartitionInfo| match (self.start_time, self.plan.initial_offset) {
-            _ if row.id >= topic.first_count() => Start::Offset(0),
-            (Some(time), _) => Start::Time(time),
-            (None, InitialOffset::Earliest) => Start::Offset(0),
-            (None, InitialOffset::Latest) => Start::Offset(row.end()),
-            (None, InitialOffset::At(offset)) => Start::Offset(offset),
-        };
-        let mut starts: BTreeMap<_, _> =
-            info.partitions.iter().map(|it| (it.id, initial(it))).collect();
-        // An imported start belongs to the topic that is seen first.
-        let known =
-            known.filter(|it| it.found.is_some_and(|(at, _)| at == info.created_at || at == 0));
-        let known = known.filter(|it| it.is_imported() || it.initial_offset == self.setting);
-        let fixed = known.into_iter().flat_map(|start| &start.offsets);
+        records.handle_found(&topic, info, now.wall);
+        let timed = self
+            .start_time
+            .into_iter()
+            .flat_map(|time| info.partitions.iter().map(move |row| (row.id, Start::Time(time))));
+        let mut starts: BTreeMap<u32, Start> = timed.collect();
+        let fixed = records.start_of(name).into_iter().flat_map(|start| &start.offsets);
         starts.extend(fixed.map(|(partition, offset)| (*partition, Start::Offset(*offset))));
         starts.extend(entries.iter().map(|it| (it.partition, Start::Offset(it.position))));
         starts
