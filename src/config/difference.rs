@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Config, RoutedPlan};
-use crate::batch::SourceKey;
+use super::{Config, RoutedPlan, RoutingPlan};
+use crate::batch::{SourceKey, TopicName};
 
 /// The tables that only a start applies.
 const FIXED_TABLES: [&str; 2] = ["daemon", "admin"];
@@ -56,21 +56,38 @@ impl Difference {
     }
 }
 
-/// A key that is written as before and leads to something else: a mapping, or a password file.
+/// A key that is written as before and leads to something else: a mapping, or a password file. Or
+/// the key of a mirror that takes or gives up a topic to which the source can route.
 fn indirect(old: &Config, new: &Config, source: &SourceKey) -> Option<String> {
+    let mut mirrors = old.mirrors.iter().chain(&new.mirrors);
     let is_it = |plan: &&RoutedPlan| plan.delivery.key == *source;
     let (old, new) = (old.routed.iter().find(is_it)?, new.routed.iter().find(is_it)?);
     let [before, after] = [old, new].map(|plan| plan.delivery.route().map(|it| &it.mapping));
     if before != after {
         return Some(format!("sources.{source}.transforms.route.mapping_url"));
     }
+    if let Some(topic) = contested(&old.delivery.routing, &new.delivery.routing) {
+        let mirror = mirrors.find(|it| it.topics.iter().any(|it| it.downstream == *topic));
+        return Some(format!("sources.{}.include", mirror.map_or(source, |it| &it.key)));
+    }
     (old.postgres() != new.postgres()).then(|| format!("sources.{source}.connection"))
+}
+
+/// A topic that a column can name, and that only one of two equally written routings refuses
+/// because a mirror writes it. A configuration that names such a topic itself is invalid.
+fn contested<'a>(old: &'a RoutingPlan, new: &'a RoutingPlan) -> Option<&'a TopicName> {
+    let default = new.default.as_ref()?;
+    let mut mirrored = old.admission.mirrored.iter().chain(&new.admission.mirrored);
+    mirrored.find(|TopicName { stream, topic }| {
+        (new.stream_column.is_some() || *stream == default.stream)
+            && (new.topic_column.is_some() || *topic == default.topic)
+            && old.admission.admits(stream, topic) != new.admission.admits(stream, topic)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::TopicName;
     use crate::config::{SecretError, Secrets, Transform};
 
     const FILE: &str = r#"
@@ -177,6 +194,29 @@ mapping = { one = { stream = "r", topic = "one" } }
             }
         }
         assert_eq!(to(&fetched), "copy2: [sources.copy2.transforms.route.mapping_url]");
+    }
+
+    #[test]
+    fn a_source_that_can_route_to_a_topic_restarts_when_a_mirror_takes_or_leaves_it() {
+        let capture = "[sources.rows]\nkind = \"postgres_cdc\"\nto = \"b\"\ntables = [\"t\"]\n\
+                       connection = \"postgres://u:p@h/d\"\n[sources.rows.routing]\n\
+                       topic_column = \"c\"\ndefault_stream = \"rows\"\ndefault_topic = \"d\"\n\
+                       [sources.rows.routing.admission]\nmode = \"denylist\"\n\
+                       denylist = [{ stream = \"rows\", topic = \"denied\" }]\n";
+        let without = parse(&format!("{FILE}{capture}"), "one");
+        for (stream, topic, expected) in [
+            ("rows", "t", "rows: [sources.late.include]"),
+            ("rows", "denied", ""),
+            ("other", "t", ""),
+        ] {
+            let mirror = format!(
+                "[sources.late]\nkind = \"iggy\"\nfrom = \"a\"\nto = \"b\"\n\
+                 include = [{{ stream = {stream:?}, topic = {topic:?} }}]\n"
+            );
+            let with = parse(&format!("{FILE}{capture}{mirror}"), "one");
+            assert_eq!(changed(&Difference::between(&without, &with)), expected);
+            assert_eq!(changed(&Difference::between(&with, &without)), expected);
+        }
     }
 
     #[test]
