@@ -205,7 +205,7 @@ impl<'a> Comparison<'a> {
                 pair(self.cursor, self.span.downstream(self.cursor)),
                 self.count.min(self.block_end - self.cursor),
             ),
-            Stage::Boundary => (pair(self.span.to, self.span.downstream(self.span.to)), 1),
+            Stage::Boundary => (pair(self.after_gaps(), self.span.downstream(self.span.to)), 1),
             Stage::Unsaved { upstream } => (pair(upstream, self.ends.1 - 1), 1),
             Stage::Done => return None,
         };
@@ -372,6 +372,18 @@ impl<'a> Comparison<'a> {
         }
         self.span = next;
         self.enter_span();
+    }
+
+    /// The first offset after the span that no gap record covers, or else the next span's first. A
+    /// message that the mirror has skipped may be unreadable.
+    fn after_gaps(&self) -> u64 {
+        let (mut at, next) = (self.span.to, self.later.last().map_or(0, |span| span.from));
+        while let Some(gap) = self.entry.gaps.iter().find(|it| (it.first..=it.last).contains(&at))
+            && at < next
+        {
+            at = gap.last.saturating_add(1).min(next);
+        }
+        at
     }
 
     /// Whether a gap record covers the offset, or one that is no longer kept may have.

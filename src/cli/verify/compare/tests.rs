@@ -303,6 +303,26 @@ fn offsets_that_the_map_skips_must_be_unused_or_a_gap() {
 }
 
 #[test]
+fn a_skipped_message_is_not_read_and_its_record_excuses_no_other() {
+    let mut mirror = Mirror::of(10);
+    mirror.gap(1);
+    mirror.gap(2);
+    mirror.copy(10);
+    let mut comparison = Comparison::new(&mirror.entry, ALL).unwrap();
+    while let Some(Polls { upstream, destination, count }) = comparison.polls() {
+        if let PollFrom::Offset(from) = upstream {
+            assert!(from + u64::from(count) <= 10 || from >= 13, "{count} from {from}");
+        }
+        let (up, down) =
+            (mirror.up.poll(upstream, count, 9), mirror.down.poll(destination, count, 9));
+        comparison.handle_replies(&up, &down).unwrap();
+    }
+    assert_eq!(mirror.equal(ALL).compared, 20);
+    mirror.entry.gaps[1].last = 11;
+    assert_eq!(mirror.different(ALL), (Some(12), None, Field::MissingCopy));
+}
+
+#[test]
 fn messages_before_the_start_of_the_copy_are_counted() {
     let mut mirror = Mirror::new();
     mirror.write(20);
