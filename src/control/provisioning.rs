@@ -24,7 +24,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
-use crate::shard::event::FromControl;
+use crate::shard::event::{FromControl, RequestError};
 use crate::shard::mailbox::ShardCommand;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
@@ -34,6 +34,9 @@ use crate::statefile::{SourceState, format};
 use crate::time::{Millis, Now, UnixMicros};
 
 const LOGOUT_GRACE: Duration = Duration::from_secs(2);
+/// How long a task of an ending source waits for a reply. A reload waits for these tasks, and keeps
+/// its other sources stopped meanwhile.
+pub(super) const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 /// One source on the control thread.
 pub(crate) struct Source {
@@ -240,19 +243,18 @@ pub(crate) async fn run(
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
     while !source.ending.is_set() {
-        if backlog::measure(&source.backlogs, &mut upstream, control.clock.now().mono).await {
+        let measure = backlog::measure(&source.backlogs, &mut upstream, control.clock.now().mono);
+        // A step after the end could add a feed to a shard that has removed the source.
+        let Some(has_more) = source.ending.unless(REPLY_GRACE, measure).await else { break };
+        if has_more {
             source.poke();
         }
         source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
         match step(&control, &source, saved.generation) {
             NextCall::Ask { side, call } => {
                 let link = if side == Side::Upstream { &mut upstream } else { &mut downstream };
-                let answer = match &call {
-                    Call::Plain(request) => {
-                        link.ask_within(request, reply_limit(request)).await.map(Answer::Plain)
-                    }
-                    call => link.call(call).await,
-                };
+                let answer = source.ending.within(REPLY_GRACE, ask(link, &call)).await;
+                let Some(answer) = answer else { break };
                 source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
                 if let Some(machine) = source.machine.borrow_mut().as_mut() {
                     if machine.answer_lacks_partitions(&answer) {
@@ -269,9 +271,19 @@ pub(crate) async fn run(
             }
         }
     }
+    source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
     upstream.close().await;
     downstream.close().await;
     source.needs_logout.set(false);
+}
+
+async fn ask(link: &mut Link, call: &Call) -> Result<Answer, RequestError> {
+    match call {
+        Call::Plain(request) => {
+            link.ask_within(request, reply_limit(request)).await.map(Answer::Plain)
+        }
+        call => link.call(call).await,
+    }
 }
 
 /// Waits, for at most [`LOGOUT_GRACE`], until the tasks of a drained daemon have logged out.

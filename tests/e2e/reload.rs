@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidegate::batch::TopicName;
@@ -280,7 +281,33 @@ fn a_source_that_cannot_drain_is_stopped_at_the_timeout_and_stays_exact() {
     ready(&daemon);
     drop(writer);
     rig.assert_exact(&topic);
-    daemon.stop();
+    // On a slow machine an orderly stop may take longer than this `drain_timeout`.
+    daemon.kill();
+}
+
+#[test]
+fn a_reload_does_not_wait_for_a_server_that_owes_the_mirror_a_reply() {
+    let Some(brokers) = Loopbacks::start("reload") else { return };
+    let rig = Rig::new(&brokers.pair);
+    let topic = rig.topic();
+    let often = "discovery_interval = \"100ms\"\nsync_consumer_offsets = true\n\
+                 consumer_offsets_interval = \"100ms\"\n";
+    rig.write(&[&mirror("copy", "down", &topic), often]);
+    rig.edit("\"30s\"", "\"1s\"");
+    rig.edit("[clusters.up]", "[clusters.up]\nrequest_timeout = \"1h\"");
+    let daemon = Daemon::start_written(&rig.home, &[]);
+    ready(&daemon);
+    brokers.up.pause();
+    // Time for a lookup and a round of the offset sync to begin.
+    std::thread::sleep(Duration::from_millis(500));
+    rig.edit("\"20ms\"", "\"30ms\"");
+    hang_up(&daemon);
+    eventually(limit(), "the end of the reload", || {
+        when(daemon.status()?["daemon"]["last_reload"]["restarted"]["copy"].is_array())
+    });
+    brokers.up.resume();
+    ready(&daemon);
+    daemon.kill();
 }
 
 #[test]

@@ -55,8 +55,11 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provisionin
         let next = sync.rounds.borrow_mut().poll_next(now, &sync.copies.borrow(), rests);
         match next {
             Next::Call(side, call) => {
-                let ending = send(side, &call, &mut upstream, &mut destination).await;
+                let sent = send(side, &call, &mut upstream, &mut destination);
+                let ending = source.ending.within(provisioning::REPLY_GRACE, sent).await;
                 sync.needs_logout.set(upstream.needs_logout() || destination.needs_logout());
+                // A membership ends with the connection.
+                let Some(ending) = ending else { break };
                 sync.rounds.borrow_mut().handle_ending(ending);
             }
             Next::Sleep(time) => source.ending.wait(time).await,

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::pin::pin;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -71,5 +72,49 @@ impl Latch {
             Poll::Pending
         });
         let _ = monoio::time::timeout(timeout, set).await;
+    }
+
+    /// Runs `work`, and drops it if it has not ended `grace` after the flag was set.
+    pub async fn within<T>(&self, grace: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let overdue = async {
+            while !self.is_set() {
+                self.wait(Duration::from_secs(3600)).await;
+            }
+            monoio::time::sleep(grace).await;
+        };
+        let (mut work, mut overdue) = (pin!(work), pin!(overdue));
+        poll_fn(|cx| match work.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => overdue.as_mut().poll(cx).map(|()| None),
+        })
+        .await
+    }
+
+    /// Like [`Latch::within`], but there is an output only if the flag is still not set.
+    pub async fn unless<T>(&self, grace: Duration, work: impl Future<Output = T>) -> Option<T> {
+        self.within(grace, work).await.filter(|_| !self.is_set())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::driver::runtime::{IoDriver, Runtimes};
+
+    #[test]
+    fn work_is_given_up_after_the_grace_and_its_output_is_withheld_once_the_flag_is_set() {
+        let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().unwrap();
+        runtime.block_on(async {
+            let (latch, long) = (Latch::default(), Duration::from_secs(3600));
+            let pause = || monoio::time::sleep(Duration::from_millis(5));
+            assert_eq!(latch.unless(Duration::ZERO, pause()).await, Some(()));
+            let sets = async {
+                pause().await;
+                latch.set();
+            };
+            assert_eq!(latch.unless(long, sets).await, None);
+            assert_eq!(latch.within(long, pause()).await, Some(()));
+            assert_eq!(latch.within(Duration::ZERO, std::future::pending::<()>()).await, None);
+        });
     }
 }
