@@ -19,7 +19,7 @@ use crate::shard::snapshot::{
 };
 use crate::status::Condition;
 use crate::status::advice::{Advisor, Names};
-use crate::status::lag::LagFigures;
+use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
@@ -182,6 +182,7 @@ pub(crate) struct SourceOverview {
     /// The lag of a mirror, and of each of its `feeds` in their order.
     pub lag: LagFigures,
     pub feed_lags: Vec<LagFigures>,
+    pub unstarted: UnstartedLag,
     pub totals: Totals,
     /// The latest changes, oldest first.
     pub history: Vec<Change>,
@@ -214,12 +215,14 @@ impl SourceOverview {
         self.info.advisor.fill(self.condition.advice, &names)
     }
 
-    /// The lag summed over the mirror feeds that know theirs; `None` if none does.
+    /// The lag summed over the partitions that know theirs. A zero needs all of them.
     pub fn lag_messages(&self) -> Option<u64> {
-        let sum = self.feeds.iter().filter_map(FeedView::lag_messages).reduce(u64::saturating_add);
+        let feeds = self.feeds.iter().filter_map(FeedView::lag_messages);
+        let sum = feeds.chain(self.unstarted.messages).reduce(u64::saturating_add);
         let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.snapshot.status.lag_messages));
         // Patterns may match nothing, or only deleted topics.
-        sum.or(self.lag_as_of.filter(|_| self.info.kind == MIRROR).map(|_| 0))
+        let sum = sum.or(self.lag_as_of.filter(|_| self.info.kind == MIRROR).map(|_| 0));
+        sum.filter(|sum| *sum > 0 || !self.unstarted.is_partial)
     }
 }
 

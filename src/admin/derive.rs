@@ -14,7 +14,7 @@ use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
-use crate::status::lag::LagFigures;
+use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Condition, Status, reason};
 use crate::time::{Millis, Now};
 
@@ -88,7 +88,11 @@ impl Deriver {
         let mut all_offsets = Vec::new();
         let mut all_lag_times = LagTimes::default();
         let mut all_lags = HashMap::new();
-        for ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags } in statuses {
+        let mut all_unstarted = Vec::new();
+        for status in statuses {
+            let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, unstarted } =
+                status;
+            all_unstarted.extend(unstarted);
             all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             all_offsets.extend(offsets.figures);
@@ -117,7 +121,15 @@ impl Deriver {
             source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
             let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
             source.feed_lags = lags.map(Option::unwrap_or_default).collect();
-            source.lag = LagFigures::total(&source.feed_lags, is_complete);
+            let unstarted = all_unstarted.iter().filter(|(key, _)| *key == source.info.key);
+            let latest = unstarted.map(|(_, it)| *it).max_by_key(|(at, _)| *at);
+            source.unstarted = latest.unwrap_or_default().1;
+            let mut feeds = source.feeds.iter().zip(&source.feed_lags);
+            source.unstarted.is_partial |=
+                feeds.any(|(it, lag)| !it.snapshot.knows_end && lag.age.is_none());
+            let parts: Vec<_> =
+                source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
+            source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
         }
         Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
     }
@@ -270,6 +282,7 @@ impl SourceList {
             lag_as_of: None,
             lag: LagFigures::default(),
             feed_lags: Vec::new(),
+            unstarted: UnstartedLag::default(),
             totals: Totals::default(),
             history: Vec::new(),
         });

@@ -139,7 +139,8 @@ impl Exposition {
         out.gauge("tidegate_mirror_lag_messages", help, lag)?;
         let largest = self.mirrors().filter_map(|source| {
             let feeds = source.feeds.iter().filter_map(FeedView::lag_messages);
-            Some((of_source(source), feeds.max()?))
+            let largest = feeds.chain(source.unstarted.largest).max();
+            Some((of_source(source), source.lag_messages().and(largest)?))
         });
         let help = "Largest lag of a single feed";
         out.gauge("tidegate_mirror_lag_messages_max", help, largest)?;

@@ -256,6 +256,7 @@ impl From<&View> for Overview {
                 routed,
                 lag_as_of: None,
                 lag: Default::default(),
+                unstarted: Default::default(),
                 feed_lags: Default::default(),
                 totals,
                 history,

@@ -69,6 +69,6 @@ impl From<ShardSnapshot> for ShardStatus {
     fn from(mut shard: ShardSnapshot) -> ShardStatus {
         let routed = shard.captures.drain(..).map(RoutedSnapshot::from).collect();
         let (offsets, lag_times, lags) = Default::default();
-        ShardStatus { shard, offsets, routed, lag_times, lags }
+        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted: Default::default() }
     }
 }

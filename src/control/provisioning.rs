@@ -169,7 +169,9 @@ impl Source {
     pub(super) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
-        if self.backlogs.borrow_mut().handle_status(control.clock.now(), &self.plan.key, status) {
+        let (now, mut backlogs) = (control.clock.now(), self.backlogs.borrow_mut());
+        let mut unstarted = backlogs.handle_unstarted(now, machine.unstarted());
+        if backlogs.handle_status(now, &self.plan.key, status) {
             self.poke();
         }
         let mut feeds = self.feeds.borrow_mut();
@@ -177,6 +179,8 @@ impl Source {
             machine.records().handle_feed(feed);
             feeds.handle_report(feed.id);
         }
+        unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
+        status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
         self.save_records(control, machine);
         self.offsets.iter().for_each(|it| it.handle_status(&self.plan.key, status));
         if !self.ending.is_set() {

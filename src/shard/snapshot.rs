@@ -19,10 +19,11 @@ pub use crate::statefile::LsnGap;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{self, Advisor, Names};
-use crate::status::lag::LagFigures;
+use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
 use crate::status::reason;
 pub use crate::status::{Condition, Status};
+use crate::time::Millis;
 
 /// One shard at one moment, with every kind of feed.
 #[derive(Clone, Debug)]
@@ -34,6 +35,8 @@ pub(crate) struct ShardStatus {
     pub lag_times: LagTimes,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
     pub lags: HashMap<FeedId, LagFigures>,
+    /// The same for each mirror's partitions without feeds. The latest of all reports counts.
+    pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
 }
 
 /// What a report carries for and about the sync of consumer offsets.

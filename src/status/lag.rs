@@ -17,6 +17,17 @@ pub(crate) struct LagFigures {
     pub headroom: Option<Duration>,
 }
 
+/// The lag of a source's partitions that upstream has shown and that have no feeds yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UnstartedLag {
+    /// The sum and the largest part. `None` if no such partition is known.
+    pub messages: Option<u64>,
+    pub largest: Option<u64>,
+    pub figures: Option<LagFigures>,
+    /// Some partition counts neither here nor as a feed, so a zero lag is unknown.
+    pub is_partial: bool,
+}
+
 impl LagFigures {
     pub const CAUGHT_UP: LagFigures = LagFigures {
         age: Some(Duration::ZERO),

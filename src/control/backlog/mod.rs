@@ -5,19 +5,22 @@
 //! reads one message if its age is unknown. A mirror that is caught up causes no request.
 
 mod estimate;
+mod unstarted;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
 
 use self::estimate::{Backlog, Oldest, Retention, Sample, mean};
+use self::unstarted::UnstartedBacklogs;
+use super::provision::Unstarted;
 use crate::batch::{FeedId, TopicName};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::driver::link::Link;
 use crate::shard::event::{Failure, RequestError};
 use crate::shard::pipeline::conns::look_up;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
-use crate::status::lag::LagFigures;
+use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -29,11 +32,19 @@ const READ_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_PROBES: usize = 64;
 /// A larger message is not read, and its age is then a lower bound.
 const REPLY_LIMIT: u32 = 8 << 20;
+/// Stands for the shard of a partition that has no feed.
+const NO_SHARD: u16 = u16::MAX;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Probe {
     Topic(TopicName),
-    Oldest { feed: FeedId, topic: TopicName, partition: u32, position: u64 },
+    /// `feed` is `None` for a partition that has none yet.
+    Oldest {
+        feed: Option<FeedId>,
+        topic: TopicName,
+        partition: u32,
+        position: u64,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -55,9 +66,20 @@ pub(super) struct Backlogs {
     /// The due requests of each shard's latest report, with their due times.
     due: Vec<(Millis, u16, Probe)>,
     reports: u64,
+    unstarted: UnstartedBacklogs,
 }
 
 impl Backlogs {
+    /// The lag of the partitions without feeds. [`Backlogs::handle_status`] must follow.
+    pub fn handle_unstarted<'a>(
+        &mut self,
+        now: Now,
+        topics: impl Iterator<Item = Unstarted<'a>>,
+    ) -> UnstartedLag {
+        self.due.retain(|(_, of, _)| *of != NO_SHARD);
+        self.unstarted.measure(now, topics, |at, probe| self.due.push((at, NO_SHARD, probe)))
+    }
+
     /// Adds the figures of the source's feeds to a report. Returns whether requests are due.
     pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardStatus) -> bool {
         let (shard, report) = (status.shard.shard, self.reports + 1);
@@ -90,7 +112,8 @@ impl Backlogs {
                 self.due.push((lookup_at, shard, Probe::Topic(feed.upstream.clone())));
             }
             if let Some(position) = tracked.backlog.undated().filter(|_| read_at <= now.mono) {
-                let (feed, topic, partition) = (feed.id, feed.upstream.clone(), feed.partition);
+                let (feed, topic, partition) =
+                    (Some(feed.id), feed.upstream.clone(), feed.partition);
                 self.due.push((read_at, shard, Probe::Oldest { feed, topic, partition, position }));
             }
         }
@@ -104,11 +127,13 @@ impl Backlogs {
     fn poll_probe(&mut self, now: Millis) -> Option<Probe> {
         let probe = (!self.due.is_empty()).then(|| self.due.remove(0).2)?;
         self.due.retain(|(.., other)| *other != probe);
+        self.unstarted.handle_probe(now, &probe);
         match &probe {
             Probe::Topic(name) => {
                 self.topics.entry(name.clone()).or_default().0 = now + LOOKUP_INTERVAL;
             }
-            Probe::Oldest { feed, .. } => {
+            Probe::Oldest { feed: None, .. } => {}
+            Probe::Oldest { feed: Some(feed), .. } => {
                 self.feeds.entry(*feed).and_modify(|it| it.read_at = Some(now + READ_INTERVAL));
             }
         }
@@ -118,10 +143,16 @@ impl Backlogs {
     fn handle_answer(&mut self, probe: Probe, answer: Result<Reply, RequestError>) {
         match (probe, answer) {
             (Probe::Topic(name), Ok(Reply::Topic(info))) => {
+                self.unstarted.handle_lookup(&name, info.as_ref());
                 let retention = info.as_ref().map(Retention::of).unwrap_or_default();
                 self.topics.entry(name).or_default().1 = retention;
             }
-            (Probe::Oldest { feed, position, .. }, answer) => {
+            (Probe::Oldest { feed: None, topic, partition, position }, answer) => {
+                if let Some(oldest) = oldest_of(position, answer) {
+                    self.unstarted.handle_oldest(&topic, partition, oldest);
+                }
+            }
+            (Probe::Oldest { feed: Some(feed), position, .. }, answer) => {
                 if let (Some(it), Some(oldest)) =
                     (self.feeds.get_mut(&feed), oldest_of(position, answer))
                 {

@@ -35,8 +35,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use self::checks::Checks;
-pub(crate) use self::output::NextCall;
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
+pub(crate) use self::output::{NextCall, Unstarted};
 pub(crate) use self::records::Records;
 pub(crate) use self::round::describe_failure;
 use self::round::{Rounds, into_reply};
@@ -233,6 +233,29 @@ impl Provisioner {
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
         let names = self.names.iter().enumerate().filter(|(_, it)| !self.rounds.is_skipped(it));
         names.filter(|(index, _)| !self.deleted.contains_key(index)).map(|(_, name)| name)
+    }
+
+    /// The topics to be copied in which upstream has shown partitions that have no feeds.
+    pub(crate) fn unstarted(&self) -> impl Iterator<Item = Unstarted<'_>> {
+        let is_current = self.rounds.link(Side::Upstream).condition.is_none();
+        self.topics.values().filter_map(move |topic| {
+            let info = topic.upstream.as_ref().filter(|info| {
+                topic.added.len() < info.partitions.len()
+                    && !self.rounds.is_skipped(&topic.name)
+                    && !self.deleted.contains_key(&topic.index)
+            })?;
+            let fixed = self.rounds.records.start_of(&topic.name);
+            let ids = info.partitions.iter().map(|row| row.id);
+            let ids = ids.filter(|id| !topic.added.contains(id));
+            let starts = ids.map(|id| (id, fixed.and_then(|it| it.offsets.get(&id).copied())));
+            let (name, starts) = (&topic.name.upstream, starts.collect());
+            Some(Unstarted { name, info, starts, is_current })
+        })
+    }
+
+    /// Whether upstream has yet to answer for a topic without feeds.
+    pub(crate) fn has_unseen(&self) -> bool {
+        !self.unseen.is_empty()
     }
 
     /// The number of a feed's topic for its placement, given that of the plan's first topic.

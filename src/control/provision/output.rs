@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::batch::FeedId;
+use crate::batch::{FeedId, TopicName};
 use crate::config::MirrorPlan;
-use crate::iggy_wire::Request;
 use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{Request, TopicInfo};
 use crate::shard::event::FeedSpec;
 use crate::statefile::FeedState;
 use crate::time::Millis;
@@ -38,6 +38,16 @@ pub enum Next {
 pub(crate) enum NextCall {
     Ask { side: Side, call: Call },
     Sleep(Millis),
+}
+
+/// An upstream topic with partitions that have no feeds yet.
+pub(crate) struct Unstarted<'a> {
+    pub name: &'a TopicName,
+    pub info: &'a TopicInfo,
+    /// Those partitions, each with its first offset to copy once that is fixed.
+    pub starts: Vec<(u32, Option<u64>)>,
+    /// Upstream is not known to be unreachable.
+    pub is_current: bool,
 }
 
 /// A feed to run.

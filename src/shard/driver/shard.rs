@@ -535,8 +535,14 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         self.longest = Duration::ZERO;
         let (routed, lag_times) = (self.decide.routed(now), self.decide.lag_times(now));
         let offsets = OffsetStatus { maps: self.decide.offset_maps(), figures: Vec::new() };
-        let status =
-            ShardStatus { shard: snapshot, offsets, routed, lag_times, lags: Default::default() };
+        let status = ShardStatus {
+            shard: snapshot,
+            offsets,
+            routed,
+            lag_times,
+            lags: Default::default(),
+            unstarted: Default::default(),
+        };
         let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
     }
 

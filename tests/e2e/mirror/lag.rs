@@ -4,7 +4,7 @@ use serde_json::Value;
 use tidegate::batch::TopicName;
 
 use super::{Rig, limit, loopbacks, number, ready, source, write};
-use crate::support::{Daemon, Pair, eventually};
+use crate::support::{Config, Daemon, Pair, eventually};
 
 #[track_caller]
 fn totals(daemon: &Daemon, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
@@ -91,4 +91,31 @@ fn the_lag_of_a_replaced_topic_is_unknown_and_not_zero() {
     rig.reason(&mut daemon, 0, "history_changed");
     totals(&daemon, "an unknown lag", |it| age(it).is_none());
     daemon.stop();
+}
+
+#[test]
+fn a_topic_that_is_born_while_the_destination_is_down_counts() {
+    let Some(both) = loopbacks("lag without feeds") else { return };
+    let mut rig = Rig::new(&both.pair, 1);
+    rig.config = Config::new(&both.pair).pattern(&rig.topic.stream, "*");
+    rig.write(0, 0..20);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    totals(&daemon, "no lag", |it| it["lag_messages"] == 0 && age(it) == Some(0.0));
+    both.down.stop();
+    let (born, options) = (TopicName::new(&rig.topic.stream, "born"), [("message_expiry", "1h")]);
+    both.up.create_topic_with(&born.stream, &born.topic, 2, &options).expect("a topic");
+    write(&*both.pair.up, &born, &rig.workload, 0, 0..200);
+    write(&*both.pair.up, &born, &rig.workload, 1, 0..30);
+    let shown = totals(&daemon, "the lag of the new topic", |it| {
+        it["lag_messages"] == 230 && it["retention_headroom_seconds"].is_number()
+    });
+    let sum = shown["retention_headroom_seconds"].as_f64().zip(age(&shown)).map(|(a, b)| a + b);
+    assert!(sum.is_some_and(|it| (it - 3600.0).abs() < 1.0), "{shown}");
+    assert!(number(&shown["lag_bytes"]) > 0, "{shown}");
+    let (_, metrics) = daemon.get("/metrics").expect("a reply");
+    assert!(metrics.contains("tidegate_mirror_lag_messages_max{source=\"mirror\"} 200"));
+    write(&*both.pair.up, &born, &rig.workload, 1, 30..40);
+    totals(&daemon, "its growth", |it| it["lag_messages"] == 240);
+    daemon.kill();
 }
