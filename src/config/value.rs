@@ -10,9 +10,10 @@ const LONGEST: Duration = Duration::from_secs(31_557_600);
 /// The resolution of the timers.
 const SHORTEST: Duration = Duration::from_millis(1);
 
-const DURATION_FORM: &str = "a number without a sign and a unit, such as \"1.5s\" or \"1m30s\"";
+const DURATION_FORM: &str = "a number without a sign, then a unit, such as \"1.5s\" or \"1m30s\"";
 const DURATION_RANGE: &str = "at least 1ms and at most 365d or 1y, with few decimal places";
-const SIZE_FORM: &str = "a number without a sign and a unit, such as \"8MiB\" or \"1.5 GB\"";
+const SIZE_FORM: &str = "a number without a sign, then a unit, such as \"8MiB\" or \"1.5 GB\"";
+const SIZE_ALONE: &str = "the size alone, such as \"10MB\" in place of \"10MB/s\"";
 const SIZE_RANGE: &str = "a size below 16 EiB, with few decimal places";
 const SIZE_UNITS: &str = "one of the units B, KiB, MiB, GiB, TiB, KB, MB, GB, TB";
 
@@ -59,7 +60,11 @@ fn term(number: &str, unit: &str) -> Result<Duration, &'static str> {
 /// Reads `"8MiB"`, `"1.5 gb"`, `"512M"` and plain bytes, `"4096"`. A `b` means bytes in either
 /// case, and only a unit with an `i` is a power of 1024. `"1.1KiB"` is rounded to whole bytes.
 pub(crate) fn size(text: &str) -> Result<u64, &'static str> {
-    let (number, unit, "") = split(text.trim()) else { return Err(SIZE_FORM) };
+    let (number, unit) = match split(text.trim()) {
+        (number, unit, "") => (number, unit),
+        (.., rest) if rest.starts_with('/') => return Err(SIZE_ALONE),
+        _ => return Err(SIZE_FORM),
+    };
     let unit = unit.to_lowercase();
     if unit.ends_with("bit") || unit.ends_with("bits") {
         return Err("the size in bytes, not in bits");
@@ -186,6 +191,7 @@ mod tests {
         for (texts, advice) in [
             (&["", "MiB", "-1", "NaN", "1,5GiB", "1 5MB", "1e3", "1GiB 1B"][..], "without a sign"),
             (&["8 megs", "1iB", "1ekB", "8µB"], "one of the units"),
+            (&["10MB/s", "1 MiB / sec"], "the size alone"),
             (&["8Mbit", "8 bits"], "not in bits"),
             (&["1.5", "1.5B", "0.0001KiB"], "a whole number of bytes"),
             (
