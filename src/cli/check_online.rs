@@ -25,6 +25,7 @@ use std::io;
 use std::sync::Arc;
 
 use self::selection::Selected;
+pub(super) use self::survey::answer_of;
 use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
 pub use crate::compat::paths::cli_check_online::*;

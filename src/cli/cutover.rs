@@ -12,6 +12,7 @@
 mod destination;
 mod mirror;
 mod offsets;
+mod stops;
 mod summary;
 mod survey;
 
@@ -90,6 +91,9 @@ pub(super) fn run(args: &CutoverArgs) -> Exit {
     let topics = BTreeSet::new();
     let mut cutover = Cutover { args, config: &config, source, mirror, topics, summary };
     let failure = cutover.perform().err();
+    if let Err((_, why)) = cutover.find_stops() {
+        cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
+    }
     let summary = Summary { failure, ..cutover.summary };
     report::out(&match args.json {
         true => summary.json(&args.source).to_string(),
@@ -162,6 +166,16 @@ impl Cutover<'_> {
             }
         };
         self.summary.marked = Some(marked.map_err(peer)?);
+        Ok(())
+    }
+
+    /// Records the stops, also of partitions that are not behind.
+    fn find_stops(&mut self) -> Result<(), Failure> {
+        let (files, saved) = self.read_state()?;
+        let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
+        let control = files.control(&self.source.key).without_superseded(&entries);
+        self.summary.stops.add_saved(control, &self.topics);
+        self.summary.stops.add_shown(&self.mirror.status()?.unwrap_or_default());
         Ok(())
     }
 

@@ -1,12 +1,18 @@
 //! The topics of a mirror with patterns, for commands. The daemon's own discovery decides them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::check_online::answer_of;
 use super::statedir;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 pub(crate) use crate::control::discovery::Refusal;
 use crate::control::discovery::{Destinations, Discovery, LIST_REPLY_LIMIT};
+use crate::control::provision::mark::{self, Origin};
+use crate::iggy_wire::Reply;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::link::Link;
+use crate::shard::pipeline::conns::look_up;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 use crate::time::Now;
@@ -20,6 +26,9 @@ pub(crate) struct Topics {
     pub refused: Vec<Refusal>,
     /// The discovered topics with saved state that upstream no longer has.
     pub deleted: Vec<TopicPlan>,
+    /// The matching topics that are skipped, because their messages came from the destination
+    /// cluster. A topic with a saved position is never skipped.
+    pub copies: Vec<(TopicPlan, Origin)>,
 }
 
 /// Lists upstream once, unless the source has no patterns. Fails if a list is missing.
@@ -27,8 +36,10 @@ pub(crate) async fn discover(
     config: &Config,
     plan: &MirrorPlan,
     upstream: &mut Link,
+    destination: &mut Link,
 ) -> Result<Topics, String> {
-    let mut topics = Topics { plan: plan.clone(), refused: Vec::new(), deleted: Vec::new() };
+    let (refused, deleted, copies) = Default::default();
+    let mut topics = Topics { plan: plan.clone(), refused, deleted, copies };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
     let files = statedir::read(&config.daemon.state_dir).unwrap_or_default();
     let Some((mut discovery, mut destinations)) = resume(config, plan, &files) else {
@@ -45,7 +56,17 @@ pub(crate) async fn discover(
     if let Some(why) = failure.or(discovery.problems().first().map(|(_, why)| why)) {
         return Err(format!("cluster {}: {why}", plan.from.key));
     }
+    let own = files.usable().filter(|file| file.source == plan.key).flat_map(|file| &file.feeds);
+    let begun: BTreeSet<_> = own.map(|entry| (&entry.upstream, &entry.downstream)).collect();
     for (topic, exists) in discovery.topics() {
+        if exists && !begun.contains(&(&topic.upstream, &topic.downstream)) {
+            let origin = returning(topic, true, upstream, destination).await;
+            let unknown = |why| format!("whether {} is a copy is unknown: {why}", topic.upstream);
+            if let Some(origin) = origin.map_err(unknown)? {
+                topics.copies.push((topic.clone(), origin));
+                continue;
+            }
+        }
         let list = if exists { &mut topics.plan.topics } else { &mut topics.deleted };
         list.push(topic.clone());
     }
@@ -73,4 +94,31 @@ fn resume(
     let entries = newest_feeds(files.usable().filter(|file| file.source == plan.key));
     discovery.resume(&entries, &files.control(&plan.key), &mut destinations);
     Some((discovery, destinations))
+}
+
+/// The topic of the destination cluster that this one is marked as a copy of. For a listed topic,
+/// only its own destination counts.
+pub(super) async fn returning(
+    topic: &TopicPlan,
+    is_discovered: bool,
+    up: &mut Link,
+    down: &mut Link,
+) -> Result<Option<Origin>, String> {
+    let call =
+        Call::Groups { stream: topic.upstream.stream.clone(), topic: topic.upstream.topic.clone() };
+    let Ok(Answer::Groups(groups)) = answer_of(up.call(&call).await)? else { return Ok(None) };
+    for origin in mark::origins(groups.iter().map(|it| &*it.name)) {
+        let name = match origin.name() {
+            _ if origin.has_name(&topic.downstream) => topic.downstream.clone(),
+            _ if !is_discovered => continue,
+            Some(name) => name,
+            None => return Ok(Some(origin)),
+        };
+        if let Ok(Reply::Topic(Some(info))) = answer_of(down.ask(&look_up(&name)).await)?
+            && origin.is(&name, info.created_at)
+        {
+            return Ok(Some(origin));
+        }
+    }
+    Ok(None)
 }

@@ -178,10 +178,18 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let mut problems = Vec::new();
+    let (mut problems, mut copies) = (Vec::new(), 0);
     match discover(config, source) {
         Ok(found) => {
             all.extend(found.plan.topics);
+            for (topic, _) in &found.copies {
+                all.remove(topic);
+                copies += usize::from(is_wanted(&topic.upstream));
+            }
+            let to = &source.to.key;
+            let skipped =
+                format!("{copies} matching topics are skipped as copies from cluster {to}");
+            problems.extend((copies > 0).then_some((Exit::Ok, skipped)));
             let refused = found.refused.iter().filter(|it| is_wanted(&it.upstream));
             problems.extend(refused.map(|it| (Exit::Ok, refusal_text(it))));
         }
@@ -191,7 +199,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
     if topics.is_empty() && problems.is_empty() && wanted.is_some() {
         return None;
     }
-    if saved.is_empty() {
+    if saved.is_empty() && (copies == 0 || !topics.is_empty()) {
         let dir = config.daemon.state_dir.display();
         problems.push((
             Exit::State,
@@ -205,7 +213,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
 /// The topics that the source selects upstream now.
 pub(super) fn discover(config: &Config, source: &MirrorPlan) -> Result<topics::Topics, ReadError> {
     with_clusters(config, source, async |clusters| {
-        topics::discover(config, source, &mut clusters.up.link)
+        topics::discover(config, source, &mut clusters.up.link, &mut clusters.down.link)
             .await
             .map_err(ReadError::Unreachable)
     })

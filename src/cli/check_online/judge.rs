@@ -118,9 +118,9 @@ pub(super) fn source(
         if feed.partition == 0 {
             let subject = format!("sources.{}", source.key);
             let seen = format!(
-                "a position is saved for {} to {}, which include does not list any more; it is \
-                 kept, and counts again if the topic is listed again; `tidegate state reset` \
-                 forgets it",
+                "a position is saved for {} to {}, which the source no longer copies under these \
+                 names; it is kept, and counts again if include and the prefixes give them again; \
+                 `tidegate state reset` forgets it",
                 feed.upstream, feed.downstream
             );
             findings.push(Finding::note(subject, seen));

@@ -10,12 +10,10 @@ use crate::cli::topics::{self, Refusal, Topics};
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::discovery::LIST_REPLY_LIMIT;
-use crate::control::provision::mark::{self, Origin};
-use crate::iggy_wire::management::{Answer, Call};
+use crate::control::provision::mark::Origin;
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::Resolver;
-use crate::shard::pipeline::conns::look_up;
 use crate::status::advice::Names;
 use crate::status::reason;
 
@@ -64,8 +62,13 @@ impl Selected {
         let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
         // This comes first, so that a topic that is created meanwhile does not seem left out.
         let mut left_out = matching(&options.selection, up).await?;
-        let Topics { plan, refused, deleted } = topics::discover(config, &self.plan, up).await?;
-        let taken = plan.topics.iter().map(|it| &it.upstream);
+        let Topics { plan, refused, deleted, copies } =
+            topics::discover(config, &self.plan, up, down).await?;
+        let skipped =
+            copies.iter().map(|(topic, origin)| (topic.upstream.clone(), self.why(origin)));
+        self.skipped = skipped.collect();
+        let taken =
+            plan.topics.iter().chain(copies.iter().map(|(it, _)| it)).map(|it| &it.upstream);
         for name in taken.chain(refused.iter().map(|it| &it.upstream)) {
             left_out.remove(name);
         }
@@ -78,9 +81,9 @@ impl Selected {
         (self.refused, self.deleted) = (refused, deleted);
         let mut copied = Vec::new();
         for (index, topic) in plan.topics.into_iter().enumerate() {
-            match returning(&topic, index >= listed, up, down).await? {
+            match topics::returning(&topic, index >= listed, up, down).await? {
                 Some(origin) => {
-                    let why = format!("is a copy of {origin} of cluster {}", self.plan.to.key);
+                    let why = self.why(&origin);
                     let upstream = topic.upstream;
                     if index < listed {
                         let why = format!("it {why}, so it stops with echo");
@@ -94,6 +97,10 @@ impl Selected {
         }
         self.plan.topics = copied;
         Ok(())
+    }
+
+    fn why(&self, origin: &Origin) -> String {
+        format!("is a copy of {origin} of cluster {}", self.plan.to.key)
     }
 
     /// The upstream topics whose saved positions are not in use, for a reason that is reported.
@@ -172,31 +179,4 @@ async fn matching(selection: &Selection, up: &mut Link) -> Result<BTreeSet<Topic
         }
     }
     Ok(found)
-}
-
-/// The topic of the destination cluster that this one is marked as a copy of. For a listed topic,
-/// only its own destination counts.
-async fn returning(
-    topic: &TopicPlan,
-    is_discovered: bool,
-    up: &mut Link,
-    down: &mut Link,
-) -> Result<Option<Origin>, String> {
-    let call =
-        Call::Groups { stream: topic.upstream.stream.clone(), topic: topic.upstream.topic.clone() };
-    let Ok(Answer::Groups(groups)) = answer_of(up.call(&call).await)? else { return Ok(None) };
-    for origin in mark::origins(groups.iter().map(|it| &*it.name)) {
-        let name = match origin.name() {
-            _ if origin.has_name(&topic.downstream) => topic.downstream.clone(),
-            _ if !is_discovered => continue,
-            Some(name) => name,
-            None => return Ok(Some(origin)),
-        };
-        if let Ok(Reply::Topic(Some(info))) = answer_of(down.ask(&look_up(&name)).await)?
-            && origin.is(&name, info.created_at)
-        {
-            return Ok(Some(origin));
-        }
-    }
-    Ok(None)
 }

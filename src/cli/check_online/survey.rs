@@ -305,7 +305,7 @@ async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerEr
 }
 
 /// The cluster's reply or error status. Fails if the cluster does not respond.
-pub(super) fn answer_of<T>(
+pub(in crate::cli) fn answer_of<T>(
     result: Result<T, RequestError>,
 ) -> Result<Result<T, ServerError>, String> {
     match result {

@@ -51,7 +51,8 @@ async fn marks(down: &mut Cluster, name: &TopicName) -> Result<Vec<String>, Read
     Ok(groups.into_iter().map(|group| group.name).filter(|name| is_mark(name)).collect())
 }
 
-/// Without upstream, compares the last copy in each partition with its saved fingerprint.
+/// Without upstream, compares the last copy in each partition with its saved fingerprint, and
+/// looks for messages after it.
 pub(super) fn compare_last(config: &Config, source: &MirrorPlan, saved: &Saved) -> Verified {
     let topics = source.topics.iter().filter_map(|topic| saved.get(topic));
     let entries: Vec<&FeedState> = topics.flat_map(|entries| entries.values()).collect();
@@ -60,9 +61,7 @@ pub(super) fn compare_last(config: &Config, source: &MirrorPlan, saved: &Saved) 
     });
     let outcomes = entries.iter().zip(verdicts).map(|(entry, verdict)| {
         let verdict = verdict.unwrap_or_else(|error| Verdict::Failed(error.to_string()));
-        let mut outcome = Outcome::of_entry(entry, verdict);
-        outcome.tally.compared = u64::from(outcome.verdict == Verdict::Equal);
-        outcome
+        Outcome::of_entry(entry, verdict)
     });
     Verified { source: source.key.clone(), outcomes: outcomes.collect(), problems: Vec::new() }
 }
@@ -74,9 +73,12 @@ async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, Rea
         let why = "the destination topic was deleted or recreated".to_owned();
         return Ok(Verdict::Different(Difference::of_topic(why)));
     };
+    down.go_to(name, *partition, info.created_at).await?;
+    if let Some(surplus) = surplus(down, entry).await? {
+        return Ok(Verdict::Different(surplus));
+    }
     let place = entry.last.and_then(|last| Some((last, entry.map().downstream(last.offset)?)));
     let Some((last, at)) = place else { return Ok(Verdict::NothingToCompare) };
-    down.go_to(name, *partition, info.created_at).await?;
     let polled = down.poll(name, *partition, PollFrom::Offset(at), 1).await?;
     let records = polled.scan(Verify::FramingOnly);
     let records = records.map_err(|why| ReadError::Refused(why.to_string()))?;
@@ -86,9 +88,26 @@ async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, Rea
     let is_passed = end_of_empty_reply(&polled).max(1) > at && info.may_have_removed_any(wall());
     let copy = records.iter().flat_map(Record::messages).find(|copy| copy.offset == at);
     Ok(match copy {
-        Some(copy) if fingerprint(&copy) == last.fingerprint => Verdict::Equal,
+        Some(copy) if fingerprint(&copy) == last.fingerprint => Verdict::LastCopyIntact,
         Some(_) => differ(Field::Foreign, "has another message than the last copy"),
         None if is_passed => Verdict::NothingToCompare,
         None => differ(Field::MissingCopy, "lacks the last copy"),
     })
+}
+
+/// The messages that follow the saved copy, if there are any.
+async fn surplus(down: &mut Cluster, entry: &FeedState) -> Result<Option<Difference>, ReadError> {
+    let FeedState { downstream: name, partition, position, .. } = entry;
+    let Some(next) = entry.map().downstream(*position) else { return Ok(None) };
+    let polled = down.poll(name, *partition, PollFrom::Offset(next), 1).await?;
+    let records = polled.scan(Verify::FramingOnly);
+    let records = records.map_err(|why| ReadError::Refused(why.to_string()))?;
+    let mut offsets = records.iter().flat_map(Record::messages).map(|message| message.offset);
+    let Some(first) = offsets.find(|offset| *offset >= next) else { return Ok(None) };
+    let last = down.end(name, *partition).await?.saturating_sub(1).max(first);
+    let detail = format!(
+        "the messages up to offset {last} follow the saved copy: they are another writer's, or \
+         copies whose position was not saved"
+    );
+    Ok(Some(Difference { detail, ..Difference::foreign(first, "") }))
 }

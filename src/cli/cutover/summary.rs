@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::Failure;
 use super::offsets::Offsets;
+use super::stops::Stops;
 use super::survey::Survey;
 use crate::batch::TopicName;
 use crate::cli::Exit;
@@ -109,6 +110,7 @@ pub(super) struct Summary {
     pub is_cut_over: bool,
     /// With the exit code of a refusal, and what was seen and what to do.
     pub obstacles: BTreeMap<Obstacle, (Exit, String)>,
+    pub stops: Stops,
     pub missing: Vec<Missing>,
     /// The time up to which `missing` is complete.
     pub upstream_seen_at: Option<String>,
@@ -162,6 +164,7 @@ impl Summary {
         let mut add = |label: &str, text: &str| {
             lines.push(format!("{source}: {label}{}", text.replace('\n', "\\n")));
         };
+        self.stops.lines().for_each(|it| add("stopped: ", &it));
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
         if let Some(at) = &self.upstream_seen_at {
             let rest = if self.missing.is_empty() { "nothing" } else { "nothing else" };
@@ -194,6 +197,7 @@ impl Summary {
             "result": self.result().0,
             "dry_run": self.is_dry_run,
             "obstacles": obstacles.collect::<Vec<_>>(),
+            "stopped": self.stops.json(),
             "missing": self.missing.iter().map(Missing::json).collect::<Vec<_>>(),
             "upstream_seen_at": self.upstream_seen_at,
             "warnings": self.warnings,

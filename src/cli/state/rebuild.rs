@@ -74,7 +74,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     }
     let plan = Config::load(&args.config).map_err(Stop::Config)?;
     let (index, source) = source_of(&plan, args)?;
-    let source = &look::with_discovered(&plan, source).map_err(peer)?;
+    let source = &look::with_discovered(&plan, source, args.topic.as_deref()).map_err(peer)?;
     check_topic(source, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;

@@ -15,6 +15,8 @@ pub(in crate::cli) enum Verdict {
     /// At least one message was compared, and all are equal.
     Equal,
     NothingToCompare,
+    /// Upstream was not read. The destination ends with the last copy, by its saved fingerprint.
+    LastCopyIntact,
     /// No position is saved, and the destination has no message.
     NotStarted,
     /// No position is saved for the messages at the destination.
@@ -30,6 +32,7 @@ impl Verdict {
         match self {
             Verdict::Equal => "equal",
             Verdict::NothingToCompare => "nothing_to_compare",
+            Verdict::LastCopyIntact => "last_copy_intact",
             Verdict::NotStarted => "not_started",
             Verdict::NoState => "no_state",
             Verdict::UpstreamDeleted => "upstream_missing",
@@ -50,7 +53,7 @@ impl Verdict {
     /// `None` if the counts say everything.
     fn text(&self) -> Option<String> {
         let why = match self {
-            Verdict::Equal | Verdict::NothingToCompare => return None,
+            Verdict::Equal | Verdict::NothingToCompare | Verdict::LastCopyIntact => return None,
             Verdict::Different(it) => return Some(format!("different: {}", it.text())),
             Verdict::NotStarted => "its copy has not begun",
             Verdict::NoState => {
@@ -184,19 +187,42 @@ impl Verified {
         };
         for group in self.outcomes.chunk_by(is_same_failure) {
             let Some(text) = group[0].verdict.text() else { continue };
-            lines.push(match group.len() - 1 {
-                0 => format!("{}: {text}", group[0].name()),
-                more => format!("{} and {more} more: {text}", group[0].name()),
+            // A topic whose partitions are named does not count once more.
+            let topics = group.chunk_by(|a, b| a.topic == b.topic);
+            let named: Vec<&Outcome> = topics
+                .flat_map(|all| all.iter().filter(|it| it.partition.is_some() || all.len() == 1))
+                .collect();
+            let first = named.first().copied().unwrap_or(&group[0]).name();
+            lines.push(match named.len().saturating_sub(1) {
+                0 => format!("{first}: {text}"),
+                more => format!("{first} and {more} more: {text}"),
             });
         }
         lines.extend(self.outcomes.iter().flat_map(Outcome::records));
         lines
     }
 
+    fn intact(&self) -> usize {
+        self.outcomes.iter().filter(|it| it.verdict == Verdict::LastCopyIntact).count()
+    }
+
+    fn result(&self) -> &'static str {
+        match self.exit() {
+            Exit::Ok if self.intact() > 0 => "not_compared",
+            exit => result(exit, self.tally()),
+        }
+    }
+
     pub fn summary(&self) -> String {
-        let tally = self.tally();
+        let (tally, result) = (self.tally(), self.result().replace('_', " "));
+        if let intact @ 1.. = self.intact() {
+            return format!(
+                "{result}: upstream was not read; {intact} of {} partitions end with their last \
+                 saved copy",
+                self.outcomes.len()
+            );
+        }
         let partitions = self.outcomes.iter().filter(|it| it.tally.compared > 0).count();
-        let result = result(self.exit(), tally).replace('_', " ");
         let mut text =
             format!("{result}: {} messages compared in {partitions} partitions", tally.compared);
         for (count, what) in [
@@ -222,7 +248,7 @@ impl Verified {
         let is_skipped = self.outcomes.is_empty() && !self.problems.is_empty();
         json!({
             "source": *self.source,
-            "result": if is_skipped { "not_verified" } else { result(self.exit(), self.tally()) },
+            "result": if is_skipped { "not_verified" } else { self.result() },
             "messages": self.tally(),
             "problems": self.problems.iter().map(|(_, why)| why).collect::<Vec<_>>(),
             "partitions": self.outcomes.iter().map(Outcome::json).collect::<Vec<_>>(),

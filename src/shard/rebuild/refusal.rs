@@ -109,7 +109,9 @@ impl Refusal {
                 near.offset + 1
             ),
             Refusal::Nowhere { nearest: None, .. } => {
-                "compare both sides and name the next upstream offset to copy with --accept-tail"
+                "compare both sides and name the next upstream offset to copy with --accept-tail; \
+                 after a failover, that is the first message that clients wrote to the new \
+                 upstream, which the old mirror's source name and state_dir let `auto` find"
                     .to_owned()
             }
             Refusal::Forked { position, .. } => format!(

@@ -4,9 +4,17 @@ use serde_json::{Value, json};
 use tidegate::batch::TopicName;
 
 use super::rig::{LIMIT, Rig};
-use crate::support::{Daemon, Groups, Loopbacks, Pair, Writer, eventually, when};
+use crate::support::{Config, Daemon, Groups, Home, Loopbacks, Pair, Writer, eventually, when};
 
 const CUTOVER: [&str; 5] = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];
+
+const REBUILD: [&str; 5] = ["state", "rebuild", "--source", "mirror", "--yes"];
+
+/// Swaps `from` and `to`.
+fn turn_around(rig: &mut Rig) {
+    rig.pair = Pair { up: rig.pair.down.clone(), down: rig.pair.up.clone() };
+    rig.config = Config::new(&rig.pair).topic(&rig.topic).daemon("shards", 1);
+}
 
 fn cutover<'a>(more: &[&'a str]) -> Vec<&'a str> {
     [&CUTOVER[..], more].concat()
@@ -176,6 +184,62 @@ fn a_command_that_was_killed_is_finished_by_the_next() {
 }
 
 #[test]
+fn without_upstream_a_stop_and_foreign_messages_are_named() {
+    let Some(brokers) = Loopbacks::start("cutover of a diverged copy") else { return };
+    let rig = Rig::copied(&brokers.pair, 2, 10);
+    rig.write(&*rig.pair.down, 1, 90..93);
+    let mut daemon = rig.start();
+    daemon.wait_for_reason(LIMIT, &rig.topic, 1, "diverged");
+    brokers.up.stop();
+    let stopped = format!("stopped: {} partition 1: diverged", rig.topic);
+    let foreign = "partition 1: different: destination offset 10: the messages up to offset 12";
+    let phrases = [stopped.as_str(), foreign, "tails: different: upstream was not read; 1 of 2"];
+    rig.says(&cutover(&["--dry-run"]), 4, &phrases);
+    daemon.kill();
+    rig.says(&["verify"], 4, &["partition 0 and 1 more: not compared"]);
+    let report = rig.json(&cutover(&["--force"]), 0);
+    assert_eq!(report["stopped"][0]["reason"], "diverged", "{report}");
+    assert_eq!(report["tails"]["partitions"][0]["result"], "last_copy_intact", "{report}");
+}
+
+#[test]
+fn a_way_back_leaves_skipped_copies_out() {
+    let mut rig = Rig::new(&Pair::start(), 1, 10);
+    rig.has_pattern = true;
+    rig.mirror().stop();
+    turn_around(&mut rig);
+    rig.home = Home::new();
+    let text = rig.says(&["verify"], 0, &["1 matching topics are skipped"]);
+    assert!(!text.contains("not yet copied"), "{text}");
+    let report = rig.json(&cutover(&["--dry-run"]), 0);
+    assert_eq!((&report["missing"], &report["marked_topics"]), (&json!([]), &json!(0)));
+    rig.says(&REBUILD, 0, &["nothing was changed"]);
+    let topic = rig.topic.to_string();
+    rig.says(&[&REBUILD[..], &["--topic", &topic]].concat(), 0, &["wrote"]);
+}
+
+#[test]
+fn a_forced_cutover_is_failed_back_with_the_old_state_or_a_named_offset() {
+    let mut rig = Rig::copied(&Pair::start(), 1, 20);
+    rig.write(&*rig.pair.up, 0, 20..50);
+    rig.says(&cutover(&["--force"]), 0, &["upstream offsets 20 to 49"]);
+    rig.write(&*rig.pair.down, 0, 100..110);
+    turn_around(&mut rig);
+    let auto = [&REBUILD[..], &["--accept-tail", "auto"]].concat();
+    rig.says(&auto, 0, &["the saved position is that of the opposite direction"]);
+
+    rig.home = Home::new();
+    let mut daemon = rig.start();
+    daemon.wait_for_reason(LIMIT, &rig.topic, 0, "nonempty_destination");
+    daemon.stop();
+    rig.says(&auto, 1, &["after a failover"]);
+    let topic = rig.topic.to_string();
+    rig.says(&[&REBUILD[..], &["--topic", &topic, "--accept-tail", "0:20"]].concat(), 0, &[]);
+    let _daemon = rig.start();
+    eventually(LIMIT, "the new messages", || when(rig.pair.down.end(&rig.topic, 0) == 60));
+}
+
+#[test]
 fn a_lost_upstream_is_reported_and_needs_force() {
     let Some(brokers) = Loopbacks::start("cutover without upstream") else { return };
     let rig = Rig::new(&brokers.pair, 1, 10);
@@ -184,7 +248,7 @@ fn a_lost_upstream_is_reported_and_needs_force() {
         when(daemon.status()?["sources"][0]["totals"]["lag_as_of"].is_string())
     });
     brokers.up.stop();
-    let phrases = ["upstream cannot be read", "or topics after 20", "1 messages compared"];
+    let phrases = ["upstream cannot be read", "or topics after 20", "tails: not compared"];
     rig.says(&CUTOVER, 4, &phrases);
     assert!(markers(&rig).is_empty());
     rig.says(&cutover(&["--force"]), 0, &["forced: upstream cannot be read", "mirror: cut over"]);

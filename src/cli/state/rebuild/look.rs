@@ -85,10 +85,18 @@ struct Links<'a> {
     nodes: NodeLinks,
 }
 
-/// The source with the topics that its patterns match.
-pub(super) fn with_discovered(config: &Config, source: &MirrorPlan) -> Result<MirrorPlan, String> {
+/// The source with the topics that its patterns match. A skipped copy counts only if it is `named`,
+/// because a rebuild turns it around.
+pub(super) fn with_discovered(
+    config: &Config,
+    source: &MirrorPlan,
+    named: Option<&str>,
+) -> Result<MirrorPlan, String> {
     with_links(config, source, async |links| {
-        Ok(topics::discover(config, source, &mut links.up).await?.plan)
+        let mut found = topics::discover(config, source, &mut links.up, &mut links.down).await?;
+        let copies = found.copies.into_iter().map(|(topic, _)| topic);
+        found.plan.topics.extend(copies.filter(|it| named == Some(&*it.upstream.to_string())));
+        Ok(found.plan)
     })
 }
 

@@ -211,11 +211,11 @@ impl Outcome {
                 let expired = earliest.filter(|it| *it > position).map(|it| position..it);
                 let compared = match saved {
                     None => Some("no saved position to compare with".to_owned()),
+                    Some(saved) if saved.is_reversed(identity.upstream_created_at) => {
+                        Some("the saved position is that of the opposite direction".into())
+                    }
                     Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
-                        Some(
-                            "the saved position belongs to an upstream topic that is no more"
-                                .into(),
-                        )
+                        Some("the saved position belongs to another upstream topic".into())
                     }
                     Some(_) => skipped(gap, repeats),
                 };
