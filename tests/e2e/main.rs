@@ -14,6 +14,7 @@ mod guides;
 mod harness;
 mod http;
 mod iggy_connectors;
+mod migration;
 mod mirror;
 mod monitoring;
 mod plan;

@@ -1,7 +1,7 @@
 //! Clusters to test against: a broker in this process, or a real server.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
 use iggy_binary_protocol::requests::topics::{DeleteTopicRequest, PurgeTopicRequest};
@@ -11,8 +11,8 @@ use tidegate::iggy_wire::record::{self, build_record};
 use tidegate::iggy_wire::{PollFrom, Reply, Request, SendTo, ServerError, TopicInfo, Verify};
 use tidegate::loopback::{Control, Message, Server, ServerOptions, ServerVersion, StoredMessage};
 
-use super::client::Client;
-use super::{Seen, skipped};
+use super::client::{Client, PATIENCE};
+use super::{Seen, eventually, skipped};
 
 const DELETE_STREAM: u8 = 130;
 const DELETE_TOPIC: u8 = 134;
@@ -103,7 +103,9 @@ impl Pair {
     /// Real servers where the environment names them, else built-in brokers.
     pub fn start() -> Pair {
         match real_servers() {
-            Some((up, down)) => Pair { up: Arc::new(Real(up)), down: Arc::new(Real(down)) },
+            Some((up, down)) => {
+                Pair { up: Arc::new(Real(up, None)), down: Arc::new(Real(down, None)) }
+            }
             None => {
                 let Versions { up, down } = Versions::chosen();
                 Pair { up: Arc::new(Loopback::start(up)), down: Arc::new(Loopback::start(down)) }
@@ -114,6 +116,17 @@ impl Pair {
     /// The same with an upstream that always has fault switches.
     pub fn with_built_in_upstream() -> Pair {
         Pair { up: Arc::new(Loopback::start(Versions::chosen().up)), ..Pair::start() }
+    }
+
+    /// The same clusters for thousands of requests: a real server is not logged in to for each.
+    pub fn in_sessions(&self) -> Pair {
+        let keep = |cluster: &Arc<dyn Cluster>| -> Arc<dyn Cluster> {
+            match cluster.control() {
+                Some(_) => Arc::clone(cluster),
+                None => Arc::new(Real(cluster.address(), Some(Mutex::default()))),
+            }
+        };
+        Pair { up: keep(&self.up), down: keep(&self.down) }
     }
 }
 
@@ -215,12 +228,21 @@ impl Cluster for Loopback {
     }
 }
 
-/// A server somebody else runs.
-struct Real(String);
+/// A server somebody else runs, and the place for a session if one is kept between requests.
+struct Real(String, Option<Mutex<Option<Client>>>);
 
 impl Real {
     fn client(&self) -> Client {
         connect(&self.0)
+    }
+
+    fn with_client<T>(&self, work: impl FnOnce(&mut Client) -> T) -> T {
+        match &self.1 {
+            Some(kept) => {
+                work(kept.lock().expect("a session").get_or_insert_with(|| self.client()))
+            }
+            None => work(&mut self.client()),
+        }
     }
 
     fn poll(
@@ -254,7 +276,7 @@ impl Real {
 
 impl Real {
     fn change(&self, request: &Request) -> Result<(), ServerError> {
-        self.client().ask(request).expect("an answer").map(drop)
+        self.with_client(|client| client.ask(request)).expect("an answer").map(drop)
     }
 }
 
@@ -334,25 +356,33 @@ impl Cluster for Real {
             to: SendTo::Partition(partition),
             record: build_record(&parts).expect("one batch"),
         };
-        match self.client().ask(&send).expect("an answer") {
+        let sent = || self.with_client(|client| client.ask(&send)).expect("an answer");
+        // A partition that was just created may not accept a send yet.
+        let accepted =
+            || Some(sent()).filter(|it| !it.as_ref().is_err_and(|it| it.is_not_accepted()));
+        match eventually(PATIENCE, "an accepted send", accepted) {
             Ok(Reply::Sent { base_offset: Some(offset) }) => offset,
             other => panic!("send: {other:?}"),
         }
     }
 
     fn dump(&self, topic: &TopicName, partition: u32, from: u64) -> Vec<StoredMessage> {
-        let (mut client, mut all, mut next) = (self.client(), Vec::new(), from);
-        loop {
-            let from = PollFrom::Offset(next);
-            let found = Real::poll(&mut client, topic, partition, from, POLL_COUNT);
-            let Some(last) = found.as_ref().and_then(|found| found.last()) else { return all };
-            next = last.offset + 1;
-            all.extend(found.into_iter().flatten());
-        }
+        let (mut all, mut next) = (Vec::new(), from);
+        self.with_client(|client| {
+            loop {
+                let from = PollFrom::Offset(next);
+                let found = Real::poll(client, topic, partition, from, POLL_COUNT);
+                let Some(last) = found.as_ref().and_then(|found| found.last()) else { return };
+                next = last.offset + 1;
+                all.extend(found.into_iter().flatten());
+            }
+        });
+        all
     }
 
     fn end(&self, topic: &TopicName, partition: u32) -> u64 {
-        let last = Real::poll(&mut self.client(), topic, partition, PollFrom::Last, 1);
+        let last =
+            self.with_client(|client| Real::poll(client, topic, partition, PollFrom::Last, 1));
         last.and_then(|found| found.last().map(|message| message.offset + 1)).unwrap_or(0)
     }
 }
@@ -415,5 +445,5 @@ fn describe(address: &str, topic: &TopicName) -> Option<TopicInfo> {
 
 /// Accesses a server over TCP only, as for a real one, even if it runs in this process.
 pub fn over_the_wire(address: &str) -> impl Cluster + use<> {
-    Real(address.to_owned())
+    Real(address.to_owned(), None)
 }
