@@ -280,6 +280,7 @@ impl Control {
             let now = Instant::now();
             if self.publisher.borrow_mut().poll_due(now) {
                 self.publish();
+                self.publisher.borrow_mut().handle_published(Instant::now());
             }
             if self.draining.get() && late.is_none() {
                 let until = *deadline.get_or_insert(now + drain_timeout);
