@@ -286,9 +286,9 @@ fn a_saved_position_that_include_does_not_list_is_kept_and_check_says_so() {
     let (first, second) = (topic(up, 1, 20), topic(up, 1, 5));
     copied(&home, &Config::new(&brokers.pair).topic(&first), up, down, &first);
     let other = Config::new(&brokers.pair).topic(&second);
-    let words = format!("a position is saved for {first} to {first}, which include does not list");
+    let words = format!("a position is saved for {first} to {first}, which the source no longer");
     Checked::of(&home, &other).notes(&words);
-    Checked::of(&home, &other).notes("it is kept, and counts again if the topic is listed again");
+    Checked::of(&home, &other).notes("it is kept, and counts again if include and the prefixes");
     // A daemon saves meanwhile: the position is still there.
     copied(&home, &other, up, down, &second);
     Checked::of(&home, &other).notes(&words);

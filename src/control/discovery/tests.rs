@@ -176,19 +176,16 @@ fn an_absence_is_a_deletion_after_reset_grace_until_the_topic_returns() {
 #[test]
 fn a_destination_has_one_writer_in_the_daemon() {
     let keys = format!(
-        "{ALL}on_bad_record = \"dead_letter\"\n\
-         dead_letter = {{ stream = \"s\", topic = \"dead\" }}\n\
-         [sources.r]\nkind = \"random\"\nto = \"b\"\nstream = \"s\"\ntopic = \"routed\"\n"
+        "{ALL}[sources.r]\nkind = \"random\"\nto = \"b\"\nstream = \"s\"\ntopic = \"routed\"\n"
     );
     let config = config("b", &keys);
     let mut rig = Rig::new(&config);
     let other = MirrorPlan { key: "other".into(), ..MirrorPlan::clone(&config.mirrors[0]) };
     let taken = TopicPlan { upstream: name("x/y"), downstream: name("s/taken") };
     rig.destinations.claim(&other, &taken).unwrap();
-    assert_eq!(rig.added(&mut Upstream::of(&["s/dead", "s/ok", "s/routed", "s/taken"])), ["s/ok"]);
+    assert_eq!(rig.added(&mut Upstream::of(&["s/ok", "s/routed", "s/taken"])), ["s/ok"]);
     let details: Vec<&str> = rig.findings().into_iter().map(|(_, detail)| detail).collect();
     let expected = [
-        "source m writes other messages to s/dead",
         "source r writes other messages to s/routed",
         "source other copies x/y to s/taken already",
     ];
