@@ -1,6 +1,6 @@
 //! `tidegate verify`: compares the topics of mirrors with their copies, up to the saved positions.
 //!
-//! [`compare`] decides for one partition, [`read`] performs its polls, and [`outcome`] reports. The
+//! `compare` decides for one partition, [`read`] performs its polls, and [`outcome`] reports. The
 //! state files are read without the lock. A running daemon saves a new offset map before it sends
 //! under it, so a difference counts only if the map is still the same afterwards.
 
