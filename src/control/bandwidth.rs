@@ -10,7 +10,7 @@ use crate::shard::snapshot::FeedSnapshot;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// Idle shards together keep the limit divided by this, so that a first message need not wait.
+/// Idle shards share 1/50 of the bandwidth limit, so that their first message need not wait.
 const IDLE_DIVISOR: u64 = 50;
 /// The bytes of a record's header in a poll reply.
 const RECORD_HEADER: u64 = 256;

@@ -225,7 +225,7 @@ pub(super) fn read_start(
             ("\"earliest\", \"latest\" or a number", "write the number without quotes")
         }
         _ if allows_time && value.starts_with(|c: char| c.is_ascii_digit()) => {
-            // An hour of doubt about the zone is an hour of messages that are not copied.
+            // The zone is required, because a wrong guess would skip hours of messages.
             let has_zone = value.ends_with('z') || value.contains('+') || is_west(&value);
             match Timestamp::parse(&value) {
                 Some(time) if has_zone => return Some((InitialOffset::Earliest, Some(time))),

@@ -8,8 +8,8 @@
 //! Parked reads and held commits are answered later. Whoever drives a [`Core`] calls
 //! [`Core::poll_effects`] after every change to it and at [`Core::next_deadline`].
 //!
-//! Operation 150 only sets options of topics. Its other forms and the list of metadata changes
-//! (code 17) answer 5.
+//! Updates of options (operation 150) can only set those of a topic. Other updates, and the list of
+//! metadata changes (code 17), are refused with error 5.
 
 mod behaviour;
 mod dispatch;

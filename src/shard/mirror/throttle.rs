@@ -98,7 +98,7 @@ pub(super) struct Throttle {
     waited_at: Option<Millis>,
     /// The booking of the poll in flight.
     in_flight: u64,
-    /// How far large messages have exceeded the feed's turns. It sits out as many bytes of turns.
+    /// Bytes that large messages took beyond the feed's share. It skips turns to pay them back.
     excess: u64,
     turn_size: u64,
 }
