@@ -89,5 +89,6 @@ impl From<&Plan> for Config {
 
 pub(super) fn routed(capture: Arc<CapturePlan>) -> RoutedPlan {
     let delivery = DeliveryPlan::of(&capture);
-    RoutedPlan { kind: "postgres_cdc", delivery, source: SourcePlan::PostgresCdc(capture) }
+    let source = SourcePlan::PostgresCdc(capture, Arc::default());
+    RoutedPlan { kind: "postgres_cdc", delivery, source }
 }

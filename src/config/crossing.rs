@@ -57,7 +57,7 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
         delivery.routing.admission.mirrored = mirrored.map(|(_, topic)| (*topic).clone()).collect();
         // A mapping that is fetched later must not name them either.
         delivery.routing.admission.mirrored.extend(reads);
-        if let SourcePlan::PostgresCdc(capture) = &mut plan.source {
+        if let SourcePlan::PostgresCdc(capture, _) = &mut plan.source {
             Arc::make_mut(capture).routing = delivery.routing.clone();
         }
     }

@@ -17,6 +17,7 @@
 pub(crate) mod access;
 mod admin;
 pub mod budget;
+mod capture_options;
 pub mod capture_plan;
 mod clusters;
 mod connection_string;
@@ -47,6 +48,7 @@ use toml::de::DeTable;
 
 use reader::{Words, words};
 
+pub(crate) use capture_options::CaptureOptions;
 pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;

@@ -12,7 +12,7 @@ use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
-use super::{Assertion, OnRowMoved, RouteTransform, Transform};
+use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Transform};
 use crate::batch::{SourceKey, TopicName};
 
 /// A source that the routed feed runs: every kind but the mirror.
@@ -27,8 +27,14 @@ pub(crate) struct RoutedPlan {
 impl RoutedPlan {
     /// The settings of a source that reads a replication slot.
     pub fn capture(&self) -> Option<&Arc<CapturePlan>> {
-        let SourcePlan::PostgresCdc(capture) = &self.source else { return None };
+        let SourcePlan::PostgresCdc(capture, _) = &self.source else { return None };
         Some(capture)
+    }
+
+    /// The further settings of such a source.
+    pub fn capture_options(&self) -> Option<&Arc<CaptureOptions>> {
+        let SourcePlan::PostgresCdc(_, options) = &self.source else { return None };
+        Some(options)
     }
 
     /// The settings of a routed mirror.

@@ -22,7 +22,7 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
     match &routed.source {
         SourcePlan::Http(_) => super::http::import::import(bytes).map(Some),
         SourcePlan::Poller(plan) => super::poller::import::import(plan, bytes).map(Some),
-        SourcePlan::PostgresCdc(_) => postgres_offsets(bytes).map(|_| None),
+        SourcePlan::PostgresCdc(..) => postgres_offsets(bytes).map(|_| None),
         SourcePlan::PostgresPoll(plan) => {
             super::postgres_poll::import::import(plan, bytes).map(Some)
         }

@@ -40,7 +40,7 @@ pub(crate) fn open(
     Ok(match &routed.source {
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
-        SourcePlan::PostgresCdc(plan) => {
+        SourcePlan::PostgresCdc(plan, _options) => {
             let saved = match saved {
                 None => None,
                 Some(Checkpoint::Slot(slot)) => Some((**slot).clone()),

@@ -6,6 +6,7 @@ pub(crate) mod offsets;
 pub(crate) mod reason;
 pub(crate) mod reload;
 pub(crate) mod requests;
+pub(crate) mod snapshots;
 
 use self::reason::Reason;
 use crate::time::Now;

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use self::poller::{elasticsearch, influxdb};
 use super::budget::{LARGEST_BATCH, USUAL_BATCH};
+use super::capture_options::CaptureOptions;
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
 use super::mirror_options::MirrorOptions;
@@ -37,7 +38,7 @@ pub(crate) enum SourcePlan {
     Poller(Arc<poller::PollerPlan>),
     File(Arc<file::FilePlan>),
     Http(Arc<http::HttpPlan>),
-    PostgresCdc(Arc<CapturePlan>),
+    PostgresCdc(Arc<CapturePlan>, Arc<CaptureOptions>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
     RoutedMirror(Arc<iggy_routed::RoutedMirrorPlan>),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
+use crate::config::capture_options::{self, CaptureOptions};
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
@@ -32,7 +33,7 @@ pub const KEYS: &[&str] = &[
     "capture_operations",
 ];
 
-const LATER: &[&str] = &["snapshot", "wal_spill", "failover"];
+const LATER: &[&str] = &["wal_spill"];
 const TABLES_EXAMPLE: &str = "write tables = [\"public.orders\"], or \"*\" for a publication made \
                               by hand";
 
@@ -58,8 +59,14 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let binary =
         binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), has_iggy_envelope);
     section.record("binary", Used::Value(binary.into()));
+    // The released `Plan` has no place for the options.
+    let (known, later, options) = match table.allows_transforms {
+        true => (capture_options::KEYS, &[][..], capture_options::read(section)),
+        false => (&[][..], capture_options::KEYS, CaptureOptions::default()),
+    };
     let delivery =
-        DeliveryPlan { has_iggy_envelope, ..delivery::read(table, KEYS, LATER, routing)? };
+        delivery::read(table, &[KEYS, known].concat(), &[LATER, later].concat(), routing);
+    let delivery = DeliveryPlan { has_iggy_envelope, ..delivery? };
     moves::check_operations(section, &delivery, operations?);
     let (slot, publication) = names?;
     let capture = CapturePlan {
@@ -90,7 +97,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         routing: delivery.routing.clone(),
         tests: delivery.tests.iter().filter_map(Assertion::of_row).collect(),
     };
-    Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture))))
+    Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
 }
 
 /// Whether routing, partitioning or the payload needs the text form of a column. Values are then

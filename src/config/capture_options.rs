@@ -1,0 +1,35 @@
+//! The keys of a capture that the released `CapturePlan` has no place for.
+
+use super::reader::Section;
+use super::sources::policy;
+
+pub(super) const KEYS: &[&str] = &["snapshot", "failover", "message_prefixes"];
+
+/// The default is a capture that sends changed rows and nothing else.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CaptureOptions {
+    /// `snapshot = "initial"`: send the existing rows of each captured table once.
+    pub has_initial_snapshot: bool,
+
+    /// Create the slot as a failover slot, which standbys copy.
+    pub failover: bool,
+
+    /// The prefixes of the logical messages to deliver.
+    pub message_prefixes: Vec<String>,
+}
+
+pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
+    CaptureOptions {
+        has_initial_snapshot: policy(section, "snapshot", &[("never", false), ("initial", true)]),
+
+        failover: section.boolean_or("failover", false),
+
+        message_prefixes: read_message_prefixes(section),
+    }
+}
+
+fn read_message_prefixes(section: &Section<'_>) -> Vec<String> {
+    section.record_default("message_prefixes", Vec::<&str>::new());
+    let texts = section.texts("message_prefixes", "write message_prefixes = [\"outbox\"]");
+    texts.into_iter().flatten().map(|(_, text)| text.value).collect()
+}

@@ -1,0 +1,39 @@
+//! The snapshots of a capture's tables: what an operator requests, and what status shows.
+
+use std::time::Duration;
+
+use crate::config::TableName;
+
+/// `tidegate snapshot`: send the existing rows of a table again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SnapshotRequest {
+    pub table: TableName,
+    /// An SQL condition on the rows, as the operator wrote it.
+    pub condition: Option<String>,
+}
+
+/// How far the snapshot of one table is.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct SnapshotStatus {
+    pub table: TableName,
+    pub condition: Option<String>,
+    pub stage: SnapshotStage,
+    /// Rows that the destinations have acked.
+    pub rows_done: u64,
+    /// The server's estimate of all rows, if it has one.
+    pub rows_estimate: Option<u64>,
+    /// The recent rate, while the table is being read.
+    pub rows_per_second: Option<f64>,
+    /// The time until the estimated rows are done at that rate.
+    pub eta: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SnapshotStage {
+    /// Another table is being read.
+    Queued,
+    Reading,
+    /// The table cannot be read now, and is tried again. The text has the cause and the remedy.
+    Blocked(String),
+    Done,
+}
