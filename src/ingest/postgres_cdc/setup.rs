@@ -9,6 +9,7 @@
 //!
 //! Check mode runs the same queries, changes nothing, and keeps all findings.
 
+mod blockers;
 mod facts;
 mod finding;
 pub(crate) mod fixes;
@@ -36,7 +37,6 @@ use crate::pg_wire::replication::{
     Identity, SlotCreated, SlotOptions, create_slot_sql, identify_system, read_timeline_history,
     start_replication_sql, timeline_history_sql,
 };
-use crate::pg_wire::value::has_binary_codec;
 use crate::pg_wire::{Lsn, PgWireError, ServerError, money};
 
 use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
@@ -144,7 +144,7 @@ impl Setup {
         let result = match (self.state, from) {
             (State::Blockers, Session::Query) => return self.blockers(answer),
             (State::Abort, Session::Query) => {
-                return self.refuse(self.blocked("it was given up"));
+                return self.refuse(blockers::given_up(&self.options.slot));
             }
             // The slot's creation ended while its blockers were being queried.
             (State::Blockers, Session::Replication) => {
@@ -293,24 +293,14 @@ impl Setup {
 
     fn on_publications(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.publications = Publication::read(rows)?;
-        match self.publications.is_empty() {
-            true if self.options.tables == Tables::All => {
-                self.note(self.missing_publication())?;
+        match (self.publications.is_empty(), &self.server) {
+            (true, Some(server)) if self.options.tables == Tables::All => {
+                self.note(judge::new_publication(self.identities(), server))?;
                 self.finish()
             }
-            true => Ok(self.ask(State::Tables)),
-            false => Ok(self.ask(State::Published)),
+            (true, _) => Ok(self.ask(State::Tables)),
+            (false, _) => Ok(self.ask(State::Published)),
         }
-    }
-
-    fn lacks_publication(&self) -> bool {
-        self.options.decoder == Decoder::PgOutput && self.publications.is_empty()
-    }
-
-    fn missing_publication(&self) -> Vec<Finding> {
-        self.server
-            .as_ref()
-            .map_or_else(Vec::new, |server| judge::new_publication(self.identities(), server))
     }
 
     fn identities(&self) -> judge::Identities<'_> {
@@ -325,33 +315,8 @@ impl Setup {
 
     fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.tables = Table::read(rows)?;
-        let mut found = judge::tables(&self.tables, !self.publications.is_empty(), &self.options);
-        if self.lacks_publication() {
-            // Only a complete list of tables can be checked and published.
-            if found.is_empty() {
-                found = self.missing_publication();
-            }
-        } else {
-            found.extend(judge::identities(self.identities(), Level::Warning));
-            if self.options.decoder == Decoder::PgOutput {
-                let slot = self.slot.as_ref();
-                found.extend(judge::publications(
-                    &self.publications,
-                    &self.published,
-                    &self.tables,
-                    slot,
-                    &self.options,
-                ));
-            }
-        }
-        // A real start learns of them from the stream, after the earlier rows.
-        if self.options.check {
-            found.extend(names::disputes(&self.tables, &self.options));
-        }
-        found.extend(judge::row_keys(&self.tables, &self.options));
-        found.extend(judge::narrowed(&self.published, &self.options));
-        found.extend(judge::children(&self.tables));
-        found.extend(judge::unlogged(&self.tables));
+        let Some(server) = &self.server else { return Ok(self.ask(State::Server)) };
+        let found = judge::catalog(self.identities(), server, self.slot.as_ref());
         self.note(found)?;
         if self.needs_columns() { Ok(self.ask(State::Columns)) } else { self.make() }
     }
@@ -380,24 +345,16 @@ impl Setup {
             found.extend(self.moves.iter().flat_map(|moves| moves.judge(self.identities())));
             self.note(found)?;
         }
-        let text = self.columns.iter().find(|column| !has_binary_codec(column.type_oid));
-        if let (true, Some(column)) = (self.options.binary, text) {
-            let (table, name, type_name) = (&column.table, &column.name, &column.type_name);
+        if let Some(finding) = judge::text_only(&self.columns).filter(|_| self.options.binary) {
             self.options.binary = false;
-            self.findings.push(Finding::new(
-                Level::Info,
-                "binary",
-                format!("values come as text: {table}.{name} has type {type_name}"),
-                "types with a known binary form for binary = true",
-                "nothing, the messages are the same",
-            ));
+            self.findings.push(finding);
         }
         self.make()
     }
 
     /// Creates the missing objects, after all checks have passed.
     fn make(&mut self) -> Result<Step, Finding> {
-        match self.lacks_publication() && !self.options.check {
+        match self.identities().lacks_publication() && !self.options.check {
             true => Ok(self.ask(State::CreatePublication)),
             false => self.slot_step(),
         }
@@ -473,34 +430,11 @@ impl Setup {
 
     /// Handles the list of transactions that block the new slot.
     fn blockers(&mut self, answer: Answer) -> Step {
-        let who = match &answer {
-            Ok(rows) => facts::records("open transactions", rows)
-                .map(|row| {
-                    let value = |name| row.value(name).unwrap_or("?");
-                    format!("{} ({}, for {})", value("who"), value("what"), value("since"))
-                })
-                .collect::<Vec<_>>()
-                .join(", "),
-            Err(error) => format!("unknown: {error}"),
-        };
         if self.looks >= self.options.create_looks {
             return self.ask(State::Abort);
         }
         self.state = State::CreateSlot;
-        Step::Pending { why: self.blocked(&who).to_string() }
-    }
-
-    fn blocked(&self, who: &str) -> Finding {
-        Finding::new(
-            Level::Wait,
-            "slot_creation_blocked",
-            format!(
-                "slot {:?} is not made yet: it waits for open transactions ({who})",
-                self.options.slot
-            ),
-            "every transaction that is older than the slot to end",
-            "end them, or wait",
-        )
+        Step::Pending { why: blockers::finding(&self.options.slot, &answer).to_string() }
     }
 
     fn ask(&mut self, state: State) -> Step {

@@ -5,7 +5,8 @@ mod identity;
 
 use std::time::Duration;
 
-pub use self::columns::{columns, narrowed, payload, routing};
+use self::columns::narrowed;
+pub use self::columns::{columns, payload, routing, text_only};
 pub use self::identity::Identities;
 use super::SetupOptions;
 use super::facts::{Publication, Published, Server, Slot, Table};
@@ -205,6 +206,32 @@ pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
     })
 }
 
+/// Checks the tables and their publication, as far as that needs no columns.
+pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) -> Vec<Finding> {
+    let Identities { published, options, .. } = catalog;
+    let mut found = tables(catalog.tables, !catalog.publications.is_empty(), options);
+    if catalog.lacks_publication() {
+        // Only a complete list of tables can be checked and published.
+        if found.is_empty() {
+            found = new_publication(catalog, server);
+        }
+    } else {
+        found.extend(identities(catalog, Level::Warning));
+        if options.decoder == Decoder::PgOutput {
+            found.extend(publications(catalog, slot));
+        }
+    }
+    // A real start learns of them from the stream, after the earlier rows.
+    if options.check {
+        found.extend(super::names::disputes(catalog.tables, options));
+    }
+    found.extend(row_keys(catalog.tables, options));
+    found.extend(narrowed(published, options));
+    found.extend(children(catalog.tables));
+    found.extend(unlogged(catalog.tables));
+    found
+}
+
 /// Checks the configured tables. `is_published` is true if their publication exists.
 pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
@@ -373,13 +400,8 @@ pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
 }
 
 /// Compares the existing publications with the configuration.
-pub fn publications(
-    found: &[Publication],
-    published: &[Published],
-    tables: &[Table],
-    slot: Option<&Slot>,
-    options: &SetupOptions,
-) -> Vec<Finding> {
+pub fn publications(catalog: Identities<'_>, slot: Option<&Slot>) -> Vec<Finding> {
+    let Identities { publications: found, published, tables, options, .. } = catalog;
     let mut findings = membership(found, published, tables, options);
     let Operations { insert, update, delete, truncate } = options.operations;
     let wanted = [insert, update, delete, truncate];

@@ -6,6 +6,7 @@ use super::super::finding::{Finding, Level};
 use super::identity::capture_only;
 use super::{Identities, few};
 use crate::config::{Decoder, Operations};
+use crate::pg_wire::value::has_binary_codec;
 
 /// Tables that get a finding of their own for one routing column.
 const MAX_TABLES_ADVISED: usize = 10;
@@ -58,6 +59,19 @@ pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Reports the first column whose type has no binary codec.
+pub fn text_only(columns: &[ColumnFact]) -> Option<Finding> {
+    let ColumnFact { table, name, type_name, .. } =
+        columns.iter().find(|column| !has_binary_codec(column.type_oid))?;
+    Some(Finding::new(
+        Level::Info,
+        "binary",
+        format!("values come as text: {table}.{name} has type {type_name}"),
+        "types with a known binary form for binary = true",
+        "nothing, the messages are the same",
+    ))
 }
 
 /// Reports tables without the payload column, whose first change will stop the capture. This is not

@@ -24,6 +24,11 @@ pub struct Identities<'a> {
 }
 
 impl Identities<'_> {
+    /// Whether the capture needs a publication that does not exist.
+    pub fn lacks_publication(&self) -> bool {
+        self.options.decoder == Decoder::PgOutput && self.publications.is_empty()
+    }
+
     /// Tables whose publication makes the application's UPDATE and DELETE fail. That does not keep
     /// a capture from starting, but `check` must not pass it.
     pub fn conflicts(&self) -> Vec<Finding> {
