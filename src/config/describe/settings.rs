@@ -14,7 +14,6 @@ use toml::de::{DeTable, DeValue};
 use super::effective::verbatim;
 use super::{Node, Record, Used};
 use crate::config::wording::dotted;
-use crate::secret::Secret;
 
 pub(super) type Digest = [u8; 32];
 
@@ -71,37 +70,41 @@ impl Settings {
 
     /// The TOML parser limits the nesting.
     fn add(&mut self, path: String, value: &Spanned<DeValue<'_>>, record: &Record) {
-        let digest = match value.get_ref() {
-            DeValue::Table(table) => return self.add_table(&path, table, record),
+        match value.get_ref() {
+            DeValue::Table(table) => self.add_table(&path, table, record),
             DeValue::Array(items) if items.iter().any(|item| item.get_ref().is_table()) => {
                 for (index, item) in items.iter().enumerate() {
                     self.add(format!("{path}[{index}]"), item, record);
                 }
-                return;
             }
-            _ => digest(&resolved(value, record)),
-        };
-        let whole = record.expansions.borrow().get(&value.span().start).copied();
-        self.0.insert(path, whole.unwrap_or(digest));
+            _ => _ = self.0.insert(path, digest_of_written(value, record)),
+        }
     }
 }
 
-/// The value, with the digest of each list item in place of its references.
-fn resolved(value: &Spanned<DeValue<'_>>, record: &Record) -> Node {
-    let DeValue::Array(items) = value.get_ref() else { return verbatim(value.get_ref()) };
-    let item =
-        |item: &Spanned<DeValue<'_>>| match record.expansions.borrow().get(&item.span().start) {
-            Some(digest) => Node::Literal(format!("{digest:?}")),
-            None => resolved(item, record),
-        };
-    Node::List(items.iter().map(item).collect())
+/// Equals [`digest`] of the value with its references replaced, and copies no string.
+fn digest_of_written(value: &Spanned<DeValue<'_>>, record: &Record) -> Digest {
+    let expansion = record.expansions.borrow().get(&value.span().start).copied();
+    expansion.unwrap_or_else(|| match value.get_ref() {
+        DeValue::String(text) => digest_of_text(text),
+        DeValue::Array(items) => {
+            digest_of_list(items.iter().map(|item| digest_of_written(item, record)))
+        }
+        other => digest(&verbatim(other)),
+    })
 }
 
+/// For values that hold no secret.
 fn digest(value: &Node) -> Digest {
     match value {
         Node::Text(text) => digest_of_text(&text.replace("$${", "${")),
-        other => Sha256::digest(Secret::from(other.inline()).expose()).into(),
+        Node::List(items) => digest_of_list(items.iter().map(digest)),
+        other => Sha256::digest(other.inline()).into(),
     }
+}
+
+fn digest_of_list(items: impl Iterator<Item = Digest>) -> Digest {
+    items.fold(Sha256::new().chain_update("["), Sha256::chain_update).finalize().into()
 }
 
 /// It makes no copy of the text, which may be a secret.
