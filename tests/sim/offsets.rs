@@ -237,14 +237,19 @@ impl Consumers {
         lines.iter().zip(&self.processed).find_map(|(line, processed)| {
             let (name, names) = (&topics[line.topic].name, names(topics, line, MOVED));
             let is_it = |it: &&FeedSnapshot| it.upstream == *name && it.partition == line.partition;
-            if feeds.iter().find(is_it).is_none_or(oracle::is_beyond_help)
+            let feed = feeds.iter().find(is_it)?;
+            if oracle::is_beyond_help(feed)
                 || world.shared.contains(&(name.clone(), line.partition))
                 || world.clusters[EAST].core.group_members(names).is_none()
             {
                 return None;
             }
-            let ([_, due], [read, unread]) =
+            let ([_, mut due], [read, unread]) =
                 (split(world, EAST, names, line), split(world, WEST, names, line));
+            // The oracle judges whether the mirror was right to skip a message.
+            if world.policies.is_some() {
+                due.retain(|number| read.contains(number) || unread.contains(number));
+            }
             let is_exact = unread.ends_with(&due)
                 && (line.repeats > 0 || unread.first().is_none_or(|it| Some(*it) > *processed));
             let is_left = world.clusters[WEST].core.group_members(names) == Some(0);

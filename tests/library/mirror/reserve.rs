@@ -147,7 +147,9 @@ fn a_pause_empties_the_line_and_its_end_fills_it_again() {
     w.tell(pause(true));
     until(&mut w, "all rest", |w| all(w, |feed| feed.condition.reason == "paused"));
     w.run(SECOND);
-    assert_eq!(w.reserve(), (0, 0));
+    assert_eq!(w.reserve().1, 0);
+    // The lag of a paused feed is looked up once a second.
+    w.until("nothing is lent", |w| w.reserve() == (0, 0));
     w.tell(pause(false));
     w.until("wait again", |w| w.reserve().1 > 50);
     finishes(&mut w);
