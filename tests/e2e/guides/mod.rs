@@ -217,7 +217,8 @@ fn recover_a_capture() {
     insert(&mut reader, 5, &"no topic has so long a name ".repeat(10));
     reader.source("a held row", |source| source["reason"] == "destination_refused");
     let asked = reader.follow(&mut page, "Abandon a batch", 1);
-    assert!(asked.contains("held:  1 batch(es)") && asked.contains("[y/N]"), "{asked}");
+    // The server's own transactions can add batches without rows.
+    assert!(asked.contains("key {\"id\":5}") && asked.contains("[y/N]"), "{asked}");
     reader.source("a gap record", |it| is_running(it) && it["capture"]["gaps"] == 2);
 
     reader.follow(&mut page, "Replace a table", 1);
