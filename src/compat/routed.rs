@@ -89,7 +89,12 @@ macro_rules! convert_snapshots {
                 let status = SourceStatus { lag_messages: None, files: None,
                     position: Lsn(old.position).to_string(),
                     durable_position: Lsn(old.durable_position).to_string(),
-                    slot: Some(SlotStatus { transactions, gap_count: gaps, $($slot: old.$slot,)* }),
+                    slot: Some(SlotStatus {
+                        transactions,
+                        gap_count: gaps,
+                        snapshots: Vec::new(),
+                        $($slot: old.$slot,)*
+                    }),
                 };
                 let counters = DeliveryCounters { messages, bytes, errors, resets };
                 RoutedSnapshot { status, counters, $($feed: old.$feed,)* }

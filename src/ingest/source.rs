@@ -20,6 +20,7 @@ pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
 use crate::status::reason::Reason;
+use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
 
 /// The largest input that a source may request at once: one message that fills an Iggy frame.
@@ -96,6 +97,12 @@ pub(crate) trait Source: Any + Send {
     /// with [`Action::Abandoned`](super::io::Action::Abandoned).
     fn abandon(&mut self, _: &mut SourceCtx<'_>, _: u64, _: Option<u64>) -> Result<(), String> {
         Err("this kind of source cannot abandon a batch".into())
+    }
+
+    /// Queues a snapshot of a table on an operator's request, or returns why not. An accepted
+    /// request is part of the next checkpoint, which the caller saves before it answers.
+    fn snapshot(&mut self, _: &mut SourceCtx<'_>, _: SnapshotRequest) -> Result<(), String> {
+        Err("only a source of kind postgres_cdc takes snapshots".into())
     }
 }
 

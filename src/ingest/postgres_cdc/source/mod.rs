@@ -10,11 +10,13 @@ pub(crate) mod benchmark;
 mod encoder;
 pub(crate) mod errors;
 mod moved;
+mod names;
 mod progress;
 mod reader;
 mod replication;
 mod sessions;
 mod slot;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -22,16 +24,18 @@ use std::sync::Arc;
 
 use self::encoder::RowEncoder;
 use self::errors::{StreamErrors, refused};
+use self::names::NameCheck;
 use self::progress::Progress;
 use self::reader::{ReadError, Reader};
 use self::replication::Replication;
 use self::sessions::{Query, Sessions};
 use self::slot::Slot;
+pub(crate) use self::status::SlotStatus;
 use super::confirm::Confirm;
 use super::ids::RowIds;
 use super::relation::Domain;
-use super::setup::{Finding, Level, Missed, RowMoves, Session, Step, Watch, of_notice};
-use super::{Setup, SetupDone, StreamCounters};
+use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, of_notice};
+use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CapturePlan, SourceMode};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
@@ -42,8 +46,8 @@ use crate::ingest::source::{
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
+use crate::statefile::CaptureState;
 use crate::statefile::routed::Checkpoint;
-use crate::statefile::{CaptureState, LsnGap};
 use crate::status::advice::Names;
 use crate::status::reason;
 use crate::time::Millis;
@@ -55,30 +59,6 @@ type Outcome = Result<(), SourceError>;
 type Answer = Result<Vec<Rows>, ServerError>;
 /// When to call which method of a set-up, if no answer comes first.
 type SetupTimer = (Millis, fn(&mut Setup) -> Step);
-
-/// The figures of a slot. Fields mean the same as in
-/// [`CaptureSnapshot`](crate::shard::snapshot::CaptureSnapshot).
-#[derive(Clone, Debug)]
-pub(crate) struct SlotStatus {
-    pub slot: Arc<str>,
-    pub database: Arc<str>,
-    pub position: u64,
-    pub position_rows: u64,
-    pub durable_position: u64,
-    pub received: u64,
-    pub confirmed: u64,
-    pub upstream_end: u64,
-    pub lag_bytes: u64,
-    pub oldest_pending: Option<u64>,
-    pub wal: Option<Watch>,
-    pub stream: StreamCounters,
-    pub without_payload: u64,
-    pub odd_values: u64,
-    pub gaps: Vec<LsnGap>,
-    /// Transactions delivered and gaps recorded since the first start.
-    pub transactions: u64,
-    pub gap_count: u64,
-}
 
 enum Phase {
     Stopped,
@@ -109,8 +89,7 @@ pub(crate) struct PostgresCdc {
     domains: Vec<Domain>,
     /// The findings of the last set-up, which a reconnect does not log again.
     logged: Vec<Finding>,
-    /// The position at which the table names were last verified. Reading requires one.
-    names_checked_at: Option<Lsn>,
+    names: NameCheck,
 }
 
 impl PostgresCdc {
@@ -131,9 +110,9 @@ impl PostgresCdc {
             must_seal: false,
         };
         inner.progress.rewind(inner.slot.position());
-        let (moves, setup, domains, logged, names_checked_at) = Default::default();
+        let (moves, setup, domains, logged, names) = Default::default();
         let phase = Phase::Stopped;
-        PostgresCdc { plan, moves, phase, inner, setup, domains, logged, names_checked_at }
+        PostgresCdc { plan, moves, phase, inner, setup, domains, logged, names }
     }
 
     /// Applies `on_row_moved`.
@@ -250,10 +229,10 @@ impl PostgresCdc {
         reader.restart(cx, position, setup);
         reader.stream.learn_domains(&self.domains);
         reader.stream.remember(&slot.entry.tables);
-        self.names_checked_at = Some(position.end_lsn);
+        self.names.checked_at = Some(position.end_lsn);
         // The lines of test_decoding would not reveal a rename that happened while nobody read.
         if slot.reads_lines() && !slot.entry.tables.is_empty() {
-            self.names_checked_at = None;
+            self.names.checked_at = None;
             sessions.monitor_now(cx.now.mono);
         }
         progress.open_stream(cx.now.mono, setup, slot.durable());
@@ -331,7 +310,7 @@ impl PostgresCdc {
                 Ok(())
             }
             _ if !self.is_streaming() => Ok(()),
-            Query::TableNames => self.check_names(cx, answer),
+            Query::TableNames => self.names.handle_answer(cx, &mut self.inner, answer),
             Query::CommitLog => {
                 let rows = answer.map_err(|error| {
                     refused(Finding::of_error("asking what was rolled back", &error))
@@ -339,59 +318,6 @@ impl PostgresCdc {
                 let result = self.inner.reader.handle_commit_log(&rows);
                 result.map_err(|error| self.inner.fail(ReadError::Stream(error)))
             }
-        }
-    }
-
-    /// Stops the source if a captured table was renamed or has left the publication.
-    fn check_names(&mut self, cx: &mut SourceCtx<'_>, answer: Answer) -> Outcome {
-        // A table is locked by DDL, so the next query will do.
-        let is_locked = answer.as_ref().is_err_and(|error| error.code == "55P03");
-        if is_locked && self.names_checked_at.is_some() {
-            return Ok(());
-        }
-        let Replication { slot, progress, reader, encoder, .. } = &mut self.inner;
-        let mut read = |rows: Vec<Rows>| {
-            slot.review_members(cx, &rows)?;
-            if slot.names().sql(&slot.entry.tables).is_none() {
-                return Ok(None);
-            }
-            let mut holders = slot.new_holders(&rows, progress.wal_end())?;
-            if !holders.is_empty() {
-                encoder.new_tables.append(&mut holders);
-                slot.add_tables(&mut encoder.new_tables);
-                cx.request(Action::Save);
-                reader.stream.remember(&slot.entry.tables);
-            }
-            slot.names().missed(&rows)
-        };
-        let missed = answer.map_err(|error| error.to_string());
-        let missed = match missed.and_then(|rows| read(rows).map_err(|odd| odd.to_string())) {
-            Ok(missed) => missed,
-            Err(why) => {
-                let detail = format!("query_failed: asking what the tables are called: {why}");
-                if self.names_checked_at.is_none() {
-                    return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
-                }
-                cx.warn(detail);
-                return Ok(());
-            }
-        };
-        let position = slot.position().end_lsn;
-        let checked_at = self.names_checked_at.replace(position);
-        match missed {
-            Some(Missed::Unpublished(finding)) => Err(refused(finding)),
-            Some(Missed::Renamed { oid, was, now }) => {
-                let mut detail =
-                    format!("{was} was renamed to {now}, which `tables` does not name");
-                if let Some(first) = checked_at.filter(|first| *first < position) {
-                    detail += "; test_decoding does not tell that: copy by hand what was written \
-                               to it until now";
-                    slot.record_gap(cx, first, position, format!("rows of {now}, which was {was}"));
-                }
-                let (reason, detail) = slot.dispute(oid, &now, &detail);
-                Err(SourceError::Fatal(reason, detail))
-            }
-            None => slot.check_dropped(),
         }
     }
 
@@ -498,7 +424,7 @@ impl Source for PostgresCdc {
     }
 
     fn input(&self) -> Input {
-        self.inner.reader.input(self.is_streaming() && self.names_checked_at.is_some())
+        self.inner.reader.input(self.is_streaming() && self.names.checked_at.is_some())
     }
 
     fn sealed(&mut self, id: BatchId, messages: u64) {
@@ -566,35 +492,6 @@ impl Source for PostgresCdc {
     }
 
     fn status(&self, now: Millis) -> SourceStatus {
-        let Replication { sessions, slot, progress, reader, encoder, .. } = &self.inner;
-        let entry = &slot.entry;
-        let figures = SlotStatus {
-            slot: entry.slot.as_str().into(),
-            database: entry.database.as_str().into(),
-            position: entry.end_lsn,
-            position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
-            durable_position: slot.durable().0,
-            received: progress.received().0,
-            confirmed: progress.confirmed().0,
-            upstream_end: progress.wal_end().0,
-            lag_bytes: progress.wal_end().0.saturating_sub(entry.end_lsn),
-            oldest_pending: progress.oldest_pending().map(|lsn| lsn.0),
-            wal: sessions.slot(now),
-            stream: reader.stream.counters(),
-            without_payload: encoder.without_payload,
-            odd_values: encoder.odd_values(),
-            gaps: entry.gaps.clone(),
-            transactions: entry.counters.transactions,
-            gap_count: entry.counters.gaps,
-        };
-        let (position, durable_position) =
-            (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
-        SourceStatus {
-            position,
-            durable_position,
-            slot: Some(figures),
-            files: None,
-            lag_messages: None,
-        }
+        status::of(&self.inner, now)
     }
 }
