@@ -28,12 +28,18 @@ pub enum Destination {
 }
 
 impl Destination {
-    /// `dir` is the daemon's directory. With `each`, the latency of every message is recorded.
-    pub fn open(sink: Sink, dir: &Path, each: bool) -> Result<Destination, BenchError> {
+    /// `dir` is the daemon's directory. With `each`, the latency of every message is recorded. With
+    /// `discard`, a broker does not store the messages.
+    pub fn open(
+        sink: Sink,
+        dir: &Path,
+        each: bool,
+        discard: bool,
+    ) -> Result<Destination, BenchError> {
         Ok(match sink {
             Sink::Null => Destination::InProcess { report: dir.join("report"), seen: None },
             Sink::Loopback => {
-                let broker = Server::start(ServerOptions::default());
+                let broker = Server::start(ServerOptions { discard, ..ServerOptions::default() });
                 let broker = broker.map_err(BenchError::machine("a broker"))?;
                 broker.control().watch_arrivals(each);
                 Destination::Broker(broker)

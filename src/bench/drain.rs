@@ -1,4 +1,4 @@
-//! One run of `bench capture` or `bench poll`: tidegate, a peer or a bare reader reads the backlog.
+//! One run of a Postgres benchmark: tidegate, a peer or a bare reader reads the backlog.
 //!
 //! The clock starts when the server's log says that decoding began. It stops when the sink acks the
 //! last row, or when pg_recvlogical exits after receiving it. CPU time covers the whole process,
@@ -12,7 +12,7 @@ use super::latency::READ_TIMEOUT;
 use super::postgres::{DATABASE, USER};
 use super::procfs;
 use super::session::{Session, SessionError};
-use super::testbed::{Daemon, Testbed};
+use super::testbed::{Daemon, Input, Testbed};
 use crate::bench::process::Process;
 use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::pg_wire::Lsn;
@@ -41,12 +41,17 @@ pub struct Drained {
 
 /// Drains `slot` with a daemon.
 pub fn ours(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
-    daemon(testbed, Some(slot))
+    daemon(testbed, Input::Slot(slot))
 }
 
 /// Polls the table with a daemon.
 pub fn polling(testbed: &Testbed) -> Result<Drained, BenchError> {
-    daemon(testbed, None)
+    daemon(testbed, Input::Polling)
+}
+
+/// Takes the initial snapshot of the table with a daemon, whose slot stays behind.
+pub fn snapshot(testbed: &Testbed) -> Result<Drained, BenchError> {
+    daemon(testbed, Input::Snapshot)
 }
 
 /// When the clock of a run starts: without a slot, when its process was `started`.
@@ -54,10 +59,11 @@ fn began(testbed: &Testbed, slot: Option<&str>, started: u64) -> Result<u64, Ben
     slot.map_or(Ok(started), |slot| testbed.decoding_began(slot))
 }
 
-fn daemon(testbed: &Testbed, slot: Option<&str>) -> Result<Drained, BenchError> {
+fn daemon(testbed: &Testbed, input: Input<'_>) -> Result<Drained, BenchError> {
+    let slot = if let Input::Slot(slot) = input { Some(slot) } else { None };
     let started = now();
     let run = || {
-        let mut daemon = Daemon::start(testbed, slot, false)?;
+        let mut daemon = Daemon::start(testbed, input, false)?;
         daemon.until_acked(&testbed.waiter, testbed.rows, "messages")?;
         let peak_memory = procfs::peak_memory(daemon.process.id());
         let cpu = daemon.stop()?.cpu;

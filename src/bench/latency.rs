@@ -13,7 +13,7 @@ use super::drain::{now, subscribe};
 use super::error::BenchError;
 use super::joined;
 use super::session::{Session, SessionError};
-use super::testbed::{Daemon, Testbed, WHO};
+use super::testbed::{Daemon, Input, Testbed, WHO};
 use super::workload::one_more;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
@@ -39,7 +39,7 @@ pub fn ours(
     span: Duration,
     from: u64,
 ) -> Result<Latencies, BenchError> {
-    let mut daemon = Daemon::start(testbed, Some(slot), true)?;
+    let mut daemon = Daemon::start(testbed, Input::Slot(slot), true)?;
     let has_begun = || Ok(testbed.cluster.decoding_began(slot).is_some());
     testbed.waiter.while_running("the stream", WHO, &mut daemon.process, has_begun)?;
     std::thread::sleep(SETTLE);

@@ -27,6 +27,7 @@ mod rows;
 pub mod saves;
 pub(crate) mod scratch;
 mod session;
+mod snapshot;
 mod testbed;
 mod verify;
 pub(crate) mod wait;
@@ -128,6 +129,8 @@ pub(crate) enum SourceBench {
     Http(http::HttpArgs),
     /// Poll a Postgres table, side by side with psql and with a capture
     Poll(poll::PollArgs),
+    /// Send the existing rows of a Postgres table, side by side with psql
+    Snapshot(snapshot::SnapshotArgs),
     /// Route the lines of a file, side by side with the rows of `bench route`
     File(file::FileArgs),
     /// Mirror two hot partitions on one shard, side by side with the same on two shards
@@ -142,6 +145,7 @@ impl SourceBench {
         match self {
             SourceBench::Http(args) => args.json,
             SourceBench::Poll(args) => args.json,
+            SourceBench::Snapshot(args) => args.json,
             SourceBench::File(args) => args.json,
             SourceBench::Placement(args) => args.json,
             SourceBench::Verify(args) => args.json,
@@ -152,6 +156,7 @@ impl SourceBench {
         match self {
             SourceBench::Http(args) => http::run(args),
             SourceBench::Poll(args) => poll::run(args),
+            SourceBench::Snapshot(args) => snapshot::run(args),
             SourceBench::File(args) => file::run(args),
             SourceBench::Placement(args) => placement::run(args),
             SourceBench::Verify(args) => verify::run(args),

@@ -110,7 +110,18 @@ impl Testbed {
     }
 }
 
-/// A daemon that reads one slot, or without one polls the table, and its destination.
+/// How a daemon gets the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input<'a> {
+    /// It drains this slot.
+    Slot(&'a str),
+    /// It polls the table.
+    Polling,
+    /// It creates a slot and takes the initial snapshot of the table.
+    Snapshot,
+}
+
+/// A daemon and its destination.
 pub struct Daemon {
     pub destination: Destination,
     pub process: Process,
@@ -120,14 +131,15 @@ pub struct Daemon {
 
 impl Daemon {
     /// Starts destination and daemon. With `each`, the latency of every message is recorded.
-    pub fn start(testbed: &Testbed, slot: Option<&str>, each: bool) -> Result<Daemon, BenchError> {
+    pub fn start(testbed: &Testbed, input: Input<'_>, each: bool) -> Result<Daemon, BenchError> {
         let cluster = &testbed.cluster;
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
-        let destination = Destination::open(testbed.sink, dir.path(), each)?;
+        let destination =
+            Destination::open(testbed.sink, dir.path(), each, input == Input::Snapshot)?;
         let server = cluster.address();
         let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
         let text =
-            config(&connection, cluster.password(), destination.address(), slot, &dir.state_dir());
+            config(&connection, cluster.password(), destination.address(), input, &dir.state_dir());
         let file = dir.write_private("tidegate.toml", &text);
         let file = file.map_err(BenchError::machine("a configuration file"))?;
         let start = || {
@@ -170,7 +182,7 @@ fn config(
     connection: &str,
     password: &str,
     sink: SocketAddr,
-    slot: Option<&str>,
+    input: Input<'_>,
     state_dir: &Path,
 ) -> String {
     let state_dir = toml::Value::from(state_dir.display().to_string());
@@ -178,9 +190,14 @@ fn config(
         .map(|(stream, topic)| format!("{{ stream = \"{stream}\", topic = \"{topic}\" }}"));
     let (stream, topic) = DESTINATIONS[0];
     let cluster = Endpoint::local(sink).config_table("sink");
-    let kind = slot.map_or("kind = \"postgres_poll\"".to_owned(), |slot| {
+    let capture = |slot: &str| {
         format!("kind = \"postgres_cdc\"\nslot = \"{slot}\"\npublication = \"tidegate_bench\"")
-    });
+    };
+    let kind = match input {
+        Input::Slot(slot) => capture(slot),
+        Input::Polling => "kind = \"postgres_poll\"".to_owned(),
+        Input::Snapshot => capture("bench_snapshot") + "\nsnapshot = \"initial\"",
+    };
     format!(
         "[daemon]\nstate_dir = {state_dir}\nshards = 1\nlog_format = \"text\"\n\n\
          {cluster}\n\
@@ -203,7 +220,7 @@ mod tests {
     fn the_configuration_is_one_the_daemon_accepts_without_a_warning() {
         let sink = "127.0.0.1:8090".parse().expect("an address");
         let connection = "postgresql://postgres@127.0.0.1:5432/postgres?sslmode=disable";
-        let text = config(connection, "secret", sink, Some("bench_1"), Path::new("/tmp"));
+        let text = config(connection, "secret", sink, Input::Slot("bench_1"), Path::new("/tmp"));
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         let [capture] = plan.captures.as_slice() else { panic!("one capture") };
         assert_eq!(capture.slot, "bench_1");
