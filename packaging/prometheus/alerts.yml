@@ -158,6 +158,19 @@ groups:
             GET /connectors/{{ $labels.source }}/destinations shows the topic and its last error.
             Fix that error, and the circuit breaker closes by itself.
 
+      - alert: TidegateSnapshotBlocked
+        expr: |
+          tidegate_capture_snapshot_tables{stage="blocked"} > 0
+          unless ignoring (reason, stage) tidegate_conditions{reason="paused"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} cannot read the existing rows of a table
+          description: >-
+            Changes are still delivered, but consumers lack the table's older rows.
+            `tidegate status` prints the table, the cause and the fix.
+
       - alert: TidegateWebhooksUnavailable
         expr: |
           increase(tidegate_http_requests_total{status="503"}[5m]) > 0

@@ -18,6 +18,27 @@ tests:
         exp_samples:
           - { labels: '{instance="left"}', value: 1 }
 
+  - name: the snapshot of a table stays blocked
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_snapshot_tables{source="keyless", stage="blocked"}'
+        values: 0 1x10
+      - series: 'tidegate_capture_snapshot_tables{source="granted", stage="blocked"}'
+        values: 0 1 1 0x8
+      - series: 'tidegate_capture_snapshot_tables{source="large", stage="reading"}'
+        values: 1x11
+      - series: 'tidegate_capture_snapshot_tables{source="paused", stage="blocked"}'
+        values: 1x11
+      - series: 'tidegate_conditions{source="paused", reason="paused"}'
+        values: 1x11
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateSnapshotBlocked, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSnapshotBlocked", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{source="keyless"}', value: 1 }
+
   - name: a daemon is down for longer than a restart takes
     interval: 1m
     input_series:

@@ -10,6 +10,7 @@ use super::board::{
     ConfiguredSource, Daemon, FeedView, MIRROR, Overview, RoutedView, ShardView, SourceOverview,
 };
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
+use super::snapshots::BlockedSince;
 use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
@@ -56,6 +57,7 @@ struct RoutedMemory {
     rates: RateWindow,
     stream: StreamMemory,
     waiting: Waiting,
+    blocked: BlockedSince,
 }
 
 #[derive(Debug)]
@@ -196,6 +198,7 @@ impl Deriver {
         if let Some(slot) = &mut snapshot.status.slot {
             slot.stream = feed.stream.note(slot.stream);
         }
+        feed.blocked.apply(now, &mut snapshot);
         let counters = snapshot.counters;
         RoutedView {
             shard,

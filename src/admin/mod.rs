@@ -29,6 +29,8 @@ mod routed_report;
 mod routes;
 mod runtime;
 mod server;
+pub(crate) mod snapshot_request;
+mod snapshots;
 
 pub use crate::compat::paths::admin::*;
 pub(crate) use board::Daemon;
@@ -38,6 +40,7 @@ pub use metrics::{Exposition, TextFormat};
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};
+pub(crate) use server::start_with;
 pub use server::{AdminServer, start};
 
 pub use crate::shard::snapshot::SourceFinding;

@@ -145,6 +145,7 @@ fn encode_files(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
 /// The metrics that only a source with a replication slot has.
 fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
+    super::snapshots::encode(slots.clone(), out)?;
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
     let help = "Bytes of log between the position and the server's end";
     out.gauge("tidegate_capture_lag_bytes", help, lag)?;

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::board::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
+use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{FileStatus, LsnGap, Rejection, RoutedSnapshot, SlotStatus, Watch};
 use crate::status::advice::Advisor;
@@ -49,6 +50,7 @@ pub(super) struct CaptureReport {
     recent_gaps: Vec<LsnGapReport>,
     last_abandon_at: Option<String>,
     stream: StreamReport,
+    snapshots: SnapshotsReport,
 }
 
 /// Data that is not acked yet.
@@ -152,6 +154,7 @@ impl CaptureReport {
             recent_gaps: slot.gaps.iter().skip(older).map(LsnGapReport::from).collect(),
             last_abandon_at: Some(view.snapshot.last_abandon_at).filter(|at| *at != 0).map(rfc3339),
             stream: stream_report(slot),
+            snapshots: SnapshotsReport::of(&slot.snapshots),
         })
     }
 }

@@ -21,7 +21,6 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::STATUS_SCHEMA;
-use super::abandon;
 use super::board::{Board, ConfiguredSource, REFUSED};
 use super::connectors::{connector, connectors, destinations};
 use super::console;
@@ -29,8 +28,9 @@ use super::metrics::{Exposition, TextFormat};
 use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
 use super::runtime::{self, Access, RuntimeApi};
+use super::{abandon, snapshot_request};
 use crate::config::{AdminToken, RouteTransform};
-use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
+use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused, SnapshotCommand};
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
@@ -48,12 +48,13 @@ const PATHS: [&str; 11] = [
     "/reload/{number}",
 ];
 /// The commands, which are sent by POST.
-const ORDERS: [&str; 5] = [
+const ORDERS: [&str; 6] = [
     "/sources/{key}/pause",
     "/sources/{key}/resume",
     "/sources/{key}/restart",
     "/sources/{key}/cdc/abandon-batch",
     "/reload",
+    "/sources/{key}/snapshot",
 ];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
@@ -65,6 +66,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Shared {
     pub board: Board,
     pub orders: ChannelSender<AdminRequest>,
+    pub snapshots: Option<ChannelSender<SnapshotCommand>>,
     pub token: Option<AdminToken>,
     /// Callers may come from other machines.
     pub is_exposed: bool,
@@ -88,6 +90,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/sources/{key}/resume", plain_command(Action::Resume))
         .route("/sources/{key}/restart", post(restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
+        .route("/sources/{key}/snapshot", post(snapshot))
         .merge(console::routes())
         .merge(super::reloads::routes())
         .merge(if shared.runtime.is_some() { runtime::routes() } else { Router::new() })
@@ -212,6 +215,24 @@ async fn abandon_batch(
     }
 }
 
+async fn snapshot(
+    State(shared): State<Arc<Shared>>,
+    Path(key): Path<String>,
+    body: Body,
+) -> Response {
+    let request = match body.map(|body| snapshot_request::read(&body)) {
+        Ok(Ok(request)) => request,
+        Ok(Err(text)) => return refusal(StatusCode::BAD_REQUEST, text),
+        Err(rejection) => return unread(&rejection),
+    };
+    let Some(snapshots) = &shared.snapshots else {
+        return refusal(StatusCode::CONFLICT, "this daemon takes no requests for snapshots".into());
+    };
+    let source = key.as_str().into();
+    let send = |reply: Reply| snapshots.send(SnapshotCommand { source, request, reply }).is_ok();
+    respond(&key, await_answer(&shared, &key, send).await)
+}
+
 /// A caller with the `api_key` names the source by its key in Iggy, and gets the runtime's reply.
 async fn restart(
     State(shared): State<Arc<Shared>>,
@@ -254,26 +275,35 @@ fn unread(rejection: &BytesRejection) -> Response {
 }
 
 async fn command(shared: &Shared, key: &str, action: Action) -> Response {
-    match send_command(shared, key, action).await {
+    respond(key, send_command(shared, key, action).await)
+}
+
+fn respond(key: &str, outcome: Outcome) -> Response {
+    match outcome {
         Ok(done) => json(StatusCode::OK, &Done { source: key, done }),
         Err((status, text)) => refusal(status, text),
     }
 }
 
-/// Returns what was done, or the status and the text of the refusal.
-pub(super) async fn send_command(
-    shared: &Shared,
-    key: &str,
-    action: Action,
-) -> Result<String, (StatusCode, String)> {
+/// What was done, or the status and the text of the refusal.
+type Outcome = Result<String, (StatusCode, String)>;
+type Reply = Box<dyn FnOnce(Answer) + Send>;
+
+pub(super) async fn send_command(shared: &Shared, key: &str, action: Action) -> Outcome {
+    let source = key.into();
+    let send = |reply: Reply| shared.orders.send(AdminRequest { source, action, reply }).is_ok();
+    await_answer(shared, key, send).await
+}
+
+/// `send` queues a command with its callback, and returns whether there was room.
+async fn await_answer(shared: &Shared, key: &str, send: impl FnOnce(Reply) -> bool) -> Outcome {
     let is_refused = |it: &ConfiguredSource| *it.key == *key && it.kind == REFUSED;
     if shared.board.overview().info.sources.iter().any(is_refused) {
         let text = format!("the file of {key:?} is refused; correct it and run `tidegate reload`");
         return Err((StatusCode::CONFLICT, text));
     }
     let (reply, answered) = oneshot::channel::<Answer>();
-    let reply = Box::new(move |answer| drop(reply.send(answer)));
-    if shared.orders.send(AdminRequest { source: key.into(), action, reply }).is_err() {
+    if !send(Box::new(move |answer: Answer| drop(reply.send(answer)))) {
         let text = "too many orders wait; nothing was changed, try again".to_owned();
         return Err((StatusCode::SERVICE_UNAVAILABLE, text));
     }
@@ -318,7 +348,7 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 struct Refusal {
     error: String,
     paths: [&'static str; 11],
-    orders: [&'static str; 5],
+    orders: [&'static str; 6],
 }
 
 pub(super) fn refusal(status: StatusCode, error: String) -> Response {

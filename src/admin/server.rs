@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 use super::board::Board;
 use super::routes::{Shared, router};
 use crate::config::{AdminPlan, Listen};
-use crate::shard::admin_command::AdminRequest;
+use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
 use crate::shard::mailbox::ChannelSender;
 
 /// Connections served at the same time.
@@ -88,6 +88,16 @@ pub fn start(
     board: Board,
     orders: ChannelSender<AdminRequest>,
 ) -> io::Result<AdminServer> {
+    start_with(plan, board, orders, None)
+}
+
+/// The same with a channel for the requests for snapshots, which are refused without one.
+pub(crate) fn start_with(
+    plan: &AdminPlan,
+    board: Board,
+    orders: ChannelSender<AdminRequest>,
+    snapshots: Option<ChannelSender<SnapshotCommand>>,
+) -> io::Result<AdminServer> {
     let explain = |error: io::Error| {
         let text = format!(
             "the admin interface cannot listen on {}: {error}; free that address or set another \
@@ -100,7 +110,8 @@ pub fn start(
     let address = bound.address()?;
     let is_exposed = !address.is_local();
     let runtime = board.overview().info.runtime.clone();
-    let shared = Shared { board, orders, token: plan.token.clone(), is_exposed, runtime };
+    let shared =
+        Shared { board, orders, snapshots, token: plan.token.clone(), is_exposed, runtime };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::report::{self, Class, Finding, exit_of};
 use super::statedir::{self, StateDirError};
-use super::{Exit, check_listeners, check_online, route, route_mapping};
+use super::{Exit, check_listeners, check_online, check_snapshot, route, route_mapping};
 use crate::batch::FeedId;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, OnCorruptState, Partitions, RoutedPlan};
@@ -131,6 +131,7 @@ fn offline(
     findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
+    findings.extend(plan.routed.iter().filter_map(check_snapshot::created_topics));
     findings.extend(route::check_assertions(plan));
     findings.extend(check_listeners::findings(plan, holder.is_some()));
     let dir = &plan.daemon.state_dir;

@@ -10,6 +10,7 @@ mod authority;
 pub mod check;
 mod check_listeners;
 pub mod check_online;
+mod check_snapshot;
 mod clusters;
 mod config_command;
 mod confirm;

@@ -20,12 +20,12 @@ use crate::config::Config;
 use crate::control::reload::ReloadOptions;
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
-use crate::shard::admin_command::AdminRequest;
+use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
-use crate::shard::mailbox::{ChannelSender, mailbox};
+use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::statefile::StateFiles;
 
 /// The most admin commands that may wait for the control thread.
@@ -118,9 +118,8 @@ fn perform(
     let info = Daemon { reloads, ..Daemon::new(plan, sizing.shards()) };
     let requests = info.requests.clone();
     let board = Board::of(info);
-    let waiting = mailbox(MAX_PENDING_COMMANDS);
-    let (sender, inbox, signal) = waiting.map_err(|error| usage(format!("sockets: {error}")))?;
-    let admin = admin_of(plan, &board, sender).map_err(usage)?;
+    let ((orders, commands), (requester, snapshots)) = (command_channel()?, command_channel()?);
+    let admin = admin_of(plan, &board, orders, requester).map_err(usage)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         shards = sizing.shards(),
@@ -147,7 +146,8 @@ fn perform(
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
-        commands: Some((inbox, signal)),
+        commands: Some(commands),
+        snapshots: Some(snapshots),
         accept_gap,
         in_process: null_sink.as_ref().map(NullSink::maker),
         requests,
@@ -201,13 +201,24 @@ fn reloads() -> std::io::Result<(Arc<Reloads>, UnixStream)> {
     Ok((Arc::new(Reloads::new(writer)), reader))
 }
 
+/// The receiving end of a mailbox, and the socket that signals its messages.
+type Receiver<T> = (Inbox<T>, UnixStream);
+
+fn command_channel<T>() -> Result<(ChannelSender<T>, Receiver<T>), (Exit, String)> {
+    let waiting = mailbox(MAX_PENDING_COMMANDS);
+    let (sender, inbox, signal) = waiting.map_err(|error| usage(format!("sockets: {error}")))?;
+    Ok((sender, (inbox, signal)))
+}
+
 fn admin_of(
     plan: &Config,
     board: &Board,
     orders: ChannelSender<AdminRequest>,
+    snapshots: ChannelSender<SnapshotCommand>,
 ) -> Result<Option<AdminServer>, String> {
     let Some(admin) = &plan.admin else { return Ok(None) };
-    let server = admin::start(admin, board.clone(), orders).map_err(|error| error.to_string())?;
+    let server = admin::start_with(admin, board.clone(), orders, Some(snapshots));
+    let server = server.map_err(|error| error.to_string())?;
     tracing::info!(address = %server.address(), "admin interface");
     Ok(Some(server))
 }

@@ -109,6 +109,7 @@ pub fn run(
         draining: Default::default(),
         publish,
         commands,
+        snapshots: None,
         accept_gap,
         in_process,
         requests: Default::default(),

@@ -1,20 +1,27 @@
-//! Carries out admin commands: pause, resume, restart and abandon-batch.
+//! Carries out admin commands: pause, resume, restart, abandon-batch and snapshot.
 //!
 //! A pause is durable before the shards receive it, so that a crash in between cannot lose it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::rc::Rc;
 
 use super::pauses::Pauses;
 use super::{Control, FeedHome, RoutedSource};
 use crate::batch::{FeedId, SourceKey};
-use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused};
+use crate::config::RoutedPlan;
+use crate::shard::admin_command::{
+    Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
+};
+use crate::shard::driver::wake::listen;
 use crate::shard::event::FromControl;
+use crate::shard::mailbox::{Inbox, ShardCommand};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;
 
-/// The most abandon-batch commands that may wait for a shard's answer.
+/// The most commands that may wait for a shard's answer.
 const MAX_PENDING: usize = 64;
 
 type Reply = Box<dyn FnOnce(Answer) + Send>;
@@ -32,15 +39,8 @@ pub(super) struct AdminCommands {
 impl AdminCommands {
     pub fn handle(&self, control: &Control, request: AdminRequest) {
         let AdminRequest { source: key, action, reply } = request;
-        let is_mirror = control.mirrors.borrow().iter().any(|source| source.plan.key == key);
-        if !is_mirror && !control.routed.borrow().contains_key(&key) {
-            return reply(Err(Refused::Unknown(key.to_string())));
-        }
-        if control.is_draining() {
-            return reply(Err(Refused::Conflict("the daemon is stopping".into())));
-        }
-        if control.stopping_sources.contains(&key) {
-            return reply(Err(Refused::Conflict("a reload is stopping the source".into())));
+        if let Err(refused) = takes_commands(control, &key) {
+            return reply(Err(refused));
         }
         tracing::info!(source = %key, %action, "ordered");
         match action {
@@ -54,16 +54,44 @@ impl AdminCommands {
             }
             Action::Resume => reply(self.set_paused(control, &key, false)),
             Action::Restart => reply(restart(control, &key)),
-            Action::Abandon(range) => match self.abandon_target(control, &key) {
-                Ok((feed, FeedHome { shard })) => {
-                    let order = self.last_number.get() + 1;
-                    self.last_number.set(order);
-                    self.pending.borrow_mut().insert(order, reply);
-                    control.send(shard, FromControl::Abandon { feed, order, range });
+            Action::Abandon(range) => {
+                let can = |plan: &RoutedPlan| plan.capture().is_some() || plan.kind == "plugin";
+                match self.target(control, &key, can, "abandon a batch") {
+                    Ok((feed, FeedHome { shard })) => {
+                        let order = self.await_answer(reply);
+                        control.send(shard, FromControl::Abandon { feed, order, range });
+                    }
+                    Err(refused) => reply(Err(refused)),
                 }
-                Err(refused) => reply(Err(refused)),
-            },
+            }
         }
+    }
+
+    pub fn handle_snapshot(&self, control: &Control, command: SnapshotCommand) {
+        let SnapshotCommand { source: key, request, reply } = command;
+        let can = |plan: &RoutedPlan| plan.capture().is_some();
+        let target = takes_commands(control, &key)
+            .and_then(|()| self.target(control, &key, can, "take a snapshot"));
+        match target {
+            Ok(_) if self.paused.borrow().contains_key(&key) => reply(Err(Refused::Conflict(
+                format!("source {key:?} is paused; run `tidegate resume` first"),
+            ))),
+            Ok((feed, FeedHome { shard })) => {
+                let (table, is_partial) = (request.table.to_string(), request.condition.is_some());
+                tracing::info!(source = %key, action = "snapshot", table, is_partial, "ordered");
+                let order = SnapshotOrder { feed, number: self.await_answer(reply), request };
+                control.shards.send(shard, ShardCommand::Snapshot(order));
+            }
+            Err(refused) => reply(Err(refused)),
+        }
+    }
+
+    /// Returns the number under which a shard answers.
+    fn await_answer(&self, reply: Reply) -> u64 {
+        let number = self.last_number.get() + 1;
+        self.last_number.set(number);
+        self.pending.borrow_mut().insert(number, reply);
+        number
     }
 
     /// A reload has stopped the source. Its next start reads the markers again.
@@ -143,16 +171,20 @@ impl AdminCommands {
         control.changed();
     }
 
-    /// The feed that an abandon-batch command goes to.
-    fn abandon_target(&self, control: &Control, key: &str) -> Result<(FeedId, FeedHome), Refused> {
+    /// The feed that a command goes to, if its source `can` do the `task`.
+    fn target(
+        &self,
+        control: &Control,
+        key: &str,
+        can: impl Fn(&RoutedPlan) -> bool,
+        task: &str,
+    ) -> Result<(FeedId, FeedHome), Refused> {
         let unsuited = |what: &str| {
-            Refused::Unsuited(format!(
-                "source {key:?} is {what}; only a capture can abandon a batch"
-            ))
+            Refused::Unsuited(format!("source {key:?} is {what}; only a capture can {task}"))
         };
         let routed = control.routed.borrow();
         let RoutedSource { plan, feed } = routed.get(key).ok_or_else(|| unsuited("a mirror"))?;
-        if plan.capture().is_none() && plan.kind != "plugin" {
+        if !can(plan) {
             return Err(unsuited(&format!("of kind {:?}", plan.kind)));
         }
         let target = feed.as_ref().ok().and_then(|feed| Some((*feed, control.home(*feed)?)));
@@ -162,6 +194,34 @@ impl AdminCommands {
         }
         Ok(target)
     }
+}
+
+/// Passes each command of a mailbox to `handle`.
+pub(super) fn serve<T: 'static>(
+    control: &Rc<Control>,
+    mailbox: Option<(Inbox<T>, UnixStream)>,
+    handle: fn(&AdminCommands, &Control, T),
+) {
+    let Some((inbox, signal)) = mailbox else { return };
+    let control = control.clone();
+    monoio::spawn(listen(signal, inbox, move |command| {
+        handle(&control.commands, &control, command);
+        true
+    }));
+}
+
+fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
+    let is_mirror = control.mirrors.borrow().iter().any(|source| source.plan.key == *key);
+    if !is_mirror && !control.routed.borrow().contains_key(key) {
+        return Err(Refused::Unknown(key.to_string()));
+    }
+    if control.is_draining() {
+        return Err(Refused::Conflict("the daemon is stopping".into()));
+    }
+    if control.stopping_sources.contains(key) {
+        return Err(Refused::Conflict("a reload is stopping the source".into()));
+    }
+    Ok(())
 }
 
 fn markers(control: &Control) -> Pauses<'_> {

@@ -57,7 +57,7 @@ use self::sources::Start;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
-use crate::shard::admin_command::AdminRequest;
+use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
 use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::{FileFaults, StateDir};
 use crate::shard::driver::in_process::MakeBroker;
@@ -98,6 +98,7 @@ pub(crate) struct ControlOptions {
     pub publish: publisher::Publish,
     /// Commands of the admin interface, and the socket that signals them.
     pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
+    pub snapshots: Option<(Inbox<SnapshotCommand>, UnixStream)>,
     /// The captures that continue after changes that the database no longer has, and record a gap.
     pub accept_gap: Vec<SourceKey>,
     /// Replaces every cluster with a broker in the shard's thread, for benchmarks.
@@ -208,13 +209,8 @@ pub(crate) fn run(
         if let Some(options) = options.reload {
             reload::spawn(control.clone(), config, workers.clone(), resolver, options);
         }
-        if let Some((inbox, signal)) = options.commands {
-            let control = control.clone();
-            monoio::spawn(listen(signal, inbox, move |request| {
-                control.commands.handle(&control, request);
-                true
-            }));
-        }
+        commands::serve(&control, options.commands, AdminCommands::handle);
+        commands::serve(&control, options.snapshots, AdminCommands::handle_snapshot);
         let ended = control.main_loop(config.daemon.drain_timeout).await;
         provisioning::await_logouts(&control).await;
         workers.stop();

@@ -9,8 +9,9 @@
 
 use std::fmt;
 
-use crate::batch::SourceKey;
+use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
+use crate::status::snapshots::SnapshotRequest;
 
 /// An admin command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +88,20 @@ impl fmt::Debug for AdminRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {}", self.action, self.source)
     }
+}
+
+/// A request for a table's snapshot, which the released [`Action`] cannot carry.
+pub(crate) struct SnapshotCommand {
+    pub source: SourceKey,
+    pub request: SnapshotRequest,
+    pub reply: Box<dyn FnOnce(Answer) + Send>,
+}
+
+/// The same on its way to the shard, which answers under the command's `number`.
+pub(crate) struct SnapshotOrder {
+    pub feed: FeedId,
+    pub number: u64,
+    pub request: SnapshotRequest,
 }
 
 #[cfg(test)]

@@ -406,7 +406,7 @@ pub enum ToControl {
         /// The message.
         text: String,
     },
-    /// The reply to [`FromControl::Abandon`].
+    /// The reply to [`FromControl::Abandon`], or to a request for a snapshot.
     Abandoned {
         /// The id of the admin command.
         order: u64,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
+use super::admin_command::SnapshotOrder;
 use super::event::{FromControl, ToControl};
 use super::mirror::event::MirrorEvent;
 use super::pipeline::leaving::Removed;
@@ -33,6 +34,7 @@ pub(crate) enum ShardCommand {
     AddRouted(Box<RoutedSpec>, Option<WorkerHandle>),
     Worker(FeedId, WorkerEvent),
     Mirror(FeedId, MirrorEvent),
+    Snapshot(SnapshotOrder),
     /// Drain this source for at most this long, then forget it. Nothing for it may follow until
     /// [`ShardMessage::Removed`].
     Remove(SourceKey, Duration),

@@ -320,6 +320,9 @@ reasons! {
     PUBLICATION_EMPTY = Degraded "publication_empty", "add the tables; resumes by itself";
     /// With `tables = "*"`, a table has left the publication and still exists.
     TABLE_UNPUBLISHED = Degraded "table_unpublished", "add the table again; resumes by itself";
+    /// The snapshot of a table cannot be read.
+    SNAPSHOT_BLOCKED = Degraded "snapshot_blocked",
+        "correct what the detail names; retried by itself, and changes are still delivered";
     /// A file that a glob matches is not read.
     FILE_UNREADABLE = Degraded "file_unreadable",
         "correct what the detail names, or narrow paths; retried by itself, and the other files \

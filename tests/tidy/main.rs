@@ -298,9 +298,9 @@ fn the_documents_name_every_reason_and_every_metric() {
     }
     assert!(refusals > 30, "only {refusals} refusals found: the scan is broken");
     let metrics = words(&read(Path::new("docs/metrics.md")));
-    let names: Vec<String> = ["src/admin/metrics.rs", "src/admin/routed_metrics.rs"]
+    let names: Vec<String> = ["metrics", "routed_metrics", "snapshots"]
         .iter()
-        .map(|path| Source::read(Path::new(path)))
+        .map(|name| Source::read(Path::new(&format!("src/admin/{name}.rs"))))
         .flat_map(|source| {
             ["tidegate_", "process_", "iggy_connector_"].map(|start| source.literals(start))
         })

@@ -94,6 +94,8 @@ function draw() {
   const plotWidth = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
   update(find("#plots"), views.plots(source, history, plotWidth));
   drawRows("#partitions", views.partitions, source.kind === "iggy" && source.feeds);
+  const snapshots = source.capture?.snapshots.tables;
+  drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
   drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
 }
 

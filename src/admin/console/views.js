@@ -8,6 +8,7 @@ import { plot, sparkline } from "./plot.js";
 const MAX_ROWS = 25;
 const MAX_FINDINGS = 25;
 const TONES = { Running: "good", Degraded: "warn", Error: "bad" };
+const STAGES = { done: "good", blocked: "warn" };
 const BREAKERS = { closed: ["good", "Closed"], half_open: ["warn", "Half open"], open: ["bad", "Open"] };
 
 /** A state as a word, with a shape and a colour. */
@@ -39,6 +40,14 @@ function span(seconds) {
   return seconds === null ? muted("–") : duration(seconds);
 }
 
+/** The progress of all snapshots of a capture, or false if none is unfinished. */
+function snapshotProgress(capture) {
+  const { reading = 0, blocked = 0, queued = 0, done, rows_done, eta_seconds } = capture?.snapshots ?? {};
+  const left = reading + blocked + queued;
+  return left > 0 && [`${count(done)} of ${count(done + left)} tables done, ${count(rows_done)} rows`,
+    eta_seconds !== null && `, about ${duration(eta_seconds)} left`];
+}
+
 export function daemon({ version, uptime_seconds, live, ready }) {
   const health = ready ? badge("good", "Ready") : badge("warn", "Not ready");
   return [
@@ -52,7 +61,7 @@ export function sources(status, history, chosen) {
   return table([
     ["Source", "", link],
     ["Kind", "wide", (it) => it.kind],
-    ["State", "", state],
+    ["State", "", (it) => [state(it), snapshotProgress(it.capture) && muted(" snapshot")]],
     ["Messages/s", "number", (it) => rounded(it.totals.messages_per_second)],
     ["Trend", "wide", (it) => sparkline(history.series(it.key, "rate"))],
     ["Lag", "number", (it) => lagText(lagOf(it))],
@@ -98,6 +107,7 @@ export function summary(source) {
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],
     ["Retained WAL", capture?.wal && bytes(capture.wal.retained_bytes)],
+    ["Snapshot", snapshotProgress(capture)],
     ["Files", routed?.files && count(routed.files.followed)],
     ["Position", routed?.position],
     ["Held by", routed?.pending.held_by && topic(routed.pending.held_by)],
@@ -151,6 +161,20 @@ export function partitions(feeds, filter) {
     ["Shard", "number", (it) => it.shard],
     ["Last error", "prose", (it) => it.last_error],
   ], worstPartitions(feeds), filter, textOf);
+}
+
+/** The daemon lists the unfinished tables first. */
+export function snapshots(tables, filter) {
+  return bounded([
+    ["Table", "name", (it) => name(it.table)],
+    ["Stage", "", (it) => badge(STAGES[it.stage] ?? "idle", it.stage)],
+    ["Rows", "number", (it) => count(it.rows_done)],
+    ["Total (estimate)", "number", (it) => count(it.rows_estimate)],
+    ["Rows/s", "number", (it) => (it.rows_per_second === null ? muted("–") : rounded(it.rows_per_second))],
+    ["Done in (estimate)", "number", (it) => span(it.eta_seconds)],
+    ["Condition", "prose", (it) => it.where && name(it.where)],
+    ["Blocked by", "prose", (it) => it.detail],
+  ], tables, filter, (it) => [it.table, it.stage]);
 }
 
 export function destinations(rows, filter) {

@@ -6,6 +6,7 @@ use super::database::Database;
 use super::judge::refused;
 use super::survey::{Answers, Look, Survey};
 use crate::batch::TopicName;
+use crate::cli::check_snapshot;
 use crate::cli::report::{Class, Finding};
 use crate::config::{DeliveryPlan, RequireDurable, RoutedPlan};
 use crate::fanout::ensure::{durability_problem, topic_options_with};
@@ -34,6 +35,10 @@ pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> V
     if let Some(answers) = survey.reached(&plan.to.key) {
         let table = if source.postgres().is_some() { ".routing" } else { "" };
         findings.extend(Destinations { plan, answers, table }.findings());
+        findings.extend(plan.literals().into_iter().filter_map(|topic| {
+            let Look::Found(info) = answers.topics.get(&topic)? else { return None };
+            check_snapshot::existing_topic(source, &topic.to_string(), info.partitions_count)
+        }));
     }
     findings
 }

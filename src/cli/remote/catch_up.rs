@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::Error;
 use super::lag::{Lag, Unit};
 use super::model::{Report, Source, Text};
+use super::snapshots::Snapshots;
 use super::tables::{problems, span};
 use crate::cli::Exit;
 use crate::pg_wire::Lsn;
@@ -122,18 +123,21 @@ impl Tracker {
             Unit::WalBytes => self.reaches_wal_mark(now, source, is_fresh),
             Unit::Messages | Unit::FileBytes | Unit::Rows => lag.amount == Some(0),
         };
-        let is_caught_up = is_fresh && has_no_lag && now >= since + SETTLE;
+        let snapshots = Snapshots::unfinished(source);
+        let is_caught_up = is_fresh && has_no_lag && snapshots.is_none() && now >= since + SETTLE;
         let falls_by = lag.known().and_then(|amount| self.net_rate(now, amount));
         let outlook = match (lag.known(), falls_by) {
             _ if is_caught_up => "caught up".to_owned(),
             _ if is_stuck => "a shard is stuck; restart the daemon".to_owned(),
             _ if !runs => source.condition.to_string(),
+            _ if snapshots.is_some() => snapshots.map(Snapshots::summary).unwrap_or_default(),
             (None | Some(0), _) => "waiting for upstream to confirm its end".to_owned(),
             (Some(_), None) => "measuring the rate".to_owned(),
             (Some(amount), Some(rate)) => outlook(unit, amount, rate, &source.condition.detail),
         };
         let left = lag.known().map_or(1.0, |it| it as f64 / self.largest.max(1) as f64);
-        let fraction = if is_caught_up { 1.0 } else { (1.0 - left).min(0.99) };
+        let done = snapshots.map_or(1.0 - left, Snapshots::fraction);
+        let fraction = if is_caught_up { 1.0 } else { done.min(0.99) };
         Progress { is_caught_up, fraction, line: format!("{}: lag {lag}, {outlook}", source.key) }
     }
 
@@ -178,7 +182,7 @@ fn outlook(unit: Unit, amount: u64, falls_by: f64, detail: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::fixture::{capture, mirror, report, set, source};
+    use super::super::fixture::{capture, mirror, report, set, snapshotting, source};
     use super::*;
 
     fn feed(wait: &mut CatchUp, second: u64, report: &Report) -> Result<Progress, Error> {
@@ -236,6 +240,18 @@ mod tests {
     fn a_capture_catches_up_with_a_wal_that_keeps_growing() {
         assert_eq!(caught_up_at(|at| capture(100 * at, 100 * (at + 1), Some(0))), Some(2));
         assert_eq!(caught_up_at(|at| capture(100 * at, 100 * (at + 9), Some(0))), None);
+    }
+
+    #[test]
+    fn a_capture_has_not_caught_up_until_its_snapshots_are_done() {
+        for stage in ["queued", "reading", "blocked"] {
+            let source = |at| snapshotting(if at < 20 { stage } else { "done" });
+            assert_eq!(caught_up_at(source), Some(20), "{stage}");
+        }
+        let progress = feed(&mut CatchUp::default(), 5, &report([snapshotting("reading")]));
+        let Progress { line, fraction, .. } = progress.unwrap();
+        assert!(line.ends_with("2 of 3 tables done, 1,500 rows, 250 rows/s, ETA 10s"), "{line}");
+        assert_eq!(fraction, 0.375);
     }
 
     #[test]

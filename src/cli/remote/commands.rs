@@ -1,4 +1,4 @@
-//! `tidegate pause`, `resume`, `restart` and `abandon-batch`.
+//! `tidegate pause`, `resume`, `restart`, `snapshot` and `abandon-batch`.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -9,22 +9,48 @@ use serde_json::json;
 
 use super::Error;
 use super::client::Client;
-use super::model::{Report, Routed, Source};
+use super::model::{Report, Routed, Source, Text};
 use super::tables::span;
 use super::target::TargetArgs;
+use crate::admin::snapshot_request::{parse_condition, parse_table};
 use crate::cli::confirm::confirm;
 use crate::cli::{Exit, report};
+use crate::config::TableName;
 use crate::pg_wire::Lsn;
 use crate::status::Status;
 
 /// Status trails a command by up to two publications. A command waits at most this long for it.
 const STATUS_DELAY: Duration = Duration::from_secs(5);
+/// The same on a machine that is not overloaded.
+const USUAL_STATUS_DELAY: Duration = Duration::from_millis(1500);
 
 /// The arguments of a command for one source.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct SourceArgs {
     /// The name of the source
     source: String,
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The arguments of `snapshot`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The command returns once the daemon has saved the request. `tidegate status` shows the progress,
+and with --wait-caught-up waits for the end.")]
+pub(in crate::cli) struct SnapshotArgs {
+    /// The name of the capture
+    #[arg(long, value_name = "NAME")]
+    source: String,
+    /// A table that it captures, as schema.name
+    #[arg(long, value_name = "TABLE", value_parser = parse_table)]
+    table: TableName,
+    /// Send only the rows that meet this SQL condition
+    #[arg(long = "where", value_name = "CONDITION", value_parser = parse_condition)]
+    condition: Option<String>,
     #[command(flatten)]
     target: TargetArgs,
     /// Print the result as JSON
@@ -68,15 +94,28 @@ pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
     let client = Client::new(&args.target)?;
     let (status, _) = client.status(None)?;
     let before = status.source(&args.source)?;
-    let exit = send(&client, args, command, "", |now| match command {
-        "pause" => now.is_paused(),
-        "resume" => !now.is_paused(),
-        _ => !now.condition.is(Status::Error) || now.condition.since != before.condition.since,
-    })?;
+    let exit =
+        send(&client, (args.source.as_str(), args.json), command, "", |now| match command {
+            "pause" => now.is_paused(),
+            "resume" => !now.is_paused(),
+            _ => !now.condition.is(Status::Error) || now.condition.since != before.condition.since,
+        })?;
     if command == "restart" && before.is_paused() {
         report::complain(&format!("{} stays paused until `tidegate resume`", args.source));
     }
     Ok(exit)
+}
+
+pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
+    let client = Client::new(&args.target)?;
+    client.status(None)?.0.source(&args.source)?;
+    let body = json!({"table": args.table.to_string(), "where": args.condition});
+    let (table, begun) = (Text::from(args.table.to_string()), Instant::now());
+    send(&client, (args.source.as_str(), args.json), "snapshot", &body.to_string(), |now| {
+        // A small table is done again before status can show anything else.
+        now.capture.iter().any(|it| it.snapshots.has_unfinished(&table))
+            || begun.elapsed() > USUAL_STATUS_DELAY
+    })
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
@@ -90,7 +129,7 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
     }
     // The daemon refuses if `oldest` has moved while the operator was reading.
     let body = json!({"oldest": loss.oldest.to_string(), "through": loss.through, "confirm": key});
-    send(&client, &args.source, "cdc/abandon-batch", &body.to_string(), |now| {
+    send(&client, (key.as_str(), args.source.json), "cdc/abandon-batch", &body.to_string(), |now| {
         oldest_held(now) != Some(loss.oldest)
     })
 }
@@ -110,12 +149,12 @@ fn is_cdc_plugin(source: &Source) -> bool {
 /// follows does not report the earlier state.
 fn send(
     client: &Client,
-    args: &SourceArgs,
+    (source, is_json): (&str, bool),
     command: &str,
     body: &str,
     shows_effect: impl Fn(&Source) -> bool,
 ) -> Result<Exit, Error> {
-    let (source, done) = (&args.source, client.command(&args.source, command, body)?);
+    let done = client.command(source, command, body)?;
     let sent_at = Instant::now();
     while sent_at.elapsed() < STATUS_DELAY
         && let Ok((status, _)) = client.status(Some(STATUS_DELAY))
@@ -123,7 +162,7 @@ fn send(
     {
         std::thread::sleep(Duration::from_millis(100));
     }
-    report::out(&match args.json {
+    report::out(&match is_json {
         true => json!({"source": source, "done": &*done}).to_string(),
         false => format!("{source}: {done}"),
     });

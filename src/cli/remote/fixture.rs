@@ -56,3 +56,16 @@ pub fn set(part: &mut Value, status: &str, reason: &str) {
     (part["status"], part["reason"]) = (status.into(), reason.into());
     (part["detail"], part["advice"]) = ("the facts".into(), format!("fix {reason}").into());
 }
+
+/// A capture without lag that has snapshots of three tables: two are done, and one is in `stage`.
+pub fn snapshotting(stage: &str) -> Value {
+    let mut source = capture(16, 16, Some(0));
+    let mut all = json!({
+        "rows_done": 1500, "rows_estimate": 4000, "rows_per_second": 250.0, "eta_seconds": 10.0,
+        "done": 2,
+        "tables": [{"table": "public.a", "stage": stage, "rows_done": 500, "where": "id\u{1b}"}],
+    });
+    all[stage] = json!(if stage == "done" { 3 } else { 1 });
+    source["capture"]["snapshots"] = all;
+    source
+}

@@ -15,6 +15,7 @@ mod handle;
 mod lag;
 mod model;
 mod reload;
+mod snapshots;
 mod status;
 mod tables;
 mod target;
@@ -46,6 +47,8 @@ pub(super) enum RemoteCommand {
     Restart(commands::SourceArgs),
     /// Make a running daemon apply its changed configuration file, as SIGHUP does
     Reload(reload::ReloadArgs),
+    /// Make a Postgres capture send the existing rows of a table
+    Snapshot(commands::SnapshotArgs),
     /// Give up rows that a Postgres capture cannot deliver; they are lost
     AbandonBatch(commands::AbandonArgs),
 }
@@ -57,6 +60,7 @@ impl RemoteCommand {
             Self::Top(_) => false,
             Self::Pause(args) | Self::Resume(args) | Self::Restart(args) => args.json,
             Self::Reload(args) => args.json,
+            Self::Snapshot(args) => args.json,
             Self::AbandonBatch(args) => args.source.json,
         }
     }
@@ -69,6 +73,7 @@ impl RemoteCommand {
             Self::Resume(args) => commands::run(args, "resume"),
             Self::Restart(args) => commands::run(args, "restart"),
             Self::Reload(args) => reload::run(args),
+            Self::Snapshot(args) => commands::snapshot(args),
             Self::AbandonBatch(args) => commands::abandon(args),
         };
         outcome.unwrap_or_else(|error| match &error {

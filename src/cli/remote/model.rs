@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use super::Error;
+use super::snapshots::Snapshots;
 use crate::config::nearest;
 use crate::status::Status;
 use crate::status::advice::is_unprintable;
@@ -167,6 +168,7 @@ pub(super) struct Routed {
     pub upstream_end: Text,
     pub pending: Pending,
     pub files: Option<Files>,
+    pub snapshots: Snapshots,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -9,12 +9,12 @@ use super::client::Client;
 use super::model::{Report, Source};
 use super::tables::{self, Table};
 use super::target::TargetArgs;
-use super::{Error, wait};
+use super::{Error, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
 
-/// The partitions or destinations that are printed.
+/// The partitions, destinations or snapshots that are printed.
 const MAX_DETAILS: usize = 50;
 
 /// The arguments of `status`.
@@ -24,7 +24,8 @@ pub(in crate::cli) struct StatusArgs {
     source: Option<String>,
     #[command(flatten)]
     target: TargetArgs,
-    /// Wait until the lag is zero and all that upstream holds now has been delivered
+    /// Wait until the lag is zero, snapshots are done, and all that upstream holds now has been
+    /// delivered
     #[arg(long)]
     wait_caught_up: bool,
     /// Give up waiting after this time, such as 10m
@@ -80,7 +81,11 @@ pub(super) fn json(body: &[u8], key: Option<&str>) -> String {
 fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {
     let more = details.as_ref().map_or(0, |it| it.rows.len().saturating_sub(MAX_DETAILS));
     details.iter_mut().for_each(|it| it.rows.truncate(MAX_DETAILS));
-    let shown = [tables::sources(status, sources), tables::backlogs(sources)];
+    let snapshots = match details {
+        Some(_) => snapshots::table(sources, MAX_DETAILS),
+        None => snapshots::overview(sources),
+    };
+    let shown = [tables::sources(status, sources), tables::backlogs(sources), snapshots];
     let shown = shown.into_iter().chain(details).filter(|table| !table.rows.is_empty());
     let mut blocks: Vec<String> =
         shown.map(|it| report::table(it.head, &it.rows).trim_end().to_owned()).collect();

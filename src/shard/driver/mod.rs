@@ -18,6 +18,7 @@ pub mod child;
 pub mod clock;
 pub mod conn;
 mod connect;
+mod decide;
 mod dial;
 mod duplex;
 pub mod files;

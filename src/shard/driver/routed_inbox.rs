@@ -1,5 +1,6 @@
 //! The commands since the shard's last turn that the released `Event` cannot carry: new routed
-//! feeds, the events of their workers, a few events for mirror feeds, and the changes of a reload.
+//! feeds, the events of their workers, requests for snapshots, a few events for mirror feeds, and
+//! the changes of a reload.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use super::shard::Decide;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::admin_command::SnapshotOrder;
 use crate::shard::event::Command;
 use crate::shard::mailbox::WorkerHandle;
 use crate::shard::mirror::event::MirrorEvent;
@@ -18,6 +20,7 @@ use crate::time::Now;
 #[derive(Default)]
 pub(super) struct RoutedInbox {
     pub mirror: Vec<(FeedId, MirrorEvent)>,
+    pub snapshots: Vec<SnapshotOrder>,
     pub removals: Vec<(SourceKey, Duration)>,
     pub clusters: Vec<(Arc<str>, Option<Arc<ClusterPlan>>)>,
     added: Vec<RoutedSpec>,
@@ -56,13 +59,17 @@ impl RoutedInbox {
     }
 
     pub fn is_empty(&self) -> bool {
-        !self.adds_or_removes() && self.events.is_empty() && self.mirror.is_empty()
+        !self.adds_or_removes()
+            && self.events.is_empty()
+            && self.mirror.is_empty()
+            && self.snapshots.is_empty()
     }
 
     /// Hands everything that has arrived to the decisions, before their step.
     pub fn deliver(&mut self, now: Now, decide: &mut impl Decide, out: &mut Vec<Command>) {
         self.mirror.drain(..).for_each(|(feed, event)| decide.handle_mirror(feed, event));
         self.added.drain(..).for_each(|spec| decide.add_routed(now, spec));
+        self.snapshots.drain(..).for_each(|order| decide.handle_snapshot(now, order, out));
         for (source, timeout) in self.removals.drain(..) {
             decide.remove_source(source, now.mono + timeout);
         }

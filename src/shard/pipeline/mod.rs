@@ -458,7 +458,7 @@ impl Pipeline {
     }
 
     /// [`Pipeline::deliver`] for an event that only a routed feed takes.
-    fn with_routed(
+    pub(super) fn with_routed(
         &mut self,
         now: Now,
         id: FeedId,

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use self::delivery::Delivery;
 use self::health::Health;
 use self::runner::Runner;
-use super::admin_command::{Abandon, Refused};
+use super::admin_command::{Abandon, Refused, SnapshotOrder};
 use super::cluster::rotation::Dialer;
 use super::event::{ConnError, ConnId, Failure, SaveError};
 use super::pipeline::context::Ctx;
@@ -110,7 +110,7 @@ impl RoutedFeed {
 
     /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.answer_abandoned(ctx);
+        self.runner.answer_saved(ctx);
         self.commit(ctx);
         self.update_stage(ctx);
         if self.stage == Stage::Running {
@@ -206,12 +206,29 @@ impl RoutedFeed {
     }
 
     pub fn handle_abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
-        let why = match (ctx.draining, self.has_stopped()) {
-            (true, _) => "the daemon is stopping",
-            (_, true) => "the source has stopped: mend what its status names first",
-            _ => return self.runner.abandon(ctx, command, range),
-        };
-        runner::answer(ctx, command, Err(Refused::Conflict(why.into())));
+        match self.refusal(ctx) {
+            Some(why) => runner::answer(ctx, command, Err(Refused::Conflict(why.into()))),
+            None => self.runner.abandon(ctx, command, range),
+        }
+    }
+
+    pub fn handle_snapshot(&mut self, ctx: &mut Ctx<'_>, order: SnapshotOrder) {
+        // Without an entry, no save could keep the request.
+        let is_new = !self.runner.delivery.has_entry();
+        let too_early = is_new.then_some("the source has not started yet: wait until it runs");
+        match self.refusal(ctx).or(too_early) {
+            Some(why) => runner::answer(ctx, order.number, Err(Refused::Conflict(why.into()))),
+            None => self.runner.snapshot(ctx, order.number, order.request),
+        }
+    }
+
+    /// Why the source takes no command of an operator now.
+    fn refusal(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
+        match (ctx.draining, self.has_stopped()) {
+            (true, _) => Some("the daemon is stopping"),
+            (_, true) => Some("the source has stopped: mend what its status names first"),
+            _ => None,
+        }
     }
 
     /// A save begins. Returns the acked batch number, if the feed has an entry yet.

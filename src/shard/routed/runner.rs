@@ -17,6 +17,7 @@ use crate::shard::event::{Command, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
 use crate::status::reason::{self, Reason};
+use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, condition};
 use crate::time::Now;
 
@@ -53,8 +54,8 @@ pub(super) struct Runner {
     awaited_save: Option<u64>,
     /// The abandon command that the source is working on.
     abandoning: Option<u64>,
-    /// Finished abandon commands, each with the generation that makes it durable and its answer.
-    abandoned: Vec<(u64, u64, String)>,
+    /// Finished admin commands, each with the generation that makes it durable and its answer.
+    answers: Vec<(u64, u64, String)>,
 }
 
 impl Runner {
@@ -82,7 +83,7 @@ impl Runner {
             actions: Vec::new(),
             awaited_save: None,
             abandoning: None,
-            abandoned: Vec::new(),
+            answers: Vec::new(),
         }
     }
 
@@ -300,10 +301,19 @@ impl Runner {
         }
     }
 
-    /// Answers the abandon commands whose outcome is on disk.
-    pub fn answer_abandoned(&mut self, ctx: &mut Ctx<'_>) {
-        while self.abandoned.first().is_some_and(|(_, saved_by, _)| ctx.lane.reached(*saved_by)) {
-            let (command, _, text) = self.abandoned.remove(0);
+    /// Passes an operator's request for a snapshot to the source.
+    pub fn snapshot(&mut self, ctx: &mut Ctx<'_>, command: u64, request: SnapshotRequest) {
+        let done = format!("the snapshot of {} is queued", request.table);
+        match self.call(ctx, |source, cx| source.snapshot(cx, request)) {
+            Ok(()) => self.answers.push((command, self.delivery.save_now(ctx), done)),
+            Err(why) => answer(ctx, command, Err(Refused::Conflict(why))),
+        }
+    }
+
+    /// Answers the commands whose outcome is on disk.
+    pub fn answer_saved(&mut self, ctx: &mut Ctx<'_>) {
+        while self.answers.first().is_some_and(|(_, saved_by, _)| ctx.lane.reached(*saved_by)) {
+            let (command, _, text) = self.answers.remove(0);
             answer(ctx, command, Ok(text));
         }
     }
@@ -349,7 +359,7 @@ impl Runner {
             Action::Abandoned(outcome) => match (self.abandoning.take(), outcome) {
                 (Some(command), Ok(text)) => {
                     delivery.state.last_abandon_at = ctx.now.wall.0;
-                    self.abandoned.push((command, delivery.save_now(ctx), text));
+                    self.answers.push((command, delivery.save_now(ctx), text));
                 }
                 (Some(command), Err(why)) => answer(ctx, command, Err(Refused::Conflict(why))),
                 (None, _) => {}
@@ -358,7 +368,7 @@ impl Runner {
     }
 }
 
-/// Answers an operator's abandon command.
+/// Answers an operator's command.
 pub(super) fn answer(ctx: &mut Ctx<'_>, order: u64, answer: Answer) {
     ctx.out.push(Command::Control(ToControl::Abandoned { order, answer }));
 }

@@ -14,6 +14,7 @@ use ratatui::widgets::{
 use super::screen::{Point, Screen};
 use crate::cli::remote::lag::{Lag, Unit};
 use crate::cli::remote::model::Source;
+use crate::cli::remote::snapshots;
 use crate::cli::remote::tables::{self, Table, span};
 
 const KEYS: &str = "q quit   ↑↓ source   PgUp PgDn scroll";
@@ -33,8 +34,13 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
     let stale = screen.staleness(now);
     let banner = banner(screen, stale.as_deref());
     let problems = problems(screen);
-    let behind = tables::backlogs(screen.source().map_or(&[][..], std::slice::from_ref));
-    let behind_rows = behind.rows.len() * (1 + TABLE_CHROME);
+    let selected = screen.source().map_or(&[][..], std::slice::from_ref);
+    // Only a capture has snapshots, and only a mirror has this kind of backlog.
+    let (behind_title, behind) = match snapshots::overview(selected) {
+        table if table.rows.is_empty() => ("Backlog", tables::backlogs(selected)),
+        table => ("Snapshots", table),
+    };
+    let behind_rows = if behind.rows.is_empty() { 0 } else { behind.rows.len() + TABLE_CHROME };
     let [top, sources, backlog, plots, notes, details, shards, keys] = Layout::vertical([
         Constraint::Length(at_most(height(std::slice::from_ref(&banner), area.width), 3)),
         Constraint::Length(at_most(report.sources.len() + TABLE_CHROME, (area.height / 3).max(3))),
@@ -52,7 +58,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
     let mut selection = TableState::new().with_selected(screen.selected);
     let table = grid("Sources", &tables::sources(report, &report.sources), 0, usize::MAX);
     frame.render_stateful_widget(table, sources, &mut selection);
-    frame.render_widget(grid("Backlog", &behind, 0, 1), backlog);
+    frame.render_widget(grid(behind_title, &behind, 0, usize::MAX), backlog);
     if let Some(source) = screen.source() {
         draw_plots(frame, plots, screen, source);
         if let Some(table) = screen.details() {
@@ -158,7 +164,7 @@ mod tests {
     use super::super::screen::Update;
     use super::*;
     use crate::cli::remote::Error;
-    use crate::cli::remote::fixture::{capture, mirror, report, set};
+    use crate::cli::remote::fixture::{capture, mirror, report, set, snapshotting};
 
     fn update() -> Update {
         let mut orders = mirror(&[Some(40); 30], Some(1));
@@ -198,6 +204,16 @@ mod tests {
         assert_shows(&screen, 3, &["from row 30 of 30", "shop/events 29 Running"]);
         (0..9).for_each(|_| screen.handle_key(KeyCode::Down));
         assert_shows(&screen, 3, &["app/users held open", "to do: fix circuit_open"]);
+    }
+
+    #[test]
+    fn a_capture_shows_the_progress_of_its_snapshots() {
+        let screen = Screen::new("unix:/run/t".into(), report([snapshotting("reading")]));
+        assert_shows(
+            &screen,
+            0,
+            &["all 3 tables 2 done 1,500 4,000 250 rows/s 10s", "reading 500"],
+        );
     }
 
     #[test]
