@@ -20,6 +20,7 @@ pub mod budget;
 mod capture_options;
 pub mod capture_plan;
 mod clusters;
+pub(crate) mod column_rules;
 mod connection_string;
 mod crossing;
 mod daemon;
@@ -49,6 +50,7 @@ use toml::de::DeTable;
 use reader::{Words, words};
 
 pub(crate) use capture_options::CaptureOptions;
+pub(crate) use column_rules::{ColumnFilter, ColumnList, ColumnRules};
 pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;

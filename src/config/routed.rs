@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::capture_plan::{CapturePlan, EnvelopePlan, RequireDurable, Tables};
+use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
 use super::routing_plan::RoutingPlan;
@@ -116,6 +117,8 @@ pub(crate) struct DeliveryPlan {
     /// `topic_defaults.segment_size`, in bytes. `None`: the server's default.
     pub segment_size: Option<u64>,
     pub on_row_moved: OnRowMoved,
+    /// What becomes of the columns of tables.
+    pub columns: Arc<ColumnRules>,
     /// In the order in which they apply.
     pub transforms: Vec<Transform>,
     /// Its messages are rows of tables.
@@ -188,6 +191,7 @@ impl DeliveryPlan {
             routing: capture.routing.clone(),
             segment_size: None,
             on_row_moved: OnRowMoved::UpdateOnly,
+            columns: Arc::default(),
             transforms: Vec::new(),
             has_tables: true,
             is_keyed: false,

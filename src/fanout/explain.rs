@@ -63,6 +63,8 @@ pub(crate) fn explain_sample(
     rows: Option<&RowFormat<'_>>,
     sample: &Sample,
 ) -> Result<(Explanation, Option<String>), String> {
+    let (sample, mut why) = payload::without_excluded(plan, sample)?;
+    let sample = &sample;
     let (routing, key) = (&plan.routing, &sample.key);
     let row = sample.row.as_deref().unwrap_or("{}");
     let members = parse_row(row, key)?;
@@ -86,7 +88,6 @@ pub(crate) fn explain_sample(
     let stripped: Vec<String> =
         stripped.unwrap_or_default().as_slice().iter().map(|at| names[*at].clone()).collect();
 
-    let mut why = Vec::new();
     let ignored = table.filter(|_| rows.is_some_and(|it| !it.tables.includes(schema, name)));
     why.extend(
         ignored.map(|it| format!("{it} is not in tables: its changes are not captured at all")),
@@ -164,20 +165,25 @@ fn parse_row(row: &str, key: &[String]) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// The payload before the transforms. That of a row is built only if a transform needs it.
+/// The payload before the transforms. That of a row is built only if a transform needs it, or
+/// columns are excluded.
 fn payload_of(
     plan: &DeliveryPlan,
     rows: Option<&RowFormat<'_>>,
     sample: &Sample,
     stripped: &[String],
 ) -> Result<Option<String>, String> {
-    if sample.payload.is_some() || plan.transforms.is_empty() {
+    let shows_columns = !plan.columns.lists.is_empty() && sample.row.is_some();
+    if sample.payload.is_some() || plan.transforms.is_empty() && !shows_columns {
         return Ok(sample.payload.clone());
     }
     let (Some(rows), Some(table), Some(row)) = (rows, &sample.table, &sample.row) else {
         return Err("the transforms of the source read the payload; give one".to_owned());
     };
-    payload::of_row(rows, table, row, stripped).map(Some)
+    match payload::of_row(rows, table, row, stripped) {
+        Err(_) if plan.transforms.is_empty() => Ok(None),
+        payload => payload.map(Some),
+    }
 }
 
 impl Explanation {

@@ -54,6 +54,7 @@ pub(crate) fn open(
             if routed.delivery.has_iggy_envelope {
                 source.use_iggy_envelope();
             }
+            source.use_column_rules(routed.delivery.columns.clone());
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();
             }

@@ -282,6 +282,10 @@ reasons! {
         "name the table as it is called now in `tables` to have its rows, and start again; or \
          leave them out for good: take the old name out of `tables`, or if another table has it \
          now, start with --accept-gap";
+    /// A listed column or its table has changed, so that an excluded value could be sent.
+    COLUMNS_CHANGED = Error "columns_changed",
+        "make exclude_columns and include_columns in [sources.<source>] name the table and its \
+         columns as they are now, and <reload>";
     /// The payload column is missing or does not match the payload format.
     PAYLOAD_COLUMN = Error "payload_column",
         "if the detail names the form of the value, set `payload_format = \"text\"` in \

@@ -4,6 +4,7 @@
 
 mod capture;
 mod check;
+mod columns;
 mod conn;
 mod copy;
 mod poll;

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{CapturePlan, Decoder, PollPlan, Tables};
+use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, Tables};
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::setup::{
     Ask, Finding, Level, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
-use crate::ingest::postgres_poll::{catalog, sql};
+use crate::ingest::postgres_poll::{catalog, columns, sql};
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::pg_wire::{Lsn, ServerError, money};
 use crate::shard::driver::pg::link::{PgLink, PgLinkError};
@@ -44,7 +44,7 @@ struct Sessions {
 /// members. `is_iggy` is true for a capture with Iggy's envelope.
 pub(super) async fn ask(
     plan: Arc<CapturePlan>,
-    moves: Option<RowMoves>,
+    (moves, columns): (Option<RowMoves>, Arc<ColumnRules>),
     (saved, members): (Option<CaptureState>, Membership),
     (is_imported, is_iggy): (bool, bool),
     resolver: Rc<Resolver>,
@@ -53,7 +53,7 @@ pub(super) async fn ask(
         Ok(sessions) => sessions,
         Err(cause) => return Database::Unusable(cause),
     };
-    let setup = Setup::new(options(&plan, saved)).with_moves(moves);
+    let setup = Setup::new(options(&plan, saved)).with_moves(moves).with_columns(columns);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput
@@ -147,21 +147,24 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     if let Some(error) = settings.err().filter(|error| !money::is_unusable_locale(error)) {
         return Err(error.to_string());
     }
-    let (mut findings, mut columns) = (Vec::new(), Vec::new());
+    let (mut findings, mut tables) = (Vec::new(), Vec::new());
     for table in &plan.tables {
         let description = answer(link, PgCommand::Query(catalog::query(table))).await?;
         match TableCheck::new(plan, table, description) {
             Ok(check) => {
                 let trial = answer(link, PgCommand::Write(check.trial())).await?;
-                columns.extend(trial.iter().flat_map(|rows| check.columns(rows)));
+                tables.extend(trial.iter().map(|rows| (table, check.columns(rows))));
                 findings.extend(check.findings(trial));
             }
             Err(refusal) => findings.push(refusal),
         }
     }
-    if !columns.is_empty() {
-        findings.extend(catalog::absent_routing_columns(plan, columns.iter()));
+    let tables: Vec<_> = tables.iter().map(|(table, names)| (*table, names.as_slice())).collect();
+    if !tables.is_empty() {
+        let names = tables.iter().flat_map(|(_, names)| *names);
+        findings.extend(catalog::absent_routing_columns(plan, names));
     }
+    findings.extend(columns::findings(plan, &tables, None));
     Ok(findings)
 }
 

@@ -109,10 +109,12 @@ impl Survey {
         for (capture, saved) in plan.captures().zip(saved.captures) {
             let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
             let moves = source.map(|source| RowMoves::of(&source.delivery));
+            let columns = source.map(|source| source.delivery.columns.clone()).unwrap_or_default();
+            let rules = (moves, columns);
             let is_imported = imported_slots.contains(&capture.key);
             let is_iggy = source.and_then(|source| source.rows()).is_some_and(|it| it.is_iggy);
             let of_iggy = (is_imported, is_iggy);
-            let asking = database::ask(capture.clone(), moves, saved, of_iggy, resolver.clone());
+            let asking = database::ask(capture.clone(), rules, saved, of_iggy, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

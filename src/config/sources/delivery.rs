@@ -1,5 +1,6 @@
 //! The keys that every routed source has: destination cluster, batching, retries, transforms.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
@@ -7,6 +8,7 @@ use super::{
     read_on_corrupt_state,
 };
 use crate::config::budget::LARGEST_ROUTED_SEND;
+use crate::config::column_rules;
 use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
 use crate::config::value::show_duration;
@@ -53,11 +55,17 @@ pub(super) fn read(
     let mut known = KEYS.to_vec();
     known.extend(own_keys.iter().filter(|key| !KEYS.contains(key)));
     known.retain(|key| allows_transforms || *key != "transforms");
-    section.refuse_unknown(&known, &[later_keys, &["transforms"]].concat());
+    let has_tables = own_keys.contains(&"tables");
+    let column_keys: &[&str] = if has_tables { column_rules::KEYS } else { &[] };
+    known.extend(column_keys.iter().filter(|_| allows_transforms));
+    section.refuse_unknown(&known, &[later_keys, column_keys, &["transforms"]].concat());
+    let columns = match has_tables && allows_transforms {
+        true => Arc::new(column_rules::read(section, routing.as_ref())),
+        false => Arc::default(),
+    };
     let transforms = if allows_transforms { transforms::read(section) } else { Vec::new() };
     let plan = read_settings(table, routing).map(|plan| {
-        let mut plan =
-            DeliveryPlan { transforms, has_tables: own_keys.contains(&"tables"), ..plan };
+        let mut plan = DeliveryPlan { transforms, has_tables, columns, ..plan };
         routing::complete_with_route(section, &mut plan);
         let sees_updates = own_keys.contains(&"capture_operations");
         plan.on_row_moved = routing::moves::read(section, &plan, sees_updates);
@@ -103,6 +111,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
             .as_ref()
             .and_then(|it| routing::segment_size::read(section, &it.topic_defaults)),
         on_row_moved: OnRowMoved::UpdateOnly,
+        columns: Arc::default(),
         transforms: Vec::new(),
         has_tables: false,
         is_keyed: false,

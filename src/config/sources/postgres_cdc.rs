@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
 use crate::config::capture_options::{self, CaptureOptions};
+use crate::config::column_rules::column_name;
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
@@ -115,6 +116,7 @@ fn reads_text(
             .or(by("routing.partition_key_column", routing.partition_key_column.is_some()))
             .or(by("routing.partition_by", routing.partition_by == PartitionBy::Identity))
     });
+    let by = by.or(["header_columns", "id_column"].into_iter().find(|key| section.has(key)));
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
     let Some(by) = by.or(column).or(is_iggy.then_some("envelope = \"iggy\"")) else { return false };
     if section.boolean("binary") == Some(true) {
@@ -320,13 +322,7 @@ enum EnvelopeWord {
 
 /// A column's name.
 pub fn column(section: &Section<'_>, key: &str) -> Option<String> {
-    let text = section.text(key)?;
-    if (1..=63).contains(&text.value.len()) && !text.value.contains('\0') {
-        return Some(text.value);
-    }
-    let seen = format!("{:?} is no column name", short(&text.shown));
-    section.fail(key, words(seen, "1 to 63 bytes", "write the column as the table has it"));
-    None
+    column_name(section, key, section.text(key)?)
 }
 
 /// Iggy's source sends no TRUNCATE, so with its envelope that is no default.

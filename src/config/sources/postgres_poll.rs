@@ -13,6 +13,7 @@ use super::postgres_cdc::{
     column, read_connection, read_envelope, read_numeric_as_string, read_table_list,
 };
 use super::{SourcePlan, SourceTable, delivery};
+use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
 use crate::config::routing::read_routing;
 use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, Tables};
@@ -71,6 +72,7 @@ pub(crate) struct PollPlan {
     pub numeric_as_string: bool,
     /// The columns that the routing reads.
     pub routing_columns: Vec<String>,
+    pub columns: Arc<ColumnRules>,
     /// The wait before a table is tried again after an error.
     pub retry_interval: Duration,
     /// A wait for a transaction that takes this long is `Degraded`.
@@ -128,6 +130,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         snake_case_columns,
         numeric_as_string,
         routing_columns: routed.into_iter().flatten().cloned().collect(),
+        columns: delivery.columns.clone(),
         retry_interval: delivery.retry_interval,
         degraded_after: delivery.degraded_after,
     };

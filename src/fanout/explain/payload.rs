@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
+use crate::config::Sample;
 use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableName, Transform};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::Columns;
@@ -84,6 +85,24 @@ pub(super) fn of_row(
             }
         }
     })
+}
+
+/// The sample without the columns that are not sent, and the step that names them.
+pub(super) fn without_excluded(
+    plan: &DeliveryPlan,
+    sample: &Sample,
+) -> Result<(Sample, Vec<String>), String> {
+    let mut sample = sample.clone();
+    let filter = plan.columns.filter(sample.table.as_slice());
+    let row = sample.row.as_deref().unwrap_or("{}");
+    let names = super::parse_row(row, &sample.key)?.into_iter().map(|(name, _)| name);
+    let excluded: Vec<String> = names.filter(|name| !filter.sends(name)).collect();
+    if excluded.is_empty() {
+        return Ok((sample, Vec::new()));
+    }
+    sample.row = Some(without_fields(row, &excluded));
+    sample.key.retain(|name| filter.sends(name));
+    Ok((sample, vec![format!("excluded columns are not sent: {}", excluded.join(", "))]))
 }
 
 /// The step for a row whose `payload_column` has text that a JSON format refuses.

@@ -15,6 +15,7 @@
 
 pub mod backlog;
 pub mod coalesce;
+pub(crate) mod columns;
 pub mod confirm;
 pub mod envelope;
 mod error;

@@ -10,6 +10,7 @@
 //! Check mode runs the same queries, changes nothing, and keeps all findings.
 
 mod blockers;
+mod column_rules;
 mod facts;
 mod finding;
 pub(crate) mod fixes;
@@ -26,8 +27,10 @@ mod tests;
 mod trouble;
 mod watch;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::columns::guard::TableColumns;
 use super::position::{Timelines, config_hash};
 use super::relation::Domain;
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
@@ -39,6 +42,8 @@ use crate::pg_wire::replication::{
 };
 use crate::pg_wire::{Lsn, PgWireError, ServerError, money};
 
+use crate::config::ColumnRules;
+use column_rules::ColumnCheck;
 use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
 
@@ -68,6 +73,7 @@ pub struct Setup {
     published: Vec<Published>,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
+    column_check: ColumnCheck,
     findings: Vec<Finding>,
     gap: Option<Gap>,
     waited: Duration,
@@ -112,6 +118,7 @@ impl Setup {
             published: Vec::new(),
             tables: Vec::new(),
             columns: Vec::new(),
+            column_check: ColumnCheck::default(),
             findings: Vec::new(),
             gap: None,
             waited: Duration::ZERO,
@@ -132,6 +139,16 @@ impl Setup {
     /// The domains of the columns that were queried.
     pub(crate) fn domains(&self) -> Vec<Domain> {
         self.columns.iter().filter_map(ColumnFact::domain).collect()
+    }
+
+    /// Also checks the names in these rules.
+    pub(crate) fn with_columns(self, rules: Arc<ColumnRules>) -> Setup {
+        Setup { column_check: ColumnCheck { rules, tables: Vec::new() }, ..self }
+    }
+
+    /// The captured tables with their lists of columns, if there are rules for columns.
+    pub(crate) fn take_table_columns(&mut self) -> Vec<TableColumns> {
+        std::mem::take(&mut self.column_check.tables)
     }
 
     /// The first query.
@@ -328,6 +345,7 @@ impl Setup {
         let reads_by_them =
             options.decoder == Decoder::TestDecoding || options.binary || options.row_keys;
         let names_some = !options.routed.columns.is_empty() || options.payload_column.is_some();
+        let names_some = names_some || !self.column_check.rules.is_empty();
         let generates = self.tables.iter().any(|table| table.generated_identity.is_some());
         let is_narrowed = self.published.iter().any(|it| it.has_list || it.filter.is_some());
         reads_by_them || is_narrowed || names_some || generates || options.check
@@ -335,6 +353,10 @@ impl Setup {
 
     fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.columns = ColumnFact::read(rows)?;
+        let mut check = std::mem::take(&mut self.column_check);
+        let found = check.judge(rows, self.identities());
+        self.column_check = check;
+        self.note(found?)?;
         if let Some(server) = &self.server {
             let mut found = judge::columns(self.identities(), server);
             found.extend(judge::routing(self.identities()));
@@ -465,7 +487,7 @@ impl Setup {
             State::Publications => sql::publications(&publications),
             State::Published => sql::published(&publications, version),
             State::Tables => sql::tables(which),
-            State::Columns => sql::columns(which),
+            State::Columns => self.column_check.sql(which),
             State::CreatePublication => {
                 let Tables::List(tables) = &options.tables else { return String::new() };
                 let via_root = judge::via_root(&self.tables);

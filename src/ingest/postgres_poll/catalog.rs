@@ -1,10 +1,11 @@
 //! What the catalog says about a polled table, and what the source can promise for it. The daemon
 //! and `tidegate check` run the same query and report the same findings.
 
+use super::columns::excluded_key;
 use super::key::Key;
 use super::progress::Identity;
 use super::sql::table_name;
-use crate::config::{EnvelopePlan, PollPlan, TableName};
+use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres_cdc::setup::fixes::quoted;
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
 use crate::pg_wire::query::{Rows, quote_literal};
@@ -108,6 +109,7 @@ pub(super) struct Layout {
     /// The names of the primary key's columns.
     pub primary_key: Vec<String>,
     pub processed: Option<Column>,
+    pub filter: ColumnFilter,
     /// No index rules out two rows with one key. A cursor would skip the second, and a commit
     /// would delete or mark it unsent, so each page looks for them.
     pub may_repeat_keys: bool,
@@ -160,10 +162,11 @@ impl Layout {
             },
             primary_key: names(&primary_key),
             processed: processed.transpose()?,
+            filter: plan.columns.filter(std::slice::from_ref(table)),
             key,
             columns,
         };
-        layout.refusal(plan).map_or(Ok(layout), Err)
+        layout.refusal(plan).or_else(|| excluded_key(&layout)).map_or(Ok(layout), Err)
     }
 
     pub fn tracking(&self) -> &Column {

@@ -6,6 +6,7 @@ use crate::config::{EnvelopePlan, PollPlan, Tables};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres_cdc::columns::labels::Labels;
 use crate::ingest::postgres_cdc::envelope::IggyRows;
 use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
 use crate::ingest::postgres_cdc::source::errors::unroutable;
@@ -37,6 +38,8 @@ pub(super) struct RowEncoder {
     pub ids: RowIds,
     relation: Relation,
     route: BoundRoute,
+    /// `None` if no column becomes a header or the id.
+    labels: Option<Labels>,
     envelope: Envelope,
     /// For each column after the key, whether it is part of the message.
     is_kept: Vec<bool>,
@@ -76,6 +79,7 @@ impl RowEncoder {
         Ok(RowEncoder {
             description: description.to_vec(),
             ids,
+            labels: Some(Labels::new(&plan.columns, &relation)).filter(|it| !it.is_empty()),
             relation,
             route,
             envelope: Envelope::new(EnvelopeOptions {
@@ -115,12 +119,9 @@ impl RowEncoder {
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
         let message = RowMessage { row: &row, envelope: &mut self.envelope, id, key };
-        let appended = match unread {
-            None => batch.append(&self.route, message),
-            Some(size) => {
-                batch.refuse(&self.route, message, size as usize);
-                Ok(())
-            }
+        let appended = match &self.labels {
+            None => write(batch, &self.route, message, unread),
+            Some(labels) => write_labelled(batch, &self.route, (message, labels), unread),
         };
         self.tuple.clear();
         match appended {
@@ -196,6 +197,32 @@ impl RowEncoder {
     }
 }
 
+/// Appends a message, or refuses one whose `unread` size was too large to read.
+#[inline(always)]
+fn write<M: Message>(
+    batch: &mut BatchWriter<'_>,
+    route: &BoundRoute,
+    message: M,
+    unread: Option<u32>,
+) -> Result<(), M::Error> {
+    let Some(size) = unread else { return batch.append(route, message) };
+    batch.refuse(route, message, size as usize);
+    Ok(())
+}
+
+#[cold]
+#[inline(never)]
+fn write_labelled(
+    batch: &mut BatchWriter<'_>,
+    route: &BoundRoute,
+    (message, labels): (RowMessage<'_>, &Labels),
+    unread: Option<u32>,
+) -> Result<(), Result<NoPayload, EnvelopeError>> {
+    let written = write(batch, route, labels.attach(message.row, message), unread);
+    labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
+    written
+}
+
 pub(super) fn protocol(error: impl ToString) -> SourceError {
     SourceError::Retry(reason::UPSTREAM_PROTOCOL, error.to_string())
 }
@@ -221,9 +248,11 @@ fn relation(
         let is_needed = key
             || plan.has_iggy_envelope
             || plan.custom_query.is_some()
+            || plan.columns.is_label(name)
             || plan.routing_columns.iter().any(|column| column == name)
             || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);
         let keeps = is_needed || !known.is_some_and(|column| column.is("is_generated"));
+        let keeps = keeps && layout.filter.sends(name);
         drafts.extend(keeps.then_some(ColumnDraft { name, type_oid, key }));
         is_kept.push(keeps);
     }

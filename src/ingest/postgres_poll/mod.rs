@@ -6,6 +6,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod check;
+pub(crate) mod columns;
 mod committer;
 mod encoder;
 mod history;
@@ -28,7 +29,8 @@ use self::table::{Request, Table};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::pg_io::{PgConnError, PgConnId, PgEvent};
 use super::pg_session::{READ_BYTES, ReadBuffer, Session};
-use super::postgres_cdc::setup::Finding;
+use super::postgres_cdc::columns::redact;
+use super::postgres_cdc::setup::{Finding, Level};
 use super::postgres_cdc::source::errors::disconnected;
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
@@ -75,6 +77,8 @@ pub(crate) struct PostgresPoll {
     reported: Option<(Reason, String)>,
     /// The last finding about routing columns, which is logged when it changes.
     misrouting: Option<Finding>,
+    /// The same for header columns.
+    absent_header: Option<Finding>,
 }
 
 impl PostgresPoll {
@@ -107,6 +111,7 @@ impl PostgresPoll {
             is_closed: false,
             reported: None,
             misrouting: None,
+            absent_header: None,
         })
     }
 
@@ -129,6 +134,9 @@ impl PostgresPoll {
                 Some(Request::Prepare(it)) => {
                     self.session.extended_query(cx, Purpose::Prepare(index), it)
                 }
+                Some(Request::Probe(_) | Request::Page(_)) if !self.check_columns(cx, index) => {
+                    continue;
+                }
                 Some(Request::Probe(_)) if !self.check_routing(cx, index) => continue,
                 Some(Request::Probe(it)) => {
                     self.session.extended_query(cx, Purpose::Probe(index), it)
@@ -142,6 +150,29 @@ impl PostgresPoll {
         }
         let due = self.tables.iter().map(|table| table.due_at).filter(|at| *at > cx.now.mono);
         due.min().into_iter().for_each(|at| cx.request(Action::Wake(at)));
+    }
+
+    /// Checks the names in the rules for columns. Returns whether this table may be read.
+    fn check_columns(&mut self, cx: &mut SourceCtx<'_>, index: usize) -> bool {
+        if self.plan.columns.is_empty() {
+            return true;
+        }
+        if self.tables.iter().any(|table| table.columns.is_none() && table.error.is_none()) {
+            return false;
+        }
+        let known = self.tables.iter().filter_map(|it| Some((&it.name, it.columns.as_deref()?)));
+        let known: Vec<_> = known.collect();
+        let findings = columns::findings(&self.plan, &known, Some(&self.tables[index].name));
+        if let Some(refusal) = findings.iter().find(|it| it.level == Level::Refusal) {
+            self.tables[index].handle_finding(cx, refusal);
+            return false;
+        }
+        let warning = findings.into_iter().next();
+        if warning != self.absent_header {
+            warning.iter().for_each(|finding| table::log(cx, finding));
+            self.absent_header = warning;
+        }
+        true
     }
 
     /// Reports routing columns that no table has. Returns whether this table may be read.
@@ -310,9 +341,12 @@ impl Source for PostgresPoll {
     ) -> Result<(), SourceError> {
         match event {
             SourceEvent::Pg(conn, event) if conn == self.session.conn => {
-                self.handle_reading(cx, event)?;
+                self.handle_reading(cx, redact::event(&self.plan.columns, event))?;
             }
-            SourceEvent::Pg(_, event) => self.committer.handle_event(cx, &mut self.tables, event),
+            SourceEvent::Pg(_, event) => {
+                let event = redact::event(&self.plan.columns, event);
+                self.committer.handle_event(cx, &mut self.tables, event);
+            }
             SourceEvent::Credit { linger } => {
                 self.session.command(cx, self.buffer.handle_credit(linger));
             }

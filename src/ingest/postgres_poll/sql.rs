@@ -23,7 +23,7 @@ const ROLE_SEARCH_PATH: &str = "SELECT set_config('search_path', coalesce((SELEC
 /// The portal of a page. The driver reads the rows of a named portal against credits.
 const PAGE_PORTAL: &str = "page";
 /// Part of the error with which a [`commit`] rolls back rows that a trigger has rewritten.
-pub(super) const REWRITTEN: &str = "tidegate_rewritten";
+pub(crate) const REWRITTEN: &str = "tidegate_rewritten";
 /// The row version of `t` is written by this transaction or one of its subtransactions.
 const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
      THEN txid_status(txid_current_if_assigned() - age(t.xmin)) = 'in progress' END";
@@ -179,7 +179,8 @@ pub(super) fn probe(plan: &PollPlan, layout: &Layout, low: Option<&Key>) -> Vec<
     let (name, sequence) = (quote_literal(&table), sequence_state(layout).unwrap_or_default());
     // Locks the table before its sequence, in the order of DROP TABLE and TRUNCATE.
     let lock = format!("EXISTS (SELECT FROM {table} WHERE false)");
-    let facts = format!("SELECT to_regclass({name})::oid, {lock}{has_nulls}{sequence}");
+    let oid = if_same_columns(layout, format!("to_regclass({name})::oid"));
+    let facts = format!("SELECT {oid}, {lock}{has_nulls}{sequence}");
     let mut newest = Statement::default();
     let mut filter = unread(&mut newest, layout, low);
     if !plan.is_destructive() {
@@ -189,6 +190,20 @@ pub(super) fn probe(plan: &PollPlan, layout: &Layout, low: Option<&Key>) -> Vec<
     newest.sql = format!("SELECT {key} FROM {table} t {filter} ORDER BY {descending} DESC LIMIT 1");
     let open = (!plan.is_destructive()).then(|| Statement::plain(open_transactions(layout)));
     [Statement::plain(facts), newest].into_iter().chain(open).collect()
+}
+
+/// A page that names its columns does not show that the table has got others. For such a table the
+/// `oid` becomes NULL then, so that it is described again.
+fn if_same_columns(layout: &Layout, oid: String) -> String {
+    if layout.filter.is_empty() {
+        return oid;
+    }
+    let names: Vec<String> = layout.columns.iter().map(|it| quote_literal(it.name())).collect();
+    format!(
+        "CASE WHEN ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = {oid} \
+         AND attnum > 0 AND NOT attisdropped ORDER BY attnum) = ARRAY[{}] THEN {oid} END",
+        names.join(", ")
+    )
 }
 
 /// Reads the first answer of a [`probe`].
@@ -242,7 +257,13 @@ pub(super) fn page(
     let repeats =
         layout.may_repeat_keys.then(|| format!(", count(*) OVER (PARTITION BY {key}) > 1"));
     let head = format!("{key}{xmin}{}", repeats.unwrap_or_default());
-    page.sql = format!("SELECT {head}, {row}.* FROM {from} {filter} ORDER BY {key} LIMIT {limit}");
+    let values = if layout.filter.is_empty() || plan.custom_query.is_some() {
+        format!("{row}.*")
+    } else {
+        let sent = layout.columns.iter().filter(|it| layout.filter.sends(it.name()));
+        sent.map(column).collect::<Vec<_>>().join(", ")
+    };
+    page.sql = format!("SELECT {head}, {values} FROM {from} {filter} ORDER BY {key} LIMIT {limit}");
     page
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::catalog::{self, Layout};
+use super::columns;
 use super::encoder::{PageRow, RowEncoder, protocol};
 use super::history::Sequence;
 use super::key::{Key, MAX_KEY_BYTES, RowIds};
@@ -20,7 +21,7 @@ use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
 use crate::ingest::source::SourceError;
-use crate::pg_wire::data_row::Values;
+use crate::pg_wire::data_row::{self, Values};
 use crate::pg_wire::query::Rows;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
@@ -166,6 +167,9 @@ impl Table {
             Ok(layout) => layout,
             Err(refusal) => return self.handle_finding(cx, &refusal),
         };
+        if let Some(refusal) = self.layout.as_ref().and_then(|it| columns::renamed(it, &layout)) {
+            return self.handle_finding(cx, &refusal);
+        }
         let findings = layout.findings(&self.plan);
         for finding in findings.iter().filter(|finding| !self.findings.contains(finding)) {
             log(cx, finding);
@@ -273,14 +277,20 @@ impl Table {
         body: &[u8],
     ) -> Result<(), SourceError> {
         let Some(layout) = &self.layout else { return Ok(()) };
+        // The lists were checked against the columns that a custom query had before.
+        let is_unchecked = self.plan.custom_query.is_some() && !layout.filter.is_empty() && {
+            let fields = data_row::fields(body).map_err(protocol)?;
+            let names = fields.iter().skip(layout.hidden_columns(&self.plan)).map(|it| it.name);
+            !names.eq(self.columns.iter().flatten().map(String::as_str))
+        };
         let encoder = match &mut self.encoder {
             Some(encoder) if encoder.description == body => encoder,
             // The schema has changed, so the catalog is read again first.
-            Some(_) => {
+            known if known.is_some() || is_unchecked => {
                 (self.is_described, self.page.is_cut) = (false, true);
                 return Ok(());
             }
-            None => {
+            _ => {
                 let (name, fields) = (&self.name, (body, layout.hidden_columns(&self.plan)));
                 let ids = RowIds::new(&name.schema, &name.name, self.progress.history.resets);
                 self.encoder.insert(RowEncoder::new(
@@ -349,6 +359,9 @@ impl Table {
         batch: &mut BatchWriter<'_>,
         body: Bytes,
     ) -> Result<(), SourceError> {
+        if self.page.is_cut {
+            return Ok(());
+        }
         let encoder = self.encoder.as_mut().ok_or_else(|| protocol("a row without columns"))?;
         let head = encoder.take_values(&body)?;
         drop(body);

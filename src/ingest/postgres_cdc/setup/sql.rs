@@ -209,6 +209,21 @@ pub fn columns(which: Which<'_>) -> String {
     )
 }
 
+/// One row for each table that one of these is a partition of, or inherits from, at any depth.
+pub fn ancestors(which: Which<'_>) -> String {
+    format!(
+        "WITH RECURSIVE up AS (SELECT n.nspname, c.relname, h.inhparent \
+         FROM pg_catalog.pg_inherits h JOIN pg_catalog.pg_class c ON c.oid = h.inhrelid \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {} \
+         UNION SELECT up.nspname, up.relname, h.inhparent \
+         FROM up JOIN pg_catalog.pg_inherits h ON h.inhrelid = up.inhparent) \
+         SELECT up.nspname AS schema, up.relname AS name, s.nspname AS parent_schema, \
+         p.relname AS parent_name FROM up JOIN pg_catalog.pg_class p ON p.oid = up.inhparent \
+         JOIN pg_catalog.pg_namespace s ON s.oid = p.relnamespace",
+        which.condition()
+    )
+}
+
 /// Creates a publication of these tables and their partitions. Inheriting tables are excluded: they
 /// lack their parent's key, so their UPDATEs would begin to fail.
 pub fn create_publication(

@@ -8,11 +8,14 @@ use hashbrown::{HashMap, HashSet};
 
 use super::moved::MovedRow;
 use crate::batch::{Custody, KnownTable};
-use crate::config::{CapturePlan, Decoder, PartitionBy};
+use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres_cdc::columns::ColumnSelector;
+use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::columns::labels::Labels;
 use crate::ingest::postgres_cdc::envelope::IggyRows;
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::{
@@ -30,7 +33,10 @@ const MAX_ROUTES: usize = 65_536;
 pub(super) struct RowEncoder {
     renderer: Renderer,
     routes: HashMap<u32, Arc<BoundRoute>>,
-    /// The version and route of the last row's relation.
+    pub rules: Arc<ColumnRules>,
+    /// `None` if `rules` is empty.
+    selector: Option<Box<ColumnSelector>>,
+    /// The version and route of the last row's relation. With a `selector` it stays `None`.
     current: Option<(u32, Arc<BoundRoute>)>,
     /// UPDATE or DELETE is captured.
     needs_identity: bool,
@@ -75,6 +81,8 @@ impl RowEncoder {
                 numeric_as_string: plan.numeric_as_string,
             }),
             routes: HashMap::new(),
+            rules: Arc::default(),
+            selector: None,
             current: None,
             needs_identity: plan.operations.update || plan.operations.delete,
             partitions_by_identity: plan.routing.partition_by == PartitionBy::Identity,
@@ -95,6 +103,24 @@ impl RowEncoder {
 
     pub fn set_ids(&mut self, ids: RowIds) {
         self.renderer.ids = ids;
+    }
+
+    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>) {
+        let selector = || Box::new(ColumnSelector::new(rules.clone(), self.has_oids));
+        self.selector = (!rules.is_empty()).then(selector);
+        self.rules = rules;
+    }
+
+    /// Takes the tables that a set-up has found when the WAL ended at `as_of`.
+    pub fn learn_tables(
+        &mut self,
+        tables: Vec<TableColumns>,
+        as_of: Lsn,
+    ) -> Result<(), SourceError> {
+        let Some(selector) = &mut self.selector else { return Ok(()) };
+        // A route has the positions of the columns that are sent.
+        self.routes.clear();
+        selector.learn(tables, as_of)
     }
 
     /// Values that were sent as the server's text, because they lack the form of their type.
@@ -119,6 +145,9 @@ impl RowEncoder {
             return Ok(());
         }
         if self.current.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
+            if self.selector.is_some() {
+                return self.append_selected(batch, row, unread);
+            }
             self.switch_to(batch, row)?;
         }
         let Some((_, route)) = &self.current else { return Ok(()) };
@@ -133,6 +162,53 @@ impl RowEncoder {
         Ok(())
     }
 
+    /// Appends a row of a source with rules for columns.
+    #[cold]
+    #[inline(never)]
+    fn append_selected(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+        unread: Option<u32>,
+    ) -> Result<(), SourceError> {
+        self.with_selection(batch, row, |encoder, batch, row, labels| {
+            let route = encoder.route_of(batch, row)?;
+            let message = labels.attach(row, RowMessage { row, renderer: &mut encoder.renderer });
+            if let Some(size) = unread {
+                batch.refuse(&route, message, size as usize);
+            } else if let Err(declined) = batch.append(&route, message) {
+                encoder.handle_declined(batch, row, declined)?;
+            }
+            encoder.last = Some((row.tx, row.ordinal));
+            Ok(())
+        })
+    }
+
+    /// Calls `then` with the columns of `row` that are sent.
+    fn with_selection(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+        then: impl FnOnce(
+            &mut Self,
+            &mut BatchWriter<'_>,
+            &Row<'_, '_>,
+            &Labels,
+        ) -> Result<(), SourceError>,
+    ) -> Result<(), SourceError> {
+        let Some(mut selector) = self.selector.take() else {
+            return then(self, batch, row, &Labels::default());
+        };
+        let result = selector.select(row).and_then(|(row, labels)| {
+            let result = then(self, batch, &row, labels);
+            labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
+            result
+        });
+        selector.finish().into_iter().for_each(|text| batch.producer().tell(text));
+        self.selector = Some(selector);
+        result
+    }
+
     /// Appends a DELETE at the old place of a row that `update` moves. It precedes the UPDATE, so
     /// that the row remains if both reach the same partition.
     #[inline(never)]
@@ -144,8 +220,16 @@ impl RowEncoder {
         if update.old.is_none() || self.skipped == Some(update.tx.final_lsn) {
             return Ok(());
         }
-        self.switch_to(batch, update)?;
-        let Some((_, route)) = &self.current else { return Ok(()) };
+        self.with_selection(batch, update, RowEncoder::append_moved)
+    }
+
+    fn append_moved(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        update: &Row<'_, '_>,
+        labels: &Labels,
+    ) -> Result<(), SourceError> {
+        let route = &self.route_of(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
         // `bind` has warned of a replica identity that lacks a routing column.
         let is_known = route.columns_read().all(|(index, _)| row.column(index).is_some());
@@ -153,7 +237,7 @@ impl RowEncoder {
             return Ok(());
         }
         let message = MovedRow(RowMessage { row: &row, renderer: &mut self.renderer });
-        if let Err(declined) = batch.append(route, message) {
+        if let Err(declined) = batch.append(route, labels.attach(&row, message)) {
             // An old value in the wrong form was never sent, and must not block its correction.
             self.handle_declined(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
         }
@@ -165,12 +249,19 @@ impl RowEncoder {
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        let route = match self.routes.get(&row.relation.version) {
-            Some(route) => route.clone(),
-            None => self.bind(batch, row.relation, row.tx.final_lsn)?,
-        };
-        self.current = Some((row.relation.version, route));
+        self.current = Some((row.relation.version, self.route_of(batch, row)?));
         Ok(())
+    }
+
+    fn route_of(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+    ) -> Result<Arc<BoundRoute>, SourceError> {
+        match self.routes.get(&row.relation.version) {
+            Some(route) => Ok(route.clone()),
+            None => self.bind(batch, row.relation, row.tx.final_lsn),
+        }
     }
 
     /// Computes the route of a relation version, whose first row was committed at `lsn`.

@@ -4,6 +4,7 @@ use crate::config::TableName;
 use crate::fanout::route::RouteError;
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres_cdc::StreamError;
+use crate::ingest::postgres_cdc::columns::redact;
 use crate::ingest::postgres_cdc::setup::{
     Finding, Level, Poison, StreamFailure, of_passing_login, of_stream_error,
 };
@@ -54,6 +55,8 @@ pub(super) struct StreamErrors {
     poison: Poison,
     /// A type had no binary form, so later streams request text values.
     pub needs_text: bool,
+    /// Columns are excluded, so no error may quote a line.
+    pub hides_values: bool,
 }
 
 impl StreamErrors {
@@ -72,7 +75,10 @@ impl StreamErrors {
 
     /// A message of the stream cannot be decoded or accepted.
     pub fn of_message(&mut self, error: &StreamError, at: Lsn) -> SourceError {
-        let detail = error.to_string();
+        let detail = match self.hides_values {
+            true => redact::stream_error(error.clone()).to_string(),
+            false => error.to_string(),
+        };
         self.needs_text |= matches!(error, StreamError::NoBinaryForm { .. });
         match error {
             _ if error.is_transient() => match self.poison.unreadable(&detail, at) {

@@ -31,13 +31,14 @@ use self::replication::Replication;
 use self::sessions::{Query, Sessions};
 use self::slot::Slot;
 pub(crate) use self::status::SlotStatus;
+use super::columns::redact;
 use super::confirm::Confirm;
 use super::ids::RowIds;
 use super::relation::Domain;
 use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, of_notice};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
-use crate::config::{CapturePlan, SourceMode};
+use crate::config::{CapturePlan, ColumnRules, SourceMode};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::source::{
@@ -126,6 +127,11 @@ impl PostgresCdc {
         self.inner.encoder.use_iggy_envelope();
     }
 
+    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>) {
+        self.inner.errors.hides_values = !rules.lists.is_empty();
+        self.inner.encoder.use_column_rules(rules);
+    }
+
     pub fn use_imported_slot(&mut self) {
         self.inner.slot.is_imported = true;
     }
@@ -142,6 +148,7 @@ impl PostgresCdc {
         let mut options = self.inner.slot.setup_options();
         options.binary = self.plan.binary && !self.inner.errors.needs_text;
         let setup = Setup::new(options).with_moves(self.moves.clone());
+        let setup = setup.with_columns(self.inner.encoder.rules.clone());
         let setup = Box::new(setup.with_imported_slot(self.inner.slot.is_imported));
         let from = self.inner.slot.position().end_lsn;
         self.phase = Phase::SettingUp { setup, from, timer: None };
@@ -174,6 +181,7 @@ impl PostgresCdc {
             Step::Ready(done) => {
                 let from = *from;
                 self.domains = setup.domains();
+                self.inner.encoder.learn_tables(setup.take_table_columns(), done.wal_end)?;
                 return self.finish_setup(cx, *done, from);
             }
             Step::Refused(refusal) => return Err(refused(*refusal.0)),
@@ -247,7 +255,7 @@ impl PostgresCdc {
         let is_streaming = self.is_streaming();
         let inner = &mut self.inner;
         let (session, is_query) = inner.sessions.of(conn);
-        match event {
+        match redact::event(&inner.encoder.rules, event) {
             PgEvent::Down(cause) => {
                 session.handle_down();
                 return self.handle_down(cx, is_query, &cause);

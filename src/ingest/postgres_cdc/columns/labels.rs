@@ -1,0 +1,179 @@
+//! The user headers and the message id that come from a row's columns.
+//!
+//! ```text
+//! uuid      its 128 bits, the first digit being the most significant
+//! integer   its value; a negative one as two's complement of 128 bits
+//! other     XXH3-128, seed 0, of the server's text
+//! ```
+//! A server takes the id 0 as "none", so 0 and the nil UUID count as text. Frozen: a consumer's
+//! deduplication outlives releases.
+
+use std::cell::{Cell, RefCell};
+
+use twox_hash::XxHash3_128;
+
+use crate::config::ColumnRules;
+use crate::fanout::route::Columns;
+use crate::fanout::writer::Message;
+use crate::iggy_wire::assemble::LeftOut;
+use crate::iggy_wire::build::{encode_header, encode_typed};
+use crate::ingest::postgres_cdc::{Op, Relation, Row};
+use crate::pg_wire::oid;
+use crate::pg_wire::pgoutput::Column;
+
+/// Kinds of header values.
+const KIND_RAW: u8 = 1;
+const KIND_STRING: u8 = 2;
+
+/// The header and id columns of one relation.
+#[derive(Default)]
+pub(crate) struct Labels {
+    headers: Vec<Header>,
+    /// The position and type of `id_column`.
+    id: Option<(usize, u32)>,
+    has_seen_null_id: Cell<bool>,
+    warnings: RefCell<Vec<String>>,
+}
+
+struct Header {
+    index: usize,
+    key: String,
+    /// The key of the header that says why a value is missing.
+    omitted_key: String,
+    has_seen_long: Cell<bool>,
+}
+
+impl Labels {
+    pub fn new(rules: &ColumnRules, relation: &Relation) -> Labels {
+        let find = |name: &String| relation.columns.iter().position(|it| it.name == *name);
+        let header = |name: &String| {
+            let (key, omitted_key) = (name.clone(), format!("tidegate_omitted_{name}"));
+            Some(Header { index: find(name)?, key, omitted_key, has_seen_long: Cell::new(false) })
+        };
+        let id = rules.id.as_ref().and_then(find);
+        Labels {
+            headers: rules.headers.iter().filter_map(header).collect(),
+            id: id.map(|index| (index, relation.columns[index].base_oid)),
+            ..Labels::default()
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.headers.is_empty() && self.id.is_none()
+    }
+
+    /// The `message` of `row` with its headers and id.
+    pub fn attach<'r, M>(&'r self, row: &'r Row<'r, 'r>, message: M) -> Labelled<'r, M> {
+        Labelled { labels: self, row, message }
+    }
+
+    /// The warnings since the last call. Each is given once.
+    pub fn take_warnings(&self) -> Vec<String> {
+        self.warnings.take()
+    }
+
+    /// Only a new row takes the id of its column. Its later changes would count as repeats.
+    pub(super) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
+        let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert)?;
+        if let Column::Text(text) = row.column(index)? {
+            return Some(id_of(type_oid, text));
+        }
+        if !self.has_seen_null_id.replace(true) {
+            self.warnings.borrow_mut().push(format!(
+                "id_column: a row of {} has no value in it; such rows keep their usual id",
+                row.relation.table
+            ));
+        }
+        None
+    }
+
+    pub(super) fn write_headers(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
+        for header in self.headers.iter().filter(|_| row.op != Op::Truncate) {
+            let why = match row.column(header.index) {
+                Some(Column::Null) => continue,
+                Some(Column::Text(b"")) => "empty",
+                Some(Column::Text(text)) => {
+                    let kind = if str::from_utf8(text).is_ok() { KIND_STRING } else { KIND_RAW };
+                    if encode_typed(out, &header.key, kind, text) {
+                        continue;
+                    }
+                    self.warn_of_long(header, row);
+                    "too_long"
+                }
+                _ => "unknown",
+            };
+            encode_header(out, &header.omitted_key, why);
+        }
+    }
+
+    fn warn_of_long(&self, header: &Header, row: &Row<'_, '_>) {
+        if !header.has_seen_long.replace(true) {
+            self.warnings.borrow_mut().push(format!(
+                "header_columns: {:?} of a row of {} exceeds the 255 bytes of a header; such rows \
+                 have the header {} instead",
+                header.key, row.relation.table, header.omitted_key
+            ));
+        }
+    }
+}
+
+/// The id for the server's text of a value. Never 0.
+pub(super) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
+    let number = match type_oid {
+        oid::INT2 | oid::INT4 | oid::INT8 => {
+            str::from_utf8(text).ok().and_then(|it| it.parse().ok()).map(i128::cast_unsigned)
+        }
+        oid::UUID => text.iter().filter(|byte| **byte != b'-').try_fold(0, |id: u128, byte| {
+            Some(id << 4 | u128::from(char::from(*byte).to_digit(16)?))
+        }),
+        _ => None,
+    };
+    number.filter(|id| *id != 0).unwrap_or_else(|| XxHash3_128::oneshot(text).max(1))
+}
+
+/// A row's message with the headers and the id of its columns.
+pub(crate) struct Labelled<'r, M> {
+    labels: &'r Labels,
+    row: &'r Row<'r, 'r>,
+    message: M,
+}
+
+impl<M: Message> Message for Labelled<'_, M> {
+    type Error = M::Error;
+
+    fn identity(&mut self) -> (u128, u64) {
+        let (id, origin_us) = self.message.identity();
+        (self.labels.id(self.row).unwrap_or(id), origin_us)
+    }
+
+    fn write_payload(
+        &mut self,
+        out: &mut Vec<u8>,
+        stripped: &[usize],
+    ) -> Result<(), LeftOut<M::Error>> {
+        self.message.write_payload(out, stripped)
+    }
+
+    fn write_headers(&mut self, out: &mut Vec<u8>) {
+        self.message.write_headers(out);
+        self.labels.write_headers(out, self.row);
+    }
+
+    fn key(&self) -> Vec<u8> {
+        self.message.key()
+    }
+
+    fn describe(&self) -> String {
+        self.message.describe()
+    }
+
+    fn mark_held(&mut self) {
+        self.message.mark_held();
+    }
+}
+
+impl<M: Message> Columns for Labelled<'_, M> {
+    fn text(&self, index: usize) -> Option<&[u8]> {
+        self.message.text(index)
+    }
+}

@@ -1,0 +1,43 @@
+//! Removes the texts that may quote a row from the errors of a source with excluded columns.
+
+use crate::config::ColumnRules;
+use crate::ingest::pg_io::PgEvent;
+use crate::ingest::postgres_cdc::StreamError;
+use crate::ingest::postgres_poll::sql::REWRITTEN;
+use crate::pg_wire::ServerError;
+
+const WITHHELD: &str = "the text is withheld because it may quote an excluded column";
+
+/// The classes of SQLSTATE that describe the session, the statement or the server. The others
+/// describe data, as a violated constraint does, or are raised by a trigger.
+const WITHOUT_VALUES: &[&str] =
+    &["08", "0A", "25", "28", "3D", "3F", "40", "42", "53", "54", "55", "57", "58", "XX"];
+
+/// An event of a session, without the server's text about data.
+pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
+    if let PgEvent::Answer(Err(error)) | PgEvent::CopyEnded(Some(error)) = &mut event
+        && !rules.lists.is_empty()
+    {
+        server_error(error);
+    }
+    event
+}
+
+fn server_error(ServerError(error): &mut ServerError) {
+    if WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
+        return;
+    }
+    error.message = match error.message.contains(REWRITTEN) {
+        true => REWRITTEN.to_owned(),
+        false => format!("{WITHHELD}; see the server's log"),
+    };
+    (error.detail, error.hint, error.where_) = (None, None, None);
+}
+
+/// An error of the stream, without the part of a line that it quotes.
+pub(crate) fn stream_error(mut error: StreamError) -> StreamError {
+    if let StreamError::Line { error, .. } = &mut error {
+        WITHHELD.clone_into(&mut error.seen);
+    }
+    error
+}

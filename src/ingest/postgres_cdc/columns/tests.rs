@@ -1,0 +1,187 @@
+//! Which columns are sent as tables change, and the headers and ids that columns give.
+
+use super::labels::id_of;
+use super::*;
+use crate::config::column_rules::tests::parse;
+use crate::config::{TableName, Tables};
+use crate::iggy_wire::build::{encode_header, encode_typed};
+use crate::ingest::pg_io::PgEvent;
+use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
+use crate::ingest::postgres_cdc::{Op, StreamError, TxHead};
+use crate::pg_wire::pgoutput::{Column, OldKind};
+use crate::pg_wire::{ServerError, oid, test_decoding};
+
+const EXCLUDED: &str = "exclude_columns.users = ['ssn']";
+/// Commits before and after set-up.
+const BEFORE: u64 = 100;
+const AFTER: u64 = 101;
+
+struct Capture {
+    selector: ColumnSelector,
+    relations: Relations,
+}
+
+impl Capture {
+    /// After a set-up that found table 7, `users (id, ssn, name)`.
+    fn new(keys: &str) -> Capture {
+        let selector = ColumnSelector::new(parse(keys).unwrap(), true);
+        let mut capture = Capture { selector, relations: Relations::new(Tables::All, true) };
+        capture.set_up("users", "id ssn name").unwrap();
+        capture
+    }
+
+    fn set_up(&mut self, table: &str, columns: &str) -> Result<(), SourceError> {
+        let name = TableName::parse(table).unwrap();
+        let filter = self.selector.rules.filter(std::slice::from_ref(&name));
+        let columns = columns.split(' ').map(|name| (name.to_owned(), true)).collect();
+        self.selector.learn(vec![TableColumns { oid: 7, name, filter, columns }], Lsn(BEFORE))
+    }
+
+    fn define(&mut self, oid: u32, table: &str, columns: &str) -> Relation {
+        let drafts = columns.split(' ').map(|name| ColumnDraft { name, type_oid: 25, key: true });
+        self.relations.define(oid, "public", table, b'f', drafts).unwrap();
+        self.relations.get(oid).unwrap().clone()
+    }
+
+    /// What is sent of an UPDATE whose values are the names of its columns.
+    fn sent(&mut self, (oid, table): (u32, &str), columns: &str, lsn: u64) -> String {
+        let relation = self.define(oid, table, columns);
+        let mut values = TupleBuilder::new();
+        columns.split(' ').for_each(|name| values.text(name.as_bytes()).unwrap());
+        let old = Some((OldKind::Full, values.tuple()));
+        let update = Row { old, ..row(&relation, Op::Update, &values, lsn) };
+        let row = match self.selector.select(&update) {
+            Ok((row, _)) => row,
+            Err(SourceError::Retry(..)) => return "set-up".to_owned(),
+            Err(_) => return "stop".to_owned(),
+        };
+        let names: Vec<&str> = row.relation.columns.iter().map(|it| &*it.name).collect();
+        for tuple in [row.new.unwrap(), row.old.unwrap().1] {
+            assert!(tuple.iter().eq(names.iter().map(|name| Column::Text(name.as_bytes()))));
+        }
+        let sent = names.join(" ");
+        if self.selector.finish().is_empty() { sent } else { format!("{sent}, warning") }
+    }
+}
+
+fn row<'a>(relation: &'a Relation, op: Op, new: &'a TupleBuilder, lsn: u64) -> Row<'a, 'a> {
+    let tx = TxHead { xid: 1, final_lsn: Lsn(lsn), commit_time_us: 0 };
+    Row { relation, op, new: Some(new.tuple()), old: None, tx, ordinal: 0 }
+}
+
+#[test]
+fn no_change_of_a_tables_columns_sends_an_excluded_one() {
+    let included = "include_columns.users = ['id', 'name']";
+    for (keys, columns, lsn, expected) in [
+        (EXCLUDED, "id ssn name", AFTER, "id name"),
+        (EXCLUDED, "id ssn name added", AFTER, "id name added"),
+        (EXCLUDED, "key ssn", AFTER, "key"),
+        (EXCLUDED, "ssn name", AFTER, "name"),
+        (EXCLUDED, "id tax name", AFTER, "stop"),
+        (EXCLUDED, "id tax name ssn", AFTER, "stop"),
+        (EXCLUDED, "id name ssn", AFTER, "stop"),
+        (EXCLUDED, "ssn id name", AFTER, "stop"),
+        (EXCLUDED, "id name", BEFORE, "id name"),
+        (EXCLUDED, "id tax name", BEFORE, "id name, warning"),
+        ("exclude_columns.users = []", "id dropped name", BEFORE, "id name, warning"),
+        (included, "id tax name added", AFTER, "id name"),
+        (included, "id name other", AFTER, "id name"),
+        (included, "id ssn other", AFTER, "stop"),
+        ("header_columns = ['name']", "id ssn other", AFTER, "id ssn other, warning"),
+    ] {
+        let sent = Capture::new(keys).sent((7, "users"), columns, lsn);
+        assert_eq!(sent, expected, "{keys}: {columns}");
+    }
+}
+
+#[test]
+fn a_table_keeps_its_lists_under_another_name_and_an_unknown_one_is_looked_up_once() {
+    let mut capture = Capture::new(EXCLUDED);
+    assert_eq!(capture.sent((7, "people"), "id ssn name", AFTER), "id name");
+    assert_eq!(capture.sent((8, "users_1"), "id ssn name", AFTER), "set-up");
+    assert_eq!(capture.sent((8, "users_1"), "id ssn name", AFTER), "id name, warning");
+    assert_eq!(capture.sent((9, "other"), "id note", BEFORE), "id note");
+}
+
+#[test]
+fn a_later_set_up_notices_what_a_pattern_no_longer_covers() {
+    let set_up = |table: &str, columns: &str| {
+        Capture::new("exclude_columns.'public.*' = ['ssn']").set_up(table, columns).is_ok()
+    };
+    assert!(set_up("people", "id ssn name added"));
+    assert!(!set_up("users", "id tax name"));
+    assert!(!set_up("archive.users", "id ssn name"));
+}
+
+#[test]
+fn ids_are_frozen() {
+    for (type_oid, text, id) in [
+        (
+            oid::UUID,
+            "00112233-4455-6677-8899-aabbccddeeff",
+            0x0011_2233_4455_6677_8899_aabb_ccdd_eeff,
+        ),
+        (
+            oid::UUID,
+            "00000000-0000-0000-0000-000000000000",
+            0x3333_8c29_8dfb_e459_1190_66ba_eeeb_08e8,
+        ),
+        (oid::INT2, "42", 42),
+        (oid::INT4, "-1", u128::MAX),
+        (oid::INT8, "9223372036854775807", (1 << 63) - 1),
+        (oid::INT8, "0", 0xce8f_1588_1282_a400_1982_e3a7_bb24_1055),
+        (oid::TEXT, "", 0x99aa_06d3_0147_98d8_6001_c324_468d_497f),
+        (oid::TEXT, "42", 0xb080_ccd4_4c71_63e9_1217_cb28_c0ef_2191),
+        (oid::VARCHAR, "order-42", 0xd303_ab4e_cd50_1a89_fbc3_5a92_d7ec_0b0a),
+    ] {
+        assert_eq!(id_of(type_oid, text.as_bytes()), id, "{text}");
+    }
+}
+
+#[test]
+fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
+    let keys = "header_columns = ['a', 'absent']\nid_column = 'a'";
+    let relation = Capture::new(keys).define(7, "users", "a");
+    let labels = Labels::new(&parse(keys).unwrap(), &relation);
+    let (longest, too_long) = ([b'x'; 255], [b'x'; 256]);
+    for (value, kind, omitted) in [
+        (Column::Text(&longest), 2, ""),
+        (Column::Text(b"\xff"), 1, ""),
+        (Column::Null, 0, ""),
+        (Column::Text(b""), 0, "empty"),
+        (Column::Text(&too_long), 0, "too_long"),
+        (Column::Text(&too_long), 0, "too_long"),
+        (Column::Unchanged, 0, "unknown"),
+    ] {
+        let (mut values, mut seen, mut expected) = (TupleBuilder::new(), Vec::new(), Vec::new());
+        values.column(value).unwrap();
+        labels.write_headers(&mut seen, &row(&relation, Op::Update, &values, AFTER));
+        match value {
+            Column::Text(text) if kind > 0 => encode_typed(&mut expected, "a", kind, text),
+            _ => encode_header(&mut expected, "tidegate_omitted_a", omitted),
+        };
+        assert_eq!(seen, expected, "{value:?}");
+        assert_eq!(labels.id(&row(&relation, Op::Update, &values, AFTER)), None);
+        let id = labels.id(&row(&relation, Op::Insert, &values, AFTER));
+        assert_eq!(id.is_some(), matches!(value, Column::Text(_)));
+    }
+    assert_eq!(labels.take_warnings().len(), 2, "one for the id and one for the header");
+}
+
+#[test]
+fn errors_about_data_lose_their_text() {
+    let shown = |keys: &str, code: &str| {
+        let body = format!("SERROR\0C{code}\0Mmessage secret\0Ddetail secret\0Wsecret\0\0");
+        let answer = PgEvent::Answer(Err(ServerError::parse(body.as_bytes()).unwrap()));
+        match redact::event(&parse(keys).unwrap(), answer) {
+            PgEvent::Answer(Err(error)) => format!("{error:?}").contains("secret"),
+            _ => panic!("another event"),
+        }
+    };
+    assert!(["22P02", "23514", "P0001", "U1234"].iter().all(|code| !shown(EXCLUDED, code)));
+    assert!(shown(EXCLUDED, "42501") && shown("", "23514"));
+    let error = test_decoding::parse(b"no line has a secret").unwrap_err();
+    let error = StreamError::Line { start: Lsn(1), error };
+    assert!(error.to_string().contains("secret"));
+    assert!(!redact::stream_error(error).to_string().contains("secret"));
+}

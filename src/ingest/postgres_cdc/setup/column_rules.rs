@@ -1,0 +1,116 @@
+//! Checks the rules for columns against the catalog, and finds the lists of each captured table.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::facts::{ColumnFact, read_all};
+use super::finding::{Finding, Level};
+use super::judge::Identities;
+use super::sql::{self, Which};
+use crate::config::{ColumnRules, Decoder, TableName};
+use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::columns::names::{self, Described};
+use crate::pg_wire::query::Rows;
+
+#[derive(Debug, Default)]
+pub(super) struct ColumnCheck {
+    pub rules: Arc<ColumnRules>,
+    /// The result of [`ColumnCheck::judge`].
+    pub tables: Vec<TableColumns>,
+}
+
+impl ColumnCheck {
+    /// The query about columns. A list also covers the partitions and the inheriting tables of the
+    /// table that it names, so with lists a query about those comes first.
+    pub fn sql(&self, which: Which<'_>) -> String {
+        match self.rules.lists.is_empty() {
+            true => sql::columns(which),
+            false => format!("{}; {}", sql::ancestors(which), sql::columns(which)),
+        }
+    }
+
+    /// Takes the answer to [`ColumnCheck::sql`], whose columns are in `catalog`.
+    pub fn judge(
+        &mut self,
+        answer: &[Rows],
+        catalog: Identities<'_>,
+    ) -> Result<Vec<Finding>, Finding> {
+        let rules = &*self.rules;
+        if rules.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut lineages: BTreeMap<TableName, Vec<TableName>> = BTreeMap::new();
+        let first = answer.split_last().map_or(answer, |(_, first)| first);
+        for (table, ancestor) in read_all("partitions", first, |row| {
+            Ok((row.table("schema", "name")?, row.table("parent_schema", "parent_name")?))
+        })? {
+            lineages.entry(table.clone()).or_insert_with(|| vec![table]).push(ancestor);
+        }
+        let oids: BTreeMap<&TableName, u32> =
+            catalog.tables.iter().map(|it| (&it.table, it.oid)).collect();
+        let (mut findings, mut all, mut tables) = (Vec::new(), Vec::new(), Vec::new());
+        for facts in catalog.columns.chunk_by(|one, other| one.table == other.table) {
+            let name = facts[0].table.clone();
+            let lineage = lineages.remove(&name).unwrap_or_else(|| vec![name.clone()]);
+            let columns: Vec<String> = facts.iter().map(|it| it.name.clone()).collect();
+            let filter = rules.filter(&lineage);
+            let described = Described { names: &lineage, columns: &columns };
+            findings.extend(names::revealed(rules, &filter, described));
+            all.push((lineage, columns));
+            // A table that was created after the query about tables is looked up by its first row.
+            let Some(oid) = oids.get(&name).copied() else { continue };
+            let table = TableColumns { oid, name, filter, columns: carried(facts, catalog) };
+            findings.extend(excluded_key(&table, facts, catalog));
+            tables.push(table);
+        }
+        let all: Vec<_> = all.iter().map(|(names, columns)| Described { names, columns }).collect();
+        findings.extend(rules.lists.iter().filter_map(|list| names::unmatched(list, &all)));
+        // From Postgres 18 on, a publication can add generated columns.
+        let has = |name: &String| all.iter().any(|table| table.columns.contains(name));
+        if !all.is_empty() {
+            findings.extend(names::absent_labels(rules, has, catalog.options.check));
+        }
+        findings.extend(tables.iter().filter_map(|table| unpublished_label(rules, table)));
+        self.tables = tables;
+        Ok(findings)
+    }
+}
+
+/// The columns of one table, each with whether its changes are certain to carry it.
+fn carried(facts: &[ColumnFact], catalog: Identities<'_>) -> Vec<(String, bool)> {
+    let published = catalog.published.iter().find(|it| it.table == facts[0].table);
+    let unlisted = published.map_or(&[][..], |it| &it.unlisted);
+    let sends_generated = catalog.options.decoder != Decoder::PgOutput;
+    let is_carried =
+        |it: &ColumnFact| !unlisted.contains(&it.name) && (sends_generated || !it.generated);
+    facts.iter().map(|it| (it.name.clone(), is_carried(it))).collect()
+}
+
+fn unpublished_label(rules: &ColumnRules, table: &TableColumns) -> Option<Finding> {
+    let mut columns = table.columns.iter();
+    let (column, _) = columns.find(|(name, is_carried)| !is_carried && rules.is_label(name))?;
+    let found = format!("{column:?} of {} is generated or not published", table.name);
+    let wanted = "a column that changes carry: without it they get no header or id from it";
+    let fix = "publish it; a generated column comes only from Postgres 18 on, with \
+               publish_generated_columns = stored";
+    Some(Finding { level: Level::Warning, ..names::refusal(found, wanted, fix) })
+}
+
+/// Reports an excluded column of the key. A table that is keyed by its whole row has none.
+fn excluded_key(
+    table: &TableColumns,
+    facts: &[ColumnFact],
+    catalog: Identities<'_>,
+) -> Option<Finding> {
+    if facts.iter().all(|it| it.full && it.key) {
+        return None;
+    }
+    let column = &facts.iter().find(|it| it.key && !table.filter.sends(&it.name))?.name;
+    if catalog.options.row_keys {
+        return Some(names::reveals("partition_by = \"identity\"", &table.name, column));
+    }
+    let found = format!("{column:?} of {} is excluded and part of its key", table.name);
+    let wanted = "a key that is sent: without it a change does not say which row";
+    let finding = names::refusal(found, wanted, "nothing, if consumers do not need the key");
+    Some(Finding { level: Level::Warning, ..finding })
+}

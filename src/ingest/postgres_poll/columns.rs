@@ -1,0 +1,58 @@
+//! Checks the rules for columns against polled tables. No page is read before they have passed.
+
+use std::slice;
+
+use super::catalog::Layout;
+use crate::config::{ColumnRules, PollPlan, TableName};
+use crate::ingest::postgres_cdc::columns::names::{self, Described};
+use crate::ingest::postgres_cdc::setup::Finding;
+
+/// Refuses an excluded column in the cursor, which status, the state file and the ids show.
+pub(super) fn excluded_key(layout: &Layout) -> Option<Finding> {
+    let column = layout.key.iter().find(|column| !layout.filter.sends(column.name()))?;
+    Some(names::reveals("the cursor", &layout.table, column.name()))
+}
+
+/// Refuses a table in which an excluded column has got a name that is sent.
+pub(super) fn renamed(before: &Layout, now: &Layout) -> Option<Finding> {
+    let hidden = before.columns.iter().filter(|it| !before.filter.sends(it.name()));
+    let mut pairs = hidden.filter(|_| before.identity.oid == now.identity.oid).filter_map(|old| {
+        Some((old, now.columns.iter().find(|it| it.get("attnum") == old.get("attnum"))?))
+    });
+    let (old, new) = pairs.find(|(_, new)| now.filter.sends(new.name()))?;
+    let (old, new, table) = (old.name(), new.name(), &now.table);
+    let found = format!("the excluded column {old:?} of {table} was renamed to {new:?}");
+    let fix = "write the new name in [sources.<source>], and <reload>";
+    Some(names::refusal(found, "a name that is excluded", fix))
+}
+
+/// What is wrong with the names in the rules. `tables`: those whose columns are known. With `only`,
+/// the findings are those that concern this table.
+pub(crate) fn findings(
+    plan: &PollPlan,
+    tables: &[(&TableName, &[String])],
+    only: Option<&TableName>,
+) -> Vec<Finding> {
+    let rules: &ColumnRules = &plan.columns;
+    let mut described = Vec::new();
+    let mut findings = Vec::new();
+    for (name, columns) in tables {
+        let table = Described { names: slice::from_ref(*name), columns };
+        if only.is_none_or(|only| only == *name) {
+            findings.extend(names::revealed(rules, &rules.filter(table.names), table));
+        }
+        described.push(table);
+    }
+    for list in &rules.lists {
+        let is_misspelled = !plan.tables.iter().any(|name| list.covers(name));
+        let applies = |name: &TableName| list.covers(name) && only.is_none_or(|it| it == name);
+        if is_misspelled || tables.iter().any(|(name, _)| applies(name)) {
+            findings.extend(names::unmatched(list, &described));
+        }
+    }
+    let has = |name: &String| described.iter().any(|table| table.columns.contains(name));
+    if !tables.is_empty() {
+        findings.extend(names::absent_labels(rules, has, only.is_none()));
+    }
+    findings
+}
