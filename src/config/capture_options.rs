@@ -24,12 +24,6 @@ pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
 
         failover: section.boolean_or("failover", false),
 
-        message_prefixes: read_message_prefixes(section),
+        message_prefixes: super::routing::prefixes::read(section),
     }
-}
-
-fn read_message_prefixes(section: &Section<'_>) -> Vec<String> {
-    section.record_default("message_prefixes", Vec::<&str>::new());
-    let texts = section.texts("message_prefixes", "write message_prefixes = [\"outbox\"]");
-    texts.into_iter().flatten().map(|(_, text)| text.value).collect()
 }

@@ -58,7 +58,7 @@ pub(crate) use load::{read_admin_access, read_effective, read_file};
 pub(crate) use mirror_options::{BadRecordPolicy, MirrorOptions};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
-pub(crate) use routed::{DeliveryPlan, RoutedPlan, RowFormat};
+pub(crate) use routed::{DeliveryPlan, Dialect, RoutedPlan, RowFormat};
 pub(crate) use routing::moves::OnRowMoved;
 pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;

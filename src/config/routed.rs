@@ -63,19 +63,29 @@ impl RoutedPlan {
 
     /// Which rows such a source reads, and how it writes them.
     pub fn rows(&self) -> Option<RowFormat<'_>> {
-        let is_iggy = self.delivery.has_iggy_envelope;
+        let dialect = self.delivery.dialect;
         let Some(poll) = self.poll() else {
-            return self.capture().map(|it| RowFormat { is_iggy, ..RowFormat::of(it) });
+            return self.capture().map(|it| RowFormat { dialect, ..RowFormat::of(it) });
         };
         Some(RowFormat {
             tables: Tables::List(poll.tables.clone()),
             envelope: &poll.envelope,
             include_metadata: poll.include_metadata,
             operation: "SELECT",
-            is_iggy,
+            dialect,
+            source: (&self.delivery.key, &poll.postgres.database),
             written_tables: &poll.written_tables,
         })
     }
+}
+
+/// Whose layout an [`EnvelopePlan::Record`] has, which that released type cannot say.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    #[default]
+    Own,
+    Iggy,
+    Debezium,
 }
 
 /// What `route explain` needs to know about a source of table rows.
@@ -85,8 +95,9 @@ pub(crate) struct RowFormat<'p> {
     pub include_metadata: bool,
     /// The `operation_type` of a new row.
     pub operation: &'static str,
-    /// The record is that of `envelope = "iggy"`.
-    pub is_iggy: bool,
+    pub dialect: Dialect,
+    /// The names of the source and of its database.
+    pub source: (&'p str, &'p str),
     /// The spelling of polled tables in the file.
     pub written_tables: &'p [String],
 }
@@ -100,7 +111,8 @@ impl RowFormat<'_> {
             envelope,
             include_metadata,
             operation: "INSERT",
-            is_iggy: false,
+            dialect: Dialect::Own,
+            source: (&capture.key, &capture.postgres.database),
             written_tables: &[],
         }
     }
@@ -127,8 +139,9 @@ pub(crate) struct DeliveryPlan {
     pub is_keyed: bool,
     /// The destination of each topic of a routed mirror that keeps its topics.
     pub copies: Vec<TopicName>,
-    /// `envelope = "iggy"`, a kind of record that the released [`EnvelopePlan`] cannot name.
-    pub has_iggy_envelope: bool,
+    /// The destination of each prefix of logical messages, unless a route transform decides.
+    pub by_prefix: Vec<(String, TopicName)>,
+    pub dialect: Dialect,
     /// Iggy's connector has read the slot, so it must exist. A start that imports sets this.
     pub has_imported_slot: bool,
     pub tests: Vec<Assertion>,
@@ -171,12 +184,13 @@ impl DeliveryPlan {
         self.route().into_iter().flat_map(|route| route.mapping.values())
     }
 
-    /// [`RoutingPlan::literals`], and those of the mapping and of `copies` that are admitted.
+    /// [`RoutingPlan::literals`], and the admitted ones of the mapping, `copies` and `by_prefix`.
     pub fn literals(&self) -> Vec<TopicName> {
         let mut literals = self.routing.literals();
         let admission = &self.routing.admission;
         let is_new = |to: &&TopicName| !literals.contains(to);
         let named = self.targets().chain(&self.copies);
+        let named = named.chain(self.by_prefix.iter().map(|(_, to)| to));
         let admitted = named.filter(|to| admission.admits(&to.stream, &to.topic));
         let targets: BTreeSet<&TopicName> = admitted.filter(is_new).collect();
         literals.extend(targets.into_iter().cloned());
@@ -196,7 +210,8 @@ impl DeliveryPlan {
             has_tables: true,
             is_keyed: false,
             copies: Vec::new(),
-            has_iggy_envelope: false,
+            by_prefix: Vec::new(),
+            dialect: Dialect::Own,
             has_imported_slot: false,
             tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
             auto_create: capture.auto_create,

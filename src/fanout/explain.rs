@@ -17,7 +17,7 @@ use super::transform::{Prepared, Scratch, field_text};
 use super::writer::Message as _;
 use crate::batch::TopicName;
 use crate::config::{
-    CapturePlan, DeliveryPlan, Expectation, OnMissingDestination, OnRowMoved, PartitionBy,
+    CapturePlan, DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy,
     RoutingPlan, RowFormat, Sample, TableName,
 };
 
@@ -165,15 +165,16 @@ fn parse_row(row: &str, key: &[String]) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// The payload before the transforms. That of a row is built only if a transform needs it, or
-/// columns are excluded.
+/// The payload before the transforms. That of a row is built only if a transform needs it,
+/// columns are excluded, or it is Debezium's.
 fn payload_of(
     plan: &DeliveryPlan,
     rows: Option<&RowFormat<'_>>,
     sample: &Sample,
     stripped: &[String],
 ) -> Result<Option<String>, String> {
-    let shows_columns = !plan.columns.lists.is_empty() && sample.row.is_some();
+    let is_changed = !plan.columns.lists.is_empty() || plan.dialect == Dialect::Debezium;
+    let shows_columns = is_changed && sample.row.is_some();
     if sample.payload.is_some() || plan.transforms.is_empty() && !shows_columns {
         return Ok(sample.payload.clone());
     }

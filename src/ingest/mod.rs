@@ -40,7 +40,7 @@ pub(crate) fn open(
     Ok(match &routed.source {
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
-        SourcePlan::PostgresCdc(plan, _options) => {
+        SourcePlan::PostgresCdc(plan, options) => {
             let saved = match saved {
                 None => None,
                 Some(Checkpoint::Slot(slot)) => Some((**slot).clone()),
@@ -51,9 +51,7 @@ pub(crate) fn open(
             };
             let moves = RowMoves::of(&routed.delivery);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
-            if routed.delivery.has_iggy_envelope {
-                source.use_iggy_envelope();
-            }
+            source.use_formats(&routed.delivery, &options.message_prefixes);
             source.use_column_rules(routed.delivery.columns.clone());
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();

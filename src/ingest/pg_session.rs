@@ -161,6 +161,8 @@ impl ReadBuffer {
 
     /// Keeps the unread `rest` of a chunk.
     pub fn put_back(&mut self, rest: Bytes) {
-        self.chunk = Some(rest).filter(|rest| !rest.is_empty());
+        if !rest.is_empty() {
+            self.chunk = Some(rest);
+        }
     }
 }

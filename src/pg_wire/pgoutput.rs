@@ -14,6 +14,7 @@
 //! 'P' 'K' 'p' flags:1 lsn:8 end:8 time:8 xid:4 gid\0    'r' as these, with a second time:8
 //! ```
 
+mod logical;
 mod message;
 mod relation;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use super::error::PgWireError;
 use super::lsn::Lsn;
 use super::reader::Reader;
 
+pub(crate) use logical::LogicalHead;
 pub use message::{Message, OldKind, Prepared};
 pub use relation::{ColumnInfo, Columns, RelationBody, RelationIds};
 pub use tuple::{Column, Full, Tuple, TupleBuilder, TupleColumns};

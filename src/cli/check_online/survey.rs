@@ -9,7 +9,7 @@ use super::access::Access;
 use super::database::{self, Database};
 use super::judge::by_topic;
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config, Partitions};
+use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::Membership;
@@ -112,7 +112,7 @@ impl Survey {
             let columns = source.map(|source| source.delivery.columns.clone()).unwrap_or_default();
             let rules = (moves, columns);
             let is_imported = imported_slots.contains(&capture.key);
-            let is_iggy = source.and_then(|source| source.rows()).is_some_and(|it| it.is_iggy);
+            let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
             let of_iggy = (is_imported, is_iggy);
             let asking = database::ask(capture.clone(), rules, saved, of_iggy, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));

@@ -5,6 +5,7 @@
 
 pub(super) mod admission;
 pub(super) mod moves;
+pub(super) mod prefixes;
 mod reachability;
 pub(super) mod segment_size;
 
@@ -31,6 +32,7 @@ pub(super) const ROUTING_KEYS: &[&str] = &[
     "partition_by",
     "on_row_moved",
     "by_table",
+    "by_prefix",
     "topic_defaults",
     "admission",
     "circuit_breaker",
@@ -48,6 +50,7 @@ const DERIVING_KEYS: &[&str] = &[
     "partition_key_encoding",
     "partition_by",
     "by_table",
+    "by_prefix",
 ];
 /// Keys that name a stream or topic. They conflict with a source's own `stream` and `topic`.
 pub(super) const NAMING_KEYS: &[&str] = &[
@@ -57,6 +60,7 @@ pub(super) const NAMING_KEYS: &[&str] = &[
     "default_stream",
     "strip_routing_columns",
     "by_table",
+    "by_prefix",
 ];
 const BOUND_EXAMPLE: &str = "write stream = \"…\" and topic = \"…\" in the source, or a table \
                              [sources.<name>.routing] with topic_column or by_table";
@@ -95,7 +99,7 @@ pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> 
         routing.fail(key, words("the source has no columns or tables", expected, "remove the key"));
         return None;
     }
-    let (default, topic_defaults) = (read_defaults(&routing), read_topic_defaults(&routing));
+    let (default, topic_defaults) = (read_defaults(&routing, false), read_topic_defaults(&routing));
     let (admission, missing) = (read_admission(&routing), read_missing(&routing, &routing));
     let plan = RoutingPlan {
         bound: None,
@@ -158,7 +162,8 @@ fn read_table(
         Some(_) => refuse_next_to_route(section, routing).map(|()| Some(None))?,
         None => read_bound(section, routing),
     };
-    let defaults = read_defaults(routing);
+    let has_prefixes = prefixes::is_listed(section);
+    let defaults = read_defaults(routing, has_prefixes);
     let topic_defaults = read_topic_defaults(routing);
     let keys = read_partitioning(routing, &topic_defaults);
     let by_table = read_by_table(routing);
@@ -196,7 +201,7 @@ fn read_table(
         check_missing(routing, &plan, "the routing");
         check_admitted(section, routing, &plan);
         check_cap(routing, &plan, plan.literals().len());
-        reachability::warn(routing, &plan, &by_table, tables);
+        reachability::warn(routing, &plan, &by_table, tables, has_prefixes);
     }
     Some(plan)
 }
@@ -275,8 +280,9 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
     }
 }
 
-/// A routing column needs a default for rows that have no value in it.
-fn read_defaults(routing: &Section<'_>) -> Option<Option<TopicName>> {
+/// A routing column needs a default for rows that have no value in it. Logical messages need only
+/// a stream.
+fn read_defaults(routing: &Section<'_>, has_prefixes: bool) -> Option<Option<TopicName>> {
     let has = |key| routing.has(key);
     let column = ["topic_column", "stream_column"].into_iter().find(|key| has(key));
     let mut complete = true;
@@ -285,7 +291,7 @@ fn read_defaults(routing: &Section<'_>) -> Option<Option<TopicName>> {
             _ if has(key) => continue,
             Some(_) if has(own) => format!("{own} without {key}"),
             Some(column) => format!("{column} without {key}, and no {own} either"),
-            None if has("default_topic") || has("default_stream") => {
+            None if has("default_topic") || has("default_stream") && !has_prefixes => {
                 let other = if key == "default_topic" { "default_stream" } else { "default_topic" };
                 format!("{other} without {key}")
             }
@@ -299,7 +305,7 @@ fn read_defaults(routing: &Section<'_>) -> Option<Option<TopicName>> {
     if !complete {
         return None;
     }
-    if !has("default_stream") {
+    if !has("default_topic") {
         return Some(None);
     }
     Some(Some(TopicName::new(&stream?, &topic?)))

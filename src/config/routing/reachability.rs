@@ -14,10 +14,14 @@ pub(super) fn warn(
     plan: &RoutingPlan,
     by_table: &[TableEntry<'_>],
     tables: Option<&Tables>,
+    has_prefixes: bool,
 ) {
     warn_tables(plan, by_table, tables);
-    warn_default(routing, plan, tables);
-    warn_entries(routing, plan, |entry| is_reachable(plan, entry));
+    // Logical messages reach further destinations, which are not known yet.
+    if !has_prefixes {
+        warn_default(routing, plan, tables);
+        warn_entries(routing, plan, |entry| is_reachable(plan, entry));
+    }
     let has_column = plan.topic_column.is_some() || plan.stream_column.is_some();
     if let Some(admission) = routing.peek_table("admission")
         && admission.has("on_missing_destination")

@@ -11,6 +11,7 @@ use crate::config::budget::LARGEST_ROUTED_SEND;
 use crate::config::column_rules;
 use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
+use crate::config::routed::Dialect;
 use crate::config::value::show_duration;
 use crate::config::{DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routing, transforms};
 
@@ -71,6 +72,7 @@ pub(super) fn read(
         plan.on_row_moved = routing::moves::read(section, &plan, sees_updates);
         plan
     });
+    routing::prefixes::refuse_unused(section, own_keys.contains(&"message_prefixes"));
     let tests = read_tests(section, plan.as_ref());
     Some(DeliveryPlan { tests, ..plan? })
 }
@@ -116,7 +118,8 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         has_tables: false,
         is_keyed: false,
         copies: Vec::new(),
-        has_iggy_envelope: false,
+        by_prefix: Vec::new(),
+        dialect: Dialect::Own,
         has_imported_slot: false,
         tests: Vec::new(),
         key: key.into(),

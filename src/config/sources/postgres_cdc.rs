@@ -8,7 +8,8 @@ use crate::config::column_rules::column_name;
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
-use crate::config::routing::{moves, read_routing};
+use crate::config::routed::Dialect;
+use crate::config::routing::{moves, prefixes, read_routing};
 use crate::config::{
     Assertion, CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy,
     PayloadFormat, RoutingPlan, TableName, Tables,
@@ -43,22 +44,12 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let postgres = read_connection(section);
     let names = read_names(key, section);
     let tables = read_tables(section);
-    let (envelope, has_iggy_envelope) = read_envelope(table).unzip();
-    let has_iggy_envelope = has_iggy_envelope == Some(true);
-    let operations = read_operations(section, has_iggy_envelope);
+    let (envelope, dialect) = read_envelope(table, true).unzip();
+    let dialect = dialect.unwrap_or_default();
+    let operations = read_operations(section, dialect != Dialect::Own);
     let routing = read_routing(section, tables.as_ref());
-    let decoder = [("pgoutput", Decoder::PgOutput), ("test_decoding", Decoder::TestDecoding)];
-    let decoder = policy(section, "decoder", &decoder);
-    let streaming = policy(section, "streaming", &[("off", false), ("on", true)]);
-    let binary = section.boolean_or("binary", false);
-    for (key, on) in [("streaming", streaming), ("binary", binary)] {
-        if on && decoder == Decoder::TestDecoding {
-            let advice = "remove it, or set decoder = \"pgoutput\"";
-            section.fail(key, words("set for test_decoding", "pgoutput, which has it", advice));
-        }
-    }
-    let binary =
-        binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), has_iggy_envelope);
+    let (decoder, streaming, binary) = read_decoding(section, dialect);
+    let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), dialect);
     section.record("binary", Used::Value(binary.into()));
     // The released `Plan` has no place for the options.
     let (known, later, options) = match table.allows_transforms {
@@ -67,7 +58,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     };
     let delivery =
         delivery::read(table, &[KEYS, known].concat(), &[LATER, later].concat(), routing);
-    let delivery = DeliveryPlan { has_iggy_envelope, ..delivery? };
+    let mut delivery = DeliveryPlan { dialect, ..delivery? };
+    prefixes::route(section, &mut delivery, &options.message_prefixes);
     moves::check_operations(section, &delivery, operations?);
     let (slot, publication) = names?;
     let capture = CapturePlan {
@@ -101,13 +93,46 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
 }
 
+/// `decoder`, `streaming` as far as it can be used, and `binary`.
+fn read_decoding(section: &Section<'_>, dialect: Dialect) -> (Decoder, bool, bool) {
+    let decoder = [("pgoutput", Decoder::PgOutput), ("test_decoding", Decoder::TestDecoding)];
+    let decoder = policy(section, "decoder", &decoder);
+    let streaming = policy(section, "streaming", &[("off", false), ("on", true)]);
+    let binary = section.boolean_or("binary", false);
+    let (has_messages, is_debezium) = (prefixes::is_listed(section), dialect == Dialect::Debezium);
+    for (key, on) in [
+        ("streaming", streaming),
+        ("binary", binary),
+        ("message_prefixes", has_messages),
+        ("envelope", is_debezium),
+    ] {
+        if on && decoder == Decoder::TestDecoding {
+            let advice = "remove it, or set decoder = \"pgoutput\"";
+            section.fail(key, words("set for test_decoding", "pgoutput, which has it", advice));
+        }
+    }
+    // A streamed logical message carries the id of the top-level transaction, even if a savepoint
+    // emitted it (seen on 15 and 18). A spooled row does not keep its LSN.
+    let conflict = match (has_messages, is_debezium) {
+        (true, _) => "message_prefixes: a streamed message does not name its savepoint",
+        (_, true) => "envelope = \"debezium\", which needs the LSN of each change",
+        _ => return (decoder, streaming, binary),
+    };
+    if streaming {
+        let advice = "the server keeps each transaction until its commit; remove streaming";
+        section.warn("streaming", words(format!("ignored next to {conflict}"), "\"off\"", advice));
+        section.record("streaming", Used::Value("off".into()));
+    }
+    (decoder, false, binary)
+}
+
 /// Whether routing, partitioning or the payload needs the text form of a column. Values are then
 /// requested as text, with a warning if the file says `binary = true`.
 fn reads_text(
     section: &Section<'_>,
     routing: Option<&RoutingPlan>,
     envelope: Option<&EnvelopePlan>,
-    is_iggy: bool,
+    dialect: Dialect,
 ) -> bool {
     let by = routing.and_then(|routing| {
         let by = |key, is_read: bool| is_read.then_some(key);
@@ -118,7 +143,12 @@ fn reads_text(
     });
     let by = by.or(["header_columns", "id_column"].into_iter().find(|key| section.has(key)));
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
-    let Some(by) = by.or(column).or(is_iggy.then_some("envelope = \"iggy\"")) else { return false };
+    let foreign = match dialect {
+        Dialect::Own => None,
+        Dialect::Iggy => Some("envelope = \"iggy\""),
+        Dialect::Debezium => Some("envelope = \"debezium\""),
+    };
+    let Some(by) = by.or(column).or(foreign) else { return false };
     if section.boolean("binary") == Some(true) {
         let seen = format!("binary = true next to {by}, which reads values as text");
         let advice = "values come as text, the messages are the same; remove binary";
@@ -199,6 +229,11 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
 }
 
 fn read_tables(section: &Section<'_>) -> Option<Tables> {
+    let list = section.value("tables").map(|value| value.get_ref().as_array());
+    let is_empty = list.is_none_or(|list| list.is_some_and(|list| list.is_empty()));
+    if is_empty && prefixes::is_listed(section) {
+        return Some(Tables::List(Vec::new()));
+    }
     let expected = "the tables to capture, as \"schema.table\", or \"*\"";
     section.require("tables", expected, TABLES_EXAMPLE)?;
     if section.is_text("tables") {
@@ -267,17 +302,24 @@ pub fn parse_table(text: &Text) -> Result<TableName, Words> {
         })
 }
 
-/// The envelope, and whether its record is that of Iggy's source.
-pub(super) fn read_envelope(table: &SourceTable<'_>) -> Option<(EnvelopePlan, bool)> {
+/// The envelope, and whose layout its record has.
+pub(super) fn read_envelope(
+    table: &SourceTable<'_>,
+    is_capture: bool,
+) -> Option<(EnvelopePlan, Dialect)> {
     let section = table.section;
     let envelopes = [
-        ("record", EnvelopeWord::Record),
+        ("record", EnvelopeWord::Record(Dialect::Own)),
         ("flat", EnvelopeWord::Flat),
-        ("iggy", EnvelopeWord::Iggy),
+        ("iggy", EnvelopeWord::Record(Dialect::Iggy)),
+        ("debezium", EnvelopeWord::Record(Dialect::Debezium)),
     ];
-    // The released `Plan` has no place for the last one either.
-    let envelopes = &envelopes[..if table.allows_transforms { 3 } else { 2 }];
-    let envelope = section.choice("envelope", envelopes, &["debezium", "iggy"]);
+    // The released `Plan` has no place for the last two either.
+    let (known, later) = match table.allows_transforms {
+        true => (3 + usize::from(is_capture), &[][..]),
+        false => (2, &["debezium", "iggy"][..]),
+    };
+    let envelope = section.choice("envelope", &envelopes[..known], later);
     let format = [
         ("text", PayloadFormat::Text),
         ("bytea", PayloadFormat::Bytea),
@@ -296,7 +338,7 @@ pub(super) fn read_envelope(table: &SourceTable<'_>) -> Option<(EnvelopePlan, bo
         let expected = "\"text\", \"bytea\", \"raw\", \"json_direct\" or \"jsonb\"";
         let advice = "add payload_format: what the column holds";
         section.require("payload_format", expected, advice)?;
-        return Some((EnvelopePlan::Column { column: column?, format: format? }, false));
+        return Some((EnvelopePlan::Column { column: column?, format: format? }, Dialect::Own));
     }
     if section.has("payload_format") {
         let advice = "add payload_column, or remove payload_format";
@@ -306,18 +348,17 @@ pub(super) fn read_envelope(table: &SourceTable<'_>) -> Option<(EnvelopePlan, bo
     }
     section.record_default("envelope", "record");
     match (section.has("envelope"), envelope) {
-        (false, _) | (_, Some(EnvelopeWord::Record)) => Some((EnvelopePlan::Record, false)),
-        (_, Some(EnvelopeWord::Iggy)) => Some((EnvelopePlan::Record, true)),
-        (_, Some(EnvelopeWord::Flat)) => Some((EnvelopePlan::Flat, false)),
+        (false, _) => Some((EnvelopePlan::Record, Dialect::Own)),
+        (_, Some(EnvelopeWord::Record(dialect))) => Some((EnvelopePlan::Record, dialect)),
+        (_, Some(EnvelopeWord::Flat)) => Some((EnvelopePlan::Flat, Dialect::Own)),
         (true, None) => None,
     }
 }
 
 #[derive(Clone, Copy)]
 enum EnvelopeWord {
-    Record,
+    Record(Dialect),
     Flat,
-    Iggy,
 }
 
 /// A column's name.
@@ -325,14 +366,19 @@ pub fn column(section: &Section<'_>, key: &str) -> Option<String> {
     column_name(section, key, section.text(key)?)
 }
 
-/// Iggy's source sends no TRUNCATE, so with its envelope that is no default.
-fn read_operations(section: &Section<'_>, is_iggy: bool) -> Option<Operations> {
+/// Iggy's source and Debezium send no TRUNCATE, so with their envelopes that is no default.
+fn read_operations(section: &Section<'_>, is_foreign: bool) -> Option<Operations> {
     let example = "write capture_operations = [\"INSERT\", \"UPDATE\", \"DELETE\", \"TRUNCATE\"]";
     let mut usual = vec!["INSERT", "UPDATE", "DELETE"];
-    usual.extend((!is_iggy).then_some("TRUNCATE"));
+    usual.extend((!is_foreign).then_some("TRUNCATE"));
     section.record_default("capture_operations", usual);
     if !section.has("capture_operations") {
-        return Some(Operations { insert: true, update: true, delete: true, truncate: !is_iggy });
+        return Some(Operations {
+            insert: true,
+            update: true,
+            delete: true,
+            truncate: !is_foreign,
+        });
     }
     let texts = section.texts("capture_operations", example)?;
     let mut found = Operations { insert: false, update: false, delete: false, truncate: false };

@@ -15,6 +15,7 @@ use super::postgres_cdc::{
 use super::{SourcePlan, SourceTable, delivery};
 use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
+use crate::config::routed::Dialect;
 use crate::config::routing::read_routing;
 use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, Tables};
 
@@ -90,7 +91,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let section = table.section;
     let postgres = read_connection(section);
     let tables = read_tables(section);
-    let envelope = read_envelope(table);
+    let envelope = read_envelope(table, false);
     let routing = read_routing(section, tables.clone().map(Tables::List).as_ref());
     let tracking_column = column(section, "tracking_column");
     let tracking_column = section.or("tracking_column", tracking_column, "id".to_owned());
@@ -107,8 +108,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let snake_case_columns = section.boolean_or("snake_case_columns", false);
     let numeric_as_string = read_numeric_as_string(section);
     let delivery = delivery::read(table, KEYS, &[], routing)?;
-    let ((envelope, has_iggy_envelope), tables) = (envelope?, tables?);
-    let delivery = DeliveryPlan { has_iggy_envelope, ..delivery };
+    let ((envelope, dialect), tables) = (envelope?, tables?);
+    let delivery = DeliveryPlan { dialect, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;
     let routing = &delivery.routing;
     let routed = [&routing.topic_column, &routing.stream_column, &routing.partition_key_column];
@@ -125,7 +126,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         delete_after_read,
         processed_column,
         envelope,
-        has_iggy_envelope,
+        has_iggy_envelope: dialect == Dialect::Iggy,
         include_metadata,
         snake_case_columns,
         numeric_as_string,

@@ -3,19 +3,27 @@
 use super::Transform;
 use super::fields::TextPattern;
 use crate::config::reader::{Section, list, short, words};
-use crate::config::{EnvelopePlan, RoutedPlan};
+use crate::config::{Dialect, EnvelopePlan, RoutedPlan};
 
 /// The keys of the `record` envelope. The first three need `include_metadata`.
 const RECORD_KEYS: [&str; 6] =
     ["table_name", "operation_type", "timestamp", "data", "old_data", "unchanged"];
 
+const DEBEZIUM_KEYS: [&str; 8] =
+    ["before", "after", "source", "transaction", "op", "ts_ms", "ts_us", "ts_ns"];
+
 /// Every warning about the transforms of the source `section`.
 pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
     let Some(tables) = section.peek_table("transforms") else { return };
     let record = plan.rows().filter(|rows| matches!(rows.envelope, EnvelopePlan::Record));
+    // The payload of a logical message has keys of its own.
+    let has_messages = plan.capture_options().is_some_and(|it| !it.message_prefixes.is_empty());
+    let is_debezium = plan.delivery.dialect == Dialect::Debezium;
     // The top-level keys that the next transform sees, while they are known.
-    let mut keys = record.map(|rows| {
-        RECORD_KEYS[if rows.include_metadata || rows.is_iggy { 0 } else { 3 }..].to_vec()
+    let mut keys = record.filter(|_| !has_messages).map(|rows| match rows.dialect {
+        Dialect::Debezium => DEBEZIUM_KEYS.to_vec(),
+        Dialect::Own if !rows.include_metadata => RECORD_KEYS[3..].to_vec(),
+        Dialect::Own | Dialect::Iggy => RECORD_KEYS.to_vec(),
     });
     for transform in &plan.delivery.transforms {
         let Some(table) = tables.peek_table(transform.name()) else { continue };
@@ -32,6 +40,7 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
         if let Some(name) = names.iter().find(|name| !known.contains(name)) {
             let seen = format!("the record envelope has no key {:?}", short(name));
             let advice = match transform {
+                _ if is_debezium => "the columns are under after and before",
                 Transform::Route(_) => "the columns are under data: write \"data.<column>\"",
                 _ => "the columns are under data: set envelope = \"flat\", or unwrap data first",
             };

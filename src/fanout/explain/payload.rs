@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
-use crate::config::Sample;
 use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableName, Transform};
+use crate::config::{Dialect, Sample};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::Columns;
 use crate::fanout::transform::{Outcome, without_fields};
@@ -60,14 +60,18 @@ pub(super) fn of_row(
     stripped: &[String],
 ) -> Result<String, String> {
     let data = without_fields(row, stripped);
+    let is_iggy = rows.dialect == Dialect::Iggy;
     Ok(match rows.envelope {
+        EnvelopePlan::Record if rows.dialect == Dialect::Debezium => {
+            of_debezium(rows, table, &data)
+        }
         EnvelopePlan::Flat => data,
-        EnvelopePlan::Record if !rows.include_metadata && !rows.is_iggy => {
+        EnvelopePlan::Record if !rows.include_metadata && !is_iggy => {
             format!(r#"{{"data":{data},"old_data":null}}"#)
         }
         EnvelopePlan::Record => {
             let is_it = |name: &&String| TableName::parse(name).as_ref() == Ok(table);
-            let name = match rows.is_iggy {
+            let name = match is_iggy {
                 true => rows.written_tables.iter().find(is_it).unwrap_or(&table.name).clone(),
                 false => table.to_string(),
             };
@@ -103,6 +107,20 @@ pub(super) fn without_excluded(
     sample.row = Some(without_fields(row, &excluded));
     sample.key.retain(|name| filter.sends(name));
     Ok((sample, vec![format!("excluded columns are not sent: {}", excluded.join(", "))]))
+}
+
+/// The event of an INSERT, with every time and position 0.
+fn of_debezium(rows: &RowFormat<'_>, table: &TableName, data: &str) -> String {
+    let [name, db, schema, table] =
+        [rows.source.0, rows.source.1, &table.schema, &table.name].map(Value::from);
+    let (version, times) = (env!("CARGO_PKG_VERSION"), r#""ts_us":0,"ts_ns":0"#);
+    let source = [
+        format!(r#""version":"{version}","connector":"postgresql","name":{name},"ts_ms":0"#),
+        format!(r#""snapshot":"false","db":{db},"sequence":"[\"0\",\"0\"]",{times}"#),
+        format!(r#""schema":{schema},"table":{table},"txId":0,"lsn":0,"xmin":null"#),
+    ];
+    let (source, rest) = (source.join(","), r#""transaction":null,"op":"c","ts_ms":0"#);
+    format!(r#"{{"before":null,"after":{data},"source":{{{source}}},{rest},{times}}}"#)
 }
 
 /// The step for a row whose `payload_column` has text that a JSON format refuses.

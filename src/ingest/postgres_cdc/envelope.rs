@@ -14,6 +14,7 @@
 //! of a transaction, table and operation share is written once and copied.
 
 mod column;
+mod debezium;
 mod iggy;
 mod size;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod tests;
 use std::borrow::Cow;
 
 pub(super) use self::column::put_bytea;
+pub(crate) use self::debezium::Debezium;
 pub(crate) use self::iggy::IggyRows;
 use super::relation::RelationColumn;
 use super::row::{Op, Row, TxHead};
@@ -37,7 +39,7 @@ use crate::time::civil_from_days;
 
 /// Kinds of header values.
 const KIND_STRING: u8 = 2;
-const KIND_UINT64: u8 = 12;
+pub(crate) const KIND_UINT64: u8 = 12;
 /// The size limit of a key's values in a report.
 const LARGEST_KEY: usize = 4096;
 
@@ -60,6 +62,7 @@ pub struct Envelope {
     common: Common,
     writer: Writer,
     iggy: Option<IggyRows>,
+    pub(crate) debezium: Option<Box<Debezium>>,
 }
 
 /// Which function writes a payload. One byte decides, so that a format costs the others nothing.
@@ -74,6 +77,8 @@ enum Writer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Common {
     of: Option<(TxHead, u32, Op)>,
+    /// The rows were read by a query.
+    is_select: bool,
     /// The start of a record up to its `data`.
     head: Vec<u8>,
     /// The user headers.
@@ -183,13 +188,17 @@ impl Envelope {
             EnvelopePlan::Flat => Writer::Flat,
             EnvelopePlan::Column { .. } => Writer::Other,
         };
-        Envelope { options, values, common: Common::default(), writer, iggy: None }
+        Envelope { options, values, common: Common::default(), writer, iggy: None, debezium: None }
     }
 
     /// Writes records as Iggy's source does for these rows, if there are any.
     pub(crate) fn with_iggy(self, iggy: Option<IggyRows>) -> Envelope {
         let writer = if iggy.is_some() { Writer::Other } else { self.writer };
         Envelope { writer, iggy, ..self }
+    }
+
+    pub(crate) fn with_debezium(self, debezium: Debezium) -> Envelope {
+        Envelope { writer: Writer::Other, debezium: Some(Box::new(debezium)), ..self }
     }
 
     /// Appends the payload of a row without the columns of index `strip`, ascending. After an
@@ -211,8 +220,7 @@ impl Envelope {
                 if let EnvelopePlan::Column { column, format } = &self.options.form {
                     return self.column(out, row, column, *format);
                 }
-                self.iggy_record(out, row, strip);
-                0
+                self.foreign_record(out, row, strip)
             }
         };
         Ok(Rendered::Payload { odd_values })
@@ -274,8 +282,8 @@ impl Envelope {
 
     #[inline(always)]
     fn finish_common(&mut self, row: &Row<'_, '_>, operation: &str, letter: &str) {
-        let Common { of, head, headers } = &mut self.common;
-        *of = Some((row.tx, row.relation.version, row.op));
+        let Common { of, is_select, head, headers } = &mut self.common;
+        (*of, *is_select) = (Some((row.tx, row.relation.version, row.op)), letter == "S");
         encode_typed(headers, "table", KIND_STRING, row.relation.table.as_bytes());
         encode_typed(headers, "op", KIND_STRING, letter.as_bytes());
         head.clear();
@@ -317,6 +325,17 @@ impl Envelope {
         }
         out.push(b'}');
         written.odd
+    }
+
+    /// The record of Debezium or of Iggy's source.
+    #[inline(never)]
+    fn foreign_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+        self.look_at(row);
+        let Some(debezium) = &self.debezium else {
+            self.iggy_record(out, row, strip);
+            return 0;
+        };
+        debezium.row(out, row, strip, self.common.is_select)
     }
 
     /// Appends the old row. The destination's name has the new value of a column in `strip`, so an

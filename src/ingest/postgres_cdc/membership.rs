@@ -237,6 +237,8 @@ impl Catalog {
                 }
             }
         }
+        // A capture of logical messages alone needs no table.
+        catalog.is_empty &= *tables != Tables::List(Vec::new());
         Ok(catalog)
     }
 

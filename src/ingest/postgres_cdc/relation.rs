@@ -68,6 +68,8 @@ pub struct RelationColumn {
     pub type_oid: u32,
     /// The builtin type beneath a domain, and else the same.
     pub(crate) base_oid: u32,
+    /// The length or precision of the type, or -1.
+    pub(crate) modifier: i32,
     /// How values of that type are written.
     pub form: Form,
     /// Whether the column is part of the row's key: the replica identity, or with REPLICA IDENTITY
@@ -183,6 +185,7 @@ impl Relations {
             },
         });
         self.define(body.id, schema, body.name, body.identity, columns)?;
+        self.set_modifiers(body.id, body.columns().map(|column| column.type_modifier));
         match self.get(body.id) {
             Some(relation) if binary && relation.may_be_wanted() => relation.check_binary(),
             _ => Ok(()),
@@ -262,6 +265,17 @@ impl Relations {
         Ok(())
     }
 
+    /// Sets the type modifiers of a relation's columns, which makes a new version if one changes.
+    pub(crate) fn set_modifiers(&mut self, oid: u32, modifiers: impl Iterator<Item = i32>) {
+        let Some(relation) = self.places.get(&oid).map(|at| &mut self.known[*at]) else { return };
+        for (column, modifier) in relation.columns.iter_mut().zip(modifiers) {
+            if std::mem::replace(&mut column.modifier, modifier) != modifier {
+                relation.version = self.next_version;
+                self.next_version = self.next_version.checked_add(1).unwrap_or(1);
+            }
+        }
+    }
+
     /// The claim on a relation that is about to be described under a name that is not configured.
     pub fn claim(&self, oid: u32, schema: &str, name: &str) -> Option<Claim> {
         let named =
@@ -314,7 +328,16 @@ impl Relations {
             let form = self.arrays.get(&type_oid).copied().unwrap_or(type_oid).into();
             let base_oid = self.bases.get(&type_oid).copied().unwrap_or(type_oid);
             let name = name.to_owned();
-            RelationColumn { name, json_key, key_start, type_oid, base_oid, form, key }
+            RelationColumn {
+                name,
+                json_key,
+                key_start,
+                type_oid,
+                base_oid,
+                modifier: -1,
+                form,
+                key,
+            }
         };
         drafts.into_iter().zip(shown).map(column).collect()
     }

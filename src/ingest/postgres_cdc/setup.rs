@@ -64,6 +64,7 @@ pub struct Setup {
     options: SetupOptions,
     moves: Option<RowMoves>,
     is_imported: bool,
+    needs_types: bool,
     state: State,
     server: Option<Server>,
     identity: Option<Identity>,
@@ -109,6 +110,7 @@ impl Setup {
             options,
             moves: None,
             is_imported: false,
+            needs_types: false,
             state: State::Server,
             server: None,
             identity: None,
@@ -134,6 +136,16 @@ impl Setup {
     /// Refuses to create a slot that Iggy's connector has read.
     pub(crate) fn with_imported_slot(self, is_imported: bool) -> Setup {
         Setup { is_imported, ..self }
+    }
+
+    /// Queries the columns in any case, for their types and the primary keys.
+    pub(crate) fn with_types(self, needs_types: bool) -> Setup {
+        Setup { needs_types, ..self }
+    }
+
+    /// The OID and name of the type of each column that was queried.
+    pub(crate) fn types(&self) -> impl Iterator<Item = (u32, &str)> {
+        self.columns.iter().map(|column| (column.type_oid, column.type_name.as_str()))
     }
 
     /// The domains of the columns that were queried.
@@ -348,7 +360,7 @@ impl Setup {
         let names_some = names_some || !self.column_check.rules.is_empty();
         let generates = self.tables.iter().any(|table| table.generated_identity.is_some());
         let is_narrowed = self.published.iter().any(|it| it.has_list || it.filter.is_some());
-        reads_by_them || is_narrowed || names_some || generates || options.check
+        reads_by_them || is_narrowed || names_some || generates || options.check || self.needs_types
     }
 
     fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {

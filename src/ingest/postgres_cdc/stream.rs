@@ -9,8 +9,10 @@
 //! take effect at the commit.
 
 mod lines;
+mod logical;
 mod oversized;
 
+pub(crate) use self::logical::Place;
 use super::StreamError;
 use super::filter::{Filter, Numbered};
 use super::lineage::Claims;
@@ -63,7 +65,7 @@ pub struct StreamCounters {
     pub repeated_rows: u64,
     /// Rows of tables and operations that are not captured.
     pub filtered_rows: u64,
-    /// Logical messages.
+    /// Logical messages whose prefix is not listed.
     pub logical_messages: u64,
 }
 
@@ -101,10 +103,12 @@ struct OpenTx {
     end_lsn: Lsn,
     /// Whether the whole transaction was already delivered.
     repeat: bool,
-    /// The number of rows already delivered.
+    /// The number of rows and logical messages already delivered, less the messages met again.
     done: u64,
     /// Number of the next row.
     ordinal: u64,
+    /// The logical messages with a listed prefix so far.
+    messages: u64,
 }
 
 impl Stream {
@@ -433,7 +437,8 @@ impl Stream {
         self.commit_time_us = Some(head.commit_time_us);
         let hash = self.options.config_hash;
         let done = self.position.rows_done(head.final_lsn, head.xid, hash);
-        self.inside = Inside::Transaction(OpenTx { head, end_lsn, repeat, done, ordinal: 0 });
+        let tx = OpenTx { head, end_lsn, repeat, done, ordinal: 0, messages: 0 };
+        self.inside = Inside::Transaction(tx);
         Ok(Item::Nothing)
     }
 

@@ -4,6 +4,8 @@ mod admission;
 mod advice;
 mod basics;
 mod commits;
+mod debezium;
+mod logical;
 mod memory;
 mod moves;
 mod names;

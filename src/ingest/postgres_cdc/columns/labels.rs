@@ -72,9 +72,10 @@ impl Labels {
         self.warnings.take()
     }
 
-    /// Only a new row takes the id of its column. Its later changes would count as repeats.
+    /// Only a new row takes the id of its column. Its later changes would count as repeats,
+    /// including an UPDATE of the key that is sent as an INSERT.
     pub(super) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
-        let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert)?;
+        let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert && row.old.is_none())?;
         if let Column::Text(text) = row.column(index)? {
             return Some(id_of(type_oid, text));
         }

@@ -33,9 +33,7 @@ impl IggyRows {
 }
 
 impl Envelope {
-    #[inline(never)]
-    pub(super) fn iggy_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
-        self.look_at(row);
+    pub(super) fn iggy_record(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
         out.extend_from_slice(&self.common.head);
         let is_nested = !self.options.include_metadata;
         let (before, after) = if is_nested { (r#"{"data":"#, "}") } else { ("", "") };

@@ -126,6 +126,7 @@ pub enum Which<'a> {
 impl Which<'_> {
     fn condition(&self) -> String {
         match self {
+            Which::Named([]) => "false".to_owned(),
             Which::Named(tables) => {
                 let mut list = String::new();
                 for table in *tables {
@@ -241,8 +242,9 @@ pub fn create_publication(
     ];
     let publish: Vec<&str> = wanted.iter().filter(|(on, _)| *on).map(|(_, op)| *op).collect();
     let via_root = if via_root { ", publish_via_partition_root = true" } else { "" };
+    let keyword = if tables.is_empty() { "" } else { " FOR TABLE " };
     format!(
-        "CREATE PUBLICATION {} FOR TABLE {} WITH (publish = '{}'{via_root})",
+        "CREATE PUBLICATION {}{keyword}{} WITH (publish = '{}'{via_root})",
         sql_name(name),
         tables.join(", "),
         publish.join(", ")

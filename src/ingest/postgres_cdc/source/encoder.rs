@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::moved::MovedRow;
+use super::moved::{MovedRow, ORDINAL_FLAG};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
 use crate::fanout::naming::shortened;
@@ -16,7 +16,7 @@ use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::postgres_cdc::columns::ColumnSelector;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::labels::Labels;
-use crate::ingest::postgres_cdc::envelope::IggyRows;
+use crate::ingest::postgres_cdc::envelope::{Debezium, IggyRows};
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::{
     Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, Timelines,
@@ -97,6 +97,19 @@ impl RowEncoder {
         }
     }
 
+    pub fn use_debezium_envelope(&mut self, debezium: Debezium) {
+        self.renderer.envelope = self.renderer.envelope.clone().with_debezium(debezium);
+    }
+
+    pub fn debezium(&mut self) -> Option<&mut Debezium> {
+        self.renderer.envelope.debezium.as_deref_mut()
+    }
+
+    /// The id of a message that is no row.
+    pub fn id(&mut self, lsn: Lsn, ordinal: u64) -> u128 {
+        self.renderer.ids.id(lsn, ordinal)
+    }
+
     pub fn use_iggy_envelope(&mut self) {
         self.renderer.envelope = self.renderer.envelope.clone().with_iggy(Some(IggyRows::Captured));
     }
@@ -126,6 +139,10 @@ impl RowEncoder {
     /// Values that were sent as the server's text, because they lack the form of their type.
     pub fn odd_values(&self) -> u64 {
         self.renderer.odd_values
+    }
+
+    pub fn mark_held(&mut self) {
+        self.renderer.has_held_row = true;
     }
 
     /// Whether admission has held a row for an operator since the last call.
@@ -264,6 +281,20 @@ impl RowEncoder {
         }
     }
 
+    /// Appends an UPDATE that changes the primary key as Debezium does: a DELETE, with the id that
+    /// it would have for a moved row, and an INSERT.
+    #[inline(never)]
+    pub fn replace_key(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        update: &Row<'_, '_>,
+    ) -> Result<(), SourceError> {
+        let (last, ordinal) = (self.last, update.ordinal | ORDINAL_FLAG);
+        self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
+        self.last = last;
+        self.append(batch, &Row { op: Op::Insert, ..*update }, None)
+    }
+
     /// Computes the route of a relation version, whose first row was committed at `lsn`.
     #[cold]
     fn bind(
@@ -342,7 +373,8 @@ impl RowEncoder {
 
 #[cold]
 fn describe(row: &Row<'_, '_>) -> String {
-    let (number, op, table) = (row.ordinal + 1, row.op.as_str(), &row.relation.table);
+    let number = (row.ordinal & !ORDINAL_FLAG) + 1;
+    let (op, table) = (row.op.as_str(), &row.relation.table);
     let TxHead { xid, final_lsn, .. } = row.tx;
     format!("row {number} ({op} in {table}) of transaction {xid}, committed at {final_lsn}")
 }

@@ -9,6 +9,7 @@
 pub(crate) mod benchmark;
 mod encoder;
 pub(crate) mod errors;
+mod logical;
 mod moved;
 mod names;
 mod progress;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 
 use self::encoder::RowEncoder;
 use self::errors::{StreamErrors, refused};
+use self::logical::LogicalMessages;
 use self::names::NameCheck;
 use self::progress::Progress;
 use self::reader::{ReadError, Reader};
@@ -33,12 +35,13 @@ use self::slot::Slot;
 pub(crate) use self::status::SlotStatus;
 use super::columns::redact;
 use super::confirm::Confirm;
+use super::envelope::Debezium;
 use super::ids::RowIds;
 use super::relation::Domain;
 use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, of_notice};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
-use crate::config::{CapturePlan, ColumnRules, SourceMode};
+use crate::config::{CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::source::{
@@ -123,8 +126,17 @@ impl PostgresCdc {
         PostgresCdc { moves: Some(moves), ..self }
     }
 
-    pub fn use_iggy_envelope(&mut self) {
-        self.inner.encoder.use_iggy_envelope();
+    /// Applies `envelope` and `message_prefixes`.
+    pub fn use_formats(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
+        let Replication { reader, encoder, .. } = &mut self.inner;
+        match delivery.dialect {
+            Dialect::Own => {}
+            Dialect::Iggy => encoder.use_iggy_envelope(),
+            Dialect::Debezium => encoder.use_debezium_envelope(Debezium::new(&self.plan)),
+        }
+        if !prefixes.is_empty() || delivery.dialect == Dialect::Debezium {
+            reader.logical = Some(Box::new(LogicalMessages::new(prefixes, &delivery.by_prefix)));
+        }
     }
 
     pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>) {
@@ -149,7 +161,8 @@ impl PostgresCdc {
         options.binary = self.plan.binary && !self.inner.errors.needs_text;
         let setup = Setup::new(options).with_moves(self.moves.clone());
         let setup = setup.with_columns(self.inner.encoder.rules.clone());
-        let setup = Box::new(setup.with_imported_slot(self.inner.slot.is_imported));
+        let setup = setup.with_imported_slot(self.inner.slot.is_imported);
+        let setup = Box::new(setup.with_types(self.inner.encoder.debezium().is_some()));
         let from = self.inner.slot.position().end_lsn;
         self.phase = Phase::SettingUp { setup, from, timer: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));
@@ -178,7 +191,13 @@ impl PostgresCdc {
                 *timer = Some((cx.now.mono + after, Setup::waited));
             }
             Step::Pending { why } => cx.request(Action::Report(reason::CAPTURE_WAITING, why)),
-            Step::Ready(done) => {
+            Step::Ready(mut done) => {
+                if let Some(logical) = &self.inner.reader.logical {
+                    done.config_hash = logical.config_hash(done.config_hash);
+                }
+                if let Some(debezium) = self.inner.encoder.debezium() {
+                    setup.types().for_each(|(oid, name)| debezium.learn_type(oid, name));
+                }
                 let from = *from;
                 self.domains = setup.domains();
                 self.inner.encoder.learn_tables(setup.take_table_columns(), done.wal_end)?;
@@ -436,7 +455,9 @@ impl Source for PostgresCdc {
     }
 
     fn sealed(&mut self, id: BatchId, messages: u64) {
-        self.inner.progress.seal(id, self.inner.encoder.last.take(), messages);
+        let Replication { progress, reader, encoder, .. } = &mut self.inner;
+        let last = encoder.last.take().and_then(|last| reader.stream.with_messages(last));
+        progress.seal(id, last, messages);
     }
 
     fn acked(&mut self, below: BatchId) {

@@ -14,7 +14,7 @@ use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
 /// Set in the row number from which the DELETE's id is hashed. No transaction has so many rows.
-const ORDINAL_FLAG: u64 = 1 << 63;
+pub(super) const ORDINAL_FLAG: u64 = 1 << 63;
 
 /// The old row of an UPDATE as a DELETE, with an id and a header of its own.
 pub(super) struct MovedRow<'r, 's, 'a>(pub RowMessage<'r, 's, 'a>);

@@ -7,11 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::encoder::RowEncoder;
+use super::logical::LogicalMessages;
 use crate::config::CapturePlan;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_session::{READ_BYTES, ReadBuffer};
 use crate::ingest::postgres_cdc::backlog::Backlog;
+use crate::ingest::postgres_cdc::envelope::Debezium;
 use crate::ingest::postgres_cdc::{
     Item, Op, Position, SetupDone, Spill, Stream, StreamError, StreamOptions,
 };
@@ -58,7 +60,7 @@ pub(super) enum Next {
     Yield(Polled),
     /// Run this commit log query on the query session, then call [`Reader::handle_commit_log`].
     Query(String),
-    /// One item of a replayed transaction was handled.
+    /// One item of a replayed transaction, or one logical message, was handled.
     Replayed(Option<Signal>),
     /// Work through this chunk with [`Reader::read`], then put the rest back into the buffer.
     Chunk(Bytes),
@@ -68,6 +70,8 @@ pub(super) enum Next {
 pub(super) struct Reader {
     pub stream: Stream,
     backlog: Backlog,
+    /// Set if each message of the server is inspected: for listed prefixes, and for Debezium.
+    pub logical: Option<Box<LogicalMessages>>,
     pub buffer: ReadBuffer,
     /// Unfinished operations on spill files, and the bytes that they write.
     spilling: (u32, u64),
@@ -93,6 +97,7 @@ impl Reader {
         Reader {
             stream: Stream::new(options, Position::default()),
             backlog: Backlog::default(),
+            logical: None,
             buffer: ReadBuffer::default(),
             spilling: (0, 0),
             deferred: None,
@@ -139,6 +144,11 @@ impl Reader {
         (head, size): (&[u8], u32),
     ) -> Result<Option<Signal>, ReadError> {
         self.buffer = ReadBuffer::default();
+        if let Some(logical) = &mut self.logical
+            && let Some(listed) = logical.find(head)
+        {
+            return logical.append(batch, (&mut self.stream, encoder), listed, Some(size));
+        }
         encode(batch, encoder, self.stream.skipped(head, size).map_err(ReadError::Stream)?)
     }
 
@@ -172,6 +182,36 @@ impl Reader {
         self.stream.answer(rows)
     }
 
+    /// Takes one message from a chunk. It is delivered if its prefix is listed, and otherwise
+    /// returned as a chunk of its own.
+    #[cold]
+    #[inline(never)]
+    fn inspect(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        encoder: &mut RowEncoder,
+        mut chunk: Bytes,
+    ) -> Result<Next, ReadError> {
+        let mut messages = Messages::new(&chunk);
+        let Some((_, body)) = messages.find(|(tag, _)| *tag == COPY_DATA) else {
+            return Ok(Next::Replayed(None));
+        };
+        self.buffer.put_back(chunk.slice_ref(messages.rest()));
+        if let Some(logical) = &mut self.logical
+            && let Some(listed) = logical.find(body)
+        {
+            replication::sent_at(body).into_iter().for_each(|at| self.backlog.sent(at));
+            let signal = logical.append(batch, (&mut self.stream, encoder), listed, None);
+            return signal.map(Next::Replayed);
+        }
+        if let Some(debezium) = encoder.debezium() {
+            debezium.observe(body);
+        }
+        let length = chunk.len() - messages.rest().len();
+        chunk.truncate(length);
+        Ok(Next::Chunk(chunk))
+    }
+
     /// Continues a replay, which comes before the rest of the chunk, or else returns the chunk.
     pub fn next(
         &mut self,
@@ -190,7 +230,11 @@ impl Reader {
         }
         if !self.stream.has_more() {
             let chunk = self.buffer.take(cx.batch.is_blocked());
-            return Ok(chunk.map_or(Next::Yield(Polled::Idle), Next::Chunk));
+            return match chunk {
+                None => Ok(Next::Yield(Polled::Idle)),
+                Some(chunk) if self.logical.is_none() => Ok(Next::Chunk(chunk)),
+                Some(chunk) => self.inspect(&mut cx.batch, encoder, chunk),
+            };
         }
         if self.is_replay_waiting() {
             return Ok(Next::Yield(Polled::Idle));
@@ -251,6 +295,13 @@ fn encode(
     item: Item<'_, '_>,
 ) -> Result<Option<Signal>, ReadError> {
     Ok(match item {
+        Item::Row(row)
+            if row.op == Op::Update
+                && encoder.debezium().is_some()
+                && Debezium::changes_key(&row) =>
+        {
+            encoder.replace_key(batch, &row).map(|()| None).map_err(ReadError::Row)?
+        }
         Item::Row(row) => {
             if encoder.deletes_old && row.op == Op::Update {
                 encoder.delete_old(batch, &row).map_err(ReadError::Row)?;

@@ -1,5 +1,6 @@
 //! Messages of pgoutput, lines of test_decoding, and values of both.
 
+use tidegate::ingest::postgres_cdc::Envelope;
 use tidegate::pg_wire::oid;
 use tidegate::pg_wire::pgoutput::{self as wire, Column, Message, Tuple, TupleBuilder};
 use tidegate::pg_wire::test_decoding::{self as lines, Fields, Line};
@@ -8,6 +9,7 @@ use tidegate::pg_wire::value::{self, ValueOptions};
 /// Decodes `data` as a message; what decodes must be walkable to its end, rebuild to the same
 /// bytes and write valid JSON for whatever type its columns are taken for.
 pub fn pgoutput(data: &[u8]) {
+    let parts = Message::logical_parts(data);
     for streamed in [false, true] {
         let Ok(message) = wire::decode(data, streamed) else { continue };
         match message {
@@ -19,6 +21,9 @@ pub fn pgoutput(data: &[u8]) {
             Message::Delete { old, .. } => walk(old),
             Message::Relation { relation, .. } => {
                 assert_eq!(relation.columns().len(), relation.columns().count());
+            }
+            Message::Logical { prefix, content, .. } if !streamed => {
+                assert_eq!(parts, Some((prefix.as_bytes(), content)));
             }
             Message::Truncate { relations, .. } => assert_eq!(relations.len(), relations.count()),
             _ => {}
@@ -32,6 +37,12 @@ pub fn values(data: &[u8]) {
     let type_oid = TYPES[usize::from(*choice) % TYPES.len()];
     json(Column::Text(value), type_oid);
     json(Column::Binary(value), type_oid);
+    for type_oid in [type_oid, oid::MONEY, oid::POINT, oid::VARBIT] {
+        for json in Envelope::debezium_values(type_oid, i32::from(*choice % 8) - 1, value) {
+            let parsed = serde_json::from_slice::<serde::de::IgnoredAny>(&json);
+            assert!(parsed.is_ok(), "{type_oid} {value:?}: {}", json.escape_ascii());
+        }
+    }
 }
 
 /// Parses `data` as a line; what parses must be walkable to its end and make a row.

@@ -1,0 +1,132 @@
+//! Dates, times and intervals from the server's text, with `DateStyle = ISO` and
+//! `IntervalStyle = postgres`. Each function returns `None` for any other text.
+
+use crate::time::{civil_from_days, days_from_civil};
+
+const SECOND: i64 = 1_000_000;
+const DAY: i64 = 86_400 * SECOND;
+/// A twelfth of 365.25 days.
+const MONTH: i64 = 2_629_800 * SECOND;
+
+/// Days since 1970. The infinities have the numbers that Debezium gives them.
+pub(super) fn date(text: &str) -> Option<i64> {
+    match text {
+        "infinity" => Some(-2_147_472_692),
+        "-infinity" => Some(-2_147_472_691),
+        _ => days(era(text)),
+    }
+}
+
+/// Microseconds since midnight, or milliseconds for a `precision` of 0 to 3.
+pub(super) fn time(text: &str, precision: i32) -> Option<i64> {
+    clock(text).map(|micros| micros / unit(precision))
+}
+
+/// The same since 1970.
+pub(super) fn timestamp(text: &str, precision: i32) -> Option<i64> {
+    match text {
+        "infinity" => Some(9_223_372_036_825_200_000),
+        "-infinity" => Some(-9_223_372_036_832_400_000),
+        _ => {
+            let (text, is_bc) = era(text);
+            let (date, of_day) = text.split_once(' ')?;
+            let day = days((date, is_bc))?.checked_mul(DAY / unit(precision))?;
+            day.checked_add(time(of_day, precision)?)
+        }
+    }
+}
+
+/// ISO 8601 in UTC, with as many fractional digits as the `precision`, which is 6 by default.
+pub(super) fn zoned_timestamp(text: &str, precision: i32) -> Option<String> {
+    if matches!(text, "infinity" | "-infinity") {
+        return Some(text.to_owned());
+    }
+    let (text, is_bc) = era(text);
+    let (date, of_day) = text.split_once(' ')?;
+    let micros = in_utc(of_day)?;
+    let (year, month, day) = civil_from_days(days((date, is_bc))? + micros.div_euclid(DAY));
+    let year =
+        if (0..=9999).contains(&year) { format!("{year:04}") } else { format!("{year:+05}") };
+    let digits = usize::try_from(precision).unwrap_or(6);
+    Some(format!("{year}-{month:02}-{day:02}T{}", iso_time(micros, digits)))
+}
+
+/// ISO 8601 in UTC.
+pub(super) fn zoned_time(text: &str) -> Option<String> {
+    in_utc(text).map(|micros| iso_time(micros, 0))
+}
+
+/// Microseconds, of `1 year 2 mons -3 days +04:05:06.7`. What exceeds 64 bits saturates.
+pub(super) fn interval(text: &str) -> Option<i64> {
+    match text {
+        "infinity" => return Some(i64::MAX),
+        "-infinity" => return Some(i64::MIN),
+        _ => {}
+    }
+    let (mut words, mut sum) = (text.split(' '), 0_i128);
+    while let Some(word) = words.next() {
+        let (sign, word) = match word.strip_prefix('-') {
+            Some(word) => (-1, word),
+            None => (1, word.strip_prefix('+').unwrap_or(word)),
+        };
+        let (count, unit) = match words.next().map(|unit| unit.trim_end_matches('s')) {
+            Some("year") => (number(word)?, 12 * MONTH),
+            Some("mon") => (number(word)?, MONTH),
+            Some("day") => (number(word)?, DAY),
+            Some(_) => return None,
+            None => (clock(word)?, 1),
+        };
+        sum = sum.saturating_add(sign * i128::from(count) * i128::from(unit));
+    }
+    Some(i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX }))
+}
+
+fn unit(precision: i32) -> i64 {
+    if (0..=3).contains(&precision) { 1000 } else { 1 }
+}
+
+fn era(text: &str) -> (&str, bool) {
+    text.strip_suffix(" BC").map_or((text, false), |text| (text, true))
+}
+
+fn days((text, is_bc): (&str, bool)) -> Option<i64> {
+    let (year, rest) = text.split_once('-')?;
+    let (month, day) = rest.split_once('-')?;
+    let (year, month, day) = (number(year)?, number(month)?, number(day)?);
+    let is_date = (1..=12).contains(&month) && (1..=31).contains(&day);
+    is_date.then(|| days_from_civil(if is_bc { 1 - year } else { year }, month, day))
+}
+
+/// Microseconds of `hours[:minutes[:seconds[.fraction]]]`.
+fn clock(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let missing = 6_u32.checked_sub(u32::try_from(fraction.len()).ok()?)?;
+    let mut micros = number(fraction)? * 10_i64.pow(missing);
+    let mut units = [3600 * SECOND, 60 * SECOND, SECOND].into_iter();
+    for part in whole.split(':') {
+        micros = micros.checked_add(number(part)?.checked_mul(units.next()?)?)?;
+    }
+    Some(micros)
+}
+
+/// A time with its zone, as microseconds from midnight in UTC. It may lie on another day.
+fn in_utc(text: &str) -> Option<i64> {
+    let (local, zone) = text.split_at(text.find(['+', '-'])?);
+    let (local, offset) = (clock(local)?, clock(&zone[1..])?);
+    local.checked_add(if zone.starts_with('-') { offset } else { -offset })
+}
+
+/// The time of day with at least `digits` fractional digits.
+fn iso_time(micros: i64, digits: usize) -> String {
+    let micros = micros.rem_euclid(DAY);
+    let (seconds, fraction) = (micros / SECOND, format!("{:06}", micros % SECOND));
+    let fraction = &fraction[..fraction.trim_end_matches('0').len().max(digits.min(6))];
+    let point = if fraction.is_empty() { "" } else { "." };
+    format!("{:02}:{:02}:{:02}{point}{fraction}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+/// One to ten digits.
+fn number(text: &str) -> Option<i64> {
+    let is_number = text.len() <= 10 && text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|_| is_number)
+}

@@ -1,0 +1,98 @@
+//! Reads a logical message as far as its prefix, which any role chooses and need not be UTF-8.
+
+use super::{DecodeError, Message, failed, flag, lsn};
+use crate::pg_wire::error::PgWireError;
+use crate::pg_wire::lsn::Lsn;
+use crate::pg_wire::reader::{Reader, wide};
+
+/// The start of a message of `pg_logical_emit_message` outside a streamed block.
+#[derive(Clone, Copy)]
+pub(crate) struct LogicalHead<'a> {
+    pub is_transactional: bool,
+    /// The end of the message's WAL record, which the function returned.
+    pub lsn: Lsn,
+    pub prefix: &'a [u8],
+    data: &'a [u8],
+    rest: Reader<'a>,
+}
+
+impl<'a> LogicalHead<'a> {
+    /// `None` for another message, and for one that is cut before the end of its prefix.
+    pub fn read(data: &'a [u8]) -> Option<LogicalHead<'a>> {
+        let mut rest = Reader::new(data);
+        rest.u8("tag").ok().filter(|tag| *tag == b'M')?;
+        Some(LogicalHead {
+            is_transactional: flag(&mut rest, "message flags").ok()?,
+            lsn: lsn(&mut rest, "message's LSN").ok()?,
+            prefix: rest.cstr("message's prefix").ok()?,
+            data,
+            rest,
+        })
+    }
+
+    /// The content of a whole message.
+    pub fn content(&self) -> Result<&'a [u8], DecodeError> {
+        let mut reader = self.rest;
+        let mut read = || -> Result<&'a [u8], PgWireError> {
+            let length = reader.u32("message's length")?;
+            let content = reader.take(wide(length), "message's content")?;
+            reader.end("message").map(|()| content)
+        };
+        read().map_err(|problem| failed(self.data, reader, problem))
+    }
+}
+
+impl<'a> Message<'a> {
+    /// For the fuzzer: the prefix and content of a logical message, as a capture reads them.
+    #[doc(hidden)]
+    pub fn logical_parts(data: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+        let head = LogicalHead::read(data)?;
+        Some((head.prefix, head.content().ok()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pg_wire::pgoutput::decode;
+
+    fn message(prefix: &[u8], content: &[u8]) -> Vec<u8> {
+        let length = (content.len() as u32).to_be_bytes();
+        [&b"M\x01"[..], &7_u64.to_be_bytes(), prefix, b"\0", &length, content].concat()
+    }
+
+    #[test]
+    fn a_prefix_is_bytes_and_a_head_needs_no_content() {
+        let whole = message(b"\xff", b"\0hi");
+        let head = LogicalHead::read(&whole).unwrap();
+        assert_eq!((head.is_transactional, head.lsn, head.prefix), (true, Lsn(7), &b"\xff"[..]));
+        assert_eq!(head.content(), Ok(&b"\0hi"[..]));
+        assert!(LogicalHead::read(&whole[..12]).unwrap().content().is_err());
+        assert!(LogicalHead::read(&whole[..11]).is_none());
+    }
+
+    #[test]
+    fn damaged_messages_read_as_the_whole_decoder_reads_them() {
+        let mut rng = fastrand::Rng::with_seed(22);
+        for _ in 0..20_000 {
+            let mut data = message(&b"outbox"[..rng.usize(..7)], &b"content"[..rng.usize(..8)]);
+            let at = rng.usize(..data.len());
+            match rng.u8(..4) {
+                0 => data.truncate(at),
+                1 => data[at] = rng.u8(..128),
+                2 => data.insert(at, rng.u8(..128)),
+                _ => {}
+            }
+            let read = LogicalHead::read(&data).and_then(|head| {
+                Some((head.is_transactional, head.lsn, head.prefix, head.content().ok()?))
+            });
+            let decoded = match decode(&data, false) {
+                Ok(Message::Logical { transactional, lsn, prefix, content, .. }) => {
+                    Some((transactional, lsn, prefix.as_bytes(), content))
+                }
+                _ => None,
+            };
+            assert_eq!(read, decoded, "{data:?}");
+        }
+    }
+}
