@@ -1,6 +1,7 @@
 //! Runs the guides' own fenced blocks, in order, and checks what they achieve.
 
 mod moves;
+mod outbox;
 mod page;
 mod places;
 mod reader;
