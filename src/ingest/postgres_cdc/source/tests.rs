@@ -7,6 +7,7 @@ mod failing;
 mod forks;
 mod given_up;
 mod idle;
+mod logical;
 mod remarks;
 mod rolled_back;
 
