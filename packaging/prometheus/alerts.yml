@@ -285,6 +285,19 @@ groups:
             Postgres invalidates the slot at the limit, and changes are then lost. Raise
             max_slot_wal_keep_size, then remove the cause that `tidegate status` prints.
 
+      # The estimate is absent while the slot keeps up. One large transaction can show it briefly.
+      - alert: TidegateSlotLostSoon
+        expr: |
+          tidegate_capture_wal_headroom_seconds < 3600
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The slot of source {{ $labels.source }} reaches max_slot_wal_keep_size in about {{ humanizeDuration $value }}
+          description: >-
+            Postgres then invalidates the slot, and changes are lost. Resume the capture, remove
+            the cause that `tidegate status` prints, or raise max_slot_wal_keep_size.
+
       - alert: TidegateSlotLost
         expr: |
           tidegate_capture_wal_status{status="lost"} == 1

@@ -514,6 +514,23 @@ tests:
         exp_samples:
           - { labels: '{source="fills"}', value: 1 }
 
+  - name: a slot will reach its limit within the hour
+    interval: 1m
+    input_series:
+      - series: 'tidegate_capture_wal_headroom_seconds{job="tidegate", instance="a", source="paused"}'
+        values: 3840-60x10
+      - series: 'tidegate_capture_wal_headroom_seconds{job="tidegate", instance="a", source="distant"}'
+        values: 90000-60x10
+      - series: 'tidegate_capture_wal_headroom_seconds{job="tidegate", instance="a", source="brief"}'
+        values: _ _ _ 900 840 stale _ 900 840 stale
+    alert_rule_test:
+      - { eval_time: 6m, alertname: TidegateSlotLostSoon, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateSlotLostSoon", alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{source="paused"}', value: 1 }
+
   - name: a slot is invalidated
     interval: 1m
     input_series:

@@ -535,6 +535,7 @@ mod tests {
             "unconfirmed_bytes": 8_000,
             "wal_status": "extended",
             "safe_wal_size": -70,
+            "headroom_seconds": null,
             "invalid": null,
         });
         assert_eq!(capture["wal"], expected);

@@ -172,6 +172,10 @@ fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     for (name, help, of) in counters {
         out.counter(name, help, slots.clone().map(|(key, slot)| (source(key), of(slot))))?;
     }
+    let left =
+        slots.clone().filter_map(|(key, slot)| Some((source(key), slot.wal_headroom?.as_secs())));
+    let help = "Estimated time until the slot may be lost; absent unless it nears a limit";
+    out.gauge("tidegate_capture_wal_headroom_seconds", help, left)?;
     // The log that a slot retains is unknown until the server has been queried.
     let watched: Vec<(&str, &Watch)> =
         slots.filter_map(|(key, slot)| Some((key, slot.wal.as_ref()?))).collect();

@@ -9,7 +9,7 @@ use super::board::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{FileStatus, LsnGap, Rejection, RoutedSnapshot, SlotStatus, Watch};
+use crate::shard::snapshot::{FileStatus, LsnGap, Rejection, RoutedSnapshot, SlotStatus};
 use crate::status::advice::Advisor;
 
 #[derive(Clone, Debug, Serialize)]
@@ -70,6 +70,7 @@ struct WalReport {
     unconfirmed_bytes: u64,
     wal_status: String,
     safe_wal_size: Option<i64>,
+    headroom_seconds: Option<u64>,
     invalid: Option<String>,
 }
 
@@ -148,7 +149,7 @@ impl CaptureReport {
             confirmed: (slot.confirmed != 0).then(|| lsn(slot.confirmed)),
             upstream_end: lsn(slot.upstream_end),
             lag_bytes: slot.lag_bytes,
-            wal: slot.wal.as_ref().map(WalReport::from),
+            wal: WalReport::of(slot),
             transactions: slot.transactions,
             gaps: slot.gap_count,
             recent_gaps: slot.gaps.iter().skip(older).map(LsnGapReport::from).collect(),
@@ -159,15 +160,17 @@ impl CaptureReport {
     }
 }
 
-impl From<&Watch> for WalReport {
-    fn from(wal: &Watch) -> WalReport {
-        WalReport {
+impl WalReport {
+    fn of(slot: &SlotStatus) -> Option<WalReport> {
+        let wal = slot.wal.as_ref()?;
+        Some(WalReport {
             retained_bytes: wal.retained,
             unconfirmed_bytes: wal.unconfirmed,
             wal_status: wal.wal_status.clone(),
             safe_wal_size: wal.safe_wal_size,
+            headroom_seconds: slot.wal_headroom.map(|left| left.as_secs()),
             invalid: wal.invalid.clone(),
-        }
+        })
     }
 }
 

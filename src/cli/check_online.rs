@@ -18,6 +18,7 @@ mod poller;
 mod rights;
 mod routed;
 mod selection;
+mod standbys;
 mod survey;
 
 use std::collections::HashMap;

@@ -93,6 +93,7 @@ macro_rules! convert_snapshots {
                         transactions,
                         gap_count: gaps,
                         snapshots: Vec::new(),
+                        wal_headroom: None,
                         $($slot: old.$slot,)*
                     }),
                 };

@@ -1,5 +1,6 @@
 //! The keys of a capture that the released `CapturePlan` has no place for.
 
+use super::postgres::{PostgresPlan, TargetSession};
 use super::reader::Section;
 use super::sources::policy;
 
@@ -16,6 +17,16 @@ pub(crate) struct CaptureOptions {
 
     /// The prefixes of the logical messages to deliver.
     pub message_prefixes: Vec<String>,
+}
+
+impl CaptureOptions {
+    /// A failover slot can be read only on a primary, so its capture passes over the standbys.
+    pub(super) fn restrict_hosts(&self, mut plan: PostgresPlan) -> PostgresPlan {
+        if self.failover && plan.target == TargetSession::Any {
+            plan.target = TargetSession::Primary;
+        }
+        plan
+    }
 }
 
 pub(super) fn read(section: &Section<'_>) -> CaptureOptions {

@@ -52,6 +52,9 @@ pub(crate) fn open(
             let moves = RowMoves::of(&routed.delivery);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
             source.use_formats(&routed.delivery, &options.message_prefixes);
+            if options.failover {
+                source.use_failover_slot();
+            }
             source.use_column_rules(routed.delivery.columns.clone());
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();

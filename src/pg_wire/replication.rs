@@ -186,6 +186,11 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
     )
 }
 
+/// The command that makes a slot a failover slot, from Postgres 17 on.
+pub(crate) fn enable_failover_sql(slot: &str) -> String {
+    format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", quote_identifier(slot))
+}
+
 /// The command that drops a slot. With `wait`, it waits until the slot is inactive.
 pub fn drop_slot_sql(slot: &str, wait: bool) -> String {
     let wait = if wait { " WAIT" } else { "" };

@@ -318,6 +318,9 @@ reasons! {
         "correct what the error names, then <restart>";
     /// A transient problem keeps a capture from starting.
     CAPTURE_WAITING = Degraded "capture_waiting", "see the detail; retried by itself";
+    /// The server sends a failover slot nothing until a standby has confirmed it.
+    STANDBY_AWAITED = Degraded "standby_awaited",
+        "start the standby, or remove its slot from synchronized_standby_slots; resumes by itself";
     /// A capture cannot start until an operator acts.
     CAPTURE_REFUSED = Error "capture_refused", "see the detail, then restart the source";
     /// The publication has no tables, or does not exist.

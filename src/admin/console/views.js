@@ -107,6 +107,7 @@ export function summary(source) {
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],
     ["Retained WAL", capture?.wal && bytes(capture.wal.retained_bytes)],
+    ["Slot lost in (estimate)", Number.isFinite(capture?.wal?.headroom_seconds) && duration(capture.wal.headroom_seconds)],
     ["Snapshot", snapshotProgress(capture)],
     ["Files", routed?.files && count(routed.files.followed)],
     ["Position", routed?.position],

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, Tables};
 use crate::ingest::postgres_cdc::membership::Membership;
+use crate::ingest::postgres_cdc::setup::failover::of_connection;
 use crate::ingest::postgres_cdc::setup::{
     Ask, Finding, Level, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
@@ -47,13 +48,18 @@ pub(super) async fn ask(
     (moves, columns): (Option<RowMoves>, Arc<ColumnRules>),
     (saved, members): (Option<CaptureState>, Membership),
     (is_imported, is_iggy): (bool, bool),
+    failover: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
-    let mut sessions = match Sessions::open(&plan, resolver).await {
+    let mut sessions = match Sessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
-        Err(cause) => return Database::Unusable(cause),
+        Err(cause) => {
+            let standby = of_connection(&plan.postgres, &cause).filter(|_| failover);
+            return standby.map_or(Database::Unusable(cause), |it| Database::Judged(vec![it]));
+        }
     };
-    let setup = Setup::new(options(&plan, saved)).with_moves(moves).with_columns(columns);
+    let options = SetupOptions { failover, ..options(&plan, saved) };
+    let setup = Setup::new(options).with_moves(moves).with_columns(columns);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput
@@ -67,6 +73,12 @@ pub(super) async fn ask(
         findings.extend(namesakes(&plan.tables, &mut sessions.query).await);
     }
     sessions.close().await;
+    if let Database::Judged(findings) = &mut database
+        && failover
+        && findings.iter().all(|it| it.code != "failover_version")
+    {
+        findings.extend(super::standbys::ask(&plan, &resolver).await);
+    }
     database
 }
 
@@ -169,7 +181,7 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
 }
 
 /// The server's result or error response. Fails if the server does not respond.
-async fn answer(
+pub(super) async fn answer(
     link: &mut PgLink,
     query: PgCommand,
 ) -> Result<Result<Vec<Rows>, ServerError>, String> {

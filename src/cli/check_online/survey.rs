@@ -114,7 +114,9 @@ impl Survey {
             let is_imported = imported_slots.contains(&capture.key);
             let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
             let of_iggy = (is_imported, is_iggy);
-            let asking = database::ask(capture.clone(), rules, saved, of_iggy, resolver.clone());
+            let failover = source.and_then(|it| it.capture_options()).is_some_and(|it| it.failover);
+            let asking =
+                database::ask(capture.clone(), rules, saved, of_iggy, failover, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

@@ -169,6 +169,13 @@ pub(super) struct Routed {
     pub pending: Pending,
     pub files: Option<Files>,
     pub snapshots: Snapshots,
+    pub wal: Option<Wal>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Wal {
+    pub headroom_seconds: Option<f64>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -42,11 +42,17 @@ pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
     Table { head, rows: sources.iter().map(row).collect() }
 }
 
-/// The mirrors that are behind. The columns with a `~` are estimates.
+/// The mirrors that are behind, and the captures whose slot nears its limit. The columns with a `~`
+/// are estimates.
 pub(super) fn backlogs(sources: &[Source]) -> Table {
     let behind = sources.iter().filter(|it| it.totals.lag_messages > Some(0));
     let behind = behind.filter(|it| it.totals.backlog.lag_seconds.is_some());
-    let rows = behind.map(|it| [it.key.to_string()].into_iter().chain(cells(&it.totals.backlog)));
+    let slots = sources.iter().filter_map(|it| {
+        let retention_headroom_seconds = Some(it.capture.as_ref()?.wal.as_ref()?.headroom_seconds?);
+        Some((it, cells(&Backlog { retention_headroom_seconds, ..it.totals.backlog })))
+    });
+    let rows = behind.map(|it| (it, cells(&it.totals.backlog))).chain(slots);
+    let rows = rows.map(|(it, cells)| [it.key.to_string()].into_iter().chain(cells));
     let head = &["BEHIND", "AGE", "~SIZE", "~ETA", "~HEADROOM"];
     Table { head, rows: rows.map(Iterator::collect).collect() }
 }

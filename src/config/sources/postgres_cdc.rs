@@ -65,7 +65,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let capture = CapturePlan {
         key: key.into(),
         to: delivery.to.clone(),
-        postgres: Arc::new(postgres?),
+        postgres: Arc::new(options.restrict_hosts(postgres?)),
         slot,
         publication,
         tables: tables?,

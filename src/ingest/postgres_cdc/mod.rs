@@ -20,6 +20,7 @@ pub mod confirm;
 pub mod envelope;
 mod error;
 mod filter;
+mod headroom;
 pub mod ids;
 pub mod lineage;
 pub(crate) mod membership;

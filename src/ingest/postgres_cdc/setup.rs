@@ -12,6 +12,7 @@
 mod blockers;
 mod column_rules;
 mod facts;
+pub(crate) mod failover;
 mod finding;
 pub(crate) mod fixes;
 #[cfg(any(test, feature = "sabotage"))]
@@ -37,8 +38,8 @@ pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, Tables};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
-    Identity, SlotCreated, SlotOptions, create_slot_sql, identify_system, read_timeline_history,
-    start_replication_sql, timeline_history_sql,
+    Identity, SlotCreated, SlotOptions, create_slot_sql, enable_failover_sql, identify_system,
+    read_timeline_history, start_replication_sql, timeline_history_sql,
 };
 use crate::pg_wire::{Lsn, PgWireError, ServerError, money};
 
@@ -94,6 +95,7 @@ enum State {
     Columns,
     CreatePublication,
     CreateSlot,
+    EnableFailover,
     /// The slot is being created, and the other session queries the transactions that block it.
     Blockers,
     /// The creation of the slot is being aborted.
@@ -219,6 +221,7 @@ impl Setup {
             State::Columns => self.on_columns(&rows),
             State::CreatePublication => self.slot_step(),
             State::CreateSlot => self.on_slot_created(&rows),
+            State::EnableFailover => self.finish(),
             State::Blockers | State::Abort | State::Done => Ok(self.pending()),
         }
     }
@@ -395,9 +398,13 @@ impl Setup {
     }
 
     fn slot_step(&mut self) -> Result<Step, Finding> {
-        match self.slot.is_none() && !self.options.check {
-            true => Ok(self.ask(State::CreateSlot)),
-            false => self.finish(),
+        match &self.slot {
+            _ if self.options.check => self.finish(),
+            None => Ok(self.ask(State::CreateSlot)),
+            Some(slot) if failover::must_enable(slot, &self.options) => {
+                Ok(self.ask(State::EnableFailover))
+            }
+            Some(_) => self.finish(),
         }
     }
 
@@ -475,6 +482,7 @@ impl Setup {
         self.state = state;
         let (on, within) = match state {
             State::Settings | State::Identify | State::History => (Session::Replication, None),
+            State::EnableFailover => (Session::Replication, None),
             State::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
             _ => (Session::Query, None),
         };
@@ -509,6 +517,7 @@ impl Setup {
                 let slot = SlotOptions { failover: options.failover, ..SlotOptions::default() };
                 create_slot_sql(&options.slot, options.decoder.as_str(), slot, version)
             }
+            State::EnableFailover => enable_failover_sql(&options.slot),
             State::Blockers => sql::BLOCKERS.to_owned(),
             State::Abort => sql::abort_creation(&options.slot),
         }
@@ -525,6 +534,7 @@ impl Setup {
             State::Tables | State::Columns => "asking about the tables",
             State::CreatePublication => "making the publication",
             State::CreateSlot => "making the slot",
+            State::EnableFailover => "making the slot a failover slot",
             State::Blockers | State::Abort | State::Done => "set-up",
         }
     }

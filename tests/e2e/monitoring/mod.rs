@@ -148,7 +148,8 @@ impl Exported {
 /// Starts a daemon with a capture, a mirror, a file source and a paused webhook source.
 fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     // Without a limit, a slot has no safe WAL size.
-    let pg = Postgres::start_with(&[("max_slot_wal_keep_size", "1GB")]);
+    let pg =
+        Postgres::start_with(&[("max_slot_wal_keep_size", "16MB"), ("checkpoint_timeout", "1h")]);
     let capture = "tables = [\"public.orders\"]\nstream = \"$stream\"\ntopic = \"orders\"\n";
     let mut stage = Stage::on(pg, "CREATE TABLE orders (id int PRIMARY KEY)", capture);
     let topic = unique_topic("monitoring");
@@ -186,10 +187,13 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     writer.stop();
     let mut daemon = stage.streaming();
     daemon.wait_for_reason(limit(), &expiring, 0, "");
-    for source in ["hooks", "behind"] {
+    for source in ["hooks", "behind", "shop"] {
         let (code, reply) = daemon.order(&format!("/sources/{source}/pause")).expect("a reply");
         assert_eq!(code, 200, "{reply}");
     }
+    // A slot beyond its limit has a headroom of zero, until a checkpoint invalidates it.
+    stage.released();
+    stage.pg.sql(&"SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal();".repeat(3));
     // Only a backlog has a retention headroom.
     daemon.wait_for_reason(limit(), &expiring, 0, "paused");
     let writer = Writer::start(up, &expiring, 1, 100, 1);

@@ -5,6 +5,8 @@ mod advice;
 mod basics;
 mod commits;
 mod debezium;
+mod failover;
+mod headroom;
 mod logical;
 mod memory;
 mod moves;

@@ -59,6 +59,10 @@ pub struct Slot {
     pub safe_wal_size: Option<i64>,
     /// Decodes at PREPARE.
     pub two_phase: bool,
+    /// Standbys copy it.
+    pub failover: bool,
+    /// It is such a copy, or was one before a promotion.
+    pub synced: bool,
     /// Why the server invalidated the slot.
     pub invalid: Option<String>,
     /// The age of the slot's catalog snapshot, in transactions.
@@ -307,6 +311,8 @@ impl Slot {
             wal_status: row.value("wal_status").unwrap_or_default().to_owned(),
             safe_wal_size: row.optional("safe_wal_size")?,
             two_phase: row.value("two_phase") == Some("t"),
+            failover: row.value("failover") == Some("t"),
+            synced: row.value("synced") == Some("t"),
             invalid: row.value("invalid").map(str::to_owned),
             age: row.optional("age")?,
         }))

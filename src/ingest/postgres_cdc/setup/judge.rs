@@ -29,6 +29,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "upgrade the server",
         ));
     }
+    findings.extend(super::failover::server(server, options));
     // Check this first, because a standby's other problems say little about its primary.
     if server.standby && server.version < 160_000 {
         findings.push(Finding::new(
@@ -129,7 +130,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
     let name = &options.slot;
     let another = "name another slot in [sources.<source>]; or, if nobody needs this one, drop it \
                    with `SELECT pg_drop_replication_slot('<slot>')`";
-    let mut findings = Vec::new();
+    let mut findings = Vec::from_iter(super::failover::slot(slot, server, options));
     let mut refuse = |code, found: String, wanted: String, fix: &str| {
         findings.push(Finding::refusal(code, format!("slot {name:?} {found}"), wanted, fix));
     };

@@ -4,6 +4,7 @@
 use std::fmt::Write;
 
 use super::facts::Server;
+use super::failover::{self, STANDBY_SLOTS};
 use super::fixes::quoted;
 use crate::batch::KnownTable;
 use crate::config::{Operations, TableName};
@@ -62,11 +63,12 @@ fn invalidation(version: u32) -> &'static str {
 /// About one slot. No row if there is none.
 pub fn slot(name: &str, version: u32) -> String {
     let reason = invalidation(version);
+    let copied = if version >= failover::SINCE { ", s.failover, s.synced" } else { "" };
     format!(
         "SELECT s.plugin, s.slot_type, s.database, s.temporary, s.active, s.active_pid, \
          s.restart_lsn, s.confirmed_flush_lsn, s.wal_status, s.safe_wal_size, s.two_phase, \
          {reason} AS invalid, pg_catalog.age(s.catalog_xmin) AS age, a.client_addr, \
-         a.application_name FROM pg_catalog.pg_replication_slots s \
+         a.application_name{copied} FROM pg_catalog.pg_replication_slots s \
          LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = s.active_pid \
          WHERE s.slot_name = {}",
         quote_literal(name)
@@ -274,15 +276,20 @@ pub fn abort_creation(slot: &str) -> String {
 pub const WAL_END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END";
 
-/// Queries how much WAL a slot retains, how much more it may, and the oldest open transaction.
+/// Queries how much WAL a slot retains, how much more it may, the oldest open transaction, and
+/// the standbys that it waits for.
 pub fn watch_sql(slot: &str, version: u32) -> String {
     let reason = invalidation(version);
+    let standbys = match version >= failover::SINCE {
+        true => format!(", s.failover, {STANDBY_SLOTS}"),
+        false => String::new(),
+    };
     format!(
         "SELECT {WAL_END} AS wal_end, \
          restart_lsn, confirmed_flush_lsn, wal_status, safe_wal_size, {reason} AS invalid, \
          (SELECT pg_catalog.format('%s (%s, for %s)', who, what, since) \
          FROM ({BLOCKERS}) b LIMIT 1) \
-         AS oldest \
+         AS oldest{standbys} \
          FROM pg_catalog.pg_replication_slots AS s WHERE slot_name = {}",
         quote_literal(slot)
     )

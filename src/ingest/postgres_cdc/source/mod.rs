@@ -38,7 +38,7 @@ use super::confirm::Confirm;
 use super::envelope::Debezium;
 use super::ids::RowIds;
 use super::relation::Domain;
-use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, of_notice};
+use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, failover, of_notice};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
@@ -146,6 +146,10 @@ impl PostgresCdc {
 
     pub fn use_imported_slot(&mut self) {
         self.inner.slot.is_imported = true;
+    }
+
+    pub fn use_failover_slot(&mut self) {
+        self.inner.slot.is_failover = true;
     }
 
     fn is_streaming(&self) -> bool {
@@ -298,6 +302,11 @@ impl PostgresCdc {
                 session.answered();
                 self.open_stream(cx);
             }
+            PgEvent::Notice(notice) if failover::is_wait_notice(&notice) => {
+                if inner.slot.awaited_standby.is_none() {
+                    inner.sessions.monitor_now(cx.now.mono);
+                }
+            }
             PgEvent::Notice(notice) => {
                 cx.warn(format!("the server remarks: {notice}"));
                 return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
@@ -331,6 +340,9 @@ impl PostgresCdc {
             Query::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
             Query::StartReplication => answer.map(drop).map_err(|error| self.stream_error(&error)),
             Query::Slot => {
+                if let (true, Ok(rows)) = (self.is_streaming(), &answer) {
+                    self.inner.slot.review_standbys(cx, failover::awaited_standby(rows));
+                }
                 let slot = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
                 slot.iter().for_each(|slot| self.inner.progress.observe_wal_end(slot.wal_end));
                 self.inner.sessions.handle_slot(cx, slot);
@@ -373,7 +385,7 @@ impl PostgresCdc {
             (Phase::Stopped, _) if cx.is_idle => inner.sessions.handle_monitor_error(cx, cause),
             (Phase::Stopped | Phase::Draining, _) => {}
             (Phase::Streaming, Some(error)) => return Err(self.stream_error(error)),
-            _ => return Err(errors::disconnected(cause)),
+            _ => return Err(inner.slot.disconnected(cause)),
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use crate::config::CapturePlan;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnError, PgConnId};
 use crate::ingest::pg_session::{self, State};
+use crate::ingest::postgres_cdc::headroom::Headroom;
 use crate::ingest::postgres_cdc::setup::{Watch, watch_sql};
 use crate::time::Millis;
 
@@ -43,6 +44,7 @@ pub(super) struct Sessions {
     pub replication: Session,
     /// The slot's latest figures, and when they arrived.
     slot: Option<(Watch, Millis)>,
+    headroom: Headroom,
     monitor_at: Millis,
     /// When the last query of the slot was sent.
     asked_at: Millis,
@@ -54,7 +56,8 @@ impl Sessions {
     pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> Sessions {
         let [query, replication] = PgConnId::pair(feed).map(Session::new);
         let (monitor_at, asked_at) = (Millis(0), Millis(0));
-        Sessions { plan, query, replication, slot: None, monitor_at, asked_at, wal_end_as_of: None }
+        let (slot, headroom, wal_end_as_of) = Default::default();
+        Sessions { plan, query, replication, slot, headroom, monitor_at, asked_at, wal_end_as_of }
     }
 
     /// The session of a connection, and whether it is the query session.
@@ -112,7 +115,8 @@ impl Sessions {
         {
             cx.warn(format!("{}: {finding}", finding.code));
         }
-        if slot.is_some() {
+        if let Some(slot) = &slot {
+            self.headroom.record(cx.now.mono, slot);
             self.wal_end_as_of = Some(self.asked_at);
         }
         self.slot = slot.map(|slot| (slot, cx.now.mono));
@@ -127,6 +131,11 @@ impl Sessions {
             cx.warn(format!("the slot is not watched for now: {cause}"));
             self.monitor_at = cx.now.mono + MONITOR_REFUSED;
         }
+    }
+
+    /// The estimated time until the server may invalidate the slot.
+    pub fn headroom(&self, now: Millis) -> Option<Duration> {
+        self.headroom.estimate(&self.slot(now)?)
     }
 
     /// The slot's figures, if they are recent.

@@ -7,13 +7,17 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
+use super::errors::{self, refused};
 use super::progress::Progress;
 use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, Decoder, TableName, Tables};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres_cdc::membership::{GAP_PREFIX, Membership};
-use crate::ingest::postgres_cdc::setup::{Finding, Gap, LOCK_TIMEOUT, Names, Saved, fixes};
+use crate::ingest::postgres_cdc::setup::{
+    Finding, Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes,
+};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
@@ -35,6 +39,10 @@ pub(super) struct Slot {
     accept_gap: bool,
     /// Iggy's connector has read the slot, so it must exist even without a position.
     pub is_imported: bool,
+    /// `failover = true`.
+    pub is_failover: bool,
+    /// The standby for which the server holds the open stream back.
+    pub awaited_standby: Option<Finding>,
     /// The end LSN in the latest checkpoint, and in the one on disk.
     saving: Lsn,
     durable: Lsn,
@@ -60,6 +68,8 @@ impl Slot {
             has_position,
             accept_gap,
             is_imported: false,
+            is_failover: false,
+            awaited_standby: None,
             saving: durable,
             durable,
         }
@@ -122,6 +132,7 @@ impl Slot {
                 end_lsn: Lsn(end_lsn),
             }),
             accept_gap: self.accept_gap,
+            failover: self.is_failover,
             known: self.entry.tables.clone(),
             known_by: Some(self.entry.publication.clone()),
             ..SetupOptions::of(&self.plan)
@@ -175,7 +186,7 @@ impl Slot {
         (entry.system_id, entry.timeline, entry.clean_stop) =
             (done.system_id, done.timeline, false);
         (entry.publication, entry.decoder) = (self.plan.publication.clone(), decoder.to_owned());
-        (self.has_position, self.accept_gap) = (true, false);
+        (self.has_position, self.accept_gap, self.awaited_standby) = (true, false, None);
         Ok(has_changed)
     }
 
@@ -224,7 +235,7 @@ impl Slot {
         let is_early = !std::mem::replace(&mut self.was_empty, is_empty) && *tables != Tables::All;
         let (reason, detail) = match review.finding.filter(|_| !is_early) {
             Some(it) => it.condition(if is_empty { empty } else { reason::TABLE_UNPUBLISHED }),
-            None => (reason::RUNNING, String::new()),
+            None => self.streaming_condition(),
         };
         cx.request(Action::Report(reason, detail));
         if let Some((first, last, why)) = review.gap {
@@ -234,6 +245,28 @@ impl Slot {
             cx.request(Action::Save);
         }
         Ok(())
+    }
+
+    /// Reports that the open stream begins or ceases to wait for a standby.
+    pub fn review_standbys(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
+        if self.awaited_standby != awaited {
+            self.awaited_standby = awaited;
+            let (reason, detail) = self.streaming_condition();
+            cx.request(Action::Report(reason, detail));
+        }
+    }
+
+    fn streaming_condition(&self) -> (Reason, String) {
+        match &self.awaited_standby {
+            Some(finding) => finding.condition(reason::STANDBY_AWAITED),
+            None => (reason::RUNNING, String::new()),
+        }
+    }
+
+    /// Why a session could not be opened, or has ended.
+    pub fn disconnected(&self, cause: &PgConnError) -> SourceError {
+        let standby = failover::of_connection(&self.plan.postgres, cause);
+        standby.filter(|_| self.is_failover).map_or_else(|| errors::disconnected(cause), refused)
     }
 
     /// Drops the batches that are not acked, so that they are read again.

@@ -1,6 +1,7 @@
 //! The figures that a capture publishes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::replication::Replication;
 use crate::ingest::postgres_cdc::StreamCounters;
@@ -26,6 +27,8 @@ pub(crate) struct SlotStatus {
     pub lag_bytes: u64,
     pub oldest_pending: Option<u64>,
     pub wal: Option<Watch>,
+    /// The estimated time until the slot may be invalidated.
+    pub wal_headroom: Option<Duration>,
     pub stream: StreamCounters,
     pub without_payload: u64,
     pub odd_values: u64,
@@ -52,6 +55,7 @@ pub(super) fn of(inner: &Replication, now: Millis) -> SourceStatus {
         lag_bytes: progress.wal_end().0.saturating_sub(entry.end_lsn),
         oldest_pending: progress.oldest_pending().map(|lsn| lsn.0),
         wal: sessions.slot(now),
+        wal_headroom: sessions.headroom(now),
         stream: reader.stream.counters(),
         without_payload: encoder.without_payload,
         odd_values: encoder.odd_values(),
