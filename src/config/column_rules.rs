@@ -122,10 +122,9 @@ pub(super) fn read(section: &Section<'_>, routing: Option<&RoutingPlan>) -> Colu
     let id = section.text(ID).and_then(|text| column_name(section, ID, text));
     let mut used: Vec<_> = headers.iter().map(|name| (HEADERS, name.clone())).collect();
     used.extend(id.clone().map(|name| (ID, name)));
-    // Their own readers report what is wrong with these keys.
-    for key in ["payload_column", "tracking_column", "primary_key_column"] {
-        let text = section.is_text(key).then(|| section.text(key)).flatten();
-        used.extend(text.map(|text| (key, text.value)));
+    // Its own reader reports a value of another type.
+    if section.is_text("payload_column") {
+        used.extend(section.text("payload_column").map(|text| ("payload_column", text.value)));
     }
     if let Some(routing) = routing {
         let routed = [

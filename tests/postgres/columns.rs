@@ -89,12 +89,31 @@ fn no_decoder_or_envelope_sends_an_excluded_value() {
     assert_eq!(all[12].payload, json!({"id": 1, "full_name": "a"}));
     assert!(all.iter().all(|got| !got.payload.to_string().contains("ssn")), "{all:?}");
     assert_no_secret(&stage, &daemon, &all);
+    let streamed = "select sum(stream_txns) > 0 from pg_stat_replication_slots";
+    eventually(limit(), "a streamed transaction", || when(stage.pg.value(streamed) == "t"));
 
     let row = format!(r#"{{"id":1,"ssn":"{SECRET}","fullName":"a"}}"#);
     let explain = ["route", "explain", "--source", "shop", "--table", "users", "--row", &row];
     let (code, said) = run(&stage, &explain);
     assert!(code == 0 && said.contains(r#""data":{"id":1,"fullName":"a"}"#), "{said}");
     assert!(!said.contains(SECRET), "{said}");
+}
+
+#[test]
+fn the_debezium_envelope_lacks_excluded_columns_and_a_changed_key_repeats_no_id() {
+    let keys =
+        format!("tables = ['users']\n{BOUND}{EXCLUDED}envelope = 'debezium'\nid_column = 'name'");
+    let sql = format!("{USERS}; alter table users replica identity full");
+    let stage = stage("postgres_cdc", &sql, &keys);
+    let mut daemon = start(&stage);
+    stage
+        .pg
+        .sql(&format!("insert into users values (1, '{SECRET}', 'a'); update users set id = 2"));
+    let got = stage.wait_for(&mut daemon, "all", 3);
+    assert_eq!(got[1].payload["before"], json!({"id": 1, "name": "a"}));
+    assert_eq!(got[2].payload["after"], json!({"id": 2, "name": "a"}));
+    assert!(got[0].id != got[1].id && got[0].id != got[2].id);
+    assert_no_secret(&stage, &daemon, &got);
 }
 
 #[test]

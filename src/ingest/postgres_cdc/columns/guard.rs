@@ -39,8 +39,12 @@ impl TableColumns {
     fn displaced(&self, now: &[&str]) -> Option<&str> {
         let is_displaced = |at: usize, name: &str, is_carried: bool| {
             let Some(place) = now.iter().position(|it| *it == name) else { return is_carried };
-            let follows = |it: &&str| self.columns[at..].iter().any(|(name, _)| name == it);
-            place > at || now[..place].iter().any(follows)
+            let share_a_name = |before: &[(String, bool)], now: &[&str]| {
+                before.iter().any(|(name, _)| now.contains(&name.as_str()))
+            };
+            place > at
+                || share_a_name(&self.columns[at..], &now[..place])
+                || share_a_name(&self.columns[..at], &now[place..])
         };
         self.columns.iter().enumerate().find_map(|(at, (name, is_carried))| {
             (self.filter.names(name) && is_displaced(at, name, *is_carried)).then_some(&**name)

@@ -163,6 +163,8 @@ fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
         assert_eq!(seen, expected, "{value:?}");
         assert_eq!(labels.id(&row(&relation, Op::Update, &values, AFTER)), None);
         let id = labels.id(&row(&relation, Op::Insert, &values, AFTER));
+        let old = Some((OldKind::Key, values.tuple()));
+        assert_eq!(labels.id(&Row { old, ..row(&relation, Op::Insert, &values, AFTER) }), None);
         assert_eq!(id.is_some(), matches!(value, Column::Text(_)));
     }
     assert_eq!(labels.take_warnings().len(), 2, "one for the id and one for the header");

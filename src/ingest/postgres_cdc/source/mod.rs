@@ -275,10 +275,11 @@ impl PostgresCdc {
     }
 
     fn handle_pg(&mut self, cx: &mut SourceCtx<'_>, conn: PgConnId, event: PgEvent) -> Outcome {
+        let event = redact::event(&self.inner.encoder.rules, event);
         let is_streaming = self.is_streaming();
         let inner = &mut self.inner;
         let (session, is_query) = inner.sessions.of(conn);
-        match redact::event(&inner.encoder.rules, event) {
+        match event {
             PgEvent::Down(cause) => {
                 session.handle_down();
                 return self.handle_down(cx, is_query, &cause);
