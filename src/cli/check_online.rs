@@ -170,6 +170,6 @@ fn saved_of(key: &str, source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<F
 /// offline check reports.
 fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<CaptureState> {
     let RoutedState { delivery, checkpoint } = routed_start(plan, files).ok()?.entry?;
-    let Checkpoint::Slot(slot) = checkpoint else { return None };
+    let Checkpoint::Slot(slot, _) = checkpoint else { return None };
     Some(delivery.with_slot(*slot))
 }

@@ -141,6 +141,8 @@ struct ShownSource {
     #[serde(flatten)]
     entries: SourceReport,
     checkpoints: Vec<routed::CheckpointReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    snapshots: Vec<routed::SnapshotReport>,
     #[serde(flatten)]
     control: ControlReport,
 }
@@ -162,6 +164,7 @@ fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     let sources = sources.into_iter().map(|entries| ShownSource {
         control: ControlReport::new(&control::current(&files, &entries.source)),
         checkpoints: routed::checkpoints(&files, &entries.source),
+        snapshots: routed::snapshots(&files, &entries.source),
         entries,
     });
     let merged = Shown { sources: sources.collect() };
@@ -193,7 +196,7 @@ fn check_source(plan: &Config, files: &StateFiles, source: &str) -> Result<(), S
 }
 
 fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
-    let ShownSource { entries: source, checkpoints, control } = shown;
+    let ShownSource { entries: source, checkpoints, snapshots, control } = shown;
     let mut text = format!("{}\n", source.source);
     for file in &source.files {
         let line = match (&file.error, file.generation, file.saved_at_us) {
@@ -209,6 +212,7 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
         text.push_str(&line);
     }
     text.push_str(&routed::slots_text(&source.captures));
+    text.push_str(&routed::snapshots_text(snapshots));
     text.push_str(&routed::checkpoints_text(checkpoints));
     let head = [
         "partition",

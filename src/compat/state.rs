@@ -5,7 +5,9 @@ use std::path::Path;
 
 use crate::cli::statedir::{self, StateDir, StateDirError};
 use crate::shard::driver::files::read_state_files;
-use crate::statefile::format::{Fault, FormatError, LATEST, VERSION, decode_up_to};
+use crate::statefile::format::{
+    Fault, FormatError, LATEST, VERSION, WITH_CHECKPOINTS, decode_up_to,
+};
 use crate::statefile::inspect::{FoundFile, StateError};
 use crate::statefile::{SourceState, StateFiles};
 
@@ -34,8 +36,14 @@ impl StateDir {
 
 fn released(files: StateFiles) -> Vec<FoundFile> {
     let mut found = files.to_vec();
-    for file in found.iter_mut().filter(|file| !files.opaque(&file.source, file.shard).is_empty()) {
-        let fault = Fault::NewerVersion { seen: LATEST, known: VERSION };
+    for file in &mut found {
+        let (source, shard) = (&file.source, file.shard);
+        let seen = match (files.opaque(source, shard), files.snapshots(source, shard)) {
+            ([], []) => continue,
+            (_, []) => WITH_CHECKPOINTS,
+            _ => LATEST,
+        };
+        let fault = Fault::NewerVersion { seen, known: VERSION };
         file.state = Err(FormatError { file: file.file.clone(), fault }.into());
     }
     found

@@ -14,7 +14,7 @@ use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::routed::RoutedSpec;
-use crate::statefile::inspect::{FoundFile, StateError, newest_captures, newest_feeds};
+use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, OpaqueState, SourceState, StateFiles};
 use crate::time::UnixMicros;
@@ -178,14 +178,14 @@ pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<Save
              and run `tidegate state reset`"
         ));
     }
-    let slots = newest_captures(found.usable()).into_iter().map(RoutedState::from);
+    let slots = found.newest_slots(key).into_iter();
     let opaque = found.newest_opaque(key).into_iter().map(|(_, entry)| {
         let OpaqueState { delivery, checkpoint } = entry.clone();
         RoutedState { delivery, checkpoint: Checkpoint::Opaque(checkpoint) }
     });
     let (mut own, carried): (Vec<_>, _) =
         slots.chain(opaque).partition(|entry| match &entry.checkpoint {
-            Checkpoint::Slot(saved) => plan.capture().is_some_and(|it| it.slot == saved.slot),
+            Checkpoint::Slot(saved, _) => plan.capture().is_some_and(|it| it.slot == saved.slot),
             Checkpoint::Opaque(saved) => saved.kind == plan.kind,
         });
     Ok(SavedRouted {
@@ -200,7 +200,7 @@ impl SavedRouted {
     /// Warns of a replication slot that a source of another kind has left under this key.
     pub fn unused_slot(&self, plan: &RoutedPlan) -> Option<String> {
         let slot = self.carried.iter().find_map(|entry| match &entry.checkpoint {
-            Checkpoint::Slot(slot) if plan.capture().is_none() => Some(slot),
+            Checkpoint::Slot(slot, _) if plan.capture().is_none() => Some(slot),
             _ => None,
         })?;
         Some(format!(

@@ -41,9 +41,11 @@ pub(crate) fn open(
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
         SourcePlan::PostgresCdc(plan, options) => {
-            let saved = match saved {
-                None => None,
-                Some(Checkpoint::Slot(slot)) => Some((**slot).clone()),
+            let (saved, snapshots) = match saved {
+                None => (None, Default::default()),
+                Some(Checkpoint::Slot(slot, snapshots)) => {
+                    (Some((**slot).clone()), snapshots.clone())
+                }
                 Some(Checkpoint::Opaque(other)) => {
                     let (seen, expected) = (other.kind.clone(), postgres_cdc::source::KIND);
                     return Err(CheckpointError::Kind { seen, expected });
@@ -55,6 +57,7 @@ pub(crate) fn open(
             if options.failover {
                 source.use_failover_slot();
             }
+            source.use_snapshots(snapshots, options.has_initial_snapshot);
             source.use_column_rules(routed.delivery.columns.clone());
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();

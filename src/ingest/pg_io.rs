@@ -12,6 +12,9 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
 use crate::pg_wire::{Notice, ServerError};
 
+/// The bit that marks the third slot of a feed.
+const THIRD: u32 = 1 << 31;
+
 /// A connection slot to a Postgres server. A slot is dialled again after it went down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PgConnId(pub u32);
@@ -22,9 +25,14 @@ impl PgConnId {
         [PgConnId(feed.0 * 2), PgConnId(feed.0 * 2 + 1)]
     }
 
+    /// A further slot of a feed, for the session that reads snapshots.
+    pub(crate) fn third(feed: FeedId) -> PgConnId {
+        PgConnId((feed.0 * 2) | THIRD)
+    }
+
     /// The feed that owns the slot.
     pub(crate) fn feed(self) -> FeedId {
-        FeedId(self.0 / 2)
+        FeedId((self.0 & !THIRD) / 2)
     }
 }
 

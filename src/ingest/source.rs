@@ -233,7 +233,7 @@ impl CheckpointFormat {
     pub fn decode<T: DeserializeOwned>(&self, saved: &Checkpoint) -> Result<T, CheckpointError> {
         let other = |seen: &str| CheckpointError::Kind { seen: seen.into(), expected: self.kind };
         match saved {
-            Checkpoint::Slot(_) => Err(other(super::postgres_cdc::source::KIND)),
+            Checkpoint::Slot(..) => Err(other(super::postgres_cdc::source::KIND)),
             Checkpoint::Opaque(saved) if saved.kind != self.kind => Err(other(&saved.kind)),
             Checkpoint::Opaque(saved) if saved.version != self.version => {
                 Err(CheckpointError::Version { seen: saved.version, expected: self.version })

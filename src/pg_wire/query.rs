@@ -49,6 +49,16 @@ pub fn bind(
     statement: &str,
     parameters: &[Option<&str>],
 ) -> Result<Vec<u8>, PgWireError> {
+    let parameters: Vec<_> = parameters.iter().map(|value| value.map(str::as_bytes)).collect();
+    bind_bytes(portal, statement, &parameters)
+}
+
+/// The same for text in the session's encoding, which need not be UTF-8.
+pub(crate) fn bind_bytes(
+    portal: &str,
+    statement: &str,
+    parameters: &[Option<&[u8]>],
+) -> Result<Vec<u8>, PgWireError> {
     let too_many = |seen: usize, expected| PgWireError::Invalid {
         what: "parameters of a statement",
         seen: seen.to_string(),
@@ -63,7 +73,7 @@ pub fn bind(
             Some(value) => {
                 let length = i32::try_from(value.len())
                     .map_err(|_| too_many(value.len(), "at most 2 GiB in one of them"))?;
-                frame.bytes(&length.to_be_bytes()).bytes(value.as_bytes())
+                frame.bytes(&length.to_be_bytes()).bytes(value)
             }
         };
     }

@@ -10,11 +10,19 @@ use std::sync::Arc;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::routed::{DeliveryCounters, DeliveryState, OpaqueCheckpoint};
+use super::snapshots::{Cursor, SlotSnapshots, Snapshots, TableSnapshot};
 use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, OpaqueState,
     RoutedTable, SourceState, StateFile, UnfinishedState,
 };
 use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
+
+/// Version 7 adds the snapshots of slots.
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct BodyV7 {
+    sixth: BodyV6,
+    snapshots: Vec<OfSlot>,
+}
 
 /// Version 6 adds opaque checkpoints.
 #[derive(Archive, Serialize, Deserialize)]
@@ -249,6 +257,34 @@ stored! {
         destinations: Vec<Destination>,
     }
 
+    struct OfSlot for SlotSnapshots {
+        slot: String,
+        snapshots: Queue,
+    }
+
+    struct Queue for Snapshots {
+        is_initial: bool,
+        tables: Vec<Snapshot>,
+    }
+
+    struct Snapshot for TableSnapshot {
+        schema: String,
+        name: String,
+        oid: u32,
+        is_requested: bool,
+        condition: Option<String>,
+        key: Vec<String>,
+        order: String,
+        cursor: Reached,
+    }
+
+    struct Reached for Cursor {
+        after: Vec<u8>,
+        is_at_end: bool,
+        rereads: Vec<Vec<u8>>,
+        rows: u64,
+    }
+
     struct DeliveryCounts for DeliveryCounters {
         messages: u64,
         bytes: u64,
@@ -388,7 +424,17 @@ impl BodyV6 {
         captures.iter_mut().zip(destinations).for_each(|(it, all)| it.destinations = all.load());
         let (source, feeds) = (source.into(), feeds.collect());
         let state = SourceState { source, shard, generation, saved_at, feeds, captures };
-        StateFile { state, opaque: self.opaque.load() }
+        StateFile { state, opaque: self.opaque.load(), snapshots: Vec::new() }
+    }
+}
+
+impl BodyV7 {
+    pub(super) fn new(sixth: BodyV6, snapshots: &[SlotSnapshots]) -> BodyV7 {
+        BodyV7 { sixth, snapshots: snapshots.iter().map(OfSlot::store).collect() }
+    }
+
+    pub(super) fn load(self, generation: u64) -> StateFile {
+        StateFile { snapshots: self.snapshots.load(), ..self.sixth.load(generation) }
     }
 }
 

@@ -1,14 +1,15 @@
 //! A state file with every kind of entry, and the files of a directory as one collection.
 //!
 //! [`SourceState`] holds the entries of format 5: mirror partitions and replication slots. Format 6
-//! adds an [`OpaqueState`] for any other kind of source.
+//! adds an [`OpaqueState`] for any other kind of source, and format 7 the snapshots of slots.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use super::control::ControlState;
-use super::inspect::{FoundFile, StateError, newest};
+use super::inspect::{FoundFile, StateError, newest, newest_slot_entries};
 use super::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RoutedState};
+use super::snapshots::{SlotSnapshots, Snapshots};
 use super::{SourceState, format};
 use crate::batch::SourceKey;
 
@@ -24,24 +25,30 @@ pub(crate) struct OpaqueState {
 pub(crate) struct StateFile {
     pub state: SourceState,
     pub opaque: Vec<OpaqueState>,
+    pub snapshots: Vec<SlotSnapshots>,
 }
 
 impl StateFile {
     /// The entries of `state`, followed by those of routed sources.
     pub fn new(mut state: SourceState, routed: impl IntoIterator<Item = RoutedState>) -> StateFile {
-        let mut opaque = Vec::new();
+        let (mut opaque, mut all) = (Vec::new(), Vec::new());
         for RoutedState { delivery, checkpoint } in routed {
             match checkpoint {
-                Checkpoint::Slot(slot) => state.captures.push(delivery.with_slot(*slot)),
+                Checkpoint::Slot(slot, snapshots) => {
+                    if snapshots != Snapshots::default() {
+                        all.push(SlotSnapshots { slot: slot.slot.clone(), snapshots });
+                    }
+                    state.captures.push(delivery.with_slot(*slot));
+                }
                 Checkpoint::Opaque(checkpoint) => opaque.push(OpaqueState { delivery, checkpoint }),
             }
         }
-        StateFile { state, opaque }
+        StateFile { state, opaque, snapshots: all }
     }
 
     /// The bytes of the file; see [`format::encode_entries`].
     pub fn encode(&self) -> Vec<u8> {
-        format::encode_entries(&self.state, &self.opaque)
+        format::encode_entries(&self.state, &self.opaque, &self.snapshots)
     }
 }
 
@@ -51,6 +58,7 @@ pub(crate) struct StateFiles {
     found: Vec<FoundFile>,
     /// By source and shard of the file.
     opaque: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
+    snapshots: BTreeMap<(SourceKey, u16), Vec<SlotSnapshots>>,
     controls: BTreeMap<SourceKey, ControlState>,
 }
 
@@ -64,7 +72,8 @@ impl StateFiles {
         bytes: Result<&[u8], StateError>,
     ) {
         let read = bytes.and_then(|bytes| Ok(format::decode_up_to(format::LATEST, bytes, &file)?));
-        let state = read.map(|StateFile { state, opaque }| {
+        let state = read.map(|StateFile { state, opaque, snapshots }| {
+            self.snapshots.insert((source.into(), shard), snapshots);
             self.opaque.insert((source.into(), shard), opaque);
             state
         });
@@ -94,7 +103,8 @@ impl StateFiles {
     pub fn of(&self, source: &str) -> StateFiles {
         let found = self.found.iter().filter(|file| *file.source == *source).cloned().collect();
         let controls = self.controls.get(source).map(|state| (source.into(), state.clone()));
-        StateFiles { found, opaque: self.opaque.clone(), controls: controls.into_iter().collect() }
+        let (opaque, snapshots) = (self.opaque.clone(), self.snapshots.clone());
+        StateFiles { found, opaque, snapshots, controls: controls.into_iter().collect() }
     }
 
     /// The content of every usable file.
@@ -105,6 +115,23 @@ impl StateFiles {
     /// The opaque entries in the file of `source` and `shard`.
     pub fn opaque(&self, source: &str, shard: u16) -> &[OpaqueState] {
         self.opaque.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The snapshots in the file of `source` and `shard`.
+    pub fn snapshots(&self, source: &str, shard: u16) -> &[SlotSnapshots] {
+        self.snapshots.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The newest entry of each slot in the files of `source`, with the snapshots of that file.
+    pub fn newest_slots(&self, source: &str) -> Vec<RoutedState> {
+        let files = self.usable().filter(|file| *file.source == *source);
+        let entries = newest_slot_entries(files).into_iter().map(|(file, capture)| {
+            let saved =
+                self.snapshots(source, file.shard).iter().find(|it| it.slot == capture.slot);
+            let snapshots = saved.map(|it| it.snapshots.clone()).unwrap_or_default();
+            RoutedState::of_slot(capture.clone(), snapshots)
+        });
+        entries.collect()
     }
 
     /// The newest opaque entry of each kind in the files of `source`, with the file that holds it.
@@ -118,9 +145,12 @@ impl StateFiles {
         )
     }
 
-    /// The bytes of a file in which `state` replaces everything but the opaque entries.
+    /// The bytes of a file in which `state` replaces everything but the opaque entries, and the
+    /// snapshots of the slots that it keeps.
     pub fn rewrite(&self, state: &SourceState) -> Vec<u8> {
-        format::encode_entries(state, self.opaque(&state.source, state.shard))
+        let mut snapshots = self.snapshots(&state.source, state.shard).to_vec();
+        snapshots.retain(|it| state.captures.iter().any(|capture| capture.slot == it.slot));
+        format::encode_entries(state, self.opaque(&state.source, state.shard), &snapshots)
     }
 }
 

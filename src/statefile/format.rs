@@ -21,9 +21,10 @@ use rkyv::util::AlignedVec;
 use rkyv::{from_bytes, rancor};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6};
+use super::archive::{Body, BodyV1, BodyV2, BodyV3, BodyV4, BodyV6, BodyV7};
 use super::inspect::{is_source_key, parse_file_name};
 use super::routed::OpaqueCheckpoint;
+use super::snapshots::{self, SlotSnapshots};
 use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, SourceState, StateFile, capture};
 pub use crate::compat::paths::statefile_format::*;
 
@@ -33,8 +34,10 @@ pub const BLOCK: usize = 4096;
 pub const HEADER_LEN: usize = 64;
 /// The version of a file that holds only mirror partitions and replication slots.
 pub const VERSION: u32 = 5;
-/// The newest version that this program reads and writes; it adds opaque checkpoints.
-pub(crate) const LATEST: u32 = 6;
+/// The version that adds opaque checkpoints.
+pub(crate) const WITH_CHECKPOINTS: u32 = 6;
+/// The newest version that this program reads and writes; it adds snapshots.
+pub(crate) const LATEST: u32 = 7;
 /// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;
 /// The first bytes of a file. The non-ASCII byte and the newline expose damage by text tools.
@@ -140,18 +143,23 @@ pub enum Fault {
 /// # Panics
 /// If `state` is inconsistent, because an unreadable file must not replace a good one.
 pub fn encode(state: &SourceState) -> Vec<u8> {
-    encode_entries(state, &[])
+    encode_entries(state, &[], &[])
 }
 
-/// Like [`encode`]. The file has format 6 only if there are `opaque` entries, so that a release
+/// Like [`encode`]. The file has the oldest format that holds its entries, so that a release
 /// which reads format 5 can still open the files of mirrors and captures.
-pub(super) fn encode_entries(state: &SourceState, opaque: &[OpaqueState]) -> Vec<u8> {
-    if let Err(fault) = check(state, opaque) {
+pub(super) fn encode_entries(
+    state: &SourceState,
+    opaque: &[OpaqueState],
+    snapshots: &[SlotSnapshots],
+) -> Vec<u8> {
+    if let Err(fault) = check(state, opaque).and_then(|()| snapshots::check(snapshots, state)) {
         panic!("inconsistent state of source {:?} is not saved: {fault}", state.source);
     }
-    let (version, body) = match opaque {
-        [] => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(state))),
-        _ => (LATEST, rkyv::to_bytes(&BodyV6::new(state, opaque))),
+    let (version, body) = match (opaque, snapshots) {
+        ([], []) => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(state))),
+        (_, []) => (WITH_CHECKPOINTS, rkyv::to_bytes(&BodyV6::new(state, opaque))),
+        _ => (LATEST, rkyv::to_bytes(&BodyV7::new(BodyV6::new(state, opaque), snapshots))),
     };
     let body =
         body.expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
@@ -250,7 +258,11 @@ fn decode_unnamed(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
     let (header, body) = unseal(bytes, known)?;
     let read = read_body(body, &header)?;
     check(&read.state, &read.opaque)?;
-    if header.version == LATEST && read.opaque.is_empty() {
+    snapshots::check(&read.snapshots, &read.state)?;
+    if header.version == LATEST && read.snapshots.is_empty() {
+        inconsistent("format 7".to_owned(), "no snapshot".to_owned(), "at least one")?;
+    }
+    if header.version == WITH_CHECKPOINTS && read.opaque.is_empty() {
         inconsistent("format 6".to_owned(), "no checkpoint".to_owned(), "at least one")?;
     }
     Ok(read)
@@ -317,6 +329,10 @@ fn read_body(body: &[u8], header: &Header) -> Result<StateFile, Fault> {
         copy = aligned;
         &copy
     };
+    let invalid = |error: rancor::Error| Fault::BadBody(error.to_string());
+    if header.version == LATEST {
+        return Ok(from_bytes::<BodyV7, _>(aligned).map_err(invalid)?.load(header.generation));
+    }
     let body = match header.version {
         1 => from_bytes::<BodyV1, _>(aligned).map(BodyV6::from),
         2 => from_bytes::<BodyV2, _>(aligned).map(BodyV6::from),
@@ -325,8 +341,7 @@ fn read_body(body: &[u8], header: &Header) -> Result<StateFile, Fault> {
         5 => from_bytes::<Body, _>(aligned).map(BodyV6::from),
         _ => from_bytes::<BodyV6, _>(aligned),
     };
-    let body = body.map_err(|error: rancor::Error| Fault::BadBody(error.to_string()))?;
-    Ok(body.load(header.generation))
+    Ok(body.map_err(invalid)?.load(header.generation))
 }
 
 /// Checks the constraints that the archive's types cannot express.

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+pub(super) use capture::winners as newest_slot_entries;
 pub use capture::{
     CaptureCountersReport, CaptureReport, LsnGapReport, UnfinishedReport, lsn_text, newest_captures,
 };

@@ -15,6 +15,7 @@ pub mod model_disk;
 pub(crate) mod routed;
 #[cfg(test)]
 mod samples;
+pub(crate) mod snapshots;
 pub mod store;
 
 use crate::batch::{DeltaPiece, Fingerprint, Gap, OffsetMap, Repeat, SourceKey, TopicName};

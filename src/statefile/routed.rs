@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::snapshots::Snapshots;
 use super::{CaptureCounters, CaptureState, MAX_DESTINATIONS};
 use crate::batch::TopicName;
 
@@ -45,8 +46,8 @@ pub(crate) struct DeliveryCounters {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Checkpoint {
     /// A replication slot, which format 5 stores field by field. Its [`DeliveryState`] fields are
-    /// overwritten when it is saved.
-    Slot(Box<CaptureState>),
+    /// overwritten when it is saved. Format 7 adds the snapshots of its tables.
+    Slot(Box<CaptureState>, Snapshots),
     /// Any other kind of source.
     Opaque(OpaqueCheckpoint),
 }
@@ -65,7 +66,13 @@ pub(crate) struct OpaqueCheckpoint {
 }
 
 impl From<CaptureState> for RoutedState {
-    fn from(mut slot: CaptureState) -> RoutedState {
+    fn from(slot: CaptureState) -> RoutedState {
+        RoutedState::of_slot(slot, Snapshots::default())
+    }
+}
+
+impl RoutedState {
+    pub fn of_slot(mut slot: CaptureState, snapshots: Snapshots) -> RoutedState {
         let CaptureCounters { messages, bytes, errors, resets, .. } = slot.counters;
         let delivery = DeliveryState {
             epoch: slot.epoch,
@@ -75,7 +82,7 @@ impl From<CaptureState> for RoutedState {
             last_abandon_at: slot.last_abandon_at,
             destinations: std::mem::take(&mut slot.destinations),
         };
-        RoutedState { delivery, checkpoint: Checkpoint::Slot(Box::new(slot)) }
+        RoutedState { delivery, checkpoint: Checkpoint::Slot(Box::new(slot), snapshots) }
     }
 }
 

@@ -117,7 +117,7 @@ impl Disk {
             self.saving.remove(&id).expect("it was seen");
         if result.is_ok() {
             let file = decode_up_to(LATEST, save.image(), "its image");
-            let StateFile { state, opaque } = file.expect("a file that is read");
+            let StateFile { state, opaque, .. } = file.expect("a file that is read");
             self.checkpoints.insert((source.clone(), shard), opaque);
             assert_eq!(state.generation, generation);
             self.known.insert((source.clone(), shard), state.clone());

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::indented_table;
 use crate::cli::report::utc;
 use crate::statefile::inspect::CaptureReport;
-use crate::statefile::routed::DeliveryCounters;
+use crate::statefile::routed::{Checkpoint, DeliveryCounters};
 use crate::statefile::{OpaqueState, SourceState, StateFiles};
 
 /// The newest entry of one kind of source.
@@ -44,6 +44,45 @@ pub fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {
         vec![it.kind.clone(), it.position.clone(), messages, errors, resets, stop]
     });
     indented_table(&["kind", "position", "messages", "errors", "resets", "stop"], rows)
+}
+
+/// The snapshot of one table. Its keys are values of rows, and are not shown.
+#[derive(Serialize)]
+pub struct SnapshotReport {
+    slot: String,
+    schema: String,
+    table: String,
+    condition: Option<String>,
+    rows: u64,
+    done: bool,
+}
+
+pub fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
+    let mut reports = Vec::new();
+    for entry in files.newest_slots(source) {
+        let Checkpoint::Slot(slot, snapshots) = entry.checkpoint else { continue };
+        reports.extend(snapshots.tables.into_iter().map(|it| SnapshotReport {
+            slot: slot.slot.clone(),
+            rows: it.cursor.rows,
+            done: it.cursor.is_done(),
+            schema: it.schema,
+            table: it.name,
+            condition: it.condition,
+        }));
+    }
+    reports
+}
+
+pub fn snapshots_text(snapshots: &[SnapshotReport]) -> String {
+    let line = |SnapshotReport { slot, schema, table, condition, rows, done }: &SnapshotReport| {
+        let table = format!("{schema}.{table}");
+        let condition = condition.as_ref().map(|it| format!(" where {it:?}")).unwrap_or_default();
+        let stage = if *done { "done" } else { "unfinished" };
+        format!(
+            "  {slot}: the snapshot of {table:?}{condition} is {stage}, with {rows} rows sent\n"
+        )
+    };
+    snapshots.iter().map(line).collect()
 }
 
 /// A table of the slots, followed by the details that do not fit into a row.

@@ -263,6 +263,9 @@ impl Envelope {
 
     #[inline(never)]
     fn write_common(&mut self, row: &Row<'_, '_>) {
+        if row.is_of_snapshot() {
+            return self.begin_select(row);
+        }
         let headers = &mut self.common.headers;
         headers.clear();
         let mut text = [0; 17];

@@ -29,6 +29,7 @@ pub mod position;
 pub mod relation;
 pub mod row;
 pub mod setup;
+pub(crate) mod snapshot;
 pub(crate) mod source;
 pub mod spill;
 pub mod stream;

@@ -84,6 +84,11 @@ pub struct Row<'s, 'a> {
 }
 
 impl<'a> Row<'_, 'a> {
+    /// A snapshot has read the row. Its transaction is the chunk's watermark and time.
+    pub(crate) fn is_of_snapshot(&self) -> bool {
+        self.ordinal & super::snapshot::ORDINAL_FLAG != 0
+    }
+
     /// A column's value for routing and payloads. It comes from the new row, or from the old row
     /// for an unchanged TOAST value or a delete. `None` means unknown, which differs from NULL.
     #[inline(always)]

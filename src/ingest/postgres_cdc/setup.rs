@@ -11,7 +11,7 @@
 
 mod blockers;
 mod column_rules;
-mod facts;
+pub(super) mod facts;
 pub(crate) mod failover;
 mod finding;
 pub(crate) mod fixes;

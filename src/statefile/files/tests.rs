@@ -1,18 +1,20 @@
-//! Format 6: its bytes, its limits, and several files together.
+//! Formats 6 and 7: their bytes, their limits, and several files together.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-use super::super::archive::BodyV6;
+use super::super::archive::{BodyV6, BodyV7};
 use super::super::format::{BLOCK, Fault, HEADER_LEN, LATEST, decode, decode_up_to};
 use super::super::routed::DeliveryCounters;
 use super::super::samples::{any_state, full_state};
+use super::super::snapshots::{Cursor, MAX_REREADS, TableSnapshot};
 use super::*;
 use crate::batch::TopicName;
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v6.state");
 const GOLDEN_V5: &[u8] = include_bytes!("../../../tests/golden/state/v5.state");
+const GOLDEN_V7: &[u8] = include_bytes!("../../../tests/golden/state/v7.state");
 const NAME: &str = "orders.5.state";
 
 fn entry(kind: &str, sequence: u64) -> OpaqueState {
@@ -35,7 +37,11 @@ fn entry(kind: &str, sequence: u64) -> OpaqueState {
 }
 
 fn full_file() -> StateFile {
-    StateFile { state: full_state(), opaque: vec![entry("random", 3), entry("file", 4)] }
+    StateFile {
+        state: full_state(),
+        opaque: vec![entry("random", 3), entry("file", 4)],
+        snapshots: Vec::new(),
+    }
 }
 
 fn body(file: &StateFile) -> Vec<u8> {
@@ -83,7 +89,7 @@ proptest! {
 
     #[test]
     fn every_field_survives(state in any_state(), opaque in any_entries()) {
-        let file = StateFile { state, opaque };
+        let file = StateFile { state, opaque, snapshots: Vec::new() };
         let image = file.encode();
         prop_assert_eq!(image[8], if file.opaque.is_empty() { 5 } else { 6 });
         prop_assert_eq!(decode_up_to(LATEST, &image, "x").unwrap(), file);
@@ -148,7 +154,7 @@ fn invalid_entries_are_refused() {
 
 #[test]
 fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
-    let mut other = StateFile { state: full_state(), opaque: vec![entry("random", 9)] };
+    let mut other = StateFile { opaque: vec![entry("random", 9)], ..full_file() };
     other.state.shard = 1;
     let mut files = StateFiles::default();
     files.add("orders", 1, "orders.1.state".into(), Ok(&other.encode()));
@@ -161,4 +167,64 @@ fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
     let state = SourceState { feeds: Vec::new(), ..full_state() };
     let rewritten = decode_up_to(LATEST, &files.of("orders").rewrite(&state), NAME).unwrap();
     assert_eq!(rewritten, StateFile { state, ..full_file() });
+}
+
+/// A file in which the first slot has a finished and an unfinished snapshot.
+fn file_with_snapshots() -> StateFile {
+    let key = |text: &[u8]| [&[0, 0, 0, text.len() as u8][..], text].concat();
+    let unfinished = TableSnapshot {
+        schema: "public".into(),
+        name: "orders".into(),
+        oid: 16_400,
+        is_requested: true,
+        condition: Some("total > 5".into()),
+        key: vec!["id".into()],
+        order: "20 ".into(),
+        cursor: Cursor { after: key(b"47"), is_at_end: false, rereads: vec![key(b"9")], rows: 46 },
+    };
+    let cursor = Cursor { is_at_end: true, ..Cursor::default() };
+    let done =
+        TableSnapshot { name: "empty".into(), condition: None, cursor, ..unfinished.clone() };
+    let snapshots = Snapshots { is_initial: true, tables: vec![done, unfinished] };
+    let slot = full_state().captures[0].slot.clone();
+    StateFile { snapshots: vec![SlotSnapshots { slot, snapshots }], ..full_file() }
+}
+
+#[test]
+fn version_7_files_stay_readable_and_writable() {
+    let file = file_with_snapshots();
+    assert!(file.encode() == GOLDEN_V7, "the bytes of version 7 changed: that needs an 8");
+    assert_eq!(decode_up_to(LATEST, GOLDEN_V7, NAME).unwrap(), file);
+    let refused = decode_up_to(6, GOLDEN_V7, NAME).unwrap_err().fault;
+    assert_eq!(refused, Fault::NewerVersion { seen: 7, known: 6 });
+}
+
+#[test]
+fn a_slot_is_read_and_rewritten_with_its_snapshots() {
+    let (file, mut files) = (file_with_snapshots(), StateFiles::default());
+    files.add("orders", 5, NAME.into(), Ok(&file.encode()));
+    let state = SourceState { captures: Vec::new(), ..full_state() };
+    assert_eq!(StateFile::new(state, files.newest_slots("orders")).snapshots, file.snapshots);
+    assert!(files.of("orders").rewrite(&file.state) == file.encode());
+}
+
+#[test]
+fn invalid_snapshots_are_refused() {
+    type Change = fn(&mut Vec<SlotSnapshots>);
+    let changes: [Change; 6] = [
+        Vec::clear,
+        |all| all[0].slot = "unknown".into(),
+        |all| all.push(all[0].clone()),
+        |all| all[0].snapshots.tables[1].cursor.after.push(0),
+        |all| all[0].snapshots.tables[1].key.push("second".into()),
+        |all| all[0].snapshots.tables[1].cursor.rereads = vec![vec![0; 4]; MAX_REREADS + 1],
+    ];
+    for change in changes {
+        let mut file = file_with_snapshots();
+        change(&mut file.snapshots);
+        let body = BodyV7::new(BodyV6::new(&file.state, &file.opaque), &file.snapshots);
+        let image = format::seal(LATEST, 1, &rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap());
+        let fault = decode_up_to(LATEST, &image, NAME).unwrap_err().fault;
+        assert!(matches!(fault, Fault::Inconsistent { .. }), "{fault}");
+    }
 }

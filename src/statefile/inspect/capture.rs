@@ -12,7 +12,7 @@ pub fn newest_captures<'a>(files: impl IntoIterator<Item = &'a SourceState>) -> 
     winners(files).into_iter().map(|(_, capture)| capture.clone()).collect()
 }
 
-pub(super) fn winners<'a>(
+pub(in crate::statefile) fn winners<'a>(
     files: impl IntoIterator<Item = &'a SourceState>,
 ) -> Vec<(&'a SourceState, &'a CaptureState)> {
     super::newest(files, |file| &file.captures, |it| (&it.slot, it.version(), it.clean_stop))

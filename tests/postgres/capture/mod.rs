@@ -23,6 +23,8 @@ mod rows;
 mod second;
 mod servers;
 mod sessions;
+mod snapshot_tables;
+mod snapshot_writes;
 mod surroundings;
 mod switches;
 mod tape;

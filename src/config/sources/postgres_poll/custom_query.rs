@@ -122,7 +122,7 @@ fn without_tail<'l, 't>(mut lexemes: &'l [&'t str]) -> &'l [&'t str] {
 }
 
 /// Words, quoted texts and single characters. A run of white space and comments is one blank.
-fn lexemes(mut rest: &str) -> Result<Vec<&str>, Words> {
+pub(in crate::config) fn lexemes(mut rest: &str) -> Result<Vec<&str>, Words> {
     let mut all: Vec<&str> = Vec::new();
     while let Some(first) = rest.chars().next() {
         let is_escaped = all.last().is_some_and(|word| word.eq_ignore_ascii_case("e"));

@@ -75,7 +75,7 @@ impl Finding {
         Finding { code, level, found, wanted, fix }
     }
 
-    pub(super) fn refusal(
+    pub(crate) fn refusal(
         code: &'static str,
         found: impl Into<String>,
         wanted: impl Into<String>,

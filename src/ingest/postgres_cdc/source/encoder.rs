@@ -373,6 +373,9 @@ impl RowEncoder {
 
 #[cold]
 fn describe(row: &Row<'_, '_>) -> String {
+    if row.is_of_snapshot() {
+        return format!("a row of the snapshot of {}", row.relation.table);
+    }
     let number = (row.ordinal & !ORDINAL_FLAG) + 1;
     let (op, table) = (row.op.as_str(), &row.relation.table);
     let TxHead { xid, final_lsn, .. } = row.tx;

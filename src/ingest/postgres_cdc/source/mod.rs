@@ -17,6 +17,7 @@ mod reader;
 mod replication;
 mod sessions;
 mod slot;
+mod snapshots;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ use self::reader::{ReadError, Reader};
 use self::replication::Replication;
 use self::sessions::{Query, Sessions};
 use self::slot::Slot;
+use self::snapshots::Snapshots;
 pub(crate) use self::status::SlotStatus;
 use super::columns::redact;
 use super::confirm::Confirm;
@@ -52,8 +54,10 @@ use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::statefile::CaptureState;
 use crate::statefile::routed::Checkpoint;
+use crate::statefile::snapshots::Snapshots as SavedSnapshots;
 use crate::status::advice::Names;
 use crate::status::reason;
+use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
 
 /// The `kind` of this source.
@@ -111,6 +115,7 @@ impl PostgresCdc {
             reader: Reader::new(&plan),
             encoder: RowEncoder::new(&plan),
             errors: StreamErrors::default(),
+            snapshots: Snapshots::new(id, plan.clone()),
             must_seal: false,
         };
         inner.progress.rewind(inner.slot.position());
@@ -152,6 +157,15 @@ impl PostgresCdc {
         self.inner.slot.is_failover = true;
     }
 
+    /// Continues the `saved` snapshots. `is_initial`: every captured table gets one.
+    pub fn use_snapshots(&mut self, saved: SavedSnapshots, is_initial: bool) {
+        self.inner.snapshots.restore(saved, is_initial);
+    }
+
+    fn stream_input(&self) -> Input {
+        self.inner.reader.input(self.is_streaming() && self.names.checked_at.is_some())
+    }
+
     fn is_streaming(&self) -> bool {
         matches!(self.phase, Phase::Streaming)
     }
@@ -162,7 +176,8 @@ impl PostgresCdc {
             return Ok(());
         }
         let mut options = self.inner.slot.setup_options();
-        options.binary = self.plan.binary && !self.inner.errors.needs_text;
+        let needs_text = self.inner.errors.needs_text || self.inner.snapshots.queue.has_work();
+        options.binary = self.plan.binary && !needs_text;
         let setup = Setup::new(options).with_moves(self.moves.clone());
         let setup = setup.with_columns(self.inner.encoder.rules.clone());
         let setup = setup.with_imported_slot(self.inner.slot.is_imported);
@@ -226,10 +241,16 @@ impl PostgresCdc {
         {
             self.inner.cancel_skipping(cx, "the server's log is not the one that was read");
         }
-        let Replication { slot, progress, encoder, .. } = &mut self.inner;
+        let Replication { slot, progress, encoder, snapshots, .. } = &mut self.inner;
+        let (pending, continues) = (progress.pending(), slot.continues(&done, from));
         let had_new_tables = !encoder.new_tables.is_empty();
         slot.add_tables(&mut encoder.new_tables);
         let must_save = slot.reconcile(cx, progress, (&done, from))? || had_new_tables;
+        if !continues {
+            snapshots.queue.start_over();
+        } else if progress.pending() < pending {
+            snapshots.rewind(cx);
+        }
         let mut system_id = done.system_id;
         if sabotage::is(Sabotage::AckedResentAnew) && progress.pending() > 0 {
             slot.discard(cx, progress);
@@ -255,7 +276,8 @@ impl PostgresCdc {
 
     fn open_stream(&mut self, cx: &mut SourceCtx<'_>) {
         let (Phase::Starting, Some(setup)) = (&self.phase, &self.setup) else { return };
-        let Replication { sessions, slot, progress, reader, .. } = &mut self.inner;
+        let Replication { sessions, slot, progress, reader, snapshots, .. } = &mut self.inner;
+        snapshots.open_stream(setup);
         let position = progress.read_until();
         reader.restart(cx, position, setup);
         reader.stream.learn_domains(&self.domains);
@@ -278,6 +300,10 @@ impl PostgresCdc {
         let event = redact::event(&self.inner.encoder.rules, event);
         let is_streaming = self.is_streaming();
         let inner = &mut self.inner;
+        if inner.snapshots.owns(conn) {
+            let links = (&mut inner.sessions.query, &mut inner.encoder);
+            return inner.snapshots.handle_pg(cx, event, links);
+        }
         let (session, is_query) = inner.sessions.of(conn);
         match event {
             PgEvent::Down(cause) => {
@@ -315,8 +341,8 @@ impl PostgresCdc {
             PgEvent::Chunk(chunk) => inner.reader.buffer.handle_chunk(chunk),
             PgEvent::TooLarge { size } => inner.reader.buffer.handle_too_large(cx.now.mono, size),
             PgEvent::Skipped { size, head } if is_streaming => {
-                let read =
-                    inner.reader.handle_skipped(&mut cx.batch, &mut inner.encoder, (&head, size));
+                let sinks = (&mut inner.encoder, &mut inner.snapshots);
+                let read = inner.reader.handle_skipped(&mut cx.batch, sinks, (&head, size));
                 let signal = read.map_err(|error| inner.fail(error))?;
                 return inner.handle_signal(cx, signal);
             }
@@ -351,6 +377,14 @@ impl PostgresCdc {
             }
             _ if !self.is_streaming() => Ok(()),
             Query::TableNames => self.names.handle_answer(cx, &mut self.inner, answer),
+            Query::Tables => {
+                self.inner.snapshots.handle_tables(cx, answer);
+                Ok(())
+            }
+            Query::Watermark(chunk) => {
+                self.inner.snapshots.handle_watermark(cx, chunk, answer);
+                Ok(())
+            }
             Query::CommitLog => {
                 let rows = answer.map_err(|error| {
                     refused(Finding::of_error("asking what was rolled back", &error))
@@ -417,8 +451,11 @@ impl Source for PostgresCdc {
             SourceEvent::Worker(_) => {}
             SourceEvent::Saved => self.start_replication(cx),
             SourceEvent::Credit { linger } => {
-                let read = self.inner.reader.buffer.handle_credit(linger);
-                self.inner.sessions.replication.command(cx, read);
+                let stream = self.stream_input();
+                if !self.inner.snapshots.take_credit(cx, &stream) {
+                    let read = self.inner.reader.buffer.handle_credit(linger);
+                    self.inner.sessions.replication.command(cx, read);
+                }
             }
             SourceEvent::Spilled(result) => {
                 // The stream that requested the operation may have ended since.
@@ -450,12 +487,13 @@ impl Source for PostgresCdc {
             let slot = &self.inner.slot;
             self.inner.sessions.monitor(cx, || slot.catalog_sql());
         }
-        Ok(())
+        if self.is_streaming() { self.inner.run_snapshots(cx) } else { Ok(()) }
     }
 
     fn unsealed(&self) -> Unsealed {
-        let Replication { progress, reader, encoder, .. } = &self.inner;
-        let has_moved = encoder.last.is_some() || progress.has_unsealed();
+        let Replication { progress, reader, encoder, snapshots, .. } = &self.inner;
+        let has_moved =
+            encoder.last.is_some() || progress.has_unsealed() || snapshots.queue.has_moved();
         Unsealed {
             moves_position: has_moved && encoder.skipped.is_none(),
             event_time: reader.stream.commit_time_us().map(|time| time.try_into().unwrap_or(0)),
@@ -464,13 +502,14 @@ impl Source for PostgresCdc {
     }
 
     fn input(&self) -> Input {
-        self.inner.reader.input(self.is_streaming() && self.names.checked_at.is_some())
+        self.inner.snapshots.input(self.stream_input())
     }
 
     fn sealed(&mut self, id: BatchId, messages: u64) {
         let Replication { progress, reader, encoder, .. } = &mut self.inner;
         let last = encoder.last.take().and_then(|last| reader.stream.with_messages(last));
         progress.seal(id, last, messages);
+        self.inner.snapshots.queue.sealed(id);
     }
 
     fn acked(&mut self, below: BatchId) {
@@ -478,11 +517,13 @@ impl Source for PostgresCdc {
             self.inner.slot.entry.counters.transactions += transactions;
             self.inner.slot.set_position(end);
         }
+        self.inner.snapshots.queue.acked(below);
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
         self.inner.slot.add_tables(&mut self.inner.encoder.new_tables);
-        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()))
+        let snapshots = self.inner.snapshots.queue.checkpoint();
+        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()), snapshots)
     }
 
     /// Keepalives move the position without a batch, so this commits the latest checkpoint. That is
@@ -496,6 +537,7 @@ impl Source for PostgresCdc {
         let inner = &mut self.inner;
         inner.cancel_skipping(cx, "the source begins again from its saved position");
         inner.encoder.last = None;
+        inner.snapshots.rewind(cx);
         inner.progress.rewind(inner.slot.position());
         if let Some(setup) = &self.setup {
             inner.reader.restart(cx, inner.slot.position(), setup);
@@ -509,6 +551,7 @@ impl Source for PostgresCdc {
             Stop::Suspend => "the session with the database ended before the transaction's end",
         };
         self.inner.cancel_skipping(cx, cause);
+        self.inner.snapshots.close_stream(cx);
         match why {
             Stop::Drain => return self.phase = Phase::Draining,
             Stop::Close => self.inner.close(cx),
@@ -527,6 +570,10 @@ impl Source for PostgresCdc {
         through: Option<u64>,
     ) -> Result<(), String> {
         self.inner.abandon(cx, Lsn(oldest), through.map(Lsn))
+    }
+
+    fn snapshot(&mut self, cx: &mut SourceCtx<'_>, request: SnapshotRequest) -> Result<(), String> {
+        self.inner.snapshots.request(cx, request)
     }
 
     fn lag_as_of(&self) -> Option<Millis> {

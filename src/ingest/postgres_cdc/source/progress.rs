@@ -140,6 +140,8 @@ impl Progress {
                 Position::at(Lsn(tx.final_lsn.0 + 1))
             }
             Some((tx, ordinal)) => tx.position_after(self.received, ordinal, self.config_hash),
+            // Rows of a snapshot alone, which may stand inside a transaction.
+            None if self.received <= self.read_until.end_lsn => self.read_until,
             None => Position::at(self.received),
         };
         self.observe_wal_end(last.map_or(Lsn::INVALID, |(tx, _)| tx.final_lsn));

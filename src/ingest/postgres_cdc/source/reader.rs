@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::encoder::RowEncoder;
 use super::logical::LogicalMessages;
+use super::snapshots::Snapshots;
 use crate::config::CapturePlan;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
@@ -140,7 +141,7 @@ impl Reader {
     pub fn handle_skipped(
         &mut self,
         batch: &mut BatchWriter<'_>,
-        encoder: &mut RowEncoder,
+        (encoder, snapshots): (&mut RowEncoder, &mut Snapshots),
         (head, size): (&[u8], u32),
     ) -> Result<Option<Signal>, ReadError> {
         self.buffer = ReadBuffer::default();
@@ -149,7 +150,9 @@ impl Reader {
         {
             return logical.append(batch, (&mut self.stream, encoder), listed, Some(size));
         }
-        encode(batch, encoder, self.stream.skipped(head, size).map_err(ReadError::Stream)?)
+        let item = self.stream.skipped(head, size).map_err(ReadError::Stream)?;
+        snapshots.record(&item);
+        encode(batch, encoder, item)
     }
 
     pub fn spill(&mut self, cx: &mut SourceCtx<'_>, op: Spill) {
@@ -217,6 +220,7 @@ impl Reader {
         &mut self,
         cx: &mut SourceCtx<'_>,
         encoder: &mut RowEncoder,
+        watcher: Option<&mut Snapshots>,
     ) -> Result<Next, ReadError> {
         if self.deferred.is_some() {
             // A message that is half replayed continues once no ack can make room for it, because
@@ -247,6 +251,9 @@ impl Reader {
             let polled = if self.stream.has_more() { Polled::Idle } else { Polled::More };
             return Ok(Next::Yield(polled));
         };
+        if let Some(snapshots) = watcher {
+            snapshots.record(&item);
+        }
         Ok(Next::Replayed(match encode(&mut cx.batch, encoder, item)? {
             Some(Signal::Spill(op @ Spill::Read { .. })) => {
                 self.deferred = Some(op);
@@ -280,6 +287,23 @@ impl Reader {
             }
         }
         Ok(None)
+    }
+
+    /// Instead of [`Reader::read`] during a snapshot: handles one message, and records its change.
+    #[inline(never)]
+    pub fn read_watched(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        (encoder, snapshots): (&mut RowEncoder, &mut Snapshots),
+        messages: &mut Messages<'_>,
+    ) -> Result<Option<Signal>, ReadError> {
+        let Some((_, body)) = messages.find(|(tag, _)| *tag == COPY_DATA) else { return Ok(None) };
+        if let Some(at) = replication::sent_at(body) {
+            self.backlog.sent(at);
+        }
+        let item = self.stream.message(body).map_err(ReadError::Stream)?;
+        snapshots.record(&item);
+        encode(batch, encoder, item)
     }
 
     fn is_replay_waiting(&self) -> bool {

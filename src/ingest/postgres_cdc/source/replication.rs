@@ -12,6 +12,7 @@ use super::progress::{Abandonable, Progress};
 use super::reader::{Next, ReadError, Reader, Signal};
 use super::sessions::{Query, Sessions};
 use super::slot::Slot;
+use super::snapshots::Snapshots;
 use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgCommand;
@@ -36,6 +37,7 @@ pub(super) struct Replication {
     pub reader: Reader,
     pub encoder: RowEncoder,
     pub errors: StreamErrors,
+    pub snapshots: Snapshots,
     /// The batch must end at the next opportunity.
     pub must_seal: bool,
 }
@@ -43,6 +45,13 @@ pub(super) struct Replication {
 impl Replication {
     /// Appends rows until the batch must be sealed or the input is used up.
     pub fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        let polled = self.append(cx);
+        self.snapshots.reach(self.progress.received());
+        polled
+    }
+
+    fn append(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        let is_watched = self.snapshots.is_watching();
         loop {
             if std::mem::take(&mut self.must_seal) {
                 return Ok(Polled::Seal);
@@ -50,7 +59,12 @@ impl Replication {
             if cx.batch.should_yield() {
                 return Ok(Polled::More);
             }
-            match self.reader.next(cx, &mut self.encoder).map_err(|error| self.fail(error))? {
+            if is_watched && self.snapshots.append(cx, &mut self.encoder)? {
+                continue;
+            }
+            let watcher = is_watched.then_some(&mut self.snapshots);
+            let next = self.reader.next(cx, &mut self.encoder, watcher);
+            match next.map_err(|error| self.fail(error))? {
                 Next::Yield(polled) => return Ok(polled),
                 Next::Query(sql) => {
                     // A query session that is down is dialled again by the slot monitor.
@@ -58,15 +72,25 @@ impl Replication {
                     return Ok(Polled::Idle);
                 }
                 Next::Replayed(signal) => self.handle_signal(cx, signal)?,
-                Next::Chunk(chunk) => self.read_chunk(cx, &chunk)?,
+                Next::Chunk(chunk) if is_watched => self.read_chunk::<true>(cx, &chunk)?,
+                Next::Chunk(chunk) => self.read_chunk::<false>(cx, &chunk)?,
             }
         }
     }
 
-    fn read_chunk(&mut self, cx: &mut SourceCtx<'_>, chunk: &Bytes) -> Result<(), SourceError> {
+    fn read_chunk<const IS_WATCHED: bool>(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        chunk: &Bytes,
+    ) -> Result<(), SourceError> {
         let mut messages = Messages::new(chunk);
         while messages.has_next() {
-            match self.reader.read(&mut cx.batch, &mut self.encoder, &mut messages) {
+            let Replication { reader, encoder, snapshots, .. } = self;
+            let read = match IS_WATCHED {
+                true => reader.read_watched(&mut cx.batch, (encoder, snapshots), &mut messages),
+                false => reader.read(&mut cx.batch, encoder, &mut messages),
+            };
+            match read {
                 Ok(None) => {}
                 Ok(signal) => self.handle_signal(cx, signal)?,
                 Err(error) => return Err(self.fail(error)),
@@ -98,6 +122,9 @@ impl Replication {
             Some(Signal::Keepalive { wal_end, reply_requested }) => {
                 self.progress.observe_wal_end(wal_end);
                 let (now, is_between) = (cx.now.mono, self.is_between_transactions());
+                if is_between {
+                    self.snapshots.reach(wal_end);
+                }
                 if let Some(confirm) = &mut self.progress.confirm {
                     let verdict = confirm.keepalive(now, wal_end, reply_requested, is_between);
                     self.apply(cx, verdict)?;
@@ -138,6 +165,20 @@ impl Replication {
         Ok(())
     }
 
+    /// Lists the tables together with each query of the slot, and continues the snapshots.
+    pub fn run_snapshots(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        let query = &mut self.sessions.query;
+        if query.outstanding() == Some(&Query::Slot)
+            && let Some(sql) = self.snapshots.tables_sql()
+        {
+            query.query_once(cx, Query::Tables, sql);
+        }
+        match self.encoder.skipped {
+            Some(_) => Ok(()),
+            None => self.snapshots.handle_timeout(cx, query),
+        }
+    }
+
     /// Lets the server release WAL up to the durable position.
     pub fn commit(&mut self, cx: &mut SourceCtx<'_>) {
         self.slot.mark_durable();
@@ -173,11 +214,13 @@ impl Replication {
                 if sabotage::is(Sabotage::StaleWatermarkAfterAbandon) {
                     while self.progress.pop_acked(batch + 1).is_some() {}
                 }
+                self.snapshots.abandon(cx, batch);
                 cx.request(Action::Abandon(batch));
                 self.record_abandoned(cx, end);
             }
             Abandonable::Unfinished(final_lsn) => {
                 self.progress.discard(self.slot.position());
+                self.snapshots.rewind(cx);
                 self.encoder.skipped = Some(final_lsn);
                 cx.request(Action::Discard);
             }

@@ -32,6 +32,10 @@ pub(super) enum Query {
     Slot,
     TableNames,
     CommitLog,
+    /// The tables that get a snapshot.
+    Tables,
+    /// The watermark of the chunk with this number.
+    Watermark(u32),
 }
 
 /// One session.

@@ -140,7 +140,7 @@ impl Slot {
     }
 
     /// Whether the slot continues at `from`, the acked position when this set-up began.
-    fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
+    pub fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
         self.entry.system_id == done.system_id && done.start_at == from && done.gap.is_none()
     }
 

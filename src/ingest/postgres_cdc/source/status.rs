@@ -62,7 +62,7 @@ pub(super) fn of(inner: &Replication, now: Millis) -> SourceStatus {
         gaps: entry.gaps.clone(),
         transactions: entry.counters.transactions,
         gap_count: entry.counters.gaps,
-        snapshots: Vec::new(),
+        snapshots: inner.snapshots.status(now),
     };
     let (position, durable_position) = (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
     SourceStatus {

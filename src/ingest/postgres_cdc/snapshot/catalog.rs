@@ -1,0 +1,232 @@
+//! The catalog queries of a snapshot, and the judgement of whether a table can be read.
+//!
+//! `publication` is `None` for test_decoding, which sends every table with all its columns.
+
+use crate::config::TableName;
+use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
+use crate::ingest::postgres_cdc::setup::{Finding, LOCK_TIMEOUT, fixes};
+use crate::pg_wire::query::{Rows, quote_literal};
+use crate::status::advice::sql_name;
+
+const WHAT: &str = "the table of a snapshot";
+
+/// A table as the stream describes it, with the key in whose order it is read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    pub table: TableName,
+    pub oid: u32,
+    pub is_partitioned: bool,
+    /// The replica identity, as in `pg_class.relreplident`.
+    pub identity: u8,
+    /// The publication's row filter.
+    pub filter: Option<String>,
+    /// The published columns, in table order.
+    pub columns: Vec<LayoutColumn>,
+    /// In index order.
+    pub key: Vec<KeyColumn>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LayoutColumn {
+    pub name: String,
+    pub type_oid: u32,
+    /// The schema and name that a Type message gives for a type that is not builtin.
+    pub type_name: Option<(String, String)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyColumn {
+    pub name: String,
+    pub type_oid: u32,
+    /// The index's collation as SQL, if the type has one.
+    pub collation: Option<String>,
+    /// The schema of the index's operator class, which also holds its operators.
+    pub operator_schema: String,
+}
+
+/// Lists the tables whose changes the stream has.
+pub(crate) fn tables_sql(publication: Option<&str>) -> String {
+    let condition = match publication {
+        Some(publication) => format!(
+            "(n.nspname, c.relname) IN (SELECT schemaname, tablename \
+             FROM pg_catalog.pg_publication_tables WHERE pubname = {})",
+            quote_literal(publication)
+        ),
+        None => "c.relkind = 'r' AND c.relpersistence = 'p' \
+                 AND n.nspname <> 'information_schema' AND n.nspname !~ '^pg_'"
+            .to_owned(),
+    };
+    format!(
+        "{LOCK_TIMEOUT}; SELECT c.oid, n.nspname AS schema, c.relname AS name \
+         FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+         WHERE {condition} ORDER BY 2, 3"
+    )
+}
+
+/// The answer to [`tables_sql`]: each table with its OID.
+pub(crate) fn read_tables(answer: &[Rows]) -> Result<Vec<(u32, TableName)>, Finding> {
+    read_all(WHAT, answer, |row| Ok((row.parsed("oid")?, row.table("schema", "name")?)))
+}
+
+/// Describes a table to [`judge`], with one row for each column. The query changes nothing.
+pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version: u32) -> String {
+    let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
+    let (published, is_sent) = match publication.map(quote_literal) {
+        None => ("SELECT true AS found, NULL AS rowfilter".to_owned(), "a.attgenerated <> 'v'"),
+        Some(publication) => (
+            format!(
+                "SELECT true AS found, {} FROM pg_catalog.pg_publication_tables \
+                 WHERE pubname = {publication} AND schemaname = {schema} AND tablename = {name}",
+                if version >= 150_000 { "rowfilter, attnames" } else { "NULL AS rowfilter" }
+            ),
+            match version {
+                180_000.. => "a.attname = ANY (p.attnames)",
+                150_000.. => "a.attname = ANY (p.attnames) AND a.attgenerated = ''",
+                _ => "a.attgenerated = ''",
+            },
+        ),
+    };
+    format!(
+        "WITH p AS MATERIALIZED ({published}) \
+         SELECT c.oid, c.relkind = 'p' AS is_partitioned, c.relreplident AS identity, \
+         p.found IS TRUE AS is_published, p.rowfilter AS filter, current_user AS role, \
+         pg_catalog.pg_is_in_recovery() AS is_standby, \
+         pg_catalog.has_schema_privilege(n.oid, 'USAGE') AS may_use, \
+         pg_catalog.has_table_privilege(c.oid, 'SELECT') AS may_select, \
+         pg_catalog.row_security_active(c.oid) AS has_policy, \
+         a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
+         t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema \
+         FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+         LEFT JOIN p ON true LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
+         AND a.attnum > 0 AND NOT a.attisdropped \
+         LEFT JOIN LATERAL ({BASE_TYPE}) t ON true \
+         LEFT JOIN LATERAL ({KEY_INDEX}) i ON true LEFT JOIN LATERAL ({KEY_PLACE}) k ON true \
+         WHERE n.nspname = {schema} AND c.relname = {name} AND c.relkind IN ('r', 'p') \
+         ORDER BY a.attnum"
+    )
+}
+
+/// The type beneath the domains of column `a`, named as pgoutput names it.
+const BASE_TYPE: &str = "WITH RECURSIVE chain (id) AS (SELECT a.atttypid UNION \
+    SELECT d.typbasetype FROM chain JOIN pg_catalog.pg_type d ON d.oid = chain.id \
+    AND d.typtype = 'd') SELECT COALESCE(NULLIF(s.nspname, 'pg_catalog'), '') AS type_schema, \
+    b.typname AS type_name FROM chain JOIN pg_catalog.pg_type b ON b.oid = chain.id \
+    JOIN pg_catalog.pg_namespace s ON s.oid = b.typnamespace \
+    WHERE b.typtype <> 'd' AND a.atttypid >= 10000";
+
+/// The replica identity index of table `c`, or else its primary key.
+const KEY_INDEX: &str = "SELECT x.indkey, x.indnkeyatts, x.indclass, x.indcollation \
+    FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid AND x.indisvalid AND x.indimmediate \
+    AND (x.indisreplident OR x.indisprimary) ORDER BY x.indisreplident DESC LIMIT 1";
+
+/// The place of column `a` in the key of index `i`, and how the index orders it.
+const KEY_PLACE: &str = "SELECT place, (SELECT s.nspname FROM pg_catalog.pg_opclass o \
+    JOIN pg_catalog.pg_namespace s ON s.oid = o.opcnamespace WHERE o.oid = i.indclass[place]) \
+    AS operator_schema, NULLIF(i.indcollation[place], 0)::pg_catalog.regcollation \
+    AS key_collation FROM pg_catalog.generate_series(0, i.indnkeyatts - 1) place \
+    WHERE i.indkey[place] = a.attnum LIMIT 1";
+
+/// The layout in the answer to [`describe_sql`], or why the table cannot be read.
+pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Finding> {
+    let first = records(WHAT, answer).next();
+    let Some(first) = first.filter(|row| row.value("is_published") == Some("t")) else {
+        return Err(Finding::refusal(
+            "snapshot_table",
+            format!("{table} does not exist, or the capture does not receive its changes"),
+            "a published table",
+            "create the table and add it to the publication",
+        ));
+    };
+    judge_access(table, first)?;
+    let (mut columns, mut key) = (Vec::new(), Vec::new());
+    for row in records(WHAT, answer).filter(|row| row.value("column").is_some()) {
+        let (name, type_oid) = (row.text("column")?, row.parsed("type_oid")?);
+        let is_sent = row.flag("is_sent")?;
+        if let Some(place) = row.optional::<u16>("key_place")? {
+            if !is_sent {
+                return Err(unpublished_key(table, &name));
+            }
+            let collation = row.value("key_collation").map(str::to_owned);
+            let (name, operator_schema) = (name.clone(), row.text("operator_schema")?);
+            key.push((place, KeyColumn { name, type_oid, collation, operator_schema }));
+        }
+        let type_name = row.value("type_schema").zip(row.value("type_name"));
+        let type_name = type_name.map(|(schema, name)| (schema.to_owned(), name.to_owned()));
+        columns.extend(is_sent.then_some(LayoutColumn { name, type_oid, type_name }));
+    }
+    if key.is_empty() {
+        return Err(Finding::refusal(
+            "snapshot_key",
+            format!("{table} has no key in whose order a snapshot can read it"),
+            "a primary key that is not deferrable, or a replica identity index",
+            "add a primary key, or a unique index with REPLICA IDENTITY USING INDEX",
+        ));
+    }
+    key.sort_by_key(|(place, _)| *place);
+    Ok(Layout {
+        table: table.clone(),
+        oid: first.parsed("oid")?,
+        is_partitioned: first.flag("is_partitioned")?,
+        identity: first.text("identity")?.bytes().next().unwrap_or(0),
+        filter: first.value("filter").map(str::to_owned),
+        columns,
+        key: key.into_iter().map(|(_, column)| column).collect(),
+    })
+}
+
+fn judge_access(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
+    let (role, quoted) = (sql_name(&row.text("role")?), fixes::quoted(table));
+    if row.flag("is_standby")? {
+        return Err(Finding::refusal(
+            "snapshot_standby",
+            format!("the server is a standby, which cannot write the watermarks to read {table}"),
+            "a primary",
+            "connect the capture to the primary, or promote this server",
+        ));
+    }
+    if !row.flag("may_use")? || !row.flag("may_select")? {
+        let schema = sql_name(&table.schema);
+        return Err(Finding::refusal(
+            "snapshot_privilege",
+            format!("role {role} may not read {table}"),
+            "USAGE on the schema and SELECT on the whole table",
+            format!(
+                "run `GRANT USAGE ON SCHEMA {schema} TO {role}; \
+                 GRANT SELECT ON {quoted} TO {role};`"
+            ),
+        ));
+    }
+    if row.flag("has_policy")? {
+        return Err(Finding::refusal(
+            "snapshot_row_security",
+            format!("row security would hide rows of {table} from role {role}"),
+            "a role that sees all rows, as replication does",
+            format!("as a superuser, run `ALTER ROLE {role} BYPASSRLS;`"),
+        ));
+    }
+    Ok(())
+}
+
+fn unpublished_key(table: &TableName, column: &str) -> Finding {
+    Finding::refusal(
+        "snapshot_key",
+        format!("changes of {table} lack its key column {column:?}"),
+        "a published key, by which a snapshot matches changes to its rows",
+        "add the column to the publication's column list, or choose a replica identity index \
+         whose columns are published",
+    )
+}
+
+impl Layout {
+    /// Everything that a cursor depends on. A cursor from another order is of no use.
+    pub fn order(&self) -> String {
+        let column = |it: &KeyColumn| {
+            format!("{} {}", it.type_oid, it.collation.as_deref().unwrap_or_default())
+        };
+        self.key.iter().map(column).collect::<Vec<_>>().join(",")
+    }
+
+    pub fn key_names(&self) -> Vec<String> {
+        self.key.iter().map(|column| column.name.clone()).collect()
+    }
+}

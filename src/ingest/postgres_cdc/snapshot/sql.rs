@@ -1,0 +1,165 @@
+//! The statements that read a table. Names are quoted, and keys are bound as parameters.
+
+use super::PREFIX;
+use super::catalog::{KeyColumn, Layout};
+use crate::pg_wire::data_row::Values;
+use crate::pg_wire::money;
+use crate::pg_wire::query::{self, quote_identifier, quote_literal};
+
+/// The driver reads the rows of a named portal against credits.
+const PORTAL: &str = "chunk";
+/// Tells two servers apart, because each session chooses among the hosts for itself.
+const SERVER: &str = "pg_catalog.pg_postmaster_start_time() AS server";
+const SNAPSHOT: &str = "pg_catalog.pg_current_snapshot() AS snapshot";
+
+/// Run after the login. A chunk never queues behind DDL for long, and a row security policy gives
+/// an error instead of fewer rows. The other timeouts end a transaction that has lost its client.
+pub fn settings(is_sql_ascii: bool) -> String {
+    // As on the streaming session, values then arrive as they are stored.
+    let encoding = if is_sql_ascii { "SET client_encoding = 'SQL_ASCII'" } else { "" };
+    format!(
+        "SET lock_timeout = '500ms'; SET row_security = off; SET jit = off; \
+         SET max_parallel_workers_per_gather = 0; SET statement_timeout = '10min'; \
+         SET idle_in_transaction_session_timeout = '1min'; {encoding}; {}",
+        money::SETTINGS
+    )
+}
+
+/// The table and its partitions.
+fn relations(layout: &Layout) -> String {
+    let oid = format!("{}::pg_catalog.oid", layout.oid);
+    format!("SELECT {oid} UNION SELECT relid FROM pg_catalog.pg_partition_tree({oid})")
+}
+
+/// The transactions that may have committed a change of the table without being visible yet, such
+/// as one that waits for a synchronous standby. They hold their locks until they are visible. One
+/// that is known to be idle has not committed. Also returns a snapshot and the estimated rows.
+pub fn writers(layout: &Layout) -> String {
+    let relations = relations(layout);
+    format!(
+        "WITH l AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted) \
+         SELECT {SNAPSHOT}, (SELECT pg_catalog.string_agg(DISTINCT \
+         x.transactionid::pg_catalog.text, ',') FROM l x JOIN l r USING (virtualtransaction) \
+         WHERE x.locktype = 'transactionid' AND x.mode = 'ExclusiveLock' \
+         AND r.mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND r.relation IN ({relations}) \
+         AND r.database = (SELECT oid FROM pg_catalog.pg_database \
+         WHERE datname = pg_catalog.current_database()) \
+         AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity a \
+         WHERE a.pid = x.pid AND a.state = 'idle in transaction')) AS writers, \
+         (SELECT pg_catalog.sum(reltuples::pg_catalog.int8) FROM pg_catalog.pg_class \
+         WHERE oid IN ({relations}) AND relkind = 'r' AND reltuples >= 0) AS estimate"
+    )
+}
+
+fn table_name(layout: &Layout) -> String {
+    let only = if layout.is_partitioned { "" } else { "ONLY " };
+    let [schema, name] = [&layout.table.schema, &layout.table.name].map(|it| quote_identifier(it));
+    format!("{only}{schema}.{name}")
+}
+
+/// Begins a chunk. The last two results are that of `describe` and the snapshot.
+///
+/// The lock comes first, because a table that is rewritten looks empty to an older snapshot.
+/// Without a condition, sorting is disabled: stale statistics could make each chunk sort the table.
+pub fn begin(layout: &Layout, describe: &str, has_condition: bool) -> String {
+    format!(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK TABLE {} IN ACCESS SHARE MODE; \
+         {describe}; SELECT {SNAPSHOT}, {SERVER}, \
+         pg_catalog.set_config('enable_sort', '{has_condition}', true)",
+        table_name(layout)
+    )
+}
+
+/// Commits a watermark. The commit flushes the WAL up to it, and waits for no standby.
+pub fn watermark() -> String {
+    format!(
+        "SET LOCAL synchronous_commit = local; SELECT {SERVER}, \
+         pg_catalog.pg_logical_emit_message(true, {}, ''::pg_catalog.text) AS lsn",
+        quote_literal(PREFIX)
+    )
+}
+
+/// The rows of a chunk. A key is the values of its columns as a DataRow has them.
+#[derive(Clone, Copy)]
+pub enum Range<'a> {
+    /// At most this many rows after the key, or from the start.
+    After(Option<&'a [u8]>, u64),
+    Keys(&'a [Vec<u8>]),
+}
+
+/// The messages that read a chunk. Its columns are the key's, followed by the others.
+pub fn chunk(layout: &Layout, condition: Option<&str>, range: Range<'_>) -> Vec<u8> {
+    let (sql, keys) = select(layout, condition, range);
+    let values: Vec<Option<&[u8]>> = keys.into_iter().flat_map(Values::new).collect();
+    // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
+    let bind = query::bind_bytes(PORTAL, "", &values).expect("the keys fit a Bind");
+    let (describe, execute) = (query::describe_portal(PORTAL), query::execute(PORTAL, 0));
+    [query::parse("", &sql), bind, describe, execute, query::sync().to_vec()].concat()
+}
+
+/// The statement, and the keys whose values are its parameters.
+pub(super) fn select<'a>(
+    layout: &Layout,
+    condition: Option<&str>,
+    range: Range<'a>,
+) -> (String, Vec<&'a [u8]>) {
+    let key = &layout.key;
+    let others = layout.columns.iter().map(|column| &column.name);
+    let others = others.filter(|name| key.iter().all(|column| column.name != **name));
+    let names = key.iter().map(|column| &column.name).chain(others);
+    let columns: Vec<String> = names.map(|name| quote_identifier(name)).collect();
+    let (bound, keys, tail) = match range {
+        Range::After(cursor, limit) => (
+            cursor.map(|_| after(key)),
+            cursor.into_iter().collect(),
+            format!(" ORDER BY {} LIMIT {limit}", ordered(key)),
+        ),
+        Range::Keys(keys) => {
+            let one = |number: usize| equal(key, number * key.len());
+            let any: Vec<String> = (0..keys.len()).map(one).collect();
+            (Some(any.join(" OR ")), keys.iter().map(Vec::as_slice).collect(), String::new())
+        }
+    };
+    let conditions = [Some("true"), bound.as_deref(), layout.filter.as_deref(), condition];
+    let conditions = conditions.into_iter().flatten().collect::<Vec<_>>().join(") AND (");
+    let (columns, table) = (columns.join(", "), table_name(layout));
+    (format!("SELECT {columns} FROM {table} WHERE ({conditions}){tail}"), keys)
+}
+
+fn collated(column: &KeyColumn) -> String {
+    let collate = column.collation.as_ref().map(|name| format!(" COLLATE {name}"));
+    quote_identifier(&column.name) + &collate.unwrap_or_default()
+}
+
+fn ordered(key: &[KeyColumn]) -> String {
+    key.iter().map(collated).collect::<Vec<_>>().join(", ")
+}
+
+/// Compares a column with the parameter at `index`. The session has no `search_path`, so a bare
+/// operator could compare a type such as citext as text, in another order than its index.
+fn compare(column: &KeyColumn, operator: &str, index: usize) -> String {
+    let schema = quote_identifier(&column.operator_schema);
+    format!("{} OPERATOR({schema}.{operator}) ${}", collated(column), index + 1)
+}
+
+/// The columns equal the parameters from index `first` on.
+fn equal(key: &[KeyColumn], first: usize) -> String {
+    let each = key.iter().zip(first..).map(|(column, index)| compare(column, "=", index));
+    each.collect::<Vec<_>>().join(" AND ")
+}
+
+/// The key is greater than the parameters. A row comparison has one operator for all columns.
+fn after(key: &[KeyColumn]) -> String {
+    let first = &key[0];
+    if key.iter().all(|column| column.operator_schema == first.operator_schema) {
+        let values: Vec<String> = (1..=key.len()).map(|number| format!("${number}")).collect();
+        let schema = quote_identifier(&first.operator_schema);
+        return format!("({}) OPERATOR({schema}.>) ({})", ordered(key), values.join(", "));
+    }
+    let greater_at = |at: usize| match at {
+        0 => compare(first, ">", 0),
+        _ => format!("{} AND {}", equal(&key[..at], 0), compare(&key[at], ">", at)),
+    };
+    let any: Vec<String> = (0..key.len()).map(greater_at).collect();
+    format!("{} AND ({})", compare(first, ">=", 0), any.join(" OR "))
+}

@@ -1,0 +1,373 @@
+//! Runs the [snapshots](crate::ingest::postgres_cdc::snapshot) of a capture, one table at a time,
+//! on a session that exists only while a table is due.
+//!
+//! A failure costs at most the rest of a chunk: the [`Scan`] is dropped with its session, and the
+//! next one continues at the cursor. Nothing here stops or delays the stream.
+
+mod chunk;
+mod scan;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::scan::{Interruption, Links, Purpose, Scan};
+use super::encoder::RowEncoder;
+use super::sessions::Session;
+use super::{Answer, Outcome};
+use crate::batch::FeedId;
+use crate::config::{CapturePlan, Decoder};
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::pg_io::{PgConnId, PgEvent};
+use crate::ingest::pg_session;
+use crate::ingest::postgres_cdc::snapshot::queue::Queue;
+use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
+use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
+use crate::ingest::postgres_cdc::{Item, Row, SetupDone};
+use crate::ingest::source::{BatchId, Input, Oversized, SourceError};
+use crate::pg_wire::{Lsn, money};
+use crate::statefile::snapshots::{self as saved, MAX_SNAPSHOTS};
+use crate::status::advice::Names;
+use crate::status::reason;
+use crate::status::snapshots::{SnapshotRequest, SnapshotStatus};
+use crate::time::Millis;
+
+/// The wait before a blocked table is tried again, for each `BLOCKED_TOGETHER` of them.
+const RETRY: Duration = Duration::from_secs(10);
+const BLOCKED_TOGETHER: usize = 32;
+/// The wait after a chunk was cut short.
+const RESUME: Duration = Duration::from_millis(100);
+
+/// The snapshots of one capture.
+pub(super) struct Snapshots {
+    plan: Arc<CapturePlan>,
+    pub queue: Queue,
+    session: pg_session::Session<Purpose>,
+    scan: Option<Box<Scan>>,
+    /// The table that was read last, by its id in the queue.
+    current: Option<u64>,
+    /// The server's version and whether values are binary, while a stream is open.
+    stream: Option<(u32, bool)>,
+    /// The stream has delivered every transaction that committed before this LSN.
+    reached: Lsn,
+    /// The latest watermark. No scan begins before the stream has reached it.
+    watermark: Lsn,
+    /// Numbers the chunks, so that a late watermark is not taken for that of another chunk.
+    chunks: u32,
+    change: Change,
+    /// Warnings that arose while a row was appended.
+    warnings: Vec<String>,
+    has_warned_of_limit: bool,
+    /// A credit was granted in this turn, and the feed grants only one.
+    had_credit: bool,
+}
+
+impl Snapshots {
+    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> Snapshots {
+        Snapshots {
+            plan,
+            queue: Queue::default(),
+            session: pg_session::Session::new(PgConnId::third(feed)),
+            scan: None,
+            current: None,
+            stream: None,
+            reached: Lsn::INVALID,
+            watermark: Lsn::INVALID,
+            chunks: 0,
+            change: Change::default(),
+            warnings: Vec::new(),
+            has_warned_of_limit: false,
+            had_credit: false,
+        }
+    }
+
+    pub fn restore(&mut self, saved: saved::Snapshots, is_initial: bool) {
+        let tables = &self.plan.tables;
+        self.queue = Queue::new(saved, is_initial, |schema, name| tables.includes(schema, name));
+    }
+
+    pub fn owns(&self, conn: PgConnId) -> bool {
+        conn == self.session.conn
+    }
+
+    pub fn request(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        request: SnapshotRequest,
+    ) -> Result<(), String> {
+        let table = &request.table;
+        if !self.plan.tables.includes(&table.schema, &table.name) {
+            return Err(format!("{table} is not captured; expected a table that `tables` names"));
+        }
+        self.queue.request(request)?;
+        cx.request(Action::Save);
+        Ok(())
+    }
+
+    pub fn open_stream(&mut self, setup: &SetupDone) {
+        self.stream = Some((setup.version, setup.binary));
+        (self.reached, self.watermark) = (Lsn::INVALID, Lsn::INVALID);
+    }
+
+    pub fn close_stream(&mut self, cx: &mut SourceCtx<'_>) {
+        self.stream = None;
+        self.end_scan(cx);
+    }
+
+    /// The batches that are not acked are discarded.
+    pub fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
+        self.end_scan(cx);
+        self.queue.rewind();
+    }
+
+    /// The batches up to this one are abandoned.
+    pub fn abandon(&mut self, cx: &mut SourceCtx<'_>, through: BatchId) {
+        self.end_scan(cx);
+        self.queue.abandon(through);
+    }
+
+    fn end_scan(&mut self, cx: &mut SourceCtx<'_>) {
+        self.scan = None;
+        self.session.close(cx);
+    }
+
+    pub fn reach(&mut self, lsn: Lsn) {
+        self.reached = self.reached.max(lsn);
+    }
+
+    /// The query for the captured tables, if any snapshot depends on it.
+    pub fn tables_sql(&self) -> Option<String> {
+        self.queue.wants_tables().then(|| catalog::tables_sql(publication(&self.plan)))
+    }
+
+    /// Takes the answer to [`Snapshots::tables_sql`]. After an error, the next answer will do.
+    pub fn handle_tables(&mut self, cx: &mut SourceCtx<'_>, answer: Answer) {
+        let Some(mut tables) = answer.ok().and_then(|rows| catalog::read_tables(&rows).ok()) else {
+            return;
+        };
+        tables.retain(|(_, table)| self.plan.tables.includes(&table.schema, &table.name));
+        let followed = self.queue.follow(&tables);
+        for table in followed.dropped {
+            cx.warn(format!("the snapshot of {table} ends unfinished: the table is not captured"));
+        }
+        if followed.is_full && !std::mem::replace(&mut self.has_warned_of_limit, true) {
+            cx.warn(format!(
+                "only {MAX_SNAPSHOTS} of {} tables get a snapshot; divide them among sources",
+                tables.len()
+            ));
+        }
+        if followed.has_changed {
+            cx.request(Action::Save);
+        }
+    }
+
+    /// Whether delivered changes must pass through [`Snapshots::record`].
+    pub fn is_watching(&self) -> bool {
+        self.scan.is_some() || self.queue.has_begun()
+    }
+
+    /// Records an item of the stream before it is appended.
+    pub fn record(&mut self, item: &Item<'_, '_>) {
+        let (Item::Row(row) | Item::TooLarge { row, .. }) = item else { return };
+        let has_oids = self.plan.decoder == Decoder::PgOutput;
+        let is_of = |oid: u32, table: (&str, &str)| {
+            has_oids && row.relation.oid == oid || row.relation.configured() == table
+        };
+        if let Some(scan) = &mut self.scan {
+            scan.record(row, &mut self.change, is_of);
+        }
+        if row.old.is_some() && is_partial(row) {
+            self.record_move(row, is_of);
+        }
+    }
+
+    /// A row that gets a new key may move behind the cursor, without its TOAST values.
+    #[cold]
+    fn record_move(&mut self, row: &Row<'_, '_>, is_of: impl Fn(u32, (&str, &str)) -> bool) {
+        let is_table = |it: &saved::TableSnapshot| is_of(it.oid, (&it.schema, &it.name));
+        let Some(entry) = self.queue.under_way().find(|entry| is_table(&entry.saved)) else {
+            return;
+        };
+        let id = entry.id;
+        self.change.read(row, &entry.saved.key);
+        if self.change.needs_reread() && !self.queue.reread(id, &self.change.key) {
+            self.warnings.push(format!(
+                "the snapshot of {} starts over: too many rows with TOAST values got new keys",
+                row.relation.table
+            ));
+        }
+    }
+
+    /// Appends rows that have arrived. Returns whether there were any.
+    pub fn append(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        encoder: &mut RowEncoder,
+    ) -> Result<bool, SourceError> {
+        let Some(scan) = &mut self.scan else { return Ok(false) };
+        let Some(entry) = self.queue.get(scan.id) else { return Ok(false) };
+        scan.append(cx, encoder, entry)
+    }
+
+    /// The input of both sessions. The feed follows one read at a time, and the stream has
+    /// precedence. Its idle read is not counted beside a chunk's, so that one share suffices.
+    pub fn input(&self, stream: Input) -> Input {
+        let Some(own) = self.scan.as_ref().and_then(|scan| scan.input(self.reached)) else {
+            return stream;
+        };
+        let held = stream.held + own.held;
+        match is_served(&own, &stream) {
+            true => Input { held, blocked: stream.blocked, is_spilling: stream.is_spilling, ..own },
+            false => Input { held, ..stream },
+        }
+    }
+
+    /// Takes the credit if [`Snapshots::input`] wanted it for a chunk, and says so.
+    pub fn take_credit(&mut self, cx: &mut SourceCtx<'_>, stream: &Input) -> bool {
+        let Some(scan) = &mut self.scan else { return false };
+        self.had_credit = true;
+        let is_own = scan.input(self.reached).is_some_and(|own| is_served(&own, stream));
+        let Some(read) = is_own.then(|| scan.handle_credit()).flatten() else {
+            return false;
+        };
+        self.session.command(cx, read);
+        true
+    }
+
+    pub fn handle_pg(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: PgEvent,
+        (query, encoder): (&mut Session, &mut RowEncoder),
+    ) -> Outcome {
+        match event {
+            PgEvent::Down(cause) => {
+                let is_unexpected = !self.session.is_closed();
+                self.session.handle_down();
+                if is_unexpected {
+                    self.interrupt(cx, Interruption::Failed(format!("session: {cause}")));
+                }
+            }
+            _ if self.session.is_closed() => {}
+            PgEvent::Up(server) => {
+                let encoding = server.parameters.get("server_encoding");
+                let settings = sql::settings(encoding.is_some_and(|it| it == "SQL_ASCII"));
+                self.session.handle_up(server);
+                self.session.query(cx, Purpose::Settings, settings);
+            }
+            PgEvent::Answer(answer) => match (self.session.answered(), answer) {
+                (Some(Purpose::Settings), Err(error)) if money::is_unusable_locale(&error) => {}
+                (_, Err(error)) => self.interrupt(cx, Interruption::of_error(&error)),
+                (None | Some(Purpose::Settings | Purpose::End), _) => {}
+                (Some(purpose), Ok(rows)) => self.with_scan(cx, query, |scan, cx, links| {
+                    scan.handle_answer(cx, links, purpose, &rows)
+                }),
+            },
+            event => {
+                let Some(scan) = &mut self.scan else { return Ok(()) };
+                let Some(entry) = self.queue.get(scan.id) else { return Ok(()) };
+                return scan.handle_rows(cx, event, (encoder, entry));
+            }
+        }
+        Ok(())
+    }
+
+    /// The query session has committed the watermark of this chunk.
+    pub fn handle_watermark(&mut self, cx: &mut SourceCtx<'_>, chunk: u32, answer: Answer) {
+        let Some(scan) = self.scan.as_mut().filter(|_| chunk == self.chunks) else { return };
+        let rows = answer.map_err(|error| Interruption::of_error(&error));
+        match rows.and_then(|rows| scan.handle_watermark(&rows)) {
+            Ok(watermark) => self.watermark = watermark,
+            Err(why) => self.interrupt(cx, why),
+        }
+    }
+
+    /// Continues the scan, or begins the next one.
+    pub fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>, query: &mut Session) -> Outcome {
+        std::mem::take(&mut self.warnings).into_iter().for_each(|text| cx.warn(text));
+        if std::mem::take(&mut self.had_credit) {
+            cx.request(Action::Wake(cx.now.mono));
+        }
+        self.with_scan(cx, query, Scan::handle_timeout);
+        let Some((version, is_binary)) = self.stream.filter(|_| self.scan.is_none()) else {
+            return Ok(());
+        };
+        let entry = match self.queue.next(cx.now.mono) {
+            Ok(entry) => entry,
+            Err(retry_at) => {
+                cx.actions.extend(retry_at.map(Action::Wake));
+                self.session.close(cx);
+                return Ok(());
+            }
+        };
+        if is_binary {
+            let why = "a snapshot compares keys as text, so the stream is opened again with text";
+            return Err(SourceError::Retry(reason::CAPTURE_WAITING, why.to_owned()));
+        }
+        // The answers and the stream's progress bring the next turn.
+        if self.reached < self.watermark || !query.is_up() || query.outstanding().is_some() {
+            return Ok(());
+        }
+        self.current = Some(entry.id);
+        self.session.dial(cx, &self.plan.postgres, false);
+        if self.session.is_up() && self.session.outstanding().is_none() {
+            let describe = catalog::describe_sql(&entry.table(), publication(&self.plan), version);
+            self.session.query(cx, Purpose::Describe, describe.clone());
+            self.scan = Some(Box::new(Scan::new(entry.id, describe, self.plan.snake_case_columns)));
+        }
+        Ok(())
+    }
+
+    /// Runs a step of the scan, and ends the scan if it is finished or cannot continue.
+    fn with_scan(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: &mut Session,
+        step: impl FnOnce(&mut Scan, &mut SourceCtx<'_>, Links<'_>) -> Result<(), Interruption>,
+    ) {
+        let Some(scan) = &mut self.scan else { return };
+        let has_rival = self.queue.has_rival(scan.id);
+        let Some(entry) = self.queue.get(scan.id) else { return self.end_scan(cx) };
+        let (session, chunks) = (&mut self.session, &mut self.chunks);
+        if let Err(why) = step(scan, cx, Links { session, query, entry, chunks, has_rival }) {
+            self.interrupt(cx, why);
+        }
+    }
+
+    #[cold]
+    fn interrupt(&mut self, cx: &mut SourceCtx<'_>, why: Interruption) {
+        match why {
+            Interruption::Finished | Interruption::Refused(_) => self.scan = None,
+            Interruption::Cut | Interruption::Failed(_) => self.end_scan(cx),
+        }
+        let groups = u32::try_from(self.queue.blocked() / BLOCKED_TOGETHER).unwrap_or(0);
+        let Some(entry) = self.current.and_then(|id| self.queue.get(id)) else { return };
+        let table = entry.table();
+        match why {
+            Interruption::Finished => {
+                cx.info(format!("the snapshot of {table} has read {} rows", entry.cursor().rows));
+            }
+            Interruption::Cut => entry.retry_at = cx.now.mono + RESUME,
+            Interruption::Refused(why) | Interruption::Failed(why) => {
+                let why = Names::of(&self.plan.key).fill(&why);
+                // A first failure is often a passing one.
+                let wait = if entry.obstacle.is_some() { RETRY * (groups + 1) } else { RETRY / 10 };
+                entry.retry_at = cx.now.mono + wait;
+                scan::report(cx, entry, why);
+            }
+        }
+    }
+
+    pub fn status(&self, now: Millis) -> Vec<SnapshotStatus> {
+        self.queue.status(now, self.current.filter(|_| self.stream.is_some()))
+    }
+}
+
+/// Whether the feed's attention belongs to the chunk's session.
+fn is_served(chunk: &Input, stream: &Input) -> bool {
+    chunk.oversized != Oversized::None
+        || stream.oversized == Oversized::None && stream.wanted.is_none()
+}
+
+fn publication(plan: &CapturePlan) -> Option<&str> {
+    (plan.decoder == Decoder::PgOutput).then_some(plan.publication.as_str())
+}

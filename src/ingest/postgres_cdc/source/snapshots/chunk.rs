@@ -1,0 +1,277 @@
+//! The rows of one chunk. They wait in the socket until the stream has reached the watermark, and
+//! are then read against credits, so a chunk of any size takes the memory of one read.
+
+use std::time::Duration;
+
+use super::scan::Interruption;
+use crate::config::Tables;
+use crate::fanout::writer::BatchWriter;
+use crate::ingest::io::SourceCtx;
+use crate::ingest::pg_io::{PgCommand, PgEvent};
+use crate::ingest::pg_session::ReadBuffer;
+use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
+use crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG;
+use crate::ingest::postgres_cdc::snapshot::catalog::{Layout, LayoutColumn};
+use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS};
+use crate::ingest::postgres_cdc::snapshot::window::{Verdict, Window};
+use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
+use crate::ingest::postgres_cdc::{Op, Relation, Row, StreamError, TxHead};
+use crate::ingest::source::{Input, SourceError};
+use crate::pg_wire::Lsn;
+use crate::pg_wire::data_row::{self, Values};
+use crate::pg_wire::frame::Messages;
+use crate::pg_wire::pgoutput::{Column, TupleBuilder};
+use crate::statefile::snapshots::Cursor;
+use crate::status::reason;
+use crate::time::{Millis, Now};
+
+/// A chunk holds a lock that DDL waits for. It is cut when it has sent rows for this long, and
+/// when it has waited this long for the stream or the destination.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Turns the DataRows of a table into rows of its relation.
+pub(super) struct RowBuilder {
+    relation: Relation,
+    key_columns: usize,
+    /// For each column, its place in the key. The others follow the key in their order.
+    places: Vec<Option<usize>>,
+    tuple: TupleBuilder,
+}
+
+impl RowBuilder {
+    /// Describes the table as the stream does. `number` is unique among the scans of a source.
+    pub fn new(layout: &Layout, snake_case: bool, number: u32) -> Result<RowBuilder, StreamError> {
+        let Layout { table, oid, identity, columns, key, .. } = layout;
+        let mut relations = Relations::new(Tables::All, snake_case);
+        for LayoutColumn { type_oid, type_name, .. } in columns {
+            if let Some((schema, name)) = type_name {
+                relations.learn_type(*type_oid, schema, name)?;
+            }
+        }
+        let place = |column: &LayoutColumn| key.iter().position(|it| it.name == column.name);
+        let places: Vec<Option<usize>> = columns.iter().map(place).collect();
+        let drafts = columns.iter().zip(&places).map(|(column, place)| ColumnDraft {
+            name: &column.name,
+            type_oid: column.type_oid,
+            key: place.is_some() && *identity != b'n',
+        });
+        relations.define(*oid, &table.schema, &table.name, *identity, drafts)?;
+        let mut relation = relations.get(*oid).expect("the relation was just defined").clone();
+        // The stream counts its versions up from 1.
+        relation.version = u32::MAX - number;
+        Ok(RowBuilder { relation, key_columns: key.len(), places, tuple: TupleBuilder::new() })
+    }
+
+    /// Appends a row. `unread`: its size, if it was too large to read beyond its key.
+    #[inline]
+    fn append(
+        &mut self,
+        (batch, encoder): (&mut BatchWriter<'_>, &mut RowEncoder),
+        (key, mut others): (&[u8], Values<'_>),
+        (tx, ordinal): (TxHead, u64),
+        unread: Option<u32>,
+    ) -> Result<(), SourceError> {
+        self.tuple.clear_for(key.len() + others.wire_len() + self.places.len());
+        for place in &self.places {
+            let value = match place {
+                Some(place) => Values::new(key).nth(*place),
+                None if unread.is_some() => Some(None),
+                None => others.next(),
+            };
+            let value = value.ok_or_else(|| protocol("a row has too few values"))?;
+            self.tuple.column(value.map_or(Column::Null, Column::Text)).map_err(protocol)?;
+        }
+        let (relation, new) = (&self.relation, Some(self.tuple.tuple()));
+        let row = Row { relation, op: Op::Insert, new, old: None, tx, ordinal };
+        encoder.append(batch, &row, unread)
+    }
+}
+
+fn protocol(error: impl ToString) -> SourceError {
+    SourceError::Retry(reason::UPSTREAM_PROTOCOL, error.to_string())
+}
+
+/// Why a chunk takes no further rows.
+#[derive(Clone, Copy)]
+enum Halt {
+    ManyRereads,
+    /// The key of a row that is too large to read does not fit into the row's head.
+    LongKey,
+}
+
+pub(super) struct Chunk {
+    buffer: ReadBuffer,
+    /// Identifies the server that reads the rows.
+    server: String,
+    /// The rows' time and, once it is known, the watermark, from which their ids derive.
+    head: TxHead,
+    /// The number of keys that the chunk reads again; 0 if it continues the scan.
+    keys: usize,
+    /// Those of the keys whose rows were sent.
+    sent: Vec<Vec<u8>>,
+    /// The rows so far, whether or not they were sent.
+    count: u64,
+    /// When the first row was appended. The time before does not depend on the number of rows.
+    first_row_at: Option<Millis>,
+    /// When rows last arrived or were appended.
+    moved_at: Millis,
+    halt: Option<Halt>,
+}
+
+impl Chunk {
+    pub fn new(now: Now, server: String, keys: usize) -> Chunk {
+        let commit_time_us = now.wall.0.cast_signed();
+        Chunk {
+            buffer: ReadBuffer::default(),
+            server,
+            head: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us },
+            keys,
+            sent: Vec::new(),
+            count: 0,
+            first_row_at: None,
+            moved_at: now.mono,
+            halt: None,
+        }
+    }
+
+    /// Returns false if another server than the chunk's has written the watermark.
+    pub fn set_watermark(&mut self, server: &str, watermark: Lsn) -> bool {
+        self.head.final_lsn = watermark;
+        self.server == server
+    }
+
+    pub fn input(&self, reached: Lsn) -> Option<Input> {
+        let watermark = self.head.final_lsn;
+        let is_due = watermark != Lsn::INVALID && watermark <= reached && self.halt.is_none();
+        is_due.then(|| self.buffer.input(true))
+    }
+
+    pub fn handle_credit(&mut self) -> PgCommand {
+        self.buffer.handle_credit(Duration::ZERO)
+    }
+
+    pub fn reading_time(&self, now: Millis) -> Duration {
+        now.since(self.first_row_at.unwrap_or(now))
+    }
+
+    /// When the chunk is cut at the latest; an error if that is now. Before its first row, the
+    /// server may take as long as it needs to find one.
+    pub fn deadline(&self, now: Millis) -> Result<Option<Millis>, Interruption> {
+        let Input { reading, held, .. } = self.buffer.input(false);
+        let since = match self.halt {
+            Some(Halt::ManyRereads) => return Err(Interruption::Cut),
+            Some(Halt::LongKey) => {
+                let why = "snapshot_row: a row above 64 MiB has a key of more than 1000 bytes; \
+                           shorten one of them";
+                return Err(Interruption::Failed(why.to_owned()));
+            }
+            // A chunk of keys counts only as a whole.
+            None if self.count > 0 && self.keys == 0 && held == 0 => {
+                self.first_row_at.unwrap_or(now)
+            }
+            None if reading.is_some() => return Ok(None),
+            None => self.moved_at,
+        };
+        let deadline = since + PATIENCE;
+        if deadline <= now { Err(Interruption::Cut) } else { Ok(Some(deadline)) }
+    }
+
+    /// Moves the cursor after the last row of a chunk of `limit` rows. Returns whether the chunk
+    /// has read rows again in vain.
+    pub fn finish(self, cursor: &mut Cursor, limit: u64, window: &Window) -> bool {
+        cursor.is_at_end |= self.keys == 0 && self.count < limit;
+        window.settle(&mut cursor.rereads, self.keys, &self.sent)
+    }
+
+    pub fn handle_event(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: PgEvent,
+        table: (&mut RowBuilder, &Window),
+        sink: (&mut RowEncoder, &mut Entry),
+    ) -> Result<(), SourceError> {
+        self.moved_at = cx.now.mono;
+        match event {
+            PgEvent::Chunk(bytes) => self.buffer.handle_chunk(bytes),
+            PgEvent::TooLarge { size } => self.buffer.handle_too_large(cx.now.mono, size),
+            PgEvent::Skipped { size, head } if !table.1.is_broken() => {
+                self.buffer = ReadBuffer::default();
+                return self.append_rows(cx, &mut [&head[..]].into_iter(), Some(size), table, sink);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Appends rows until the batch says to yield. Returns whether there were any.
+    pub fn append(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        table: (&mut RowBuilder, &Window),
+        sink: (&mut RowEncoder, &mut Entry),
+    ) -> Result<bool, SourceError> {
+        let is_blocked = cx.batch.is_blocked() || table.1.is_broken() || self.halt.is_some();
+        let Some(bytes) = self.buffer.take(is_blocked) else { return Ok(false) };
+        self.moved_at = cx.now.mono;
+        let mut messages = Messages::new(&bytes);
+        let mut bodies =
+            messages.by_ref().filter(|(tag, _)| *tag == data_row::ROW).map(|(_, body)| body);
+        self.append_rows(cx, &mut bodies, None, table, sink)?;
+        self.buffer.put_back(bytes.slice_ref(messages.rest()));
+        Ok(true)
+    }
+
+    fn append_rows<'b>(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        bodies: &mut impl Iterator<Item = &'b [u8]>,
+        unread: Option<u32>,
+        (rows, window): (&mut RowBuilder, &Window),
+        (encoder, entry): (&mut RowEncoder, &mut Entry),
+    ) -> Result<(), SourceError> {
+        // These rows may stand between those of a transaction, whose count they must not change.
+        let last_change = encoder.last;
+        let (cursor, mut last_key, mut result) = (entry.advance(), None, Ok(()));
+        for body in bodies {
+            let mut values = Values::new(body.get(2..).unwrap_or_default());
+            let Some(key) = values.split_off(rows.key_columns) else {
+                self.halt = Some(Halt::LongKey);
+                break;
+            };
+            match window.judge(key) {
+                Verdict::Send => {
+                    let number = (self.head, self.count | ORDINAL_FLAG);
+                    result = rows.append((&mut cx.batch, encoder), (key, values), number, unread);
+                    if result.is_err() {
+                        break;
+                    }
+                    cursor.rows += 1;
+                    if self.keys > 0 {
+                        self.sent.push(key.to_vec());
+                    }
+                }
+                Verdict::Skip => {}
+                Verdict::Reread if self.keys > 0 => {}
+                Verdict::Reread if cursor.rereads.len() >= MANY_REREADS => {
+                    self.halt = Some(Halt::ManyRereads);
+                    break;
+                }
+                Verdict::Reread => cursor.rereads.push(key.to_vec()),
+            }
+            (self.count, last_key) = (self.count + 1, Some(key));
+            if cx.batch.should_yield() {
+                break;
+            }
+        }
+        if let Some(key) = last_key.filter(|_| self.keys == 0) {
+            key.clone_into(&mut cursor.after);
+        }
+        if last_key.is_some() {
+            entry.obstacle = None;
+            self.first_row_at.get_or_insert(cx.now.mono);
+        }
+        encoder.last = last_change;
+        rows.tuple.clear();
+        result
+    }
+}

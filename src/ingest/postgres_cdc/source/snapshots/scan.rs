@@ -1,0 +1,393 @@
+//! Reads one table, chunk after chunk, with one unbroken [`Window`].
+//!
+//! ```text
+//! describe ─▶ writers ─▶ begin ─▶ watermark, rows ─▶ end ─▶ begin …
+//!                          └─▶ end, pause ─▶ begin      while an earlier writer is not visible
+//! ```
+
+use std::time::Duration;
+
+use super::chunk::{Chunk, RowBuilder};
+use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::pg_io::{PgCommand, PgEvent};
+use crate::ingest::pg_session;
+use crate::ingest::postgres_cdc::Row;
+use crate::ingest::postgres_cdc::setup::Finding;
+use crate::ingest::postgres_cdc::setup::facts::{Record, records};
+use crate::ingest::postgres_cdc::snapshot::catalog::{self, Layout};
+use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS, REREAD_KEYS};
+use crate::ingest::postgres_cdc::snapshot::sql::{self, Range};
+use crate::ingest::postgres_cdc::snapshot::window::{Change, Window};
+use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
+use crate::ingest::postgres_cdc::source::sessions::{Query, Session};
+use crate::ingest::source::{Input, SourceError};
+use crate::pg_wire::query::Rows;
+use crate::pg_wire::{Lsn, ServerError};
+use crate::time::Millis;
+
+/// The rows of the first chunk, and the most of any.
+const LEAST_ROWS: u64 = 1024;
+const MOST_ROWS: u64 = 1 << 22;
+/// Chunks are sized to take between this time and twice as long.
+const CHUNK_TIME: Duration = Duration::from_millis(250);
+/// After waiting this long for a writer, the table is shown as blocked.
+const WRITER_PATIENCE: Duration = Duration::from_secs(5);
+/// The pauses between two looks at a writer, or at rows that keep changing.
+const LEAST_PAUSE: Duration = Duration::from_millis(10);
+const MOST_PAUSE: Duration = Duration::from_secs(1);
+
+/// What a query of the snapshot session is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Settings,
+    Describe,
+    Writers,
+    Begin,
+    Rows,
+    End,
+}
+
+/// Why a scan ends.
+pub(super) enum Interruption {
+    Finished,
+    /// Another scan can continue at once. The session may be inside a transaction.
+    Cut,
+    /// The table cannot be read now, and the session is idle.
+    Refused(String),
+    /// The same, and the session is of no further use.
+    Failed(String),
+}
+
+impl Interruption {
+    pub fn of_error(error: &ServerError) -> Interruption {
+        let advice = match error.code.get(..2) {
+            _ if error.code == "55P03" => "; the snapshot continues when the table is unlocked",
+            Some("22" | "42" | "25" | "0A") => {
+                "; if the cause is a condition, request the snapshot again with another one, and \
+                 qualify its functions with their schema"
+            }
+            _ => "",
+        };
+        Interruption::Failed(format!("query_failed: {error}{advice}"))
+    }
+}
+
+impl From<Finding> for Interruption {
+    fn from(finding: Finding) -> Interruption {
+        Interruption::Failed(format!("{}: {finding}", finding.code))
+    }
+}
+
+/// Shows why a table is blocked, and logs each cause once.
+pub(super) fn report(cx: &mut SourceCtx<'_>, entry: &mut Entry, why: String) {
+    if entry.obstacle.as_ref() != Some(&why) {
+        cx.warn(format!("the snapshot of {} is blocked: {why}", entry.table()));
+        entry.obstacle = Some(why);
+    }
+}
+
+/// What a scan borrows for one step.
+pub(super) struct Links<'a> {
+    pub session: &'a mut pg_session::Session<Purpose>,
+    /// The capture's query session, which writes the watermarks.
+    pub query: &'a mut Session,
+    pub entry: &'a mut Entry,
+    pub chunks: &'a mut u32,
+    /// Another table could be read instead.
+    pub has_rival: bool,
+}
+
+/// The table as it was described when the scan began.
+struct Table {
+    layout: Layout,
+    key: Vec<String>,
+    rows: RowBuilder,
+}
+
+pub(super) struct Scan {
+    /// The table's id in the queue.
+    pub id: u64,
+    describe: String,
+    snake_case: bool,
+    table: Option<Table>,
+    window: Window,
+    chunk: Option<Chunk>,
+    /// The rows of the next chunk.
+    limit: u64,
+    /// The last chunk read rows again, so the next one continues the scan.
+    has_reread: bool,
+    /// When the next chunk begins, during a pause.
+    begin_at: Option<Millis>,
+    /// Since when chunks have been repeated.
+    repeating_since: Option<Millis>,
+}
+
+/// The only row of the last statement.
+fn only_row(answer: &[Rows]) -> Result<Record<'_>, Interruption> {
+    let row = records("a chunk of a snapshot", answer).next();
+    row.ok_or_else(|| Interruption::Failed("unexpected_answer: no row".to_owned()))
+}
+
+impl Scan {
+    /// `describe` has been sent.
+    pub fn new(id: u64, describe: String, snake_case: bool) -> Scan {
+        Scan {
+            id,
+            describe,
+            snake_case,
+            table: None,
+            window: Window::default(),
+            chunk: None,
+            limit: LEAST_ROWS,
+            has_reread: false,
+            begin_at: None,
+            repeating_since: None,
+        }
+    }
+
+    /// Records a change if it `is_of` this table.
+    pub fn record(
+        &mut self,
+        row: &Row<'_, '_>,
+        change: &mut Change,
+        is_of: impl Fn(u32, (&str, &str)) -> bool,
+    ) {
+        if let Some(Table { layout, key, .. }) = &self.table
+            && is_of(layout.oid, (&layout.table.schema, &layout.table.name))
+        {
+            change.read(row, key);
+            self.window.record(change);
+        }
+    }
+
+    pub fn handle_answer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        mut links: Links<'_>,
+        purpose: Purpose,
+        answer: &[Rows],
+    ) -> Result<(), Interruption> {
+        match purpose {
+            Purpose::Describe => self.handle_description(cx, links, answer),
+            Purpose::Writers => {
+                let row = only_row(answer)?;
+                let writers = row.value("writers").unwrap_or_default().split(',');
+                self.window.set_writers(writers.filter_map(|xid| xid.parse().ok()).collect());
+                self.window.set_visibility(row.parsed("snapshot")?);
+                let is_whole = self.table.as_ref().is_some_and(|it| it.layout.filter.is_none());
+                let is_whole = is_whole && links.entry.saved.condition.is_none();
+                links.entry.estimate = row.optional("estimate")?.filter(|_| is_whole);
+                self.begin(cx, &mut links);
+                Ok(())
+            }
+            Purpose::Begin => self.handle_begun(cx, links, answer),
+            Purpose::Rows => self.finish_chunk(cx, links),
+            Purpose::Settings | Purpose::End => Ok(()),
+        }
+    }
+
+    /// Opens the window, and then asks for the writers that may have preceded it.
+    fn handle_description(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        Links { session, entry, chunks, .. }: Links<'_>,
+        answer: &[Rows],
+    ) -> Result<(), Interruption> {
+        let layout = catalog::judge(&entry.table(), answer)
+            .map_err(|finding| Interruption::Refused(format!("{}: {finding}", finding.code)))?;
+        if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
+            let why = "snapshot_table: another table has this name now";
+            return Err(Interruption::Refused(why.to_owned()));
+        }
+        if entry.adopt(&layout) {
+            cx.warn(format!("the snapshot of {} starts over: its key has changed", layout.table));
+        }
+        *chunks = chunks.wrapping_add(1);
+        let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
+            .map_err(|error| Interruption::Refused(error.to_string()))?;
+        session.query(cx, Purpose::Writers, sql::writers(&layout));
+        self.table = Some(Table { key: layout.key_names(), layout, rows });
+        Ok(())
+    }
+
+    fn begin(&mut self, cx: &mut SourceCtx<'_>, links: &mut Links<'_>) {
+        let Some(Table { layout, .. }) = &self.table else { return };
+        let sql = sql::begin(layout, &self.describe, links.entry.saved.condition.is_some());
+        links.session.query(cx, Purpose::Begin, sql);
+    }
+
+    /// The chunk has its snapshot: requests the watermark and the rows.
+    fn handle_begun(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        links: Links<'_>,
+        answer: &[Rows],
+    ) -> Result<(), Interruption> {
+        let Some(Table { layout, .. }) = &self.table else { return Ok(()) };
+        let described = &answer[..answer.len().saturating_sub(1)];
+        if catalog::judge(&layout.table, described).ok().as_ref() != Some(layout) {
+            return Err(Interruption::Cut);
+        }
+        let row = only_row(answer)?;
+        self.window.set_visibility(row.parsed("snapshot")?);
+        if let Some(xid) = self.window.awaited_writer() {
+            return self.await_writer(cx, links, xid);
+        }
+        let Links { session, query, entry, chunks, .. } = links;
+        if !query.is_up() {
+            return Err(Interruption::Cut);
+        }
+        *chunks = chunks.wrapping_add(1);
+        query.query(cx, Query::Watermark(*chunks), sql::watermark());
+        let cursor = entry.cursor();
+        let must_reread = cursor.is_at_end || cursor.rereads.len() >= MANY_REREADS;
+        let keys = match must_reread || !self.has_reread {
+            true => cursor.rereads.len().min(REREAD_KEYS),
+            false => 0,
+        };
+        let range = match keys {
+            0 => Range::After(Some(&cursor.after[..]).filter(|key| !key.is_empty()), self.limit),
+            _ => Range::Keys(&cursor.rereads[..keys]),
+        };
+        let messages = sql::chunk(layout, entry.saved.condition.as_deref(), range);
+        session.extended_query(cx, Purpose::Rows, messages);
+        self.has_reread = keys > 0;
+        self.chunk = Some(Chunk::new(cx.now, row.text("server")?, keys));
+        entry.sample(cx.now.mono);
+        Ok(())
+    }
+
+    fn await_writer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        Links { session, entry, has_rival, .. }: Links<'_>,
+        xid: u32,
+    ) -> Result<(), Interruption> {
+        session.query(cx, Purpose::End, "COMMIT".to_owned());
+        if self.pause(cx.now.mono) < WRITER_PATIENCE {
+            return Ok(());
+        }
+        let why = format!(
+            "snapshot_writer: transaction {xid} has written to the table and is not visible yet; \
+             the snapshot continues when it has ended: see backend_xid and wait_event in \
+             pg_stat_activity, and pg_prepared_xacts"
+        );
+        if has_rival {
+            return Err(Interruption::Refused(why));
+        }
+        report(cx, entry, why);
+        Ok(())
+    }
+
+    /// Delays the next chunk, the more the longer chunks have been repeated. Returns that time.
+    fn pause(&mut self, now: Millis) -> Duration {
+        let waited = now.since(*self.repeating_since.get_or_insert(now));
+        self.begin_at = Some(now + (waited / 4).clamp(LEAST_PAUSE, MOST_PAUSE));
+        waited
+    }
+
+    pub fn handle_watermark(&mut self, answer: &[Rows]) -> Result<Lsn, Interruption> {
+        let row = only_row(answer)?;
+        let (server, lsn) = (row.text("server")?, row.parsed("lsn")?);
+        if self.chunk.as_mut().is_some_and(|chunk| !chunk.set_watermark(&server, lsn)) {
+            let why = "snapshot_server: the snapshot's session has reached another server than the \
+                       capture's; set target_session_attrs=primary in `connection`";
+            return Err(Interruption::Failed(why.to_owned()));
+        }
+        Ok(lsn)
+    }
+
+    /// All rows of the chunk have arrived and are appended.
+    fn finish_chunk(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        mut links: Links<'_>,
+    ) -> Result<(), Interruption> {
+        let chunk = self.chunk.take().filter(|_| !self.window.is_broken());
+        let chunk = chunk.ok_or(Interruption::Cut)?;
+        links.session.query(cx, Purpose::End, "COMMIT".to_owned());
+        links.entry.obstacle = None;
+        let took = chunk.reading_time(cx.now.mono);
+        let is_repeated = chunk.finish(links.entry.advance(), self.limit, &self.window);
+        if links.entry.cursor().is_done() {
+            return Err(Interruption::Finished);
+        }
+        if !self.has_reread {
+            let limit = match took {
+                _ if took < CHUNK_TIME / 4 => self.limit * 4,
+                _ if took < CHUNK_TIME => self.limit * 2,
+                _ if took > CHUNK_TIME * 2 => self.limit / 2,
+                _ => self.limit,
+            };
+            self.limit = limit.clamp(LEAST_ROWS, MOST_ROWS);
+        }
+        if is_repeated && links.entry.cursor().is_at_end {
+            self.pause(cx.now.mono);
+        } else {
+            self.repeating_since = None;
+            self.begin(cx, &mut links);
+        }
+        Ok(())
+    }
+
+    pub fn handle_timeout(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        mut links: Links<'_>,
+    ) -> Result<(), Interruption> {
+        let now = cx.now.mono;
+        if self.window.is_broken() {
+            return Err(Interruption::Cut);
+        }
+        if let Some(chunk) = &self.chunk {
+            cx.actions.extend(chunk.deadline(now)?.map(Action::Wake));
+        }
+        if self.begin_at.take_if(|at| *at <= now).is_some() {
+            if links.has_rival && links.entry.cursor().is_at_end && self.is_stuck(now) {
+                let why = "snapshot_busy_rows: rows with TOAST values change faster than they can \
+                           be read again; REPLICA IDENTITY FULL makes that unnecessary";
+                return Err(Interruption::Refused(why.to_owned()));
+            }
+            self.begin(cx, &mut links);
+        }
+        cx.actions.extend(self.begin_at.map(Action::Wake));
+        Ok(())
+    }
+
+    fn is_stuck(&self, now: Millis) -> bool {
+        self.repeating_since.is_some_and(|since| now.since(since) >= WRITER_PATIENCE)
+    }
+
+    /// The input of the chunk, once the stream has `reached` its watermark.
+    pub fn input(&self, reached: Lsn) -> Option<Input> {
+        self.chunk.as_ref().filter(|_| !self.window.is_broken())?.input(reached)
+    }
+
+    pub fn handle_credit(&mut self) -> Option<PgCommand> {
+        Some(self.chunk.as_mut()?.handle_credit())
+    }
+
+    /// Takes the result of a read.
+    pub fn handle_rows(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: PgEvent,
+        (encoder, entry): (&mut RowEncoder, &mut Entry),
+    ) -> Result<(), SourceError> {
+        let (Some(chunk), Some(table)) = (&mut self.chunk, &mut self.table) else { return Ok(()) };
+        chunk.handle_event(cx, event, (&mut table.rows, &self.window), (encoder, entry))
+    }
+
+    /// Appends rows that have arrived. Returns whether there were any.
+    pub fn append(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        encoder: &mut RowEncoder,
+        entry: &mut Entry,
+    ) -> Result<bool, SourceError> {
+        let (Some(chunk), Some(table)) = (&mut self.chunk, &mut self.table) else {
+            return Ok(false);
+        };
+        chunk.append(cx, (&mut table.rows, &self.window), (encoder, entry))
+    }
+}
