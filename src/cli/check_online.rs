@@ -19,6 +19,7 @@ mod rights;
 mod routed;
 mod selection;
 mod standbys;
+mod snapshots;
 mod survey;
 
 use std::collections::HashMap;

@@ -9,6 +9,7 @@ mod conn;
 mod copy;
 mod poll;
 mod server;
+mod snapshot_tools;
 #[path = "../support/mod.rs"]
 mod support;
 mod values;

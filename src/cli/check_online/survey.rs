@@ -129,7 +129,11 @@ impl Survey {
             survey.clusters.insert(key, answers.await);
         }
         for (key, database) in databases {
-            survey.databases.insert(key, database.await);
+            let mut database = database.await;
+            if let Some(source) = plan.routed.iter().find(|source| source.delivery.key == key) {
+                super::snapshots::ask(source, &mut database, resolver.clone()).await;
+            }
+            survey.databases.insert(key, database);
         }
         Ok(survey)
     }

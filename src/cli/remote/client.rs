@@ -182,7 +182,7 @@ impl Client {
                      {TOKEN_VARIABLE}"
                 )),
             },
-            (400 | 403 | 422, Ok(why)) => Error::usage(why.to_string()),
+            (400 | 403 | 413 | 422, Ok(why)) => Error::usage(why.to_string()),
             (409 | 500, Ok(why)) => Error::Other(Exit::Findings, why.to_string()),
             (504, Ok(_)) => Error::Other(
                 Exit::Findings,

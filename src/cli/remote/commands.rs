@@ -12,10 +12,10 @@ use super::client::Client;
 use super::model::{Report, Routed, Source, Text};
 use super::tables::span;
 use super::target::TargetArgs;
-use crate::admin::snapshot_request::{parse_condition, parse_table};
+use crate::admin::snapshot_request::parse_table;
 use crate::cli::confirm::confirm;
 use crate::cli::{Exit, report};
-use crate::config::TableName;
+use crate::config::{TableName, row_condition};
 use crate::pg_wire::Lsn;
 use crate::status::Status;
 
@@ -49,7 +49,7 @@ pub(in crate::cli) struct SnapshotArgs {
     #[arg(long, value_name = "TABLE", value_parser = parse_table)]
     table: TableName,
     /// Send only the rows that meet this SQL condition
-    #[arg(long = "where", value_name = "CONDITION", value_parser = parse_condition)]
+    #[arg(long = "where", value_name = "CONDITION", value_parser = row_condition)]
     condition: Option<String>,
     #[command(flatten)]
     target: TargetArgs,

@@ -5,6 +5,7 @@ mod outbox;
 mod page;
 mod places;
 mod reader;
+mod snapshot;
 
 use std::fs;
 use std::ops::Range;

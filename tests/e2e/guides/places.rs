@@ -16,7 +16,7 @@ const ADDRESS: &str = r"(?x) (?<lead> ://(?:[^/@\s]*@)? )? (?<address>
 const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w./-]*)"#;
 /// The calls of these programs that use no address outside the configuration.
 const CALL: &str = r"(?m)(?:^|[|;&(])\s*(?<program>tidegate|openssl) +(?<command>\S+)";
-const COMMANDS: [&str; 12] = [
+const COMMANDS: [&str; 13] = [
     "abandon-batch",
     "check",
     "cutover",
@@ -24,6 +24,7 @@ const COMMANDS: [&str; 12] = [
     "resume",
     "route",
     "run",
+    "snapshot",
     "state",
     "status",
     "verify",

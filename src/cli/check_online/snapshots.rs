@@ -1,0 +1,76 @@
+//! Asks whether the initial snapshot can read each captured table, with the snapshot's own queries.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::database::Database;
+use crate::config::{CapturePlan, Decoder, RoutedPlan, TableName, Tables};
+use crate::ingest::postgres_cdc::setup::{Finding, Level};
+use crate::ingest::postgres_cdc::snapshot::catalog;
+use crate::pg_wire::query::Rows;
+use crate::shard::driver::pg::link::PgLink;
+use crate::shard::driver::resolve::Resolver;
+use crate::shard::event::PgCommand;
+
+/// Adds to the findings of a database that has answered, if `source` has an initial snapshot.
+pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: Rc<Resolver>) {
+    let is_initial = source.capture_options().is_some_and(|it| it.has_initial_snapshot);
+    let (Some(plan), Database::Judged(findings), true) = (source.capture(), database, is_initial)
+    else {
+        return;
+    };
+    match PgLink::connect(plan.postgres.clone(), false, resolver).await {
+        Ok(mut link) => {
+            let outcome = judge_tables(plan, &mut link, findings).await;
+            findings.extend(outcome.err());
+            link.close().await;
+        }
+        Err(cause) => findings.push(unanswered(cause)),
+    }
+}
+
+/// Fails with a finding that concerns all tables.
+async fn judge_tables(
+    plan: &CapturePlan,
+    link: &mut PgLink,
+    findings: &mut Vec<Finding>,
+) -> Result<(), Finding> {
+    let version = link.server().version_num;
+    for (table, publication) in tables(plan, link).await? {
+        let answer = rows(link, catalog::describe_sql(&table, publication, version)).await?;
+        match catalog::judge(&table, &answer) {
+            Err(finding) if finding.code == "snapshot_standby" => return Err(finding),
+            // Set-up reports a table that is missing.
+            Err(finding) if finding.code != "snapshot_table" => findings.push(finding),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The captured tables, each with its publication unless a start has yet to publish it.
+async fn tables<'p>(
+    plan: &'p CapturePlan,
+    link: &mut PgLink,
+) -> Result<BTreeMap<TableName, Option<&'p str>>, Finding> {
+    let publication = (plan.decoder == Decoder::PgOutput).then_some(&*plan.publication);
+    let published = catalog::read_tables(&rows(link, catalog::tables_sql(publication)).await?)?;
+    let mut tables: BTreeMap<_, _> = published.into_iter().map(|it| (it.1, publication)).collect();
+    if let (true, Tables::List(listed)) = (tables.is_empty(), &plan.tables) {
+        // That list has no partitioned table, and `listed` no table of a pattern.
+        let all = catalog::read_tables(&rows(link, catalog::tables_sql(None)).await?)?;
+        let all = all.into_iter().map(|(_, table)| table).chain(listed.iter().cloned());
+        tables.extend(all.map(|table| (table, None)));
+    }
+    tables.retain(|table, _| plan.tables.includes(&table.schema, &table.name));
+    Ok(tables)
+}
+
+async fn rows(link: &mut PgLink, sql: String) -> Result<Vec<Rows>, Finding> {
+    let answer = super::database::answer(link, PgCommand::Query(sql)).await.map_err(unanswered)?;
+    answer.map_err(|error| Finding::of_error("asking about the tables of the snapshot", &error))
+}
+
+fn unanswered(why: impl ToString) -> Finding {
+    Finding::new(Level::Wait, "query_failed", why.to_string(), "", "check again")
+}

@@ -1,0 +1,65 @@
+//! What `tidegate check` says about a capture with `snapshot = "initial"`.
+
+use serde_json::Value;
+
+use super::*;
+use crate::support::Postgres;
+
+const TABLE: &str = "create table a (id int primary key)";
+
+fn keys(tables: &str) -> String {
+    format!("tables = {tables}\nsnapshot = \"initial\"\n{BOUND}")
+}
+
+#[test]
+fn check_names_each_table_that_cannot_be_read_and_its_statement_mends_it() {
+    let sql = format!(
+        "{TABLE}; create table keyless (id int); alter table keyless replica identity full; \
+         create table guarded (id int primary key); alter table guarded enable row level security"
+    );
+    let mut stage = Stage::new(&sql, &keys(r#"["a", "keyless", "guarded"]"#));
+    // The first start will create the publication.
+    expect(&stage, &["check"], 1, &["snapshot_key", "public.keyless"]);
+    restrict(&mut stage, "a, keyless, guarded");
+    stage.pg.sql("grant select on keyless, guarded to reader");
+    let (code, said) = tidegate(&stage, &["check", "--json"]);
+    let report: Value = serde_json::from_str(said.lines().next().expect("a line")).expect("JSON");
+    let findings = report["findings"].as_array().expect("findings");
+    assert_eq!((code, findings.len()), (1, 3), "{said}");
+    let expected = [("privilege", "public.a"), ("row_security", "guarded"), ("key", "keyless")];
+    for (finding, (code, table)) in findings.iter().zip(expected) {
+        let text = finding.to_string();
+        assert!(text.contains(&format!("snapshot_{code}")) && text.contains(table), "{text}");
+        let statement = text.split('`').nth(1).expect("a statement");
+        stage.pg.sql(&statement.replace("\\\"", "\"").replace("<columns>", "id"));
+    }
+    expect(&stage, &["check"], 0, &[]);
+}
+
+#[test]
+fn check_refuses_a_standby() {
+    let (mut stage, standby) = (Stage::new(TABLE, &keys(r#"["a"]"#)), Postgres::start());
+    standby.follow(&stage.pg);
+    stage.connection = standby.url();
+    expect(&stage, &["check"], 1, &["snapshot_standby", "cannot write the watermarks"]);
+}
+
+#[test]
+fn check_warns_if_rows_of_one_key_may_reach_different_partitions() {
+    let mut stage = Stage::new(TABLE, &keys(r#"["a"]"#));
+    stage.pair.down.create_topic(&stage.topic("rows"), 2);
+    let plain = stage.source.clone();
+    let mut warnings = |keys: &str| {
+        stage.source = format!("{plain}{keys}");
+        [&["check", "--offline"][..], &["check"]].map(|arguments| {
+            let (code, said) = tidegate(&stage, arguments);
+            assert_eq!(code, 0, "{said}");
+            said.matches("snapshot_unordered").count()
+        })
+    };
+    let four = "routing.topic_defaults.partitions_count = 4\n";
+    assert_eq!(warnings(""), [0, 1], "the topic exists with two partitions");
+    assert_eq!(warnings(four), [1, 1]);
+    assert_eq!(warnings(&format!("{four}routing.partition_by = \"identity\"")), [0, 0]);
+    assert_eq!(warnings(&format!("{four}routing.partition_key_column = \"id\"")), [0, 0]);
+}
