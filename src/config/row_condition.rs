@@ -2,7 +2,8 @@
 
 use super::sources::postgres_poll::custom_query::lexemes;
 
-const MAX_BYTES: usize = 4096;
+/// With its quotes escaped, a condition still fits the body of an admin request.
+const MAX_BYTES: usize = 1024;
 
 /// The condition without its comments, if it cannot leave the parentheses that it is put into.
 pub(crate) fn row_condition(text: &str) -> Result<String, String> {

@@ -159,7 +159,11 @@ pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Findin
             "snapshot_key",
             format!("{table} has no key in whose order a snapshot can read it"),
             "a primary key that is not deferrable, or a replica identity index",
-            "add a primary key, or a unique index with REPLICA IDENTITY USING INDEX",
+            format!(
+                "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
+                 (<columns>);`; or give it a unique index and REPLICA IDENTITY USING INDEX",
+                fixes::quoted(table)
+            ),
         ));
     }
     key.sort_by_key(|(place, _)| *place);

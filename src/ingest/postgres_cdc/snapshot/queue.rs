@@ -216,9 +216,14 @@ impl Queue {
         self.is_initial || self.has_work()
     }
 
+    /// Whether a captured table may be due for its initial snapshot and have no entry yet.
+    pub fn awaits_tables(&self) -> bool {
+        self.is_initial && !self.is_listed
+    }
+
     /// Whether rows remain to be read, or may.
     pub fn has_work(&self) -> bool {
-        self.is_initial && !self.is_listed && self.done.is_empty() || !self.entries.is_empty()
+        self.awaits_tables() && self.done.is_empty() || !self.entries.is_empty()
     }
 
     /// Queues an operator's request, which replaces an earlier snapshot of the table.

@@ -66,6 +66,15 @@ fn request(queue: &mut Queue, name: &str, condition: Option<&str>) -> Result<(),
 }
 
 #[test]
+fn initial_snapshots_are_unknown_until_the_tables_are_listed() {
+    let queue = |is_initial| Queue::new(Snapshots::default(), is_initial, |_, _| true);
+    let mut initial = queue(true);
+    assert!(initial.awaits_tables() && !queue(false).awaits_tables());
+    initial.follow(&[]);
+    assert!(!initial.awaits_tables());
+}
+
+#[test]
 fn only_a_change_that_the_snapshot_does_not_see_removes_a_row() {
     // The ids wrap around between the running transaction and xmax.
     let mut window = window("4294967290:4294967298:4294967293");

@@ -577,7 +577,8 @@ impl Source for PostgresCdc {
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
-        self.inner.sessions.wal_end_as_of
+        // Otherwise a capture could appear caught up before its snapshots appear in status.
+        self.inner.sessions.wal_end_as_of.filter(|_| !self.inner.snapshots.queue.awaits_tables())
     }
 
     fn status(&self, now: Millis) -> SourceStatus {
