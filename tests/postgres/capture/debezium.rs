@@ -132,3 +132,21 @@ fn route_explain_shows_the_event_without_its_stripped_and_excluded_columns() {
     let shown: Value = serde_json::from_str(shown["payload"].as_str().expect(&out)).expect(&out);
     assert_eq!(shown, sent);
 }
+
+#[test]
+fn a_snapshot_keeps_the_precision_of_columns_and_lets_messages_pass() {
+    let stage = stage(
+        "create table t (id int primary key, at timestamp(3)); \
+         insert into t select n, '1970-01-01 00:00:01' from generate_series(1, 2000) n",
+        &format!("{BOUND}snapshot = \"initial\"\nmessage_prefixes = [\"audit\"]"),
+    );
+    let mut daemon = stage.streaming();
+    stage.pg.sql("select pg_logical_emit_message(n > 1, 'audit', '') from generate_series(1, 2) n");
+    let got = stage.wait_for(&mut daemon, "all", 2_002);
+    let (rows, messages): (Vec<_>, Vec<_>) = got.iter().partition(|it| it.payload["op"] == "r");
+    assert_eq!((rows.len(), messages.len()), (2_000, 2));
+    let Got { payload, .. } = rows[0];
+    assert_eq!(payload["after"], json!({"id": 1, "at": 1_000}));
+    assert_eq!(payload["source"]["snapshot"], "incremental");
+    daemon.stop();
+}

@@ -30,6 +30,8 @@ pub(crate) struct Layout {
 pub(crate) struct LayoutColumn {
     pub name: String,
     pub type_oid: u32,
+    /// The length or precision of the type, or -1.
+    pub modifier: i32,
     /// The schema and name that a Type message gives for a type that is not builtin.
     pub type_name: Option<(String, String)>,
 }
@@ -95,6 +97,7 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
          pg_catalog.has_table_privilege(c.oid, 'SELECT') AS may_select, \
          pg_catalog.row_security_active(c.oid) AS has_policy, \
          a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
+         a.atttypmod AS modifier, \
          t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          LEFT JOIN p ON true LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
@@ -152,7 +155,8 @@ pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Findin
         }
         let type_name = row.value("type_schema").zip(row.value("type_name"));
         let type_name = type_name.map(|(schema, name)| (schema.to_owned(), name.to_owned()));
-        columns.extend(is_sent.then_some(LayoutColumn { name, type_oid, type_name }));
+        let modifier = row.optional("modifier")?.unwrap_or(-1);
+        columns.extend(is_sent.then_some(LayoutColumn { name, type_oid, modifier, type_name }));
     }
     if key.is_empty() {
         return Err(Finding::refusal(

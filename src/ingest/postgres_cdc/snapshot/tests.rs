@@ -34,7 +34,12 @@ fn table(name: &str) -> TableName {
 
 /// Table `t` with these key columns, each with the schema of its operators, and a column `v`.
 fn layout(key: &[(&str, &str)]) -> Layout {
-    let column = |name: &str| LayoutColumn { name: name.into(), type_oid: 25, type_name: None };
+    let column = |name: &str| LayoutColumn {
+        name: name.into(),
+        type_oid: 25,
+        modifier: -1,
+        type_name: None,
+    };
     let key_column = |(name, schema): &(&str, &str)| KeyColumn {
         name: (*name).into(),
         type_oid: 25,

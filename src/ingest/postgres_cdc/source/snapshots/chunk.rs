@@ -56,6 +56,7 @@ impl RowBuilder {
             key: place.is_some() && *identity != b'n',
         });
         relations.define(*oid, &table.schema, &table.name, *identity, drafts)?;
+        relations.set_modifiers(*oid, columns.iter().map(|column| column.modifier));
         let mut relation = relations.get(*oid).expect("the relation was just defined").clone();
         // The stream counts its versions up from 1.
         relation.version = u32::MAX - number;
