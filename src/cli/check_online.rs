@@ -18,8 +18,8 @@ mod poller;
 mod rights;
 mod routed;
 mod selection;
-mod standbys;
 mod snapshots;
+mod standbys;
 mod survey;
 
 use std::collections::HashMap;
@@ -35,6 +35,7 @@ use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::postgres_cdc::membership::Membership;
+use crate::ingest::postgres_cdc::schemas::Roster;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::inspect::{FoundFile, newest_feeds};
@@ -52,6 +53,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     let captures = plan.routed.iter().filter(|source| source.capture().is_some());
     let captures = captures.map(|plan| {
         let mut saved = saved_slot(plan, files);
+        saved.iter_mut().for_each(|it| drop(Roster::take(&mut it.tables)));
         let publication = plan.capture().map(|it| &it.publication);
         let members = saved.as_mut().map(|it| (Membership::take(&mut it.tables), &it.publication));
         let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);

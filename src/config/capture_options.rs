@@ -11,10 +11,8 @@ pub(super) const KEYS: &[&str] = &["snapshot", "failover", "message_prefixes"];
 pub(crate) struct CaptureOptions {
     /// `snapshot = "initial"`: send the existing rows of each captured table once.
     pub has_initial_snapshot: bool,
-
     /// Create the slot as a failover slot, which standbys copy.
     pub failover: bool,
-
     /// The prefixes of the logical messages to deliver.
     pub message_prefixes: Vec<String>,
 }
@@ -32,9 +30,7 @@ impl CaptureOptions {
 pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
     CaptureOptions {
         has_initial_snapshot: policy(section, "snapshot", &[("never", false), ("initial", true)]),
-
         failover: section.boolean_or("failover", false),
-
         message_prefixes: super::routing::prefixes::read(section),
     }
 }

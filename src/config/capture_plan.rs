@@ -109,7 +109,7 @@ impl SourceMode {
 pub enum Tables {
     /// `"*"`: all tables of a publication that the operator manages.
     All,
-    /// The listed tables, in the order of the file.
+    /// The listed tables, in the order of the file. An entry named `*` stands for its schema.
     List(Vec<TableName>),
 }
 
@@ -118,8 +118,24 @@ impl Tables {
     pub fn includes(&self, schema: &str, name: &str) -> bool {
         match self {
             Tables::All => true,
-            Tables::List(tables) => tables.iter().any(|table| table.is(schema, name)),
+            Tables::List(tables) => tables.iter().any(|table| table.covers(schema, name)),
         }
+    }
+
+    /// The schemas that are selected as a whole.
+    pub(crate) fn schemas(&self) -> impl Iterator<Item = &str> {
+        let entries = if let Tables::List(entries) = self { entries.as_slice() } else { &[] };
+        entries.iter().filter(|entry| entry.is_schema()).map(|entry| entry.schema.as_str())
+    }
+
+    /// Whether this schema is selected as a whole.
+    pub(crate) fn has_schema(&self, schema: &str) -> bool {
+        self.schemas().any(|it| it == schema)
+    }
+
+    /// Whether the configuration selects this table, and not by its schema.
+    pub(crate) fn lists(&self, schema: &str, name: &str) -> bool {
+        self.includes(schema, name) && !self.has_schema(schema)
     }
 }
 
@@ -133,6 +149,21 @@ pub struct TableName {
 }
 
 impl TableName {
+    /// The entry `schema.*` of `tables`. No configuration can name a table that is called `*`.
+    pub(crate) fn of_schema(schema: &str) -> TableName {
+        TableName { schema: schema.to_owned(), name: "*".to_owned() }
+    }
+
+    /// Whether this entry of `tables` stands for every table of its schema.
+    pub(crate) fn is_schema(&self) -> bool {
+        self.name == "*"
+    }
+
+    /// Whether this entry of `tables` selects the given table.
+    pub(crate) fn covers(&self, schema: &str, name: &str) -> bool {
+        self.schema == schema && (self.name == name || self.is_schema())
+    }
+
     /// Whether this is the given table.
     pub fn is(&self, schema: &str, name: &str) -> bool {
         self.schema == schema && self.name == name

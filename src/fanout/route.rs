@@ -244,6 +244,11 @@ impl Router {
         }
     }
 
+    /// Lets the tables of this schema lose their routing columns.
+    pub(crate) fn forget(&mut self, schema: &str) {
+        self.seen.retain(|table, _| table.0 != schema);
+    }
+
     /// Every table seen that had a column that the plan routes by, with those columns.
     pub fn routed(&self) -> impl Iterator<Item = (&(String, String), Vec<String>)> {
         let RoutingPlan { topic_column, stream_column, partition_key_column, .. } =
@@ -296,12 +301,9 @@ impl Router {
         };
         let by_table = routing.by_table.iter().find(|(table, _)| table.is(schema, name));
         let fixed = by_table.map(|(_, to)| to).or(routing.bound.as_ref());
-        let stripped = [
-            find("topic_column", &routing.topic_column),
-            find("stream_column", &routing.stream_column),
-        ];
+        let topic = find("topic_column", &routing.topic_column);
+        let stream = find("stream_column", &routing.stream_column);
         let key_column = find("partition_key_column", &routing.partition_key_column);
-        let [topic, stream] = stripped;
         // A table with a fixed destination ignores the topic and stream columns. One in by_table
         // may also lose its key column.
         let (topic, stream) = match fixed {

@@ -43,7 +43,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let SourceTable { key, section, .. } = *table;
     let postgres = read_connection(section);
     let names = read_names(key, section);
-    let tables = read_tables(section);
+    let tables = read_tables(section, table.allows_transforms);
     let (envelope, dialect) = read_envelope(table, true).unzip();
     let dialect = dialect.unwrap_or_default();
     let operations = read_operations(section, dialect != Dialect::Own);
@@ -228,7 +228,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     Some((slot, publication))
 }
 
-fn read_tables(section: &Section<'_>) -> Option<Tables> {
+fn read_tables(section: &Section<'_>, allows_schemas: bool) -> Option<Tables> {
     let list = section.value("tables").map(|value| value.get_ref().as_array());
     let is_empty = list.is_none_or(|list| list.is_some_and(|list| list.is_empty()));
     if is_empty && prefixes::is_listed(section) {
@@ -245,7 +245,8 @@ fn read_tables(section: &Section<'_>) -> Option<Tables> {
         section.fail("tables", words(seen, expected, TABLES_EXAMPLE));
         return None;
     }
-    read_table_list(section, expected, TABLES_EXAMPLE).map(Tables::List)
+    let parse = if allows_schemas { parse_entry } else { parse_table };
+    read_table_list(section, expected, TABLES_EXAMPLE, parse).map(Tables::List)
 }
 
 /// `tables` as a list of distinct names.
@@ -253,6 +254,7 @@ pub(super) fn read_table_list(
     section: &Section<'_>,
     expected: &str,
     example: &str,
+    parse: fn(&Text) -> Result<TableName, Words>,
 ) -> Option<Vec<TableName>> {
     let texts = section.texts("tables", example)?;
     if texts.is_empty() {
@@ -262,16 +264,21 @@ pub(super) fn read_table_list(
     let mut tables: Vec<TableName> = Vec::new();
     let mut good = true;
     for (at, text) in &texts {
-        let said = match parse_table(text) {
-            Ok(table) if !tables.contains(&table) => {
-                tables.push(table);
-                continue;
+        let said = match parse(text) {
+            Ok(table) => {
+                let overlaps = |it: &&TableName| {
+                    it.covers(&table.schema, &table.name) || table.covers(&it.schema, &it.name)
+                };
+                let seen = match tables.iter().find(overlaps) {
+                    Some(other) if *other == table => format!("{table} is listed twice"),
+                    Some(other) => format!("{other} and {table} overlap"),
+                    None => {
+                        tables.push(table);
+                        continue;
+                    }
+                };
+                words(seen, "each table once", "remove one of the two")
             }
-            Ok(table) => words(
-                format!("{table} is listed twice"),
-                "each table once",
-                "remove one of the two",
-            ),
             Err(said) => said,
         };
         section.fail_at(*at, "tables", said);
@@ -284,10 +291,24 @@ pub(super) fn read_numeric_as_string(section: &Section<'_>) -> bool {
     policy(section, "numeric_as", &[("number", false), ("string", true)])
 }
 
+/// Parses a table name, or `schema.*`.
+fn parse_entry(text: &Text) -> Result<TableName, Words> {
+    let entry = TableName::parse(&text.value).ok().filter(|_| text.value.ends_with(".*"));
+    match entry.filter(|entry| entry.is_schema() && !entry.schema.contains('*')) {
+        Some(entry) if entry.schema.starts_with("pg_") || entry.schema == "information_schema" => {
+            let seen = format!("{:?} is a system schema", short(&text.shown));
+            Err(words(seen, "a schema whose changes Postgres decodes", "remove it"))
+        }
+        Some(entry) => Ok(entry),
+        None => parse_table(text),
+    }
+}
+
 /// Parses a table name.
 pub fn parse_table(text: &Text) -> Result<TableName, Words> {
     let advice = if text.value.contains('*') {
-        "list the tables one by one, or write tables = \"*\" and make the publication by hand"
+        "list the tables one by one; the only pattern is \"schema.*\", in the tables of a source \
+         with kind = \"postgres_cdc\""
     } else {
         "write schema.table; double quotes around a part that has a dot in it"
     };

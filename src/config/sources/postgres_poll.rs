@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use self::custom_query::Token;
 use super::postgres_cdc::{
-    column, read_connection, read_envelope, read_numeric_as_string, read_table_list,
+    column, parse_table, read_connection, read_envelope, read_numeric_as_string, read_table_list,
 };
 use super::{SourcePlan, SourceTable, delivery};
 use crate::config::column_rules::ColumnRules;
@@ -141,7 +141,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
 fn read_tables(section: &Section<'_>) -> Option<Vec<TableName>> {
     let expected = &format!("1 to {MAX_POLLED_TABLES} tables to poll, as \"schema.table\"");
     section.require("tables", expected, TABLES_EXAMPLE)?;
-    let tables = read_table_list(section, expected, TABLES_EXAMPLE)?;
+    let tables = read_table_list(section, expected, TABLES_EXAMPLE, parse_table)?;
     if tables.len() > MAX_POLLED_TABLES {
         let seen = format!("{} tables", tables.len());
         section.fail("tables", words(seen, expected, "divide them among several sources"));

@@ -123,6 +123,11 @@ impl Producer {
         self.router.remember(tables);
     }
 
+    /// See [`Router::forget`].
+    pub(crate) fn forget(&mut self, schema: &str) {
+        self.router.forget(schema);
+    }
+
     /// Routes a row. The caller then adds it, unless it is dropped.
     pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
         self.router.route(&mut self.table, bound, row)

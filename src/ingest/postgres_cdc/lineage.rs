@@ -4,9 +4,13 @@
 //! change. So a table that was once captured is tracked under any name. Its rows are delivered if
 //! it later has a configured name again. Otherwise they stop the capture until an operator accepts
 //! the loss.
+//!
+//! A table that is captured by its schema may leave it. Set-up then releases the table, which stops
+//! nothing.
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
+use super::schemas::{MAX_TABLES, Survey};
 use super::test_decoding::TableFact;
 use crate::batch::{Custody, KnownTable};
 use crate::config::{TableName, Tables};
@@ -69,7 +73,7 @@ impl Claims {
 
 /// Records that a table has a configured name.
 pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
-    let Tables::List(listed) = tables else { return };
+    let Some(capacity) = capacity(tables) else { return };
     let mut is_new = true;
     for table in known.iter_mut().filter(|table| table.oid == met.oid) {
         met.since = met.since.min(table.since);
@@ -80,22 +84,45 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
         return;
     }
     known.push(met);
-    if known.len() > listed.len() + MAX_FORMER {
+    if known.len() > capacity {
         let has_heir = |at: &usize| {
             let KnownTable { schema, name, .. } = &known[*at];
             known[at + 1..].iter().any(|later| later.schema == *schema && later.name == *name)
         };
-        let oldest = (0..known.len()).find(has_heir).unwrap_or(0);
+        let earlier = &known[..known.len() - 1];
+        let unlisted = earlier.iter().position(|table| tables.has_schema(&table.schema));
+        let oldest = unlisted.or_else(|| (0..known.len()).find(has_heir)).unwrap_or(0);
         known.remove(oldest);
     }
 }
 
+/// The most tables that are remembered; `None` if none are.
+fn capacity(tables: &Tables) -> Option<usize> {
+    let Tables::List(listed) = tables else { return None };
+    Some(listed.len() + MAX_FORMER + tables.schemas().next().map_or(0, |_| MAX_TABLES))
+}
+
+/// The OIDs of the tables that were captured by their schema.
+pub(crate) fn by_schema(known: &[KnownTable], tables: &Tables) -> impl Iterator<Item = u32> {
+    known.iter().filter(|table| tables.has_schema(&table.schema)).map(|table| table.oid)
+}
+
+/// Forgets the tables that were captured by their schema and are dropped.
+pub(crate) fn forget_dropped(known: &mut Vec<KnownTable>, tables: &Tables, survey: &Survey) {
+    let existing: HashSet<u32> = survey.tables.iter().map(|table| table.oid).collect();
+    known.retain(|KnownTable { oid, schema, since, .. }| {
+        existing.contains(oid) || *since >= survey.wal_end.0 || !tables.has_schema(schema)
+    });
+}
+
 /// Updates `known` with the tables that set-up found, for a stream that starts at `position`.
 pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact], position: Lsn) {
-    if *tables == Tables::All {
-        return known.clear();
-    }
+    let Some(capacity) = capacity(tables) else { return known.clear() };
     for TableFact { oid, schema, name, as_of, .. } in facts {
+        // The tables of a large schema must not evict those that have had rows.
+        if known.len() >= capacity && tables.has_schema(schema) {
+            continue;
+        }
         let (schema, name, custody) = (schema.clone(), name.clone(), Custody::Captured);
         meet(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
     }
@@ -108,6 +135,7 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
             (Some(_), Custody::Succeeded(at)) => return position.0 < at,
             (Some(now), _) => Custody::Succeeded(now.as_of.0),
             (None, Custody::Succeeded(_)) => return false,
+            (None, _) if tables.has_schema(&table.schema) => Custody::Released,
             // Removing a name from the configuration also forgets its tables.
             (None, _) => return tables.includes(&table.schema, &table.name),
         };

@@ -214,6 +214,19 @@ fn names<'a>(scopes: impl Iterator<Item = &'a Scope>) -> String {
     if named.is_empty() { Scope::default().text() } else { named.join(", ") }
 }
 
+/// Whether the capture depends on a member of this kind.
+fn matters(what: &str, scope: &Scope, tables: &Tables) -> bool {
+    match (what, tables) {
+        ("table", _) => tables.lists(&scope.schema, &scope.name),
+        // The partitions of a root may be configured in its place.
+        ("root", _) => !tables.has_schema(&scope.schema),
+        ("schema", Tables::List(entries)) if tables.schemas().next().is_some() => {
+            entries.iter().any(|entry| entry.schema == scope.schema)
+        }
+        _ => true,
+    }
+}
+
 impl Catalog {
     fn read(answer: &[Rows], tables: &Tables) -> Result<Catalog, Finding> {
         let mut catalog = Catalog { is_empty: true, ..Catalog::default() };
@@ -227,8 +240,7 @@ impl Catalog {
                 "exists" => drop(catalog.existing.insert(scope)),
                 _ => {
                     catalog.is_empty = false;
-                    // The partitions of a root may be configured in its place.
-                    if what != "table" || tables.includes(&scope.schema, &scope.name) {
+                    if matters(&what, &scope, tables) {
                         let is_complete = row.value("is_complete") == Some("t");
                         catalog.members.push((row.parsed("id")?, scope, is_complete));
                     } else {

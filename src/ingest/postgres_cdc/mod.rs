@@ -28,6 +28,7 @@ pub(crate) mod naming;
 pub mod position;
 pub mod relation;
 pub mod row;
+pub(crate) mod schemas;
 pub mod setup;
 pub(crate) mod snapshot;
 pub(crate) mod source;

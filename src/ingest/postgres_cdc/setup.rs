@@ -32,8 +32,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::columns::guard::TableColumns;
+use super::lineage;
 use super::position::{Timelines, config_hash};
 use super::relation::Domain;
+use super::schemas::{Selection, Survey};
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, Tables};
 use crate::pg_wire::query::Rows;
@@ -50,6 +52,7 @@ use sql::Which;
 
 pub(super) use facts::read_all;
 pub use finding::{Finding, Level, Refusal};
+pub(super) use judge::few;
 pub(crate) use moves::RowMoves;
 pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
@@ -73,6 +76,7 @@ pub struct Setup {
     slot: Option<Slot>,
     publications: Vec<Publication>,
     published: Vec<Published>,
+    survey: Survey,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
@@ -91,6 +95,7 @@ enum State {
     Slot,
     Publications,
     Published,
+    Schemas,
     Tables,
     Columns,
     CreatePublication,
@@ -120,6 +125,7 @@ impl Setup {
             slot: None,
             publications: Vec::new(),
             published: Vec::new(),
+            survey: Survey::default(),
             tables: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
@@ -217,6 +223,7 @@ impl Setup {
             State::Slot => self.on_slot(&rows),
             State::Publications => self.on_publications(&rows),
             State::Published => self.on_published(&rows),
+            State::Schemas => self.on_schemas(&rows),
             State::Tables => self.on_tables(&rows),
             State::Columns => self.on_columns(&rows),
             State::CreatePublication => self.slot_step(),
@@ -336,8 +343,8 @@ impl Setup {
     }
 
     fn identities(&self) -> judge::Identities<'_> {
-        let Setup { tables, columns, publications, published, options, .. } = self;
-        judge::Identities { tables, columns, publications, published, options }
+        let Setup { tables, columns, publications, published, survey, options, .. } = self;
+        judge::Identities { tables, columns, publications, published, survey, options }
     }
 
     fn on_published(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
@@ -347,6 +354,24 @@ impl Setup {
 
     fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.tables = Table::read(rows)?;
+        if self.has_schemas() { Ok(self.ask(State::Schemas)) } else { self.judge_tables() }
+    }
+
+    fn has_schemas(&self) -> bool {
+        self.options.tables.schemas().next().is_some()
+    }
+
+    fn selection(&self) -> Selection<'_> {
+        let SetupOptions { tables, decoder, publication, .. } = &self.options;
+        Selection { tables, decoder: *decoder, publication }
+    }
+
+    fn on_schemas(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+        self.survey = self.selection().read(rows)?.unwrap_or_default();
+        self.judge_tables()
+    }
+
+    fn judge_tables(&mut self) -> Result<Step, Finding> {
         let Some(server) = &self.server else { return Ok(self.ask(State::Server)) };
         let found = judge::catalog(self.identities(), server, self.slot.as_ref());
         self.note(found)?;
@@ -494,6 +519,7 @@ impl Setup {
         let options = &self.options;
         let publications = [options.publication.clone()];
         let which = match (&options.tables, options.decoder) {
+            (Tables::List(tables), by) if self.has_schemas() => Which::Schemas(tables, by),
             (Tables::List(tables), _) => Which::Named(tables),
             (Tables::All, Decoder::PgOutput) => Which::Published(&publications),
             (Tables::All, Decoder::TestDecoding) => Which::Every,
@@ -506,6 +532,10 @@ impl Setup {
             State::Slot => sql::slot(&options.slot, version),
             State::Publications => sql::publications(&publications),
             State::Published => sql::published(&publications, version),
+            State::Schemas => {
+                let known = lineage::by_schema(&options.known, &options.tables);
+                self.selection().sql(known).unwrap_or_default()
+            }
             State::Tables => sql::tables(which),
             State::Columns => self.column_check.sql(which),
             State::CreatePublication => {
@@ -531,7 +561,7 @@ impl Setup {
             State::History => "TIMELINE_HISTORY",
             State::Slot => "asking about the slot",
             State::Publications | State::Published => "asking about the publication",
-            State::Tables | State::Columns => "asking about the tables",
+            State::Schemas | State::Tables | State::Columns => "asking about the tables",
             State::CreatePublication => "making the publication",
             State::CreateSlot => "making the slot",
             State::EnableFailover => "making the slot a failover slot",

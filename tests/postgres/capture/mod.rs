@@ -20,6 +20,7 @@ mod publications;
 mod renames;
 mod routing;
 mod rows;
+mod schemas;
 mod second;
 mod servers;
 mod sessions;

@@ -12,7 +12,7 @@ fn every_table(members: &str) -> Stage {
 
 /// Waits for the only gap record, and expects that it covers this LSN.
 #[track_caller]
-fn has_gap_at(stage: &Stage, daemon: &mut Daemon, lsn: u64) {
+pub(super) fn has_gap_at(stage: &Stage, daemon: &mut Daemon, lsn: u64) {
     stage.shows(daemon, "shop", "a gap", |source| source["capture"]["gaps"] == 1);
     let gap = gap(daemon);
     let end =
@@ -24,7 +24,7 @@ fn has_gap_at(stage: &Stage, daemon: &mut Daemon, lsn: u64) {
 }
 
 /// Makes the source query the catalog before its interval has passed.
-fn end_query_session(stage: &Stage) {
+pub(super) fn end_query_session(stage: &Stage) {
     stage.pg.sql(
         "select pg_terminate_backend(pid) from pg_stat_activity \
          where application_name = 'tidegate' and backend_type = 'client backend'",

@@ -2,6 +2,7 @@
 
 mod columns;
 mod identity;
+mod schemas;
 
 use std::time::Duration;
 
@@ -211,6 +212,7 @@ pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
 pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) -> Vec<Finding> {
     let Identities { published, options, .. } = catalog;
     let mut found = tables(catalog.tables, !catalog.publications.is_empty(), options);
+    found.extend(schemas::missing(catalog));
     if catalog.lacks_publication() {
         // Only a complete list of tables can be checked and published.
         if found.is_empty() {
@@ -226,6 +228,7 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
     if options.check {
         found.extend(super::names::disputes(catalog.tables, options));
     }
+    found.extend(schemas::contents(catalog, server));
     found.extend(row_keys(catalog.tables, options));
     found.extend(narrowed(published, options));
     found.extend(children(catalog.tables));
@@ -237,7 +240,7 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
 pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
     let mut findings = Vec::new();
-    for name in wanted {
+    for name in wanted.iter().filter(|entry| !entry.is_schema()) {
         let Some(table) = tables.iter().find(|table| table.is_root && table.table == *name) else {
             findings.push(super::names::missing(name, tables, is_published, options));
             continue;
@@ -468,7 +471,9 @@ fn membership(
         }
         findings.push(unpublished(name, &options.publication));
     }
-    let others = published.iter().filter(|it| !wanted.contains(&it.table));
+    let others = published
+        .iter()
+        .filter(|it| !wanted.iter().any(|entry| entry.covers(&it.table.schema, &it.table.name)));
     let others: Vec<String> = others.map(|it| it.table.to_string()).collect();
     if !others.is_empty() && !found.iter().any(|publication| publication.all_tables) {
         findings.push(Finding::new(
@@ -505,7 +510,8 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
     };
     let via_root = via_root(tables);
     let sql = sql::create_publication(&options.publication, wanted, options.operations, via_root);
-    if server.standby {
+    let of_schemas = schemas::creation(catalog, server, &sql);
+    if server.standby && of_schemas.is_none() {
         return vec![Finding::refusal(
             "publication_missing",
             format!("{} does not exist, and the server is a standby", names(options)),
@@ -522,7 +528,9 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
         .filter(|table| table.is_root && !table.owned)
         .map(|table| table.table.to_string())
         .collect();
-    if !server.may_create || !foreign.is_empty() {
+    if of_schemas.is_some() {
+        findings.extend(of_schemas);
+    } else if !server.may_create || !foreign.is_empty() {
         let missing = if server.may_create {
             format!("does not own {}", few(&foreign))
         } else {
@@ -569,7 +577,7 @@ fn names(options: &SetupOptions) -> String {
 }
 
 /// The first few of a list that may be long.
-pub(super) fn few(list: &[String]) -> String {
+pub fn few(list: &[String]) -> String {
     const SHOWN: usize = 10;
     match list.split_at_checked(SHOWN) {
         Some((shown, more @ [_, ..])) => format!("{} and {} more", shown.join(", "), more.len()),

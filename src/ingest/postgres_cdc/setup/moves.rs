@@ -53,7 +53,12 @@ impl RowMoves {
             let lacking = needed.filter(|column| !column.key);
             let lacking: Vec<String> = lacking.map(|column| column.name.clone()).collect();
             if self.deletes_old() && !lacking.is_empty() {
-                findings.extend(refusal(catalog, table, &lacking));
+                // A table that was created in a captured schema must not stop the others.
+                let is_running = options.saved.is_some() && !options.check;
+                let goes_on = is_running && options.tables.has_schema(&table.schema);
+                let level = if goes_on { Level::Warning } else { Level::Refusal };
+                findings
+                    .extend(refusal(catalog, table, &lacking).map(|it| Finding { level, ..it }));
             }
         }
         // An outbox that followed this note would send each event again when its row is deleted.

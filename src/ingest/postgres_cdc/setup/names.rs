@@ -41,8 +41,10 @@ impl Names<'_> {
     /// The query for the tables of `known` that are still captured; `None` if there are none.
     pub fn sql(&self, known: &[KnownTable]) -> Option<String> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
-        let is_owed =
-            |table: &&KnownTable| matches!(table.custody, Custody::Captured | Custody::Disputed);
+        let is_owed = |table: &&KnownTable| {
+            matches!(table.custody, Custody::Captured | Custody::Disputed)
+                && !self.tables.has_schema(&table.schema)
+        };
         let owed: Vec<&KnownTable> = known.iter().filter(is_owed).collect();
         (!owed.is_empty()).then(|| sql::names(&owed, publication))
     }
@@ -146,7 +148,7 @@ pub(super) fn missing(
 pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
     let is_open = |known: &&KnownTable| {
         known.custody == Custody::Disputed
-            && options.tables.includes(&known.schema, &known.name)
+            && options.tables.lists(&known.schema, &known.name)
             && tables.iter().all(|table| table.oid != known.oid)
     };
     let finding = |KnownTable { oid, schema, name, .. }: &KnownTable| {

@@ -7,7 +7,8 @@ use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
 use super::fixes::quoted;
 use crate::batch::KnownTable;
-use crate::config::{Operations, TableName};
+use crate::config::{Decoder, Operations, TableName};
+use crate::ingest::postgres_cdc::schemas::selects;
 use crate::pg_wire::money;
 use crate::pg_wire::query::quote_literal;
 use crate::status::advice::sql_name;
@@ -119,6 +120,8 @@ pub fn published(names: &[String], version: u32) -> String {
 pub enum Which<'a> {
     /// The named tables.
     Named(&'a [TableName]),
+    /// The named tables, and those of the named schemas whose names this decoder sends.
+    Schemas(&'a [TableName], Decoder),
     /// The tables of these publications.
     Published(&'a [String]),
     /// All tables outside the system schemas.
@@ -138,6 +141,25 @@ impl Which<'_> {
                     let _ = write!(list, "{comma}({schema}, {name})");
                 }
                 format!("(n.nspname, c.relname) IN ({list})")
+            }
+            Which::Schemas(entries, decoder) => {
+                let named: Vec<_> = entries.iter().filter(|it| !it.is_schema()).cloned().collect();
+                let is_named = match named.is_empty() {
+                    true => "false".to_owned(),
+                    false => Which::Named(&named).condition(),
+                };
+                let is_sent = match decoder {
+                    Decoder::TestDecoding => "c.relkind = 'r'".to_owned(),
+                    Decoder::PgOutput => format!(
+                        "c.relkind IN ('r', 'p') AND NOT (c.relispartition AND EXISTS (SELECT \
+                         FROM pg_catalog.pg_partition_ancestors(c.oid) u \
+                         JOIN pg_catalog.pg_class uc ON uc.oid = u.relid AND uc.oid <> c.oid \
+                         JOIN pg_catalog.pg_namespace un ON un.oid = uc.relnamespace WHERE {}))",
+                        selects(entries, "un", "uc")
+                    ),
+                };
+                let is_selected = selects(entries, "n", "c");
+                format!("({is_named} OR {is_selected} AND c.relpersistence = 'p' AND {is_sent})")
             }
             Which::Published(names) => format!(
                 "(n.nspname, c.relname) IN (SELECT schemaname, tablename FROM \
@@ -235,7 +257,21 @@ pub fn create_publication(
     operations: Operations,
     via_root: bool,
 ) -> String {
+    let (schemas, tables): (Vec<_>, Vec<_>) = tables.iter().partition(|it| it.is_schema());
     let tables: Vec<String> = tables.iter().map(|t| format!("ONLY {}", quoted(t))).collect();
+    let schemas: Vec<String> = schemas.iter().map(|it| sql_name(&it.schema)).collect();
+    // A schema may get a partitioned table later.
+    let options = publication_options(operations, via_root || !schemas.is_empty());
+    let members = [("TABLE", tables), ("TABLES IN SCHEMA", schemas)].into_iter();
+    let members = members.filter(|(_, list)| !list.is_empty());
+    let members: Vec<String> =
+        members.map(|(kind, list)| format!("{kind} {}", list.join(", "))).collect();
+    let keyword = if members.is_empty() { "" } else { " FOR " };
+    format!("CREATE PUBLICATION {}{keyword}{} {options}", sql_name(name), members.join(", "))
+}
+
+/// The WITH clause of a publication.
+pub fn publication_options(operations: Operations, via_root: bool) -> String {
     let wanted = [
         (operations.insert, "insert"),
         (operations.update, "update"),
@@ -244,13 +280,7 @@ pub fn create_publication(
     ];
     let publish: Vec<&str> = wanted.iter().filter(|(on, _)| *on).map(|(_, op)| *op).collect();
     let via_root = if via_root { ", publish_via_partition_root = true" } else { "" };
-    let keyword = if tables.is_empty() { "" } else { " FOR TABLE " };
-    format!(
-        "CREATE PUBLICATION {}{keyword}{} WITH (publish = '{}'{via_root})",
-        sql_name(name),
-        tables.join(", "),
-        publish.join(", ")
-    )
+    format!("WITH (publish = '{}'{via_root})", publish.join(", "))
 }
 
 /// The open transactions, which keep a new slot from reaching its consistent point.

@@ -18,6 +18,7 @@ use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::labels::Labels;
 use crate::ingest::postgres_cdc::envelope::{Debezium, IggyRows};
 use crate::ingest::postgres_cdc::ids::RowIds;
+use crate::ingest::postgres_cdc::schemas::SchemaRoutes;
 use crate::ingest::postgres_cdc::{
     Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, Timelines,
     TxHead, naming,
@@ -42,6 +43,7 @@ pub(super) struct RowEncoder {
     needs_identity: bool,
     partitions_by_identity: bool,
     has_oids: bool,
+    schema_routes: SchemaRoutes,
     /// An UPDATE that moves its row is preceded by a DELETE at the old place.
     pub deletes_old: bool,
     /// A route was bound since this flag was cleared.
@@ -87,6 +89,7 @@ impl RowEncoder {
             needs_identity: plan.operations.update || plan.operations.delete,
             partitions_by_identity: plan.routing.partition_by == PartitionBy::Identity,
             has_oids: plan.decoder == Decoder::PgOutput,
+            schema_routes: SchemaRoutes::new(plan),
             deletes_old: false,
             has_new_routes: false,
             new_tables: Vec::new(),
@@ -309,6 +312,7 @@ impl RowEncoder {
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let (schema, name) = relation.configured();
+        self.schema_routes.prepare(batch.producer(), relation);
         let route = batch
             .bind((schema, name), &columns)
             .map_err(|error| super::errors::unroutable(schema, name, &error))?;

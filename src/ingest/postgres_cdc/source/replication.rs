@@ -143,8 +143,11 @@ impl Replication {
         match error {
             ReadError::Row(error) => error,
             ReadError::Stream(error) => {
-                if let StreamError::Renamed { oid, table, .. } = &error {
+                if let StreamError::Renamed { oid, table, was, lsn } = &error {
                     self.slot.add_tables(&mut self.encoder.new_tables);
+                    if let Some(retry) = self.slot.left_schema(*oid, (was, table), *lsn) {
+                        return retry;
+                    }
                     let (schema, name) = table.split_once('.').unwrap_or_default();
                     let now = TableName { schema: schema.into(), name: name.into() };
                     let (reason, detail) = self.slot.dispute(*oid, &now, &error.to_string());

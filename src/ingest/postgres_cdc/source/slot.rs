@@ -15,8 +15,9 @@ use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres_cdc::membership::{GAP_PREFIX, Membership};
+use crate::ingest::postgres_cdc::schemas::{Roster, Selection};
 use crate::ingest::postgres_cdc::setup::{
-    Finding, Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes,
+    Finding, Gap, LOCK_TIMEOUT, Level, Names, Saved, failover, fixes,
 };
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::source::SourceError;
@@ -31,6 +32,11 @@ pub(super) struct Slot {
     plan: Arc<CapturePlan>,
     pub entry: CaptureState,
     membership: Membership,
+    roster: Roster,
+    /// The end of the WAL at the latest set-up.
+    set_up_at: Lsn,
+    /// The latest survey found that a configured schema was renamed.
+    has_renamed_schema: bool,
     /// The previous query found the publication empty.
     was_empty: bool,
     /// The entry has a position: it was saved before, or set-up has found the start.
@@ -60,10 +66,14 @@ impl Slot {
         });
         let durable = Lsn(entry.end_lsn);
         let membership = Membership::take(&mut entry.tables);
+        let roster = Roster::take(&mut entry.tables);
         Slot {
             plan,
             entry,
             membership,
+            roster,
+            set_up_at: Lsn::INVALID,
+            has_renamed_schema: false,
             was_empty: false,
             has_position,
             accept_gap,
@@ -95,7 +105,7 @@ impl Slot {
     pub fn checkpoint(&mut self) -> CaptureState {
         self.saving = Lsn(self.entry.end_lsn);
         let mut entry = self.entry.clone().consistent();
-        entry.tables.extend(self.membership.saved());
+        entry.tables.extend(self.membership.saved().chain(self.roster.saved()));
         entry
     }
 
@@ -165,6 +175,10 @@ impl Slot {
         if let Some(gap) = &done.gap {
             self.record_accepted_gap(cx, gap);
         }
+        (self.set_up_at, self.has_renamed_schema) = (done.wal_end, false);
+        if done.slot_created || self.plan.tables.schemas().next().is_none() {
+            self.roster = Roster::default();
+        }
         let has_other_tables = self.review_tables(cx, done) | self.release_members(cx, done);
         if is_new_epoch {
             cx.request(Action::NewEpoch);
@@ -217,15 +231,71 @@ impl Slot {
     /// The periodic query for the members of the publication and the names of the tables.
     pub fn catalog_sql(&self) -> Option<String> {
         let names = self.names().sql(&self.entry.tables);
-        if self.reads_lines() {
+        let by_schema = lineage::by_schema(&self.entry.tables, &self.plan.tables);
+        let survey = self.selection().sql(self.roster.oids().chain(by_schema));
+        if self.reads_lines() && survey.is_none() {
             return names;
         }
-        let members = self.membership.sql(&self.plan.publication);
-        Some(format!("{LOCK_TIMEOUT}; {members}; {}", names.unwrap_or_default()))
+        let members = (!self.reads_lines()).then(|| self.membership.sql(&self.plan.publication));
+        let statements: Vec<String> = [members, survey, names].into_iter().flatten().collect();
+        Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
+    }
+
+    fn selection(&self) -> Selection<'_> {
+        let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
+        Selection { tables, decoder: *decoder, publication }
+    }
+
+    /// Reports the tables that have left or joined the configured schemas. Returns what keeps a
+    /// whole schema from being captured.
+    fn review_schemas(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        rows: &[Rows],
+    ) -> Result<Option<Finding>, Finding> {
+        let Some(survey) = self.selection().read(rows)? else { return Ok(None) };
+        let position = Lsn(self.entry.end_lsn);
+        let changes = self.roster.review(&survey, &self.plan.tables, position);
+        changes.warnings.iter().for_each(|it| cx.warn(format!("{}: {it}", it.code)));
+        if let Some((first, last, why)) = changes.gap {
+            self.record_gap(cx, first, last, why);
+        }
+        // What set-up decided about a table is needed until the stream has passed that point.
+        if position >= self.set_up_at {
+            lineage::forget_dropped(&mut self.entry.tables, &self.plan.tables, &survey);
+        }
+        if changes.must_save {
+            cx.request(Action::Save);
+        }
+        let mut missing = survey.schemas.iter().filter(|schema| schema.oid.is_none());
+        self.has_renamed_schema =
+            missing.clone().any(|it| survey.successor(&it.name, &self.entry.tables).is_some());
+        let missing = missing.find_map(|schema| schema.missing(Level::Wait));
+        Ok(survey.unpublished(&self.plan.publication).or(missing))
+    }
+
+    /// A row of a table that was captured by its schema has another name. Only the catalog shows
+    /// whether the table has left or the schema was renamed, so set-up runs again.
+    pub fn left_schema(
+        &mut self,
+        oid: u32,
+        (was, now): (&str, &str),
+        lsn: Lsn,
+    ) -> Option<SourceError> {
+        let name_in = |schema: &str| {
+            let entry = TableName::of_schema(schema).to_string();
+            Some((schema.to_owned(), was.strip_prefix(entry.strip_suffix('*')?)?.to_owned()))
+        };
+        let (schema, name) = self.plan.tables.schemas().find_map(name_in)?;
+        let table = KnownTable { oid, schema, name, since: lsn.0, custody: Custody::Captured };
+        self.add_tables(&mut vec![table]);
+        let detail = format!("{was} has changes as {now}; its schema is looked up again");
+        Some(SourceError::Retry(reason::CAPTURE_WAITING, detail))
     }
 
     /// Records a gap for the members that have returned, and reports those that are missing.
     pub fn review_members(&mut self, cx: &mut SourceCtx<'_>, rows: &[Rows]) -> Result<(), Finding> {
+        let of_schemas = self.review_schemas(cx, rows)?;
         let CapturePlan { publication, tables, .. } = &*self.plan;
         let review =
             self.membership.review(rows, (publication, tables), Lsn(self.entry.end_lsn))?;
@@ -233,8 +303,9 @@ impl Slot {
         let is_empty = review.finding.as_ref().is_some_and(|it| it.code == empty.code);
         // The last rows of listed tables that were dropped may still be on their way.
         let is_early = !std::mem::replace(&mut self.was_empty, is_empty) && *tables != Tables::All;
-        let (reason, detail) = match review.finding.filter(|_| !is_early) {
-            Some(it) => it.condition(if is_empty { empty } else { reason::TABLE_UNPUBLISHED }),
+        let (reason, detail) = match of_schemas.or(review.finding.filter(|_| !is_early)) {
+            Some(it) if it.code == empty.code => it.condition(empty),
+            Some(it) => it.condition(reason::TABLE_UNPUBLISHED),
             None => self.streaming_condition(),
         };
         cx.request(Action::Report(reason, detail));
@@ -369,6 +440,10 @@ impl Slot {
                 let why = format!("rows of what was {}.{}, under any name", was.schema, was.name);
                 self.record_gap(cx, done.start_at, done.wal_end, why);
             }
+            // A schema has its tables under any name.
+            let is_moved =
+                |schema: &str| schema != was.schema || !self.plan.tables.has_schema(schema);
+            let renamed = renamed.filter(|now| is_moved(&now.schema));
             if let (Custody::Captured | Custody::Disputed, Some(now)) = (was.custody, renamed) {
                 self.handle_rename(cx, was, &now.schema, &now.name);
             }
@@ -442,8 +517,12 @@ impl Slot {
     }
 
     /// Stops for a disputed table that the name query no longer finds. The table is dropped, and
-    /// its lines may still arrive.
+    /// its lines may still arrive. A renamed schema is left to set-up, which refuses it.
     pub fn check_dropped(&self) -> Result<(), SourceError> {
+        if self.has_renamed_schema {
+            let detail = "a schema in `tables` has another name; it is looked up again".to_owned();
+            return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
+        }
         let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
         disputed.filter(|_| self.reads_lines()).map_or(
             Ok(()),

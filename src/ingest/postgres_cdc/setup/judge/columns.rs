@@ -139,7 +139,7 @@ pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding>
 /// that a DELETE carries.
 pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
     let Identities { columns, options, .. } = catalog;
-    let mut findings = Vec::new();
+    let mut findings = super::schemas::routing(catalog);
     // The DELETE of an outbox has no payload, and so no message to route.
     let routes_deletes = options.operations.delete && options.payload_column.is_none();
     for name in &options.routed.columns {

@@ -11,6 +11,7 @@ use super::super::facts::{ColumnFact, Publication, Published, Table};
 use super::super::finding::{Finding, Level};
 use super::{few, quoted};
 use crate::config::{Decoder, Operations, TableName};
+use crate::ingest::postgres_cdc::schemas::Survey;
 use crate::status::advice::{is_inert, sql_name};
 
 /// What set-up knows about the captured tables.
@@ -20,6 +21,7 @@ pub struct Identities<'a> {
     pub columns: &'a [ColumnFact],
     pub publications: &'a [Publication],
     pub published: &'a [Published],
+    pub survey: &'a Survey,
     pub options: &'a SetupOptions,
 }
 

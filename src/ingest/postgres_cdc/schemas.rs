@@ -1,0 +1,263 @@
+//! What the schemas of `tables = ["sales.*"]` contain.
+//!
+//! A change is captured if its table was in such a schema when it was written. That needs no state.
+//! The catalog is read only to report rows that are not sent: set-up judges one [`Survey`], and
+//! the [`Roster`] compares each with the one before.
+
+mod roster;
+mod routes;
+#[cfg(test)]
+mod tests;
+
+use super::setup::{Finding, Level, WAL_END, few, read_all};
+use crate::batch::{Custody, KnownTable};
+use crate::config::{Decoder, TableName, Tables};
+use crate::pg_wire::Lsn;
+use crate::pg_wire::query::{Rows, quote_literal};
+use crate::status::advice::sql_name;
+
+pub(crate) use roster::{MAX_TABLES, Roster};
+pub(crate) use routes::SchemaRoutes;
+
+/// The settings that a survey depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct Selection<'a> {
+    pub tables: &'a Tables,
+    pub decoder: Decoder,
+    pub publication: &'a str,
+}
+
+/// The configured schemas and their tables at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    pub schemas: Vec<Schema>,
+    pub tables: Vec<Surveyed>,
+    pub wal_end: Lsn,
+    pub is_superuser: bool,
+    /// The publication exists and lacks `publish_via_partition_root`.
+    names_partitions: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Schema {
+    pub name: String,
+    /// `None` if the schema does not exist.
+    pub oid: Option<u32>,
+    /// The publication exists and would not send a new table of the schema.
+    is_unpublished: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Surveyed {
+    pub oid: u32,
+    pub name: TableName,
+    pub coverage: Coverage,
+    /// The transaction that put the table into its schema. A rename does not change it.
+    arrival: u32,
+    /// The table was created in its schema and never rewritten, so all its rows are in the WAL.
+    is_original: bool,
+    can_identify: bool,
+    pub is_partition: bool,
+}
+
+/// Whether a table's changes are captured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    /// They are, because of its schema.
+    Captured,
+    /// Another table answers for them, or the table is listed by name.
+    Delegated,
+    Unlogged,
+    /// A partition whose changes carry a name that is not configured.
+    Misnamed,
+    /// It is in no configured schema.
+    Outside,
+}
+
+/// The condition that table `class` in `namespace` is selected by these entries of `tables`.
+pub(crate) fn selects(entries: &[TableName], namespace: &str, class: &str) -> String {
+    let pair =
+        |it: &TableName| format!("({}, {})", quote_literal(&it.schema), quote_literal(&it.name));
+    let list = entries.iter().map(pair).collect::<Vec<_>>().join(", ");
+    format!(
+        "(({namespace}.nspname, {class}.relname) IN ({list}) \
+         OR ({namespace}.nspname, '*') IN ({list}))"
+    )
+}
+
+impl Selection<'_> {
+    /// Two statements, which also describe the tables with these OIDs wherever they are. `None` if
+    /// no schema is configured. pg_depend leads to a publication's schemas on every version.
+    pub fn sql(&self, oids: impl Iterator<Item = u32>) -> Option<String> {
+        let Tables::List(entries) = self.tables else { return None };
+        self.tables.schemas().next()?;
+        let schemas = self.tables.schemas().map(quote_literal).collect::<Vec<_>>().join(", ");
+        let oids = oids.map(|oid| oid.to_string()).collect::<Vec<_>>().join(", ");
+        let publication = match self.decoder {
+            Decoder::PgOutput => quote_literal(self.publication),
+            Decoder::TestDecoding => "NULL".to_owned(),
+        };
+        let is_selected = selects(entries, "n", "c");
+        Some(format!(
+            "SELECT k.name AS pattern, n.oid, NOT p.pubviaroot AS names_partitions, \
+             NOT p.puballtables AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d \
+             JOIN pg_catalog.pg_depend e ON (e.classid, e.objid) = (d.classid, d.objid) \
+             WHERE d.refclassid = 'pg_catalog.pg_publication'::pg_catalog.regclass \
+             AND e.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
+             AND d.refobjid = p.oid AND e.refobjid = n.oid) AND p.oid IS NOT NULL \
+             AS is_unpublished, pg_catalog.current_setting('is_superuser') AS is_superuser, \
+             {WAL_END} AS wal_end \
+             FROM pg_catalog.unnest(ARRAY[{schemas}]::pg_catalog.text[]) k (name) \
+             LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = k.name \
+             LEFT JOIN pg_catalog.pg_publication p ON p.pubname = {publication} ORDER BY 1; \
+             WITH RECURSIVE below (id) AS (SELECT h.inhrelid FROM pg_catalog.pg_inherits h \
+             JOIN pg_catalog.pg_class c ON c.oid = h.inhparent AND c.relkind = 'p' \
+             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {is_selected} \
+             UNION SELECT h.inhrelid FROM below b \
+             JOIN pg_catalog.pg_inherits h ON h.inhparent = b.id) \
+             SELECT c.oid AS table_id, n.nspname AS schema, c.relname AS name, \
+             c.relkind = 'p' AS is_partitioned, c.relpersistence = 'p' AS is_logged, \
+             c.oid IN (SELECT id FROM below) AS is_below, d.xmin AS arrival, \
+             c.relfilenode IN (0, c.oid) AND d.xmin = (SELECT a.xmin \
+             FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum = -1) \
+             AS is_original, \
+             c.relkind = 'p' OR c.relreplident = 'f' OR EXISTS (SELECT FROM pg_catalog.pg_index i \
+             WHERE i.indrelid = c.oid AND (i.indisreplident \
+             OR i.indisprimary AND i.indimmediate AND c.relreplident = 'd')) AS can_identify, \
+             CASE WHEN c.relispartition AND c.oid NOT IN (SELECT id FROM below) \
+             THEN EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) u \
+             JOIN pg_catalog.pg_class r ON r.oid = u.relid AND r.oid <> c.oid \
+             JOIN pg_catalog.pg_namespace s ON s.oid = r.relnamespace \
+             WHERE (s.nspname, r.relname) IN (SELECT schemaname, tablename \
+             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})) END \
+             AS has_other_root \
+             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+             LEFT JOIN pg_catalog.pg_depend d ON d.objid = c.oid AND d.objsubid = 0 \
+             AND d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass \
+             AND d.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
+             WHERE c.relkind IN ('r', 'p') AND (n.nspname IN ({schemas}) \
+             OR c.oid IN (SELECT id FROM below) \
+             OR c.oid IN (SELECT pg_catalog.unnest(ARRAY[{oids}]::pg_catalog.oid[]))) ORDER BY 1"
+        ))
+    }
+
+    /// Reads an answer that includes the one to [`Selection::sql`]; `None` if it does not.
+    pub fn read(&self, answer: &[Rows]) -> Result<Option<Survey>, Finding> {
+        let is_ours = |rows: &[Rows]| rows[0].columns.first().is_some_and(|it| it == "pattern");
+        let Some(ours) = answer.windows(2).find(|rows| is_ours(rows)) else { return Ok(None) };
+        let mut survey = Survey::default();
+        for row in read_all("the schemas", &ours[..1], Ok)? {
+            survey.wal_end = row.parsed("wal_end")?;
+            survey.is_superuser = row.flag("is_superuser")?;
+            survey.names_partitions = row.value("names_partitions") == Some("t");
+            survey.schemas.push(Schema {
+                name: row.text("pattern")?,
+                oid: row.optional("oid")?,
+                is_unpublished: row.value("is_unpublished") == Some("t"),
+            });
+        }
+        let has_roots = self.decoder == Decoder::PgOutput;
+        survey.tables = read_all("the tables of the schemas", &ours[1..], |row| {
+            let is = |flag| row.value(flag) == Some("t");
+            let name = row.table("schema", "name")?;
+            let is_inside = self.tables.has_schema(&name.schema);
+            let coverage = match (is_inside, is("is_below")) {
+                _ if self.tables.lists(&name.schema, &name.name) => Coverage::Delegated,
+                (false, false) => Coverage::Outside,
+                _ if is("is_partitioned") && !has_roots => Coverage::Delegated,
+                _ if !is("is_logged") => Coverage::Unlogged,
+                (_, true) if has_roots => Coverage::Delegated,
+                (true, _) if !is("has_other_root") => Coverage::Captured,
+                _ => Coverage::Misnamed,
+            };
+            Ok(Surveyed {
+                oid: row.parsed("table_id")?,
+                name,
+                coverage,
+                arrival: row.optional("arrival")?.unwrap_or(0),
+                is_original: is("is_original"),
+                can_identify: is("can_identify"),
+                is_partition: is("is_below"),
+            })
+        })?;
+        Ok(Some(survey))
+    }
+}
+
+impl Survey {
+    /// The schema that now has the captured tables of a missing one, as after a rename.
+    pub fn successor(&self, missing: &str, known: &[KnownTable]) -> Option<&str> {
+        let had = known.iter().filter(|it| it.custody == Custody::Captured && it.schema == missing);
+        let mut outside = self.tables.iter().filter(|table| table.coverage == Coverage::Outside);
+        Some(&outside.find(|table| had.clone().any(|it| it.oid == table.oid))?.name.schema)
+    }
+
+    /// The finding if the publication would miss tables of the schemas.
+    pub fn unpublished(&self, publication: &str) -> Option<Finding> {
+        let alter = format!("ALTER PUBLICATION {}", sql_name(publication));
+        let lacking = self.schemas.iter().filter(|it| it.oid.is_some() && it.is_unpublished);
+        let list = |text: fn(&str) -> String| -> Vec<String> {
+            lacking.clone().map(|schema| text(&schema.name)).collect()
+        };
+        let mut steps = Vec::new();
+        let (code, found) = if lacking.clone().next().is_some() {
+            steps.push(format!("{alter} ADD TABLES IN SCHEMA {}", list(sql_name).join(", ")));
+            let names = few(&list(|name| TableName::of_schema(name).to_string()));
+            let found = format!("`tables` has {names}, and publication {publication:?} does not");
+            ("table_not_published", found)
+        } else {
+            let found = format!("publication {publication:?} names partitions, not their roots");
+            ("partition_root", found)
+        };
+        if self.names_partitions {
+            steps.push(format!("{alter} SET (publish_via_partition_root = true)"));
+        }
+        let wanted = "a publication of the whole schema, with publish_via_partition_root: any \
+                      other misses tables or partitions that are created later";
+        let fix = format!(
+            "as a superuser: `{}`, and copy by hand what was written before",
+            steps.join("; ")
+        );
+        (!steps.is_empty()).then(|| Finding::new(Level::Refusal, code, found, wanted, fix))
+    }
+}
+
+impl Schema {
+    /// The finding if the schema does not exist.
+    pub fn missing(&self, level: Level) -> Option<Finding> {
+        let fix = format!(
+            "`CREATE SCHEMA {}`; or correct its name (case counts), or leave it out of `tables` \
+             once the capture has caught up",
+            sql_name(&self.name)
+        );
+        let found = format!("there is no schema {:?}", self.name);
+        let wanted = "every schema in `tables`";
+        self.oid.is_none().then(|| Finding::new(level, "schema_missing", found, wanted, fix))
+    }
+}
+
+impl Coverage {
+    /// The warning for tables with this coverage; `None` if their changes are captured.
+    pub fn warning(self, names: &[String]) -> Option<Finding> {
+        let (code, what, fix) = match self {
+            Coverage::Captured | Coverage::Delegated => return None,
+            Coverage::Unlogged => (
+                "table_kind",
+                "unlogged tables",
+                "ALTER TABLE ... SET LOGGED, if their changes are wanted",
+            ),
+            Coverage::Misnamed => (
+                "partition_root",
+                "partitions whose changes carry a name that `tables` lacks",
+                "add their root to `tables`, or with test_decoding the partitions",
+            ),
+            Coverage::Outside => (
+                "table_left",
+                "tables that have left the captured schemas",
+                "add them to `tables`, if their changes are still wanted",
+            ),
+        };
+        let found = format!("{what} are not captured: {}", few(names));
+        (!names.is_empty()).then(|| Finding::new(Level::Warning, code, found, "", fix))
+    }
+}

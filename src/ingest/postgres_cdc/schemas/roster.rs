@@ -1,0 +1,210 @@
+//! The tables that the configured schemas had at the last survey. Postgres sends nothing when a
+//! table leaves or joins a schema, so these events are found by comparison.
+
+use hashbrown::HashMap;
+
+use super::{Coverage, Survey, Surveyed};
+use crate::batch::{Custody, KnownTable};
+use crate::config::{TableName, Tables};
+use crate::ingest::postgres_cdc::setup::{Finding, Level, few};
+use crate::pg_wire::Lsn;
+
+/// The tables and schemas that are remembered (I5). Further tables are captured all the same.
+pub(crate) const MAX_TABLES: usize = 4096;
+/// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
+/// reaches. The lower half is the entry's `arrival`.
+const MARK: u64 = 0xFFFF_FFFE;
+/// The `arrival` of an entry whose changes are not captured. No transaction has this id.
+const AWAY: u32 = 1;
+
+/// A table, or a schema under its name in `tables`.
+#[derive(Clone, Debug)]
+struct Entry {
+    name: TableName,
+    arrival: u32,
+    /// The entry was captured at least up to this LSN.
+    verified: Lsn,
+}
+
+/// The result of one comparison.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The WAL in which a table that has returned was not captured, and why.
+    pub gap: Option<(Lsn, Lsn, String)>,
+    pub warnings: Vec<Finding>,
+    pub must_save: bool,
+}
+
+/// The entries by OID, in the order of the survey.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Roster {
+    entries: Vec<(u32, Entry)>,
+}
+
+/// One comparison in progress.
+#[derive(Default)]
+struct Comparison {
+    /// The entries that the survey has not matched yet, by OID and whether they are schemas.
+    before: HashMap<(u32, bool), Entry>,
+    after: Vec<(u32, Entry)>,
+    /// How far the schemas that were surveyed before are verified, by name.
+    watched: HashMap<String, Lsn>,
+    position: Lsn,
+    returned: Vec<Entry>,
+    uncaptured: Vec<(Coverage, String)>,
+    joined: Vec<String>,
+    keyless: Vec<String>,
+}
+
+impl Roster {
+    /// Takes the entries out of the saved tables.
+    pub fn take(saved: &mut Vec<KnownTable>) -> Roster {
+        let arrival = |table: &KnownTable| match table.custody {
+            Custody::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
+            _ => None,
+        };
+        let entry = |table: KnownTable| {
+            let (arrival, verified) = (arrival(&table)?, Lsn(table.since));
+            let name = TableName { schema: table.schema, name: table.name };
+            Some((table.oid, Entry { name, arrival, verified }))
+        };
+        let entries = saved.extract_if(.., |table| arrival(table).is_some());
+        Roster { entries: entries.filter_map(entry).collect() }
+    }
+
+    /// The entries as they are saved.
+    pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
+        self.entries.iter().cloned().map(|(oid, Entry { name, arrival, verified })| KnownTable {
+            oid,
+            schema: name.schema,
+            name: name.name,
+            since: verified.0,
+            custody: Custody::Succeeded((MARK << 32) | u64::from(arrival)),
+        })
+    }
+
+    /// The tables that the next survey must describe.
+    pub fn oids(&self) -> impl Iterator<Item = u32> {
+        self.entries.iter().filter(|(_, it)| !it.name.is_schema()).map(|(oid, _)| *oid)
+    }
+
+    /// Compares a survey with the one before. Everything before `position` is delivered.
+    pub fn review(&mut self, survey: &Survey, tables: &Tables, position: Lsn) -> Changes {
+        let key = |(oid, entry): &(u32, Entry)| (*oid, entry.arrival, entry.name.clone());
+        let keys: Vec<_> = self.entries.iter().map(key).collect();
+        let before = self.entries.drain(..).map(|(oid, it)| ((oid, it.name.is_schema()), it));
+        let mut comparison =
+            Comparison { before: before.collect(), position, ..Comparison::default() };
+        comparison.schemas(survey, tables);
+        survey.tables.iter().for_each(|table| comparison.table(table, tables));
+        self.entries = std::mem::take(&mut comparison.after);
+        let must_save = !self.entries.iter().map(key).eq(keys);
+        let mut changes = Changes { must_save, ..comparison.changes(survey.wal_end) };
+        if must_save && self.entries.len() >= MAX_TABLES {
+            changes.warnings.push(warning(
+                "schema_tables",
+                format!("only {MAX_TABLES} tables are watched for leaving their schema"),
+                "nothing, the changes of all tables are captured",
+            ));
+        }
+        changes
+    }
+}
+
+impl Comparison {
+    fn schemas(&mut self, survey: &Survey, tables: &Tables) {
+        let earlier = self.before.values().filter(|entry| entry.name.is_schema());
+        self.watched = earlier.map(|it| (it.name.schema.clone(), it.verified)).collect();
+        for schema in &survey.schemas {
+            let name = TableName::of_schema(&schema.name);
+            let Some(oid) = schema.oid else {
+                let lost = self.before.iter().filter(|(_, entry)| entry.name == name);
+                let away = |it: &Entry| Entry { arrival: AWAY, ..it.clone() };
+                self.after.extend(lost.map(|((oid, _), entry)| (*oid, away(entry))));
+                continue;
+            };
+            // A table that was created while the schema had another name is not known.
+            match self.before.remove(&(oid, true)) {
+                Some(was) if was.arrival == AWAY || was.name != name => self.returned.push(was),
+                // Another schema has taken the name, with whatever its tables hold.
+                None if self.watched.contains_key(&schema.name) => {
+                    self.joined.push(name.to_string())
+                }
+                _ => {}
+            }
+            self.after.push((oid, Entry { name, arrival: 0, verified: self.position }));
+        }
+        // Removing a schema from the configuration also forgets its tables.
+        let watched = &self.watched;
+        self.before.retain(|_, Entry { name, .. }| {
+            tables.has_schema(&name.schema) || !watched.contains_key(&name.schema)
+        });
+    }
+
+    fn table(&mut self, table: &Surveyed, tables: &Tables) {
+        let was = self.before.remove(&(table.oid, false));
+        let (name, shown) = (table.name.clone(), table.name.to_string());
+        let watched = self.watched.get(&name.schema).copied();
+        let has_room = self.after.len() < MAX_TABLES;
+        let entry = match (table.coverage, was) {
+            (Coverage::Delegated, was) => {
+                return self.returned.extend(was.filter(|was| was.arrival == AWAY));
+            }
+            (Coverage::Captured, was) => {
+                match was {
+                    Some(was) if was.arrival != table.arrival => self.returned.push(was),
+                    None if watched.is_some() && has_room => {
+                        self.joined.extend((!table.is_original).then(|| shown.clone()));
+                        self.keyless.extend((!table.can_identify).then_some(shown));
+                    }
+                    _ => {}
+                }
+                Entry { name, arrival: table.arrival, verified: self.position }
+            }
+            (_, Some(was)) if was.arrival == AWAY => was,
+            // Its schema has just been removed from the configuration.
+            (Coverage::Outside, None) if watched.is_some() && !tables.has_schema(&name.schema) => {
+                return;
+            }
+            (coverage, was) => {
+                // Set-up has reported the tables of a schema that is new.
+                let is_new = was.is_none() && watched.is_none() && tables.has_schema(&name.schema);
+                self.uncaptured.extend((has_room && !is_new).then_some((coverage, shown)));
+                let verified = watched.unwrap_or(self.position);
+                Entry { arrival: AWAY, ..was.unwrap_or(Entry { name, arrival: AWAY, verified }) }
+            }
+        };
+        self.after.extend(has_room.then_some((table.oid, entry)));
+    }
+
+    fn changes(&self, wal_end: Lsn) -> Changes {
+        let of = |coverage: Coverage| {
+            let same = self.uncaptured.iter().filter(|it| it.0 == coverage);
+            coverage.warning(&same.map(|it| it.1.clone()).collect::<Vec<_>>())
+        };
+        let all = [Coverage::Outside, Coverage::Unlogged, Coverage::Misnamed];
+        let mut warnings: Vec<Finding> = all.into_iter().filter_map(of).collect();
+        if !self.joined.is_empty() {
+            warnings.push(warning(
+                "table_joined",
+                format!("{} may have rows from before it was captured", few(&self.joined)),
+                "unless a snapshot sends them, copy them by hand",
+            ));
+        }
+        if !self.keyless.is_empty() {
+            warnings.push(warning(
+                "replica_identity",
+                format!("{} is new, and has no primary key or identity", few(&self.keyless)),
+                "give it one: while they are published, its UPDATE and DELETE fail",
+            ));
+        }
+        let names: Vec<String> = self.returned.iter().map(|it| it.name.to_string()).collect();
+        let why = format!("rows may have been written while {} was not captured", few(&names));
+        let first = self.returned.iter().map(|entry| entry.verified).min();
+        Changes { gap: first.map(|first| (first, wal_end, why)), warnings, must_save: false }
+    }
+}
+
+fn warning(code: &'static str, found: String, fix: &str) -> Finding {
+    Finding::new(Level::Warning, code, found, "", fix)
+}

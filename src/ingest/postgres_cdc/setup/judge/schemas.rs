@@ -1,0 +1,195 @@
+//! Findings about the schemas in `tables`.
+
+use super::super::facts::{ColumnFact, Server};
+use super::super::finding::{Finding, Level};
+use super::super::{SetupOptions, sql};
+use super::{Identities, few, names};
+use crate::config::{Decoder, TableName, Tables};
+use crate::ingest::postgres_cdc::schemas::{Coverage, Schema, Survey, Surveyed};
+use crate::status::advice::{sql_name, toml_text};
+
+/// The first version with `FOR TABLES IN SCHEMA`.
+const SCHEMA_PUBLICATIONS: u32 = 150_000;
+
+/// Reports the schemas that do not exist.
+pub fn missing(catalog: Identities<'_>) -> Vec<Finding> {
+    let Identities { survey, options, .. } = catalog;
+    // The last rows of a schema that was dropped may still be in the WAL.
+    let goes_on = options.saved.is_some() && !catalog.lacks_publication();
+    let level = if goes_on { Level::Warning } else { Level::Refusal };
+    let finding = |schema: &Schema| {
+        let missing = schema.missing(level)?;
+        Some(renamed(&schema.name, survey, options).unwrap_or(missing))
+    };
+    survey.schemas.iter().filter_map(finding).collect()
+}
+
+/// Refuses to pass over the rows of a missing schema whose tables still exist.
+fn renamed(was: &str, survey: &Survey, options: &SetupOptions) -> Option<Finding> {
+    let Tables::List(entries) = &options.tables else { return None };
+    let now = survey.successor(was, &options.known)?;
+    let heir = TableName::of_schema(now);
+    let kept = entries.iter().filter(|it| it.schema != was && it.schema != now).chain([&heir]);
+    let list: Vec<String> = kept.map(|it| toml_text(&it.to_string())).collect();
+    Some(Finding::refusal(
+        "schema_missing",
+        format!("there is no schema {was:?} any more, and its tables are in {now:?}"),
+        "every schema in `tables`",
+        format!(
+            "to have their rows, set `tables = [{}]` in [sources.<source>]; or rename it back \
+             with `ALTER SCHEMA {} RENAME TO {}`; or leave them out for good by taking the schema \
+             out of `tables`",
+            list.join(", "),
+            sql_name(now),
+            sql_name(was)
+        ),
+    ))
+}
+
+/// Why the server or the role cannot create the publication of these entries. `sql` creates it.
+pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<Finding> {
+    let Identities { survey, options, .. } = catalog;
+    survey.schemas.first()?;
+    if server.version < SCHEMA_PUBLICATIONS {
+        return Some(Finding::refusal(
+            "publication_missing",
+            format!("{} does not exist, and Postgres 14 cannot publish a schema", names(options)),
+            "Postgres 15 or later, or a publication of all tables",
+            format!(
+                "list the tables one by one; or, if every table of the database has a replica \
+                 identity, as a superuser: `CREATE PUBLICATION {} FOR ALL TABLES {}`",
+                sql_name(&options.publication),
+                sql::publication_options(options.operations, true)
+            ),
+        ));
+    }
+    (!survey.is_superuser && !server.standby).then(|| {
+        Finding::refusal(
+            "publication_privileges",
+            format!(
+                "{} has to be made, and role {:?} is no superuser",
+                names(options),
+                server.role
+            ),
+            "a superuser, who alone may publish a schema",
+            format!("as a superuser: `{sql}`"),
+        )
+    })
+}
+
+/// Checks that the publication covers later tables, and reports what the schemas contain.
+pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
+    let Identities { survey, options, publications, .. } = catalog;
+    let mut findings = Vec::from_iter(survey.unpublished(&options.publication));
+    let is_old = server.version < SCHEMA_PUBLICATIONS;
+    for finding in findings.iter_mut().filter(|it| is_old && it.code == "table_not_published") {
+        finding.fix = "list the tables one by one; Postgres 14 cannot publish a schema, so only a \
+                       publication FOR ALL TABLES covers one"
+            .to_owned();
+    }
+    let has_roots = options.decoder == Decoder::PgOutput;
+    for coverage in [Coverage::Unlogged, Coverage::Misnamed] {
+        // The unlogged partitions of a captured root have a finding already.
+        let is_it = |it: &&Surveyed| it.coverage == coverage && !(has_roots && it.is_partition);
+        findings.extend(coverage.warning(&shown(survey.tables.iter().filter(is_it))));
+    }
+    let is_changed = match publications.first() {
+        Some(publication) => publication.operations[1] || publication.operations[2],
+        None => has_roots && (options.operations.update || options.operations.delete),
+    };
+    for Schema { name, .. } in survey.schemas.iter().filter(|it| it.oid.is_some()) {
+        let is_it = |it: &&Surveyed| it.coverage == Coverage::Captured && it.name.schema == *name;
+        let (entry, now) = (TableName::of_schema(name), shown(survey.tables.iter().filter(is_it)));
+        let now = if now.is_empty() { "no table yet".to_owned() } else { few(&now) };
+        let found = format!("{entry} captures {now}, and every table that is created there");
+        findings.extend(
+            options.check.then(|| Finding::new(Level::Info, "schema_tables", found, "", "")),
+        );
+        findings.extend(is_changed.then(|| later_identity(name)));
+    }
+    findings
+}
+
+fn shown<'a>(tables: impl Iterator<Item = &'a Surveyed>) -> Vec<String> {
+    tables.map(|table| table.name.to_string()).collect()
+}
+
+fn later_identity(schema: &str) -> Finding {
+    Finding::new(
+        Level::Warning,
+        "schema_identity",
+        format!(
+            "every table of schema {schema:?} is published, also one that is created later: \
+             without a replica identity, its UPDATE and DELETE fail in the application"
+        ),
+        "",
+        "create each table there with a primary key, and keep scratch tables temporary, unlogged \
+         or in another schema",
+    )
+}
+
+/// Reports the tables of the schemas that lack a routing column which other tables have.
+pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
+    let Identities { columns, options, .. } = catalog;
+    let finding = |name: &String| {
+        let has = |columns: &[ColumnFact]| columns.iter().any(|column| column.name == *name);
+        let tables = columns.chunk_by(|one, other| one.table == other.table);
+        let lacking = tables.filter(|table| !has(table)).map(|table| &table[0].table);
+        let lacking = lacking.filter(|it| {
+            options.tables.has_schema(&it.schema) && !options.routed.fixed.contains(it)
+        });
+        let lacking: Vec<String> = lacking.map(TableName::to_string).collect();
+        (has(columns) && !lacking.is_empty()).then(|| {
+            Finding::new(
+                Level::Warning,
+                "routing_column",
+                format!("rows are routed by column {name:?}, which is not in {}", few(&lacking)),
+                "a column of every table: without it a row is routed as if that were NULL",
+                "add the column, or an entry in [sources.<source>.routing.by_table]",
+            )
+        })
+    };
+    options.routed.columns.iter().filter_map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::fixture::{Fake, rows, set};
+    use super::super::super::{Session, Setup, Step};
+    use super::*;
+
+    /// The refusal of a start with `sales.*` on Postgres 14.
+    fn on_version_14(mut fake: Fake, is_unpublished: &str) -> Option<Finding> {
+        set(&mut fake.server, "version", "140011");
+        let tables = Tables::List(vec![TableName::of_schema("sales")]);
+        let mut setup = Setup::new(SetupOptions { tables, ..SetupOptions::new("slot", "pub") });
+        let columns = ["pattern", "oid", "is_unpublished", "is_superuser", "wal_end"];
+        let schema = ["sales", "7", is_unpublished, "on", "0/5000"].map(|it| Some(it.to_owned()));
+        let survey = [rows(&columns, vec![schema.to_vec()]), rows(&["table_id"], vec![])].concat();
+        let mut step = setup.begin();
+        while let Step::Ask(ask) = &step {
+            step = match ask.sql.contains("AS pattern") {
+                true => setup.answer(Session::Query, Ok(survey.clone())),
+                false => setup.answer(ask.on, fake.answer(ask)),
+            };
+        }
+        match step {
+            Step::Refused(refusal) => Some(*refusal.0),
+            Step::Ready(_) => None,
+            _ => panic!("set-up has not ended"),
+        }
+    }
+
+    #[test]
+    fn version_14_needs_a_publication_of_all_tables() {
+        for (fake, flag, code) in [
+            (Fake::healthy(), "f", "publication_missing"),
+            (Fake::set_up(), "t", "table_not_published"),
+        ] {
+            let refusal = on_version_14(fake, flag).expect(code);
+            assert_eq!(refusal.code, code);
+            assert!(refusal.fix.contains("FOR ALL TABLES") && !refusal.fix.contains("IN SCHEMA"));
+        }
+        assert_eq!(on_version_14(Fake::set_up(), "f"), None);
+    }
+}
