@@ -230,8 +230,9 @@ fn with_its_secrets_put_back_the_output_loads_to_the_same_plan() {
         let restored = shown.replace("endpoint_id = \"***", &id);
         let restored = restored.replace("path = \"***", path).replace("***", SECRET);
         let (before, after) = (plan(&text), plan(&restored));
-        let difference = before.lines().zip(after.lines()).find(|(one, other)| one != other);
-        assert!(before == after, "{difference:?}\n{shown}");
+        let equal = before.lines().zip(after.lines()).take_while(|(one, other)| one == other);
+        let near = after.lines().skip(equal.count().saturating_sub(15)).take(25);
+        assert!(before == after, "differs near:\n{}\n{shown}", near.collect::<Vec<_>>().join("\n"));
     }
 }
 

@@ -22,6 +22,7 @@ mod moves;
 mod names;
 mod resume;
 mod sql;
+mod state;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -49,6 +50,7 @@ use crate::config::ColumnRules;
 use column_rules::ColumnCheck;
 use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
+use state::State;
 
 pub(super) use facts::read_all;
 pub use finding::{Finding, Level, Refusal};
@@ -84,28 +86,6 @@ pub struct Setup {
     gap: Option<Gap>,
     waited: Duration,
     looks: u32,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Server,
-    Settings,
-    Identify,
-    History,
-    Slot,
-    Publications,
-    Published,
-    Schemas,
-    Tables,
-    Columns,
-    CreatePublication,
-    CreateSlot,
-    EnableFailover,
-    /// The slot is being created, and the other session queries the transactions that block it.
-    Blockers,
-    /// The creation of the slot is being aborted.
-    Abort,
-    Done,
 }
 
 type Answer = Result<Vec<Rows>, ServerError>;
@@ -213,7 +193,7 @@ impl Setup {
             Ok(rows) => rows,
             Err(error) if self.state == State::History => return self.no_history(&error),
             Err(it) if self.state == State::Settings && money::is_unusable_locale(&it) => vec![],
-            Err(error) => return Err(Finding::of_error(self.doing(), &error)),
+            Err(error) => return Err(Finding::of_error(self.state.doing(), &error)),
         };
         match self.state {
             State::Server => self.on_server(&rows),
@@ -553,22 +533,6 @@ impl Setup {
         }
     }
 
-    fn doing(&self) -> &'static str {
-        match self.state {
-            State::Server => "asking about the server",
-            State::Settings => "setting the session up",
-            State::Identify => "IDENTIFY_SYSTEM",
-            State::History => "TIMELINE_HISTORY",
-            State::Slot => "asking about the slot",
-            State::Publications | State::Published => "asking about the publication",
-            State::Schemas | State::Tables | State::Columns => "asking about the tables",
-            State::CreatePublication => "making the publication",
-            State::CreateSlot => "making the slot",
-            State::EnableFailover => "making the slot a failover slot",
-            State::Blockers | State::Abort | State::Done => "set-up",
-        }
-    }
-
     /// Records findings. Except in check mode, the first one that prevents a start is the error.
     fn note(&mut self, findings: impl IntoIterator<Item = Finding>) -> Result<(), Finding> {
         let known = self.findings.len();
@@ -596,7 +560,7 @@ impl Setup {
     }
 
     fn pending(&self) -> Step {
-        Step::Pending { why: self.doing().to_owned() }
+        Step::Pending { why: self.state.doing().to_owned() }
     }
 }
 
