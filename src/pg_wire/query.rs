@@ -39,8 +39,15 @@ pub fn encode_extended(sql: &str, parameters: &[Option<&str>]) -> Result<Vec<u8>
 
 /// Prepares `sql` under a name; the empty name is replaced by the next Parse.
 pub fn parse(statement: &str, sql: &str) -> Vec<u8> {
+    parse_typed(statement, sql, &[])
+}
+
+/// The same with the type OIDs of the first parameters. The server infers the types of the rest.
+pub(crate) fn parse_typed(statement: &str, sql: &str, types: &[u32]) -> Vec<u8> {
+    let count = u16::try_from(types.len()).unwrap_or(u16::MAX);
     // As in `encode_query`, an embedded NUL is left for the server to refuse.
-    Frame::new(b'P').text(statement).bytes(sql.as_bytes()).u8(0).u16(0).end()
+    let frame = Frame::new(b'P').text(statement).bytes(sql.as_bytes()).u8(0).u16(count);
+    types.iter().take(count.into()).fold(frame, |frame, oid| frame.u32(*oid)).end()
 }
 
 /// Binds text parameters to a prepared statement; results come as text.

@@ -66,12 +66,17 @@ fn keys_of_any_order_and_text_are_read_once_each() {
             from generate_series(1, 1500) n;
         create table pairs (v int, a varchar(9), b numeric, primary key (b, a));
         insert into pairs select n + 1500, n, n % 7 from generate_series(1, 1500) n;
+        create type pair as (x int, y text); create domain level as int;
+        create table typed (v int, r regclass, l level, p pair, primary key (r, l, p));
+        insert into typed select n + 3000, 'pg_class', n % 2, (n, 'a "b')::pair
+            from generate_series(1, 1100) n;
+        alter domain level add check (value > 1) not valid;
         create publication tidegate_shop for all tables"#;
     let stage = Stage::new(tables, &source("\"*\""));
     let mut daemon = stage.streaming();
-    let got = done(&stage, &mut daemon, 2);
+    let got = done(&stage, &mut daemon, 3);
     let values: BTreeSet<_> = got.iter().map(|it| it.payload["data"]["v"].as_u64()).collect();
-    assert_eq!((got.len(), values.len()), (3_000, 3_000));
+    assert_eq!((got.len(), values.len()), (4_100, 4_100));
 }
 
 #[test]
@@ -182,4 +187,34 @@ fn debezium_events_of_a_snapshot_are_reads() {
     let events: Vec<_> =
         got.iter().map(|it| json!([it.payload["op"], it.payload["after"]])).collect();
     assert_eq!(events, [json!(["r", {"id": 1}]), json!(["c", {"id": 2}])]);
+}
+
+#[test]
+fn a_later_partitioned_table_of_a_schema_is_read_through_its_root_without_its_excluded_key() {
+    let tables = "create schema s; create table s.first (id int primary key); \
+        insert into s.first values (1); create schema attic; \
+        create table attic.split (secret int primary key, v int) partition by hash (secret); \
+        create table attic.even partition of attic.split for values with (modulus 2, remainder 0); \
+        create table attic.odd partition of attic.split for values with (modulus 2, remainder 1); \
+        insert into attic.split select n, -n from generate_series(1, 1100) n";
+    let mut stage = Stage::new(tables, &source("[\"s.*\"]"));
+    let mut daemon = stage.streaming();
+    done(&stage, &mut daemon, 1);
+    daemon.stop();
+    stage.pg.sql("alter table attic.split set schema s; alter table attic.odd set schema s");
+    stage.source += "\nexclude_columns = { \"s.split\" = [\"secret\"] }";
+    let mut daemon = stage.streaming();
+    let rows: Vec<_> = (1..=1_100).map(|n: i32| json!(["s.split", {"v": -n}])).collect();
+    assert_eq!(contents(&done(&stage, &mut daemon, 2)[1..]), rows);
+}
+
+#[test]
+fn a_capture_of_messages_alone_has_no_snapshot_to_wait_for() {
+    let stage =
+        Stage::new("select", &format!("message_prefixes = [\"outbox\"]\n{ROWS}\n{INITIAL}"));
+    let _daemon = stage.streaming();
+    let config = stage.home.config_file().display().to_string();
+    let wait = ["status", "shop", "--wait-caught-up", "--timeout", "2m", "--config", &config];
+    let (code, out, errors) = stage.home.run(&wait);
+    assert_eq!(code, 0, "{out}{errors}");
 }

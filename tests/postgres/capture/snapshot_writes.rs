@@ -139,7 +139,10 @@ fn a_request_survives_a_kill_and_continues_at_its_cursor() {
     gate.sql("select pg_advisory_lock(1)");
     request(&stage, "public.gate(id, 1025)");
     eventually(limit(), "a chunk", || when(saved(&stage)[0]["rows"] == 1_024));
+    await_event(&stage, "PgSleep");
     daemon.kill();
+    let locks = "select count(*) from pg_locks where relation = 't'::regclass";
+    eventually(limit(), "the end of the orphaned chunk", || when(stage.pg.value(locks) == "0"));
     gate.sql("select pg_advisory_unlock(1)");
     let mut daemon = stage.streaming();
     let got = assert_replays(&stage, &mut daemon);
@@ -161,6 +164,9 @@ fn changes_in_the_window_replace_rows_and_those_without_their_toast_value_are_re
         gate.sql("select pg_advisory_lock(1)");
         request(&stage, "public.gate(id, 1)");
         await_event(&stage, "PgSleep");
+        // A chunk is cut if the stream is slow to reach its watermark.
+        stage.wait_confirmed(&mut daemon);
+        await_event(&stage, "PgSleep");
         stage.pg.sql(&format!(
             "update t set {NEXT} where id = 2; update t set body = 'short', {NEXT} where id = 3; \
              delete from t where id = 4; update t set id = -5, {NEXT} where id = 5"
@@ -172,6 +178,36 @@ fn changes_in_the_window_replace_rows_and_those_without_their_toast_value_are_re
         sent[2..].sort_unstable();
         assert_eq!(sent, [1, 6, -5, 2], "{keys}");
     }
+}
+
+#[test]
+fn a_row_that_changes_during_every_read_shows_its_table_as_blocked() {
+    const IS_BUSY: &str = "exists (select from pg_locks where locktype = 'advisory')";
+    let stage = stage(1, "repeat('b', 3000)", "");
+    // A condition that holds a chunk until an UPDATE that it cannot see has been delivered.
+    stage.pg.sql(&format!(
+        "create function churn() returns bool language plpgsql as $$ declare passed pg_lsn; \
+         seen bigint := (select last_value from public.versions); begin \
+         while {IS_BUSY} and (select last_value from public.versions) < seen + 2 loop \
+         perform pg_sleep(0.05); end loop; passed := pg_current_wal_insert_lsn(); \
+         while {IS_BUSY} and (select confirmed_flush_lsn from pg_replication_slots) < passed loop \
+         perform pg_sleep(0.05); end loop; return true; end $$"
+    ));
+    let (mut gate, mut writer) = (stage.pg.session("postgres"), stage.pg.session("postgres"));
+    let mut daemon = stage.streaming();
+    gate.sql("select pg_advisory_lock(1)");
+    writer.begin(&format!(
+        "do $$ begin while {IS_BUSY} loop update t set {NEXT}; commit; perform pg_sleep(0.1); \
+         end loop; end $$"
+    ));
+    request(&stage, "public.churn()");
+    await_log(&mut daemon, "snapshot_busy_rows");
+    stage.reason(&mut daemon, "snapshot_blocked");
+    gate.sql("select pg_advisory_unlock(1)");
+    writer.finish();
+    assert_eq!(selected(&assert_replays(&stage, &mut daemon)), [1]);
+    let reports = daemon.lines().iter().filter(|line| line.contains("is blocked")).count();
+    assert_eq!(reports, 1);
 }
 
 #[test]

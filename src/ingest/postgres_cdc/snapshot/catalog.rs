@@ -40,6 +40,8 @@ pub(crate) struct LayoutColumn {
 pub(crate) struct KeyColumn {
     pub name: String,
     pub type_oid: u32,
+    /// The type beneath a domain, and else the same.
+    pub base_oid: u32,
     /// The index's collation as SQL, if the type has one.
     pub collation: Option<String>,
     /// The schema of the index's operator class, which also holds its operators.
@@ -97,7 +99,7 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
          pg_catalog.has_table_privilege(c.oid, 'SELECT') AS may_select, \
          pg_catalog.row_security_active(c.oid) AS has_policy, \
          a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
-         a.atttypmod AS modifier, \
+         a.atttypmod AS modifier, COALESCE(t.base_oid, a.atttypid) AS base_oid, \
          t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          LEFT JOIN p ON true LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
@@ -113,7 +115,8 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
 const BASE_TYPE: &str = "WITH RECURSIVE chain (id) AS (SELECT a.atttypid UNION \
     SELECT d.typbasetype FROM chain JOIN pg_catalog.pg_type d ON d.oid = chain.id \
     AND d.typtype = 'd') SELECT COALESCE(NULLIF(s.nspname, 'pg_catalog'), '') AS type_schema, \
-    b.typname AS type_name FROM chain JOIN pg_catalog.pg_type b ON b.oid = chain.id \
+    b.typname AS type_name, b.oid AS base_oid \
+    FROM chain JOIN pg_catalog.pg_type b ON b.oid = chain.id \
     JOIN pg_catalog.pg_namespace s ON s.oid = b.typnamespace \
     WHERE b.typtype <> 'd' AND a.atttypid >= 10000";
 
@@ -151,7 +154,8 @@ pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Findin
             }
             let collation = row.value("key_collation").map(str::to_owned);
             let (name, operator_schema) = (name.clone(), row.text("operator_schema")?);
-            key.push((place, KeyColumn { name, type_oid, collation, operator_schema }));
+            let base_oid = row.parsed("base_oid")?;
+            key.push((place, KeyColumn { name, type_oid, base_oid, collation, operator_schema }));
         }
         let type_name = row.value("type_schema").zip(row.value("type_name"));
         let type_name = type_name.map(|(schema, name)| (schema.to_owned(), name.to_owned()));

@@ -25,6 +25,10 @@ pub fn settings(is_sql_ascii: bool) -> String {
     )
 }
 
+/// Ends a chunk whose session was closed. A server that is still searching for rows would otherwise
+/// continue, and keep its lock, until it next writes. Some platforms refuse the setting.
+pub const CONNECTION_CHECK: &str = "SET client_connection_check_interval = '250ms'";
+
 /// The table and its partitions.
 fn relations(layout: &Layout) -> String {
     let oid = format!("{}::pg_catalog.oid", layout.oid);
@@ -94,7 +98,11 @@ pub fn chunk(layout: &Layout, condition: Option<&str>, range: Range<'_>) -> Vec<
     // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
     let bind = query::bind_bytes(PORTAL, "", &values).expect("the keys fit a Bind");
     let (describe, execute) = (query::describe_portal(PORTAL), query::execute(PORTAL, 0));
-    [query::parse("", &sql), bind, describe, execute, query::sync().to_vec()].concat()
+    // The server would infer `record` for a composite type and `oid` for `regclass`, and neither
+    // accepts the text of such a key.
+    let types = layout.key.iter().map(|column| column.base_oid).cycle().take(values.len());
+    let parse = query::parse_typed("", &sql, &types.collect::<Vec<_>>());
+    [parse, bind, describe, execute, query::sync().to_vec()].concat()
 }
 
 /// The statement, and the keys whose values are its parameters.

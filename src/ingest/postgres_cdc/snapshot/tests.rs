@@ -43,6 +43,7 @@ fn layout(key: &[(&str, &str)]) -> Layout {
     let key_column = |(name, schema): &(&str, &str)| KeyColumn {
         name: (*name).into(),
         type_oid: 25,
+        base_oid: 25,
         collation: None,
         operator_schema: (*schema).into(),
     };

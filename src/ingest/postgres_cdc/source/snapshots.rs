@@ -253,9 +253,11 @@ impl Snapshots {
                 let settings = sql::settings(encoding.is_some_and(|it| it == "SQL_ASCII"));
                 self.session.handle_up(server);
                 self.session.query(cx, Purpose::Settings, settings);
+                self.session.query(cx, Purpose::ConnectionCheck, sql::CONNECTION_CHECK.to_owned());
             }
             PgEvent::Answer(answer) => match (self.session.answered(), answer) {
                 (Some(Purpose::Settings), Err(error)) if money::is_unusable_locale(&error) => {}
+                (Some(Purpose::ConnectionCheck), _) => {}
                 (_, Err(error)) => self.interrupt(cx, Interruption::of_error(&error)),
                 (None | Some(Purpose::Settings | Purpose::End), _) => {}
                 (Some(purpose), Ok(rows)) => self.with_scan(cx, query, |scan, cx, links| {

@@ -266,9 +266,9 @@ impl Chunk {
         }
         if let Some(key) = last_key.filter(|_| self.keys == 0) {
             key.clone_into(&mut cursor.after);
+            entry.obstacle = None;
         }
         if last_key.is_some() {
-            entry.obstacle = None;
             self.first_row_at.get_or_insert(cx.now.mono);
         }
         encoder.last = last_change;

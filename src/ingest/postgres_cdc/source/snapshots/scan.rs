@@ -30,8 +30,8 @@ const LEAST_ROWS: u64 = 1024;
 const MOST_ROWS: u64 = 1 << 22;
 /// Chunks are sized to take between this time and twice as long.
 const CHUNK_TIME: Duration = Duration::from_millis(250);
-/// After waiting this long for a writer, the table is shown as blocked.
-const WRITER_PATIENCE: Duration = Duration::from_secs(5);
+/// After repeating chunks for this long, the table is shown as blocked.
+const REPEAT_PATIENCE: Duration = Duration::from_secs(5);
 /// The pauses between two looks at a writer, or at rows that keep changing.
 const LEAST_PAUSE: Duration = Duration::from_millis(10);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
@@ -40,6 +40,7 @@ const MOST_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Settings,
+    ConnectionCheck,
     Describe,
     Writers,
     Begin,
@@ -182,7 +183,7 @@ impl Scan {
             }
             Purpose::Begin => self.handle_begun(cx, links, answer),
             Purpose::Rows => self.finish_chunk(cx, links),
-            Purpose::Settings | Purpose::End => Ok(()),
+            Purpose::Settings | Purpose::ConnectionCheck | Purpose::End => Ok(()),
         }
     }
 
@@ -260,30 +261,37 @@ impl Scan {
     fn await_writer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        Links { session, entry, has_rival, .. }: Links<'_>,
+        links: Links<'_>,
         xid: u32,
     ) -> Result<(), Interruption> {
-        session.query(cx, Purpose::End, "COMMIT".to_owned());
-        if self.pause(cx.now.mono) < WRITER_PATIENCE {
-            return Ok(());
-        }
+        links.session.query(cx, Purpose::End, "COMMIT".to_owned());
         let why = format!(
             "snapshot_writer: transaction {xid} has written to the table and is not visible yet; \
              the snapshot continues when it has ended: see backend_xid and wait_event in \
              pg_stat_activity, and pg_prepared_xacts"
         );
+        self.repeat(cx, links, why)
+    }
+
+    /// Delays the next chunk, the more the longer chunks have been repeated. If that lasts, the
+    /// table is blocked with the cause `why`, and gives way to any other.
+    fn repeat(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        Links { entry, has_rival, .. }: Links<'_>,
+        why: String,
+    ) -> Result<(), Interruption> {
+        let now = cx.now.mono;
+        let waited = now.since(*self.repeating_since.get_or_insert(now));
+        self.begin_at = Some(now + (waited / 4).clamp(LEAST_PAUSE, MOST_PAUSE));
+        if waited < REPEAT_PATIENCE {
+            return Ok(());
+        }
         if has_rival {
             return Err(Interruption::Refused(why));
         }
         report(cx, entry, why);
         Ok(())
-    }
-
-    /// Delays the next chunk, the more the longer chunks have been repeated. Returns that time.
-    fn pause(&mut self, now: Millis) -> Duration {
-        let waited = now.since(*self.repeating_since.get_or_insert(now));
-        self.begin_at = Some(now + (waited / 4).clamp(LEAST_PAUSE, MOST_PAUSE));
-        waited
     }
 
     pub fn handle_watermark(&mut self, answer: &[Rows]) -> Result<Lsn, Interruption> {
@@ -306,9 +314,14 @@ impl Scan {
         let chunk = self.chunk.take().filter(|_| !self.window.is_broken());
         let chunk = chunk.ok_or(Interruption::Cut)?;
         links.session.query(cx, Purpose::End, "COMMIT".to_owned());
-        links.entry.obstacle = None;
         let took = chunk.reading_time(cx.now.mono);
         let is_repeated = chunk.finish(links.entry.advance(), self.limit, &self.window);
+        if is_repeated && links.entry.cursor().is_at_end {
+            let why = "snapshot_busy_rows: rows with TOAST values change faster than they can be \
+                       read again; REPLICA IDENTITY FULL makes that unnecessary";
+            return self.repeat(cx, links, why.to_owned());
+        }
+        (links.entry.obstacle, self.repeating_since) = (None, None);
         if links.entry.cursor().is_done() {
             return Err(Interruption::Finished);
         }
@@ -321,12 +334,7 @@ impl Scan {
             };
             self.limit = limit.clamp(LEAST_ROWS, MOST_ROWS);
         }
-        if is_repeated && links.entry.cursor().is_at_end {
-            self.pause(cx.now.mono);
-        } else {
-            self.repeating_since = None;
-            self.begin(cx, &mut links);
-        }
+        self.begin(cx, &mut links);
         Ok(())
     }
 
@@ -343,19 +351,10 @@ impl Scan {
             cx.actions.extend(chunk.deadline(now)?.map(Action::Wake));
         }
         if self.begin_at.take_if(|at| *at <= now).is_some() {
-            if links.has_rival && links.entry.cursor().is_at_end && self.is_stuck(now) {
-                let why = "snapshot_busy_rows: rows with TOAST values change faster than they can \
-                           be read again; REPLICA IDENTITY FULL makes that unnecessary";
-                return Err(Interruption::Refused(why.to_owned()));
-            }
             self.begin(cx, &mut links);
         }
         cx.actions.extend(self.begin_at.map(Action::Wake));
         Ok(())
-    }
-
-    fn is_stuck(&self, now: Millis) -> bool {
-        self.repeating_since.is_some_and(|since| now.since(since) >= WRITER_PATIENCE)
     }
 
     /// The input of the chunk, once the stream has `reached` its watermark.
