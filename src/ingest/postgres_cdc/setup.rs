@@ -276,7 +276,7 @@ impl Setup {
             None => judge::new_slot(server, &self.options).into_iter().collect(),
         };
         let wal_end = self.identity.as_ref().map_or(Lsn::INVALID, |identity| identity.wal_end);
-        let known = self.gap.is_some();
+        let known = self.gap.as_ref();
         let (finding, gap) =
             resume::slot(&self.options, self.slot.as_ref(), wal_end, known).unzip();
         self.gap = gap.flatten().or(self.gap.take());

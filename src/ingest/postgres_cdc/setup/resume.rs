@@ -96,8 +96,13 @@ pub fn server(
     (old != new).then(|| (Finding::new(Level::Info, "timeline_followed", found, "", ""), None))
 }
 
-/// Checks the saved position against the slot. `gap_known`: [`server`] has found a gap.
-pub fn slot(options: &SetupOptions, slot: Option<&Slot>, wal_end: Lsn, gap_known: bool) -> Verdict {
+/// Checks the saved position against the slot. `known`: the gap that [`server`] has found.
+pub fn slot(
+    options: &SetupOptions,
+    slot: Option<&Slot>,
+    wal_end: Lsn,
+    known: Option<&Gap>,
+) -> Verdict {
     let name = &options.slot;
     let Some(saved) = &options.saved else {
         let confirmed = slot?.confirmed?;
@@ -113,12 +118,13 @@ pub fn slot(options: &SetupOptions, slot: Option<&Slot>, wal_end: Lsn, gap_known
             format!("the slot that was read up to {at}: changes since then are gone"),
             format!("{ACCEPT}; or {RESET}"),
         );
-        if gap_known {
-            return None;
-        }
         let why = format!("slot {name:?} was gone");
         let last = wal_end.max(Lsn(at.0.saturating_add(1)));
-        let gap = Gap { first: at, last, resume: last, why };
+        let gap = match known {
+            // Such a gap alone would mean that every commit of this server is delivered.
+            Some(known) => Gap { why: format!("{}, and {why}", known.why), ..known.clone() },
+            None => Gap { first: at, last, resume: last, why },
+        };
         return refuse_or_accept(finding, options.accept_gap, gap);
     };
     let confirmed = slot.confirmed.filter(|confirmed| at < *confirmed)?;

@@ -132,6 +132,23 @@ fn accepted_gaps_are_recorded_and_streaming_goes_on_where_the_slot_is() {
 }
 
 #[test]
+fn a_promotion_that_loses_both_the_position_and_the_slot_reports_both() {
+    let mut promoted = Fake::set_up();
+    (promoted.timeline, promoted.history) = (2, Ok("1\t0/3800\treason".to_owned()));
+    promoted.slot = None;
+    let done = ready(promoted.run(SetupOptions { accept_gap: true, ..saved("0/4000") }));
+    for code in ["timeline_forked", "slot_missing"] {
+        assert!(
+            done.notes.iter().any(|it| it.code == code && it.level == Level::Warning),
+            "{code}"
+        );
+    }
+    let gap = done.gap.unwrap();
+    assert_eq!((gap.first, gap.last, done.start_at), (lsn("0/3800"), lsn("0/6000"), lsn("0/6000")));
+    assert!(gap.why.contains("left timeline 1") && gap.why.ends_with("was gone"), "{}", gap.why);
+}
+
+#[test]
 fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
     let mut keyless = Fake::healthy().with_table("has_key", "f");
     let refusal = refused(keyless.run(options()));
