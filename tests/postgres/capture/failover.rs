@@ -45,11 +45,14 @@ fn wait_following(primary: &Postgres, standby: &Postgres) {
     eventually(limit(), "the standby to follow", || when(primary.value(active) == "t"));
 }
 
-/// Moves the slot until the standby has a copy that outlasts a promotion.
+/// Moves the slot until the standby has a copy that outlasts a promotion. The reload wakes the
+/// standby's worker, which otherwise sleeps for up to 30 s.
 fn wait_synced(primary: &Postgres, standby: &Postgres) {
     let synced = "select count(*) from pg_replication_slots where synced and not temporary";
+    let (mut writer, mut waker) = (primary.session("postgres"), standby.session("postgres"));
     eventually(limit(), "the copy of the slot", || {
-        primary.sql("select pg_current_xact_id(); select pg_log_standby_snapshot()");
+        writer.sql("select pg_current_xact_id(); select pg_log_standby_snapshot()");
+        waker.sql("select pg_reload_conf(), pg_sleep(0.3)");
         when(standby.value(synced) == "1")
     });
 }
