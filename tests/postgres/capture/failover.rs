@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::servers::{BOUND, ORDERS, SLOT, ends_with, insert};
+use super::snapshot_writes::{GATE, saved, selected};
 use super::switches::{once, row_ids};
 use crate::support::stage::{Stage, limit};
 use crate::support::{Daemon, Postgres, Stop, eventually, when};
@@ -126,6 +127,28 @@ fn no_committed_row_is_missing_after_the_primary_is_killed_and_its_standby_promo
     wait_for_table(&stage, &mut daemon);
     assert_eq!(former.log().matches("_REPLICATION").count(), commands);
     daemon.stop();
+}
+
+#[test]
+fn a_snapshot_continues_at_its_cursor_on_the_promoted_standby() {
+    let Some((mut stage, standby)) = ready_pair() else { return };
+    stage.pg.sql(&format!("{GATE}; insert into orders select generate_series(1, 1500), 'n'"));
+    // A plan that sorts would meet the gate in the first chunk.
+    stage.pg.sql(
+        "alter database postgres set enable_seqscan = off; \
+         alter database postgres set enable_bitmapscan = off",
+    );
+    let (mut gate, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
+    wait_synced(&stage.pg, &standby);
+    gate.sql("select pg_advisory_lock(1)");
+    let request = r#"{"table": "orders", "where": "public.gate(id::int, 1025)"}"#;
+    assert_eq!(daemon.post("/sources/shop/snapshot", request).expect("a reply").0, 200);
+    eventually(limit(), "a chunk", || when(saved(&stage)[0]["rows"] == 1_024));
+    stage.pg.kill9();
+    standby.sql("select pg_promote()");
+    stage.pg = standby;
+    let got = stage.wait_for(&mut daemon, "orders", 1_500);
+    assert_eq!(selected(&got), (1..=1_500).collect::<Vec<_>>());
 }
 
 #[test]

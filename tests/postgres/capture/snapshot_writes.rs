@@ -17,8 +17,8 @@ const TABLE: &str = "create sequence versions; \
 const NEXT: &str = "version = nextval('versions')";
 
 /// A condition that keeps a chunk at the row with id `at` while a session holds an advisory lock.
-const GATE: &str = "create function gate(id int, at int) returns bool language plpgsql as $$ begin \
-    while id = at and exists (select from pg_locks where locktype = 'advisory') loop \
+pub const GATE: &str = "create function gate(id int, at int) returns bool language plpgsql as $$ \
+    begin while id = at and exists (select from pg_locks where locktype = 'advisory') loop \
     perform pg_sleep(0.02); end loop; return true; end $$";
 
 fn stage(rows: u32, body: &str, keys: &str) -> Stage {
@@ -99,7 +99,7 @@ fn assert_replays(stage: &Stage, daemon: &mut Daemon) -> Vec<Got> {
     got
 }
 
-fn selected(got: &[Got]) -> Vec<i64> {
+pub fn selected(got: &[Got]) -> Vec<i64> {
     let rows = got.iter().filter(|message| message.text("op") == "S");
     rows.map(|row| row.payload["data"]["id"].as_i64().expect("an id")).collect()
 }
