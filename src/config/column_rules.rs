@@ -140,6 +140,13 @@ pub(super) fn read(section: &Section<'_>, routing: Option<&RoutingPlan>) -> Colu
     rules
 }
 
+/// The key by which a column becomes a header or the id, if there is one.
+pub(super) fn label_key(section: &Section<'_>) -> Option<&'static str> {
+    let headers = section.value(HEADERS).and_then(|value| value.get_ref().as_array());
+    let has_headers = headers.is_some_and(|names| !names.is_empty());
+    has_headers.then_some(HEADERS).or(section.has(ID).then_some(ID))
+}
+
 fn read_lists(section: &Section<'_>, key: &str, rules: &mut ColumnRules) {
     let Some(entries) = section.table(key) else { return };
     if entries.keys() > MAX_LISTS {
@@ -244,13 +251,29 @@ pub(crate) mod tests {
 
     /// The rules of a capture with these keys.
     pub(crate) fn parse(keys: &str) -> Result<Arc<ColumnRules>, String> {
+        Ok(config(keys)?.routed[0].delivery.columns.clone())
+    }
+
+    fn config(keys: &str) -> Result<Config, String> {
         let text = format!(
             "[daemon]\nstate_dir = \"/s\"\n[clusters.b]\naddress = \"127.0.0.1:1\"\ntoken = \"t\"\n\
              [sources.p]\nkind = \"postgres_cdc\"\nto = \"b\"\nstream = \"s\"\ntopic = \"t\"\n\
              connection = \"host=localhost user=u dbname=d\"\ntables = \"*\"\n{keys}"
         );
-        let config = Config::parse(&text, "t.toml", &SystemSecrets);
-        Ok(config.map_err(|errors| errors.to_string())?.routed[0].delivery.columns.clone())
+        Config::parse(&text, "t.toml", &SystemSecrets).map_err(|errors| errors.to_string())
+    }
+
+    #[test]
+    fn only_a_header_or_an_id_turns_binary_off() {
+        for (keys, is_binary) in [
+            ("header_columns = []", true),
+            ("exclude_columns.users = ['a']", true),
+            ("header_columns = ['a']", false),
+            ("header_columns = []\nid_column = 'a'", false),
+        ] {
+            let config = config(&format!("binary = true\n{keys}")).unwrap();
+            assert_eq!(config.routed[0].capture().unwrap().binary, is_binary, "{keys}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
 use crate::config::capture_options::{self, CaptureOptions};
-use crate::config::column_rules::column_name;
+use crate::config::column_rules::{column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
@@ -141,7 +141,7 @@ fn reads_text(
             .or(by("routing.partition_key_column", routing.partition_key_column.is_some()))
             .or(by("routing.partition_by", routing.partition_by == PartitionBy::Identity))
     });
-    let by = by.or(["header_columns", "id_column"].into_iter().find(|key| section.has(key)));
+    let by = by.or_else(|| label_key(section));
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
     let foreign = match dialect {
         Dialect::Own => None,
