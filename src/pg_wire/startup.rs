@@ -38,6 +38,8 @@ pub const PINNED_SETTINGS: &[(&str, &str)] = &[
     ("standard_conforming_strings", "on"),
     // A warning may be the only sign that changes were left out.
     ("client_min_messages", "notice"),
+    // The planner overestimates catalog queries, and would compile one for seconds.
+    ("jit", "off"),
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),

@@ -255,7 +255,7 @@ fn the_session_ignores_hostile_defaults_of_role_and_database() {
          ALTER ROLE postgres SET IntervalStyle = 'iso_8601';
          ALTER ROLE postgres SET bytea_output = 'escape';
          ALTER ROLE postgres SET extra_float_digits = -3; ALTER ROLE postgres SET search_path = s;
-         ALTER ROLE postgres SET client_min_messages = 'error';
+         ALTER ROLE postgres SET client_min_messages = 'error'; ALTER ROLE postgres SET jit = on;
          ALTER ROLE postgres SET standard_conforming_strings = off;
          ALTER DATABASE postgres SET statement_timeout = '1ms';
          ALTER DATABASE postgres SET client_encoding = 'LATIN1'",
@@ -279,6 +279,7 @@ fn the_session_ignores_hostile_defaults_of_role_and_database() {
                 "ä"
             ]
         );
+        assert_eq!(session.query("SHOW jit")[0].rows[0][0].as_deref(), Some("off"));
         session.query("DO $$ BEGIN RAISE WARNING 'seen'; END $$");
         let (notices, lost) = session.collector.take_notices();
         let seen = |notice: &Notice| notice.severity == "WARNING" && notice.message == "seen";

@@ -13,7 +13,7 @@ use crate::time::UnixMicros;
 /// that is updated meanwhile instead of failing. The lock timeout is below the server's default
 /// `deadlock_timeout`, so that in a deadlock our statement fails and not the application's.
 const SETTINGS: &str = "SET lock_timeout = '500ms'; \
-     SET default_transaction_isolation = 'read committed'; SET jit = off";
+     SET default_transaction_isolation = 'read committed'";
 /// Replaces the empty `search_path` of the login by the one that is set for the role or database.
 const ROLE_SEARCH_PATH: &str = "SELECT set_config('search_path', coalesce((SELECT substr(it, 13) \
      FROM pg_db_role_setting, unnest(setconfig) it WHERE starts_with(it, 'search_path=') \

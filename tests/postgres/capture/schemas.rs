@@ -312,6 +312,7 @@ fn a_filled_table_that_is_moved_into_the_schema_gets_a_snapshot() {
     let mut daemon = stage.streaming();
     arrive(&stage, &mut daemon, &[1]);
     stage.pg.sql("alter table attic.filled set schema sales");
+    end_query_session(&stage);
     let got = arrive(&stage, &mut daemon, &[1, 2, 3]);
     assert_eq!(got[2].payload["operation_type"], "SELECT");
     assert_eq!(got[2].text("table"), "sales.filled");

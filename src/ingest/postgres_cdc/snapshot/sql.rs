@@ -18,7 +18,7 @@ pub fn settings(is_sql_ascii: bool) -> String {
     // As on the streaming session, values then arrive as they are stored.
     let encoding = if is_sql_ascii { "SET client_encoding = 'SQL_ASCII'" } else { "" };
     format!(
-        "SET lock_timeout = '500ms'; SET row_security = off; SET jit = off; \
+        "SET lock_timeout = '500ms'; SET row_security = off; \
          SET max_parallel_workers_per_gather = 0; SET statement_timeout = '10min'; \
          SET idle_in_transaction_session_timeout = '1min'; {encoding}; {}",
         money::SETTINGS
