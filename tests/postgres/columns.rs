@@ -201,6 +201,44 @@ fn a_new_partition_has_the_lists_of_its_root_and_a_renamed_root_stops_the_captur
 }
 
 #[test]
+fn a_schemas_list_covers_snapshots_later_tables_and_a_dropped_one() {
+    let sql = format!(
+        "create schema sales; create table sales.plain (id int primary key); \
+         create table sales.users (id int primary key, ssn text) partition by list (id); \
+         create table users_1 partition of sales.users default; \
+         insert into sales.users values (1, '{SECRET}')"
+    );
+    let keys = "tables = ['sales.*']\nsnapshot = 'initial'\nexclude_columns.'sales.*' = ['ssn']\n\
+                envelope = 'debezium'\nid_column = 'id'\nheader_columns = ['id']";
+    let stage = stage("postgres_cdc", &sql, &format!("{BOUND}{keys}"));
+    let arrives = |id: u8| {
+        let is_it = |got: &Got| got.id == u128::from(id);
+        let got = eventually(limit(), "a row", || stage.got("all").into_iter().find(is_it));
+        assert_eq!(got.payload["after"], json!({"id": id}));
+        assert_eq!(got.text("id"), id.to_string());
+    };
+    let daemon = start(&stage);
+    arrives(1);
+    stage.pg.sql(&format!(
+        "create table sales.later (id int primary key, ssn text); \
+         insert into sales.later values (2, '{SECRET}')"
+    ));
+    arrives(2);
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+    daemon.stop();
+
+    stage.pg.sql(&format!(
+        "insert into sales.later values (3, '{SECRET}'); drop table sales.users, sales.later"
+    ));
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "column_rule");
+    stage.pg.sql("create table sales.later (id int primary key, ssn text)");
+    let daemon = stage.recover(daemon, "column_rule", "create the table again");
+    arrives(3);
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+}
+
+#[test]
 fn check_and_the_start_refuse_a_name_that_is_wrong() {
     for kind in ["postgres_cdc", "postgres_poll"] {
         let mut stage = stage(kind, USERS, &format!("tables = ['users']\n{BOUND}"));

@@ -51,6 +51,31 @@ impl TableColumns {
         })
     }
 
+    /// Takes the columns of a change after set-up, so that the next description is compared with
+    /// the table as it is now. A column that changes do not carry keeps its place among them.
+    fn follow(&mut self, names: &[&str]) -> Result<(), SourceError> {
+        if let Some(column) = self.displaced(names) {
+            return Err(changed(&self.name, column));
+        }
+        let carried = |name: &&str| ((*name).to_owned(), true);
+        let (mut columns, mut rest) = (Vec::new(), names);
+        for (name, is_carried) in &self.columns {
+            if let Some(place) = rest.iter().position(|it| *it == name.as_str()) {
+                columns.extend(rest[..place].iter().map(carried));
+                columns.push((name.clone(), *is_carried));
+                rest = &rest[place + 1..];
+            } else if !is_carried && !names.contains(&name.as_str()) {
+                columns.push((name.clone(), false));
+            } else if let Some(renamed) = rest.first().filter(|it| !self.has(it)) {
+                columns.push(carried(renamed));
+                rest = &rest[1..];
+            }
+        }
+        columns.extend(rest.iter().map(carried));
+        self.columns = columns;
+        Ok(())
+    }
+
     /// Fails if the lists no longer mean the same columns in a later description of the table.
     fn compare(&self, now: &TableColumns) -> Result<(), SourceError> {
         let names: Vec<&str> = now.columns.iter().map(|(name, _)| &**name).collect();
@@ -118,10 +143,11 @@ impl Guard {
         let (is_listed, is_sent): (Vec<bool>, Vec<bool>) =
             match known.and_then(|oid| self.tables.get_mut(&oid)) {
                 Some(table) => {
+                    let lost = lost_labels(&self.rules, table, &names, lsn);
                     if is_live {
-                        follow(table, &names)?;
+                        table.follow(&names)?;
                     }
-                    warnings.extend(lost_labels(&self.rules, table, &names, lsn));
+                    warnings.extend(lost);
                     let judge = |name: &&str| {
                         let is_listed = own.sends(name) && table.filter.sends(name);
                         let may_be_excluded = table.filter.has_exclusions() && !table.has(name);
@@ -158,19 +184,6 @@ impl Guard {
         let detail = format!("{name} is new; the catalog is read again for its excluded columns");
         Err(SourceError::Retry(reason::CAPTURE_WAITING, detail))
     }
-}
-
-/// Takes the columns that a table has after set-up.
-fn follow(table: &mut TableColumns, names: &[&str]) -> Result<(), SourceError> {
-    if let Some(column) = table.displaced(names) {
-        return Err(changed(&table.name, column));
-    }
-    for name in names {
-        if !table.has(name) {
-            table.columns.push(((*name).to_owned(), true));
-        }
-    }
-    Ok(())
 }
 
 /// The filter of a table that may have been a partition, or a former name, of any listed one.

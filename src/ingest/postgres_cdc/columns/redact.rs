@@ -9,9 +9,11 @@ use crate::pg_wire::ServerError;
 const WITHHELD: &str = "the text is withheld because it may quote an excluded column";
 
 /// The classes of SQLSTATE that describe the session, the statement or the server. The others
-/// describe data, as a violated constraint does, or are raised by a trigger.
+/// describe data, as a violated constraint does.
 const WITHOUT_VALUES: &[&str] =
     &["08", "0A", "25", "28", "3D", "3F", "40", "42", "53", "54", "55", "57", "58", "XX"];
+/// The server function behind RAISE, with which a trigger chooses both SQLSTATE and text.
+const RAISE: &str = "exec_stmt_raise";
 
 /// An event of a session, without the server's text about data.
 pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
@@ -24,7 +26,8 @@ pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
 }
 
 fn server_error(ServerError(error): &mut ServerError) {
-    if WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
+    let is_raised = error.routine.as_deref() == Some(RAISE);
+    if !is_raised && WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
         return;
     }
     error.message = match error.message.contains(REWRITTEN) {

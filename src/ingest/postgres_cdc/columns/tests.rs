@@ -33,7 +33,8 @@ impl Capture {
     fn set_up(&mut self, table: &str, columns: &str) -> Result<(), SourceError> {
         let name = TableName::parse(table).unwrap();
         let filter = self.selector.rules.filter(std::slice::from_ref(&name));
-        let columns = columns.split(' ').map(|name| (name.to_owned(), true)).collect();
+        let column = |name: &str| (name.to_owned(), name != "generated");
+        let columns = columns.split(' ').map(column).collect();
         self.selector.learn(vec![TableColumns { oid: 7, name, filter, columns }], Lsn(BEFORE))
     }
 
@@ -92,6 +93,27 @@ fn no_change_of_a_tables_columns_sends_an_excluded_one() {
         let sent = Capture::new(keys).sent((7, "users"), columns, lsn);
         assert_eq!(sent, expected, "{keys}: {columns}");
     }
+}
+
+#[test]
+fn each_change_of_the_columns_is_compared_with_the_one_before() {
+    let table = (7, "users");
+    let mut capture = Capture::new(EXCLUDED);
+    assert_eq!(capture.sent(table, "key ssn name", AFTER), "key name");
+    assert_eq!(capture.sent(table, "key ssn name added", AFTER), "key name added");
+    assert!(capture.set_up("users", "key ssn name added").is_ok());
+    assert_eq!(capture.sent(table, "ssn name added", AFTER), "name added");
+    assert_eq!(capture.sent(table, "ssn name added key", AFTER), "name added key");
+
+    // A dropped column leaves no place that the excluded one could take under another name.
+    let mut capture = Capture::new(EXCLUDED);
+    assert_eq!(capture.sent(table, "ssn", AFTER), "");
+    assert_eq!(capture.sent(table, "tax ssn", AFTER), "stop");
+
+    let mut capture = Capture::new("exclude_columns.users = ['ssn', 'generated']");
+    capture.set_up("users", "id ssn name generated").unwrap();
+    assert_eq!(capture.sent(table, "id ssn title added", AFTER), "id title added");
+    assert!(capture.set_up("users", "id ssn title generated added").is_ok());
 }
 
 #[test]
@@ -182,6 +204,7 @@ fn errors_about_data_lose_their_text() {
     };
     assert!(["22P02", "23514", "P0001", "U1234"].iter().all(|code| !shown(EXCLUDED, code)));
     assert!(shown(EXCLUDED, "42501") && shown("", "23514"));
+    assert!(!shown(EXCLUDED, "42501\0Rexec_stmt_raise"));
     let error = test_decoding::parse(b"no line has a secret").unwrap_err();
     let error = StreamError::Line { start: Lsn(1), error };
     assert!(error.to_string().contains("secret"));

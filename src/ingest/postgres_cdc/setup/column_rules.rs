@@ -12,6 +12,11 @@ use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::names::{self, Described};
 use crate::pg_wire::query::Rows;
 
+/// Precedes the advice for a name that matches nothing, once the slot may hold changes.
+const IF_DROPPED: &str = "if its table was dropped, keep the list, or the table's last changes are \
+                          sent whole: create the table again, empty, until the capture has caught \
+                          up, and <restart>; or ";
+
 #[derive(Debug, Default)]
 pub(super) struct ColumnCheck {
     pub rules: Arc<ColumnRules>,
@@ -64,7 +69,9 @@ impl ColumnCheck {
             tables.push(table);
         }
         let all: Vec<_> = all.iter().map(|(names, columns)| Described { names, columns }).collect();
-        findings.extend(rules.lists.iter().filter_map(|list| names::unmatched(list, &all)));
+        let first = if catalog.options.saved.is_some() { IF_DROPPED } else { "" };
+        let unmatched = rules.lists.iter().filter_map(|list| names::unmatched(list, &all));
+        findings.extend(unmatched.map(|it| Finding { fix: format!("{first}{}", it.fix), ..it }));
         // From Postgres 18 on, a publication can add generated columns.
         let has = |name: &String| all.iter().any(|table| table.columns.contains(name));
         if !all.is_empty() {
