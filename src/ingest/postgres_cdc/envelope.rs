@@ -213,6 +213,7 @@ impl Envelope {
         if let Some(least) = self.too_large(out, row, strip) {
             return Ok(Rendered::TooLarge { least });
         }
+        self.look_at(row);
         let odd_values = match self.writer {
             Writer::Record => self.record(out, row, strip),
             Writer::Flat => self.flat(out, row, strip),
@@ -249,6 +250,12 @@ impl Envelope {
     #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         self.look_at(row);
+        self.headers_of_rendered(out);
+    }
+
+    /// The same for the row whose payload [`Envelope::render`] has just written.
+    #[inline(always)]
+    pub(crate) fn headers_of_rendered(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.common.headers);
     }
 
@@ -308,7 +315,6 @@ impl Envelope {
 
     #[inline(always)]
     fn record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
-        self.look_at(row);
         out.extend_from_slice(&self.common.head);
         let mut written = Written::default();
         match row.new {
@@ -333,7 +339,6 @@ impl Envelope {
     /// The record of Debezium or of Iggy's source.
     #[inline(never)]
     fn foreign_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
-        self.look_at(row);
         let Some(debezium) = &self.debezium else {
             self.iggy_record(out, row, strip);
             return 0;

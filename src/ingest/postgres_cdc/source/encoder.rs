@@ -166,12 +166,14 @@ impl RowEncoder {
         }
         if self.current.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
             if self.selector.is_some() {
-                return self.append_selected(batch, row, unread);
+                // Returning its result would make every other row store and load one too.
+                self.append_selected(batch, row, unread)?;
+                return Ok(());
             }
             self.switch_to(batch, row)?;
         }
         let Some((_, route)) = &self.current else { return Ok(()) };
-        let message = RowMessage { row, renderer: &mut self.renderer };
+        let message = RowMessage::new(row, &mut self.renderer);
         if let Some(size) = unread {
             batch.refuse(route, message, size as usize);
         } else if let Err(declined) = batch.append(route, message) {
@@ -193,7 +195,7 @@ impl RowEncoder {
     ) -> Result<(), SourceError> {
         self.with_selection(batch, row, |encoder, batch, row, labels| {
             let route = encoder.route_of(batch, row)?;
-            let message = labels.attach(row, RowMessage { row, renderer: &mut encoder.renderer });
+            let message = labels.attach(row, RowMessage::new(row, &mut encoder.renderer));
             if let Some(size) = unread {
                 batch.refuse(&route, message, size as usize);
             } else if let Err(declined) = batch.append(&route, message) {
@@ -256,7 +258,7 @@ impl RowEncoder {
         if !is_known || !batch.has_left(route, &row, update) {
             return Ok(());
         }
-        let message = MovedRow(RowMessage { row: &row, renderer: &mut self.renderer });
+        let message = MovedRow(RowMessage::new(&row, &mut self.renderer));
         if let Err(declined) = batch.append(route, labels.attach(&row, message)) {
             // An old value in the wrong form was never sent, and must not block its correction.
             self.handle_declined(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
@@ -390,9 +392,16 @@ fn describe(row: &Row<'_, '_>) -> String {
 pub(super) struct RowMessage<'r, 's, 'a> {
     row: &'r Row<'s, 'a>,
     renderer: &'r mut Renderer,
+    /// The payload has been written, which has also prepared the headers.
+    is_rendered: bool,
 }
 
-impl RowMessage<'_, '_, '_> {
+impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
+    #[inline(always)]
+    fn new(row: &'r Row<'s, 'a>, renderer: &'r mut Renderer) -> Self {
+        RowMessage { row, renderer, is_rendered: false }
+    }
+
     /// The id and origin time, with `flag` set in the row's number.
     #[inline(always)]
     pub fn identity_with(&mut self, flag: u64) -> (u128, u64) {
@@ -419,6 +428,7 @@ impl Message for RowMessage<'_, '_, '_> {
         match self.renderer.envelope.render(out, self.row, stripped) {
             Ok(Rendered::Payload { odd_values }) => {
                 self.renderer.odd_values += u64::from(odd_values);
+                self.is_rendered = true;
                 Ok(())
             }
             other => Rendered::into_payload(other).map(drop),
@@ -427,7 +437,10 @@ impl Message for RowMessage<'_, '_, '_> {
 
     #[inline(always)]
     fn write_headers(&mut self, out: &mut Vec<u8>) {
-        self.renderer.envelope.headers(out, self.row);
+        match self.is_rendered {
+            true => self.renderer.envelope.headers_of_rendered(out),
+            false => self.renderer.envelope.headers(out, self.row),
+        }
     }
 
     fn key(&self) -> Vec<u8> {
@@ -503,7 +516,7 @@ mod tests {
             let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };
             let relation = relations.get(7).unwrap();
             let row = Row { relation, op: Op::Update, new, old, tx, ordinal: 0 };
-            let row = RowMessage { row: &row, renderer: &mut renderer };
+            let row = RowMessage::new(&row, &mut renderer);
             let indexes = || (0..7).map(Some).chain([None]);
             for (one, other) in indexes().flat_map(|one| indexes().map(move |other| (one, other))) {
                 let alone = [one, other].map(|index| index.and_then(|index| row.text(index)));
