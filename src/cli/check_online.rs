@@ -38,6 +38,7 @@ use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::schemas::Roster;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
+use crate::statefile::guarded::GuardedTable;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{CaptureState, FeedState, StateFiles};
@@ -52,18 +53,20 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     // A running daemon moves the position during the check, so the saved one would not match.
     let captures = plan.routed.iter().filter(|source| source.capture().is_some());
     let captures = captures.map(|plan| {
-        let mut saved = saved_slot(plan, files);
+        let (mut saved, guarded) = saved_slot(plan, files).unzip();
         saved.iter_mut().for_each(|it| drop(Roster::take(&mut it.tables)));
         let publication = plan.capture().map(|it| &it.publication);
         let members = saved.as_mut().map(|it| (Membership::take(&mut it.tables), &it.publication));
         let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);
-        (saved.filter(|_| !running), members.unwrap_or_default())
+        ((saved.filter(|_| !running), members.unwrap_or_default()), guarded.unwrap_or_default())
     });
+    let (captures, guarded) = captures.unzip();
     let imports = import::pending(plan, files).into_iter();
     let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
     let saved = SavedPositions {
         mirrors: mirrors.clone(),
-        captures: captures.collect(),
+        captures,
+        guarded,
         imported_slots: imports.map(|(source, _)| source.clone()).collect(),
     };
     let surveyed = Runtimes::new(IoDriver::Epoll)
@@ -171,8 +174,8 @@ fn saved_of(key: &str, source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<F
 
 /// The entry that a capture would continue from. `None` also if it would not start, which the
 /// offline check reports.
-fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<CaptureState> {
+fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<(CaptureState, Vec<GuardedTable>)> {
     let RoutedState { delivery, checkpoint } = routed_start(plan, files).ok()?.entry?;
-    let Checkpoint::Slot(slot, _) = checkpoint else { return None };
-    Some(delivery.with_slot(*slot))
+    let Checkpoint::Slot(slot, _, guarded) = checkpoint else { return None };
+    Some((delivery.with_slot(*slot), guarded))
 }

@@ -161,7 +161,7 @@ pub fn source_start(
 /// Reads the files of a capture.
 pub fn capture_start(plan: &CapturePlan, found: &[FoundFile]) -> CaptureStart {
     let slot = |RoutedState { delivery, checkpoint }| match checkpoint {
-        Checkpoint::Slot(slot, _) => Some(delivery.with_slot(*slot)),
+        Checkpoint::Slot(slot, ..) => Some(delivery.with_slot(*slot)),
         Checkpoint::Opaque(_) => None,
     };
     match saved::routed_start(&routed(plan.clone().into()), &found.to_vec().into()) {

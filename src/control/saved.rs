@@ -185,7 +185,7 @@ pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<Save
     });
     let (mut own, carried): (Vec<_>, _) =
         slots.chain(opaque).partition(|entry| match &entry.checkpoint {
-            Checkpoint::Slot(saved, _) => plan.capture().is_some_and(|it| it.slot == saved.slot),
+            Checkpoint::Slot(saved, ..) => plan.capture().is_some_and(|it| it.slot == saved.slot),
             Checkpoint::Opaque(saved) => saved.kind == plan.kind,
         });
     Ok(SavedRouted {
@@ -200,7 +200,7 @@ impl SavedRouted {
     /// Warns of a replication slot that a source of another kind has left under this key.
     pub fn unused_slot(&self, plan: &RoutedPlan) -> Option<String> {
         let slot = self.carried.iter().find_map(|entry| match &entry.checkpoint {
-            Checkpoint::Slot(slot, _) if plan.capture().is_none() => Some(slot),
+            Checkpoint::Slot(slot, ..) if plan.capture().is_none() => Some(slot),
             _ => None,
         })?;
         Some(format!(

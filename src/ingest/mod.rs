@@ -41,10 +41,10 @@ pub(crate) fn open(
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
         SourcePlan::PostgresCdc(plan, options) => {
-            let (saved, snapshots) = match saved {
-                None => (None, Default::default()),
-                Some(Checkpoint::Slot(slot, snapshots)) => {
-                    (Some((**slot).clone()), snapshots.clone())
+            let (saved, snapshots, guarded) = match saved {
+                None => (None, Default::default(), Vec::new()),
+                Some(Checkpoint::Slot(slot, snapshots, guarded)) => {
+                    (Some((**slot).clone()), snapshots.clone(), guarded.clone())
                 }
                 Some(Checkpoint::Opaque(other)) => {
                     let (seen, expected) = (other.kind.clone(), postgres_cdc::source::KIND);
@@ -58,7 +58,7 @@ pub(crate) fn open(
                 source.use_failover_slot();
             }
             source.use_snapshots(snapshots, options.has_initial_snapshot);
-            source.use_column_rules(routed.delivery.columns.clone());
+            source.use_column_rules(routed.delivery.columns.clone(), guarded);
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();
             }

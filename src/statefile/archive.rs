@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::routed::{DeliveryCounters, DeliveryState, OpaqueCheckpoint};
 use super::snapshots::{Cursor, SlotSnapshots, Snapshots, TableSnapshot};
 use super::{
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
-/// Version 7 adds the snapshots of slots.
+/// Version 7 adds the snapshots of slots, and their tables with a list of columns.
 #[derive(Archive, Serialize, Deserialize)]
 pub(super) struct BodyV7 {
     sixth: BodyV6,
@@ -260,6 +261,25 @@ stored! {
     struct OfSlot for SlotSnapshots {
         slot: String,
         snapshots: Queue,
+        guarded: Vec<Guarded>,
+    }
+
+    struct Guarded for GuardedTable {
+        oid: u32,
+        lineage: Vec<Name>,
+        columns: Vec<Column>,
+        missing_at: u64,
+    }
+
+    struct Name for GuardedName {
+        schema: String,
+        name: String,
+    }
+
+    struct Column for GuardedColumn {
+        name: String,
+        number: u16,
+        is_sent: bool,
     }
 
     struct Queue for Snapshots {

@@ -34,9 +34,9 @@ impl StateFile {
         let (mut opaque, mut all) = (Vec::new(), Vec::new());
         for RoutedState { delivery, checkpoint } in routed {
             match checkpoint {
-                Checkpoint::Slot(slot, snapshots) => {
-                    if snapshots != Snapshots::default() {
-                        all.push(SlotSnapshots { slot: slot.slot.clone(), snapshots });
+                Checkpoint::Slot(slot, snapshots, guarded) => {
+                    if snapshots != Snapshots::default() || !guarded.is_empty() {
+                        all.push(SlotSnapshots { slot: slot.slot.clone(), snapshots, guarded });
                     }
                     state.captures.push(delivery.with_slot(*slot));
                 }
@@ -129,7 +129,8 @@ impl StateFiles {
             let saved =
                 self.snapshots(source, file.shard).iter().find(|it| it.slot == capture.slot);
             let snapshots = saved.map(|it| it.snapshots.clone()).unwrap_or_default();
-            RoutedState::of_slot(capture.clone(), snapshots)
+            let guarded = saved.map(|it| it.guarded.clone()).unwrap_or_default();
+            RoutedState::of_slot(capture.clone(), snapshots, guarded)
         });
         entries.collect()
     }

@@ -36,7 +36,7 @@ pub const HEADER_LEN: usize = 64;
 pub const VERSION: u32 = 5;
 /// The version that adds opaque checkpoints.
 pub(crate) const WITH_CHECKPOINTS: u32 = 6;
-/// The newest version that this program reads and writes; it adds snapshots.
+/// The newest version that this program reads and writes; it adds snapshots and guarded tables.
 pub(crate) const LATEST: u32 = 7;
 /// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;

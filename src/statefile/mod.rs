@@ -9,6 +9,7 @@ mod capture;
 pub(crate) mod control;
 mod files;
 pub mod format;
+pub(crate) mod guarded;
 pub mod inspect;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod model_disk;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::guarded::GuardedTable;
 use super::snapshots::Snapshots;
 use super::{CaptureCounters, CaptureState, MAX_DESTINATIONS};
 use crate::batch::TopicName;
@@ -46,8 +47,9 @@ pub(crate) struct DeliveryCounters {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Checkpoint {
     /// A replication slot, which format 5 stores field by field. Its [`DeliveryState`] fields are
-    /// overwritten when it is saved. Format 7 adds the snapshots of its tables.
-    Slot(Box<CaptureState>, Snapshots),
+    /// overwritten when it is saved. Format 7 adds the snapshots of its tables, and the tables
+    /// with a list of columns.
+    Slot(Box<CaptureState>, Snapshots, Vec<GuardedTable>),
     /// Any other kind of source.
     Opaque(OpaqueCheckpoint),
 }
@@ -67,12 +69,16 @@ pub(crate) struct OpaqueCheckpoint {
 
 impl From<CaptureState> for RoutedState {
     fn from(slot: CaptureState) -> RoutedState {
-        RoutedState::of_slot(slot, Snapshots::default())
+        RoutedState::of_slot(slot, Snapshots::default(), Vec::new())
     }
 }
 
 impl RoutedState {
-    pub fn of_slot(mut slot: CaptureState, snapshots: Snapshots) -> RoutedState {
+    pub fn of_slot(
+        mut slot: CaptureState,
+        snapshots: Snapshots,
+        guarded: Vec<GuardedTable>,
+    ) -> RoutedState {
         let CaptureCounters { messages, bytes, errors, resets, .. } = slot.counters;
         let delivery = DeliveryState {
             epoch: slot.epoch,
@@ -82,7 +88,7 @@ impl RoutedState {
             last_abandon_at: slot.last_abandon_at,
             destinations: std::mem::take(&mut slot.destinations),
         };
-        RoutedState { delivery, checkpoint: Checkpoint::Slot(Box::new(slot), snapshots) }
+        RoutedState { delivery, checkpoint: Checkpoint::Slot(Box::new(slot), snapshots, guarded) }
     }
 }
 

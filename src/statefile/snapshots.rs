@@ -2,6 +2,7 @@
 
 use super::SourceState;
 use super::format::Fault;
+use super::guarded::GuardedTable;
 
 /// The most tables with a snapshot in one capture.
 pub(crate) const MAX_SNAPSHOTS: usize = 16_384;
@@ -17,11 +18,12 @@ pub(crate) struct Snapshots {
     pub tables: Vec<TableSnapshot>,
 }
 
-/// The same in a state file.
+/// What format 7 adds to a slot: its snapshots, or its tables with a list of columns, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotSnapshots {
     pub slot: String,
     pub snapshots: Snapshots,
+    pub guarded: Vec<GuardedTable>,
 }
 
 /// The snapshot of one table.
@@ -73,7 +75,7 @@ fn key_columns(mut key: &[u8]) -> Option<usize> {
 
 /// Checks the constraints that the archive's types cannot express.
 pub(super) fn check(all: &[SlotSnapshots], state: &SourceState) -> Result<(), Fault> {
-    for (index, SlotSnapshots { slot, snapshots }) in all.iter().enumerate() {
+    for (index, SlotSnapshots { slot, snapshots, guarded }) in all.iter().enumerate() {
         let bad = |seen: String, expected| {
             Err(Fault::Inconsistent { place: format!("snapshots of {slot:?}"), seen, expected })
         };
@@ -81,7 +83,13 @@ pub(super) fn check(all: &[SlotSnapshots], state: &SourceState) -> Result<(), Fa
         if !is_known || all[..index].iter().any(|it| it.slot == *slot) {
             return bad("that slot".to_owned(), "one entry for a slot of this file");
         }
-        if snapshots.tables.len() > MAX_SNAPSHOTS || *snapshots == Snapshots::default() {
+        if !guarded.is_sorted_by(|one, next| one.oid < next.oid)
+            || guarded.iter().any(|table| table.lineage.is_empty())
+        {
+            return bad("its tables with a list".to_owned(), "ascending OIDs, each with a name");
+        }
+        let is_empty = *snapshots == Snapshots::default() && guarded.is_empty();
+        if snapshots.tables.len() > MAX_SNAPSHOTS || is_empty {
             return bad(format!("{} tables", snapshots.tables.len()), "1 to 16384");
         }
         for TableSnapshot { name, key, cursor, .. } in &snapshots.tables {

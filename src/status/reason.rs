@@ -285,8 +285,8 @@ reasons! {
     /// A listed column or its table has changed, so that an excluded value could be sent.
     COLUMNS_CHANGED = Error "columns_changed",
         "make exclude_columns and include_columns in [sources.<source>] name the table and its \
-         columns as they are now, and <reload>; or, if you have verified that they still exclude \
-         the same values, restart the daemon";
+         columns as they are now, and <reload>; or, if no excluded column was renamed, \
+         <restart>";
     /// The payload column is missing or does not match the payload format.
     PAYLOAD_COLUMN = Error "payload_column",
         "if the detail names the form of the value, set `payload_format = \"text\"` in \

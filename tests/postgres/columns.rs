@@ -172,6 +172,94 @@ fn a_renamed_column_stops_a_source_until_it_is_excluded_again() {
     }
 }
 
+/// `s.b` keeps a column `ssn`, so the list matches throughout.
+#[test]
+fn no_restart_sends_a_renamed_column_until_the_lists_say_so() {
+    let sql = "create schema s; create table s.a (id int primary key, ssn text); \
+               create table s.b (id int primary key, ssn text); \
+               create table s.c (id int primary key)";
+    let keys = |names: &str| format!("tables = ['s.*']\nexclude_columns.'s.*' = [{names}]\n");
+    let mut stage = stage("postgres_cdc", sql, &format!("{BOUND}{}", keys("'ssn'")));
+    let first = stage.source.clone();
+    stage.source = first.replace("['s.*']", "'s.*'");
+    let (code, said) = run(&stage, &["check"]);
+    assert!(code != 0 && said.contains(r#"write tables = ["s.*"]"#), "{said}");
+    stage.source = first.clone();
+    let list =
+        |stage: &mut Stage, names| stage.source = first.replace(&keys("'ssn'"), &keys(names));
+    let refuses = |stage: &Stage, words: &str| {
+        let (code, said) = run(stage, &["check"]);
+        assert!(code != 0 && said.contains("columns_changed") && said.contains(words), "{said}");
+        let mut daemon = stage.start();
+        stage.reason(&mut daemon, "columns_changed");
+        assert_no_secret(stage, &daemon, &stage.got("all"));
+        daemon.stop();
+    };
+    let row = |stage: &Stage, id: u8| {
+        let is_it = |got: &Got| got.payload["data"]["id"] == id;
+        let got = eventually(limit(), "a row", || stage.got("all").into_iter().find(is_it));
+        got.payload["data"].clone()
+    };
+
+    let mut daemon = start(&stage);
+    stage.pg.sql(&format!("insert into s.a values (1, '{SECRET}')"));
+    row(&stage, 1);
+    stage
+        .pg
+        .sql(&format!("alter table s.a rename ssn to tax; insert into s.a values (2, '{SECRET}')"));
+    stage.reason(&mut daemon, "columns_changed");
+    daemon.stop();
+    refuses(&stage, "is now");
+    list(&mut stage, "'ssn', 'tax'");
+    let mut daemon = start(&stage);
+    assert_eq!(row(&stage, 2), json!({"id": 2}));
+
+    // No set-up sees this column under its first name.
+    stage.pg.sql(&format!(
+        "alter table s.c add ssn text; insert into s.c values (3, '{SECRET}'); \
+         alter table s.c rename ssn to pin; insert into s.c values (4, '{SECRET}')"
+    ));
+    stage.reason(&mut daemon, "columns_changed");
+    daemon.stop();
+    refuses(&stage, "may now be");
+    list(&mut stage, "'ssn', 'tax', 'pin'");
+    let mut daemon = start(&stage);
+    assert_eq!(row(&stage, 4), json!({"id": 4}));
+    stage.wait_confirmed(&mut daemon);
+    daemon.stop();
+
+    stage.pg.sql("alter table s.a rename tax to vat; alter table s.b add tax text");
+    refuses(&stage, "vat");
+    list(&mut stage, "'ssn', 'vat', 'pin'");
+    start(&stage).stop();
+    list(&mut stage, "'ssn', 'pin'");
+    let daemon = start(&stage);
+    stage.pg.sql("insert into s.a values (5, 'public')");
+    assert_eq!(row(&stage, 5), json!({"id": 5, "vat": "public"}));
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+}
+
+#[test]
+fn a_table_that_is_published_before_it_is_listed_gets_its_snapshot_without_a_stop() {
+    let sql =
+        format!("{USERS}; create table orders (id int primary key); insert into orders values (1)");
+    let keys = format!("tables = ['users']\nsnapshot = 'initial'\n{BOUND}");
+    let mut stage = stage("postgres_cdc", &sql, &keys);
+    let mut daemon = start(&stage);
+    stage.pg.sql("alter publication tidegate_shop add table orders");
+    stage.pg.sql("insert into orders values (2); insert into users values (3)");
+    assert_eq!(stage.wait_for(&mut daemon, "all", 1)[0].payload["data"]["id"], 3);
+    stage.source = stage.source.replace("['users']", "['users', 'orders']");
+    let (code, said) = run(&stage, &["check"]);
+    assert_eq!(code, 0, "{said}");
+    std::fs::write(stage.home.config_file(), stage.config()).expect("a configuration file");
+    assert_eq!(daemon.order("/reload").expect("an answer").0 / 100, 2);
+    stage.pg.sql("insert into users values (4)");
+    let has = |id: u8| stage.got("all").iter().any(|got| got.payload["data"]["id"] == id);
+    eventually(limit(), "both tables' rows", || when((1..=4).all(has)));
+    assert!(!daemon.lines().iter().any(|line| line.contains("table_not_published")));
+}
+
 #[test]
 fn a_new_partition_has_the_lists_of_its_root_and_a_renamed_root_stops_the_capture() {
     let sql = "create table users (id int primary key, ssn text) partition by list (id); \
@@ -195,7 +283,7 @@ fn a_new_partition_has_the_lists_of_its_root_and_a_renamed_root_stops_the_captur
              create table last partition of people for values in (4); \
              insert into people values (4, '{SECRET}')"
         ));
-        shows(&stage, &daemon, "names no table of the source");
+        shows(&stage, &daemon, "which no list excludes");
         assert_no_secret(&stage, &daemon, &stage.got("all"));
     }
 }

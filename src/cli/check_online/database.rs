@@ -19,6 +19,7 @@ use crate::shard::driver::pg::link::{PgLink, PgLinkError};
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::{PgCommand, PgConnError};
 use crate::statefile::CaptureState;
+use crate::statefile::guarded::GuardedTable;
 
 /// The timeout of a query. All queries read only the catalog.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -45,7 +46,7 @@ struct Sessions {
 /// members. `is_iggy` is true for a capture with Iggy's envelope.
 pub(super) async fn ask(
     plan: Arc<CapturePlan>,
-    (moves, columns): (Option<RowMoves>, Arc<ColumnRules>),
+    (moves, columns, guarded): (Option<RowMoves>, Arc<ColumnRules>, Vec<GuardedTable>),
     (saved, members): (Option<CaptureState>, Membership),
     (is_imported, is_iggy): (bool, bool),
     failover: bool,
@@ -59,7 +60,7 @@ pub(super) async fn ask(
         }
     };
     let options = SetupOptions { failover, ..options(&plan, saved) };
-    let setup = Setup::new(options).with_moves(moves).with_columns(columns);
+    let setup = Setup::new(options).with_moves(moves).with_columns(columns, guarded);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput

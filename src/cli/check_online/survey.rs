@@ -18,6 +18,7 @@ use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::statefile::guarded::GuardedTable;
 use crate::statefile::{CaptureState, FeedState};
 
 /// Positions by source, in the order of the plan.
@@ -27,6 +28,8 @@ pub(super) struct SavedPositions {
     pub mirrors: Vec<Option<Vec<FeedState>>>,
     /// Capture positions.
     pub captures: Vec<(Option<CaptureState>, Membership)>,
+    /// The tables with a list of columns, for each capture.
+    pub guarded: Vec<Vec<GuardedTable>>,
     /// The captures that continue a slot of Iggy's connector.
     pub imported_slots: Vec<SourceKey>,
 }
@@ -106,11 +109,11 @@ impl Survey {
             asked.push((key, monoio::spawn(asking)));
         }
         let (mut databases, imported_slots) = (Vec::new(), saved.imported_slots);
-        for (capture, saved) in plan.captures().zip(saved.captures) {
+        for ((capture, saved), guarded) in plan.captures().zip(saved.captures).zip(saved.guarded) {
             let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
             let moves = source.map(|source| RowMoves::of(&source.delivery));
             let columns = source.map(|source| source.delivery.columns.clone()).unwrap_or_default();
-            let rules = (moves, columns);
+            let rules = (moves, columns, guarded);
             let is_imported = imported_slots.contains(&capture.key);
             let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
             let of_iggy = (is_imported, is_iggy);

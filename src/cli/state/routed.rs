@@ -60,7 +60,7 @@ pub struct SnapshotReport {
 pub fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
     let mut reports = Vec::new();
     for entry in files.newest_slots(source) {
-        let Checkpoint::Slot(slot, snapshots) = entry.checkpoint else { continue };
+        let Checkpoint::Slot(slot, snapshots, _) = entry.checkpoint else { continue };
         reports.extend(snapshots.tables.into_iter().map(|it| SnapshotReport {
             slot: slot.slot.clone(),
             rows: it.cursor.rows,

@@ -2,10 +2,11 @@
 //!
 //! A row is copied without its excluded columns before it is routed, encoded or described, so no
 //! later step can reveal them. [`guard`] decides which columns those are while tables change,
-//! [`labels`] writes headers and ids, [`names`] checks the configured names against a catalog, and
-//! [`redact`] removes values from the server's errors.
+//! [`history`] follows them across restarts, [`labels`] writes headers and ids, [`names`] checks
+//! the configured names against a catalog, and [`redact`] removes values from the server's errors.
 
 pub(crate) mod guard;
+pub(crate) mod history;
 pub(crate) mod labels;
 pub(crate) mod names;
 pub(crate) mod redact;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use self::guard::{Guard, TableColumns};
+use self::history::ColumnHistory;
 use self::labels::Labels;
 use super::relation::MAX_RELATIONS;
 use super::{Relation, Row};
@@ -24,6 +26,7 @@ use crate::config::ColumnRules;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Tuple, TupleBuilder};
+use crate::statefile::guarded::GuardedTable;
 use crate::status::reason;
 
 /// Applies the rules to the rows of a capture.
@@ -49,16 +52,27 @@ struct Selection {
 
 impl ColumnSelector {
     /// `has_oids`: the decoder reports the OIDs of tables.
-    pub fn new(rules: Arc<ColumnRules>, has_oids: bool) -> ColumnSelector {
+    pub fn new(
+        rules: Arc<ColumnRules>,
+        has_oids: bool,
+        saved: Vec<GuardedTable>,
+    ) -> ColumnSelector {
         let (selections, new, old, warnings) = Default::default();
-        let guard = Guard::new(rules.clone(), has_oids);
+        let saved = if rules.lists.is_empty() { Vec::new() } else { saved };
+        let guard = Guard::new(rules.clone(), has_oids, ColumnHistory::new(saved));
         ColumnSelector { rules, guard, selections, new, old, warnings }
     }
 
-    /// Takes the tables that a set-up has found when the WAL ended at `as_of`.
-    pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn) -> Result<(), SourceError> {
+    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether
+    /// [`ColumnSelector::guarded`] has changed.
+    pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         self.selections.clear();
-        self.guard.learn(tables, as_of)
+        self.guard.learn(tables, as_of, acked)
+    }
+
+    /// What is saved of the tables with a list.
+    pub fn guarded(&self) -> Vec<GuardedTable> {
+        self.guard.history.checkpoint()
     }
 
     /// The row without its excluded columns. Call [`ColumnSelector::finish`] after its use.

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::columns::guard::TableColumns;
+use super::columns::history::ColumnHistory;
 use super::lineage;
 use super::position::{Timelines, config_hash};
 use super::relation::Domain;
@@ -45,6 +46,7 @@ use crate::pg_wire::replication::{
     read_timeline_history, start_replication_sql, timeline_history_sql,
 };
 use crate::pg_wire::{Lsn, PgWireError, ServerError, money};
+use crate::statefile::guarded::GuardedTable;
 
 use crate::config::ColumnRules;
 use column_rules::ColumnCheck;
@@ -141,9 +143,10 @@ impl Setup {
         self.columns.iter().filter_map(ColumnFact::domain).collect()
     }
 
-    /// Also checks the names in these rules.
-    pub(crate) fn with_columns(self, rules: Arc<ColumnRules>) -> Setup {
-        Setup { column_check: ColumnCheck { rules, tables: Vec::new() }, ..self }
+    /// Also checks the names in these rules, and that the `saved` excluded columns still are.
+    pub(crate) fn with_columns(self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) -> Setup {
+        let history = ColumnHistory::new(saved);
+        Setup { column_check: ColumnCheck { rules, history, tables: Vec::new() }, ..self }
     }
 
     /// The captured tables with their lists of columns, if there are rules for columns.

@@ -6,6 +6,7 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::super::archive::{BodyV6, BodyV7};
 use super::super::format::{BLOCK, Fault, HEADER_LEN, LATEST, decode, decode_up_to};
+use super::super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::super::routed::DeliveryCounters;
 use super::super::samples::{any_state, full_state};
 use super::super::snapshots::{Cursor, MAX_REREADS, TableSnapshot};
@@ -169,7 +170,7 @@ fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
     assert_eq!(rewritten, StateFile { state, ..full_file() });
 }
 
-/// A file in which the first slot has a finished and an unfinished snapshot.
+/// A file whose first slot has a finished and an unfinished snapshot, and an excluded column.
 fn file_with_snapshots() -> StateFile {
     let key = |text: &[u8]| [&[0, 0, 0, text.len() as u8][..], text].concat();
     let unfinished = TableSnapshot {
@@ -187,7 +188,11 @@ fn file_with_snapshots() -> StateFile {
         TableSnapshot { name: "empty".into(), condition: None, cursor, ..unfinished.clone() };
     let snapshots = Snapshots { is_initial: true, tables: vec![done, unfinished] };
     let slot = full_state().captures[0].slot.clone();
-    StateFile { snapshots: vec![SlotSnapshots { slot, snapshots }], ..full_file() }
+    let lineage = vec![GuardedName { schema: "public".into(), name: "orders".into() }];
+    let column = |name: &str, number, is_sent| GuardedColumn { name: name.into(), number, is_sent };
+    let columns = vec![column("id", 1, true), column("card", 3, false)];
+    let guarded = vec![GuardedTable { oid: 16_400, lineage, columns, missing_at: 0x5000 }];
+    StateFile { snapshots: vec![SlotSnapshots { slot, snapshots, guarded }], ..full_file() }
 }
 
 #[test]
@@ -211,8 +216,10 @@ fn a_slot_is_read_and_rewritten_with_its_snapshots() {
 #[test]
 fn invalid_snapshots_are_refused() {
     type Change = fn(&mut Vec<SlotSnapshots>);
-    let changes: [Change; 6] = [
+    let changes: [Change; 8] = [
         Vec::clear,
+        |all| all[0].guarded[0].lineage.clear(),
+        |all| all[0].guarded.extend_from_within(..),
         |all| all[0].slot = "unknown".into(),
         |all| all.push(all[0].clone()),
         |all| all[0].snapshots.tables[1].cursor.after.push(0),

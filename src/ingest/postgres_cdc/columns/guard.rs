@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
+use super::history::ColumnHistory;
 use crate::config::{ColumnFilter, ColumnRules, TableName};
 use crate::ingest::postgres_cdc::Relation;
 use crate::ingest::postgres_cdc::relation::MAX_RELATIONS;
@@ -24,9 +25,13 @@ use crate::status::reason;
 pub(crate) struct TableColumns {
     pub oid: u32,
     pub name: TableName,
+    /// The tables that it is a part of.
+    pub ancestors: Vec<TableName>,
     pub filter: ColumnFilter,
     /// In the table's order, each with whether changes carry it.
     pub columns: Vec<(String, bool)>,
+    /// The `attnum` of each column at set-up.
+    pub numbers: Vec<u16>,
 }
 
 impl TableColumns {
@@ -75,26 +80,12 @@ impl TableColumns {
         self.columns = columns;
         Ok(())
     }
-
-    /// Fails if the lists no longer mean the same columns in a later description of the table.
-    fn compare(&self, now: &TableColumns) -> Result<(), SourceError> {
-        let names: Vec<&str> = now.columns.iter().map(|(name, _)| &**name).collect();
-        if let Some(column) = self.displaced(&names) {
-            return Err(changed(&self.name, column));
-        }
-        let Some(column) = names.iter().find(|it| now.filter.sends(it) && !self.filter.sends(it))
-        else {
-            return Ok(());
-        };
-        let (was, now) = (&self.name, &now.name);
-        let detail = format!("{was} is now {now}, or is detached, and no list excludes {column:?}");
-        Err(SourceError::BadMessage(reason::COLUMNS_CHANGED, detail))
-    }
 }
 
 pub(super) struct Guard {
     rules: Arc<ColumnRules>,
     has_oids: bool,
+    pub history: ColumnHistory,
     /// The tables of the last set-up, by OID, and the end of the WAL at that time.
     tables: HashMap<u32, TableColumns>,
     oids: HashMap<TableName, u32>,
@@ -104,19 +95,17 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    pub fn new(rules: Arc<ColumnRules>, has_oids: bool) -> Guard {
+    pub fn new(rules: Arc<ColumnRules>, has_oids: bool, history: ColumnHistory) -> Guard {
         let (tables, oids, looked_up) = Default::default();
-        Guard { rules, has_oids, tables, oids, as_of: Lsn::INVALID, looked_up }
+        Guard { rules, has_oids, history, tables, oids, as_of: Lsn::INVALID, looked_up }
     }
 
-    pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn) -> Result<(), SourceError> {
-        for now in &tables {
-            self.tables.get(&now.oid).map_or(Ok(()), |before| before.compare(now))?;
-        }
+    pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
+        let has_changed = self.history.learn(&tables, as_of, acked);
         self.oids = tables.iter().map(|table| (table.name.clone(), table.oid)).collect();
         self.tables = tables.into_iter().map(|table| (table.oid, table)).collect();
         self.as_of = as_of;
-        Ok(())
+        has_changed
     }
 
     /// For each column of a relation whose first row was committed at `lsn`, whether it is sent.
@@ -146,6 +135,7 @@ impl Guard {
                     let lost = lost_labels(&self.rules, table, &names, lsn);
                     if is_live {
                         table.follow(&names)?;
+                        self.history.follow(table, &names);
                     }
                     warnings.extend(lost);
                     let judge = |name: &&str| {
@@ -157,7 +147,11 @@ impl Guard {
                 }
                 None => {
                     let any = strictest(&self.rules, &names);
-                    let judge = |it: &&str| (own.sends(it), own.sends(it) && any.sends(it));
+                    let sent = self.history.sent_by_missing(oid, &name);
+                    let judge = |it: &&str| {
+                        let was_sent = sent.as_ref().is_none_or(|sent| sent.contains(it));
+                        (own.sends(it), own.sends(it) && any.sends(it) && was_sent)
+                    };
                     names.iter().map(judge).unzip()
                 }
             };

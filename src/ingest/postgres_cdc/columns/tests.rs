@@ -24,18 +24,31 @@ struct Capture {
 impl Capture {
     /// After a set-up that found table 7, `users (id, ssn, name)`.
     fn new(keys: &str) -> Capture {
-        let selector = ColumnSelector::new(parse(keys).unwrap(), true);
+        let selector = ColumnSelector::new(parse(keys).unwrap(), true, Vec::new());
         let mut capture = Capture { selector, relations: Relations::new(Tables::All, true) };
         capture.set_up("users", "id ssn name").unwrap();
         capture
     }
 
-    fn set_up(&mut self, table: &str, columns: &str) -> Result<(), SourceError> {
+    /// Numbers the columns by their places, where `-` stands for a dropped one.
+    fn set_up(&mut self, table: &str, columns: &str) -> Result<(), String> {
         let name = TableName::parse(table).unwrap();
         let filter = self.selector.rules.filter(std::slice::from_ref(&name));
-        let column = |name: &str| (name.to_owned(), name != "generated");
-        let columns = columns.split(' ').map(column).collect();
-        self.selector.learn(vec![TableColumns { oid: 7, name, filter, columns }], Lsn(BEFORE))
+        let present = (1u16..).zip(columns.split(' ')).filter(|(_, name)| *name != "-");
+        let (numbers, columns) =
+            present.map(|(number, name)| (number, (name.to_owned(), name != "generated"))).unzip();
+        let table = TableColumns { oid: 7, name, ancestors: Vec::new(), filter, columns, numbers };
+        if let Some(finding) = self.selector.guard.history.judge(&self.selector.rules, &table) {
+            return Err(finding.found);
+        }
+        self.selector.learn(vec![table], Lsn(BEFORE), Lsn(1));
+        Ok(())
+    }
+
+    /// Before the set-up of a start with these keys.
+    fn restart(self, keys: &str) -> Capture {
+        let selector = ColumnSelector::new(parse(keys).unwrap(), true, self.selector.guarded());
+        Capture { selector, ..self }
     }
 
     fn define(&mut self, oid: u32, table: &str, columns: &str) -> Relation {
@@ -126,13 +139,56 @@ fn a_table_keeps_its_lists_under_another_name_and_an_unknown_one_is_looked_up_on
 }
 
 #[test]
-fn a_later_set_up_notices_what_a_pattern_no_longer_covers() {
-    let set_up = |table: &str, columns: &str| {
-        Capture::new("exclude_columns.'public.*' = ['ssn']").set_up(table, columns).is_ok()
-    };
-    assert!(set_up("people", "id ssn name added"));
-    assert!(!set_up("users", "id tax name"));
-    assert!(!set_up("archive.users", "id ssn name"));
+fn a_start_refuses_an_excluded_column_under_other_names() {
+    let pattern = "exclude_columns.'public.*' = ['ssn']";
+    let included = "include_columns.users = ['id', 'name']";
+    for (before, keys, table, columns, is_accepted) in [
+        (pattern, pattern, "people", "id ssn name added", true),
+        (pattern, pattern, "users", "id - name tax", true),
+        (pattern, pattern, "users", "id tax name", false),
+        (pattern, pattern, "users", "id tax name ssn", false),
+        (pattern, pattern, "users", "id name ssn", false),
+        (pattern, pattern, "archive.users", "id ssn name", false),
+        (pattern, "exclude_columns.'public.*' = ['ssn', 'name']", "users", "id tax name", false),
+        (pattern, "exclude_columns.'public.*' = ['ssn', 'tax']", "users", "id tax name", true),
+        (pattern, "exclude_columns.'public.*' = []", "users", "id ssn name", true),
+        (included, included, "users", "id tax name", true),
+        (included, included, "users", "id name -", false),
+    ] {
+        let result = Capture::new(before).restart(keys).set_up(table, columns);
+        assert_eq!(result.is_ok(), is_accepted, "{keys}: {table} ({columns}): {result:?}");
+    }
+    assert!(Capture::new(pattern).restart("id_column = 'id'").selector.guarded().is_empty());
+}
+
+#[test]
+fn a_start_knows_an_excluded_column_that_only_a_change_has_shown() {
+    let keys = "exclude_columns.'public.*' = ['card']";
+    for (added, is_accepted) in [
+        ("note card later", true),
+        ("- card later", true),
+        ("note -", true),
+        ("note pan", false),
+        ("- pan", false),
+        ("note pan card", false),
+    ] {
+        let mut capture = Capture::new(keys);
+        assert_eq!(capture.sent((7, "users"), "id ssn name note card", AFTER), "id ssn name note");
+        let result = capture.restart(keys).set_up("users", &format!("id ssn name {added}"));
+        assert_eq!(result.is_ok(), is_accepted, "{added}: {result:?}");
+    }
+}
+
+#[test]
+fn a_dropped_table_sends_only_what_it_has_sent_until_its_changes_are_acked() {
+    let mut capture = Capture::new(EXCLUDED);
+    for _ in 0..2 {
+        capture = capture.restart(EXCLUDED);
+        capture.selector.learn(Vec::new(), Lsn(BEFORE), Lsn(1));
+        assert_eq!(capture.sent((7, "users"), "id tax name", BEFORE), "id name, warning");
+    }
+    assert!(capture.selector.learn(Vec::new(), Lsn(AFTER), Lsn(BEFORE)));
+    assert!(capture.selector.guarded().is_empty());
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::judge::Identities;
 use super::sql::{self, Which};
 use crate::config::{ColumnRules, Decoder, TableName};
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::columns::history::ColumnHistory;
 use crate::ingest::postgres_cdc::columns::names::{self, Described};
 use crate::pg_wire::query::Rows;
 
@@ -20,6 +21,7 @@ const IF_DROPPED: &str = "if its table was dropped, keep the list, or the table'
 #[derive(Debug, Default)]
 pub(super) struct ColumnCheck {
     pub rules: Arc<ColumnRules>,
+    pub history: ColumnHistory,
     /// The result of [`ColumnCheck::judge`].
     pub tables: Vec<TableColumns>,
 }
@@ -61,10 +63,14 @@ impl ColumnCheck {
             let filter = rules.filter(&lineage);
             let described = Described { names: &lineage, columns: &columns };
             findings.extend(names::revealed(rules, &filter, described));
+            let ancestors = lineage[1..].to_vec();
             all.push((lineage, columns));
             // A table that was created after the query about tables is looked up by its first row.
             let Some(oid) = oids.get(&name).copied() else { continue };
-            let table = TableColumns { oid, name, filter, columns: carried(facts, catalog) };
+            let numbers = facts.iter().map(|it| it.number).collect();
+            let columns = carried(facts, catalog);
+            let table = TableColumns { oid, name, ancestors, filter, columns, numbers };
+            findings.extend(self.history.judge(rules, &table));
             findings.extend(excluded_key(&table, facts, catalog));
             tables.push(table);
         }

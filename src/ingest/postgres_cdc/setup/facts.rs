@@ -149,6 +149,8 @@ pub struct ColumnFact {
     /// REPLICA IDENTITY FULL.
     pub full: bool,
     pub name: String,
+    /// Its `attnum`, which a rename keeps.
+    pub number: u16,
     /// Its type as SQL writes it.
     pub type_name: String,
     pub type_oid: u32,
@@ -394,6 +396,7 @@ impl ColumnFact {
                 table: row.table("schema", "name")?,
                 full: row.flag("is_full")?,
                 name: row.text("column")?,
+                number: row.parsed("number")?,
                 type_name: row.text("type_name")?,
                 type_oid: row.parsed("type_oid")?,
                 base_oid: row.optional("base_oid")?,

@@ -126,6 +126,7 @@ pub fn column_of(table: &str, name: &str, type_oid: u32) -> Record {
         ("name", text(table)),
         ("is_full", text("f")),
         ("column", text(name)),
+        ("number", text(if name == "id" { "1" } else { "2" })),
         ("type_name", text("some type")),
         ("type_oid", type_oid.to_string()),
         ("is_long", text(if type_oid == 25 { "t" } else { "f" })),

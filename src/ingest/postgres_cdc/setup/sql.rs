@@ -218,7 +218,8 @@ const BASE_TYPE: &str = "(SELECT pg_catalog.min(b.oid) FROM pg_catalog.pg_type t
 pub fn columns(which: Which<'_>) -> String {
     format!(
         "SELECT n.nspname AS schema, c.relname AS name, c.relreplident = 'f' AS is_full, \
-         a.attname AS column, pg_catalog.format_type(a.atttypid, NULL) AS type_name, \
+         a.attname AS column, a.attnum AS number, \
+         pg_catalog.format_type(a.atttypid, NULL) AS type_name, \
          a.atttypid AS type_oid, a.attstorage <> 'p' AS is_long, \
          a.attgenerated <> '' AS generated, {BASE_TYPE} AS base_oid, \
          (c.relreplident = 'f' AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i \

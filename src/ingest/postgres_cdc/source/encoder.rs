@@ -25,6 +25,7 @@ use crate::ingest::postgres_cdc::{
 };
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
+use crate::statefile::guarded::GuardedTable;
 use crate::status::reason;
 
 /// Cached routes (I5). Beyond this number the cache is emptied.
@@ -121,22 +122,24 @@ impl RowEncoder {
         self.renderer.ids = ids;
     }
 
-    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>) {
-        let selector = || Box::new(ColumnSelector::new(rules.clone(), self.has_oids));
+    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
+        let selector = || Box::new(ColumnSelector::new(rules.clone(), self.has_oids, saved));
         self.selector = (!rules.is_empty()).then(selector);
         self.rules = rules;
     }
 
-    /// Takes the tables that a set-up has found when the WAL ended at `as_of`.
-    pub fn learn_tables(
-        &mut self,
-        tables: Vec<TableColumns>,
-        as_of: Lsn,
-    ) -> Result<(), SourceError> {
-        let Some(selector) = &mut self.selector else { return Ok(()) };
+    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether
+    /// [`RowEncoder::guarded`] has changed.
+    pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
+        let Some(selector) = &mut self.selector else { return false };
         // A route has the positions of the columns that are sent.
         self.routes.clear();
-        selector.learn(tables, as_of)
+        selector.learn(tables, as_of, acked)
+    }
+
+    /// What is saved of the tables with a list of columns.
+    pub fn guarded(&self) -> Vec<GuardedTable> {
+        self.selector.as_ref().map(|selector| selector.guarded()).unwrap_or_default()
     }
 
     /// Values that were sent as the server's text, because they lack the form of their type.

@@ -53,6 +53,7 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::statefile::CaptureState;
+use crate::statefile::guarded::GuardedTable;
 use crate::statefile::routed::Checkpoint;
 use crate::statefile::snapshots::Snapshots as SavedSnapshots;
 use crate::status::advice::Names;
@@ -144,9 +145,9 @@ impl PostgresCdc {
         }
     }
 
-    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>) {
+    pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
         self.inner.errors.hides_values = !rules.lists.is_empty();
-        self.inner.encoder.use_column_rules(rules);
+        self.inner.encoder.use_column_rules(rules, saved);
     }
 
     pub fn use_imported_slot(&mut self) {
@@ -179,7 +180,8 @@ impl PostgresCdc {
         let needs_text = self.inner.errors.needs_text || self.inner.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
         let setup = Setup::new(options).with_moves(self.moves.clone());
-        let setup = setup.with_columns(self.inner.encoder.rules.clone());
+        let encoder = &self.inner.encoder;
+        let setup = setup.with_columns(encoder.rules.clone(), encoder.guarded());
         let setup = setup.with_imported_slot(self.inner.slot.is_imported);
         let setup = Box::new(setup.with_types(self.inner.encoder.debezium().is_some()));
         let from = self.inner.slot.position().end_lsn;
@@ -219,8 +221,9 @@ impl PostgresCdc {
                 }
                 let from = *from;
                 self.domains = setup.domains();
-                self.inner.encoder.learn_tables(setup.take_table_columns(), done.wal_end)?;
-                return self.finish_setup(cx, *done, from);
+                let tables = setup.take_table_columns();
+                let must_save = self.inner.encoder.learn_tables(tables, done.wal_end, from);
+                return self.finish_setup(cx, *done, from, must_save);
             }
             Step::Refused(refusal) => return Err(refused(*refusal.0)),
             // Only `tidegate check` ends this way.
@@ -229,7 +232,13 @@ impl PostgresCdc {
         Ok(())
     }
 
-    fn finish_setup(&mut self, cx: &mut SourceCtx<'_>, done: SetupDone, from: Lsn) -> Outcome {
+    fn finish_setup(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        done: SetupDone,
+        from: Lsn,
+        save: bool,
+    ) -> Outcome {
         let logged = std::mem::replace(&mut self.logged, done.notes.clone());
         for note in done.notes.iter().filter(|note| !logged.contains(note)) {
             let fix = Names::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
@@ -245,7 +254,7 @@ impl PostgresCdc {
         let (pending, continues) = (progress.pending(), slot.continues(&done, from));
         let had_new_tables = !encoder.new_tables.is_empty();
         slot.add_tables(&mut encoder.new_tables);
-        let must_save = slot.reconcile(cx, progress, (&done, from))? || had_new_tables;
+        let must_save = slot.reconcile(cx, progress, (&done, from))? || had_new_tables || save;
         if !continues {
             snapshots.queue.start_over();
         } else if progress.pending() < pending {
@@ -523,7 +532,8 @@ impl Source for PostgresCdc {
     fn checkpoint(&mut self) -> Checkpoint {
         self.inner.slot.add_tables(&mut self.inner.encoder.new_tables);
         let snapshots = self.inner.snapshots.queue.checkpoint();
-        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()), snapshots)
+        let guarded = self.inner.encoder.guarded();
+        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()), snapshots, guarded)
     }
 
     /// Keepalives move the position without a batch, so this commits the latest checkpoint. That is

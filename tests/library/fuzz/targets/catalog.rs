@@ -64,6 +64,7 @@ pub fn answer(sql: &str, slot: u64, end: u64) -> Vec<Rows> {
             ("name", "orders"),
             ("is_full", "f"),
             ("column", "id"),
+            ("number", "1"),
             ("type_name", "integer"),
             ("type_oid", "23"),
             ("is_long", "f"),
