@@ -148,6 +148,10 @@ pub(super) fn label_key(section: &Section<'_>) -> Option<&'static str> {
 }
 
 fn read_lists(section: &Section<'_>, key: &str, rules: &mut ColumnRules) {
+    if let Some(value) = section.value(key).filter(|value| !value.get_ref().is_table()) {
+        let example = format!("write {key} = {{ \"public.users\" = [\"name\"] }}");
+        return section.wrong_type(key, value.get_ref(), "a table of lists of columns", &example);
+    }
     let Some(entries) = section.table(key) else { return };
     if entries.keys() > MAX_LISTS {
         let (seen, expected) = (entries.keys(), format!("at most {MAX_LISTS}"));
@@ -300,7 +304,7 @@ pub(crate) mod tests {
         let many: Vec<String> = (0..=MAX_HEADERS).map(|n| format!("c{n}")).collect();
         let excluded = |keys: &str| format!("exclude_columns.users = ['a']\n{keys}");
         let cases: [(&str, &str); 18] = [
-            ("exclude_columns = ['a']", "a table"),
+            ("exclude_columns = ['a']", "write exclude_columns = { \"public.users\" = ["),
             ("exclude_columns.public.users = ['a']", "name in quotes"),
             ("exclude_columns.'*' = ['a']", "a pattern"),
             ("exclude_columns.'public.u*' = ['a']", "a pattern"),

@@ -236,16 +236,20 @@ fn read_tables(section: &Section<'_>, allows_schemas: bool) -> Option<Tables> {
     }
     let expected = "the tables to capture, as \"schema.table\", or \"*\"";
     section.require("tables", expected, TABLES_EXAMPLE)?;
+    let parse = if allows_schemas { parse_entry } else { parse_table };
     if section.is_text("tables") {
         let text = section.text("tables")?;
         if text.value == "*" {
             return Some(Tables::All);
         }
         let seen = format!("{:?} alone", short(&text.shown));
-        section.fail("tables", words(seen, expected, TABLES_EXAMPLE));
+        let advice = match parse(&text) {
+            Ok(_) => TABLES_EXAMPLE.replace("\"public.orders\"", &format!("{:?}", text.shown)),
+            Err(_) => TABLES_EXAMPLE.to_owned(),
+        };
+        section.fail("tables", words(seen, expected, advice));
         return None;
     }
-    let parse = if allows_schemas { parse_entry } else { parse_table };
     read_table_list(section, expected, TABLES_EXAMPLE, parse).map(Tables::List)
 }
 
