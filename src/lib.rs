@@ -17,6 +17,7 @@
 //! * [`statefile`]: positions on disk
 //! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
 //! * [`control`] and [`admin`]: the control thread and the HTTP interface
+//! * [`coordination`]: which daemon of a group runs what
 //! * [`workers`]: the threads that do I/O for webhooks and files
 //! * [`config`]: TOML to a validated plan; [`cli`], [`mod@bench`] and [`demo`]: the subcommands
 //! * [`loopback`]: an in-process Iggy broker with named faults
@@ -33,6 +34,7 @@ pub mod commit;
 mod compat;
 pub mod config;
 mod control;
+mod coordination;
 mod demo;
 pub mod fanout;
 pub mod iggy_wire;

@@ -175,6 +175,18 @@ pub(super) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
     image
 }
 
+/// The header and the body of an image that this program has encoded.
+pub(crate) fn without_padding(image: &[u8]) -> &[u8] {
+    let header = image.first_chunk::<HEADER_LEN>().expect("an image has a header");
+    &image[..HEADER_LEN + u64_at(header, 16) as usize]
+}
+
+pub(crate) fn with_padding(bytes: &[u8]) -> Vec<u8> {
+    let mut image = bytes.to_vec();
+    image.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    image
+}
+
 /// Decodes a file of format `known` or older. `file` names the file in errors. If its last
 /// component is a state file name, the source and shard must match that name.
 pub(crate) fn decode_up_to(known: u32, bytes: &[u8], file: &str) -> Result<StateFile, FormatError> {

@@ -1,0 +1,222 @@
+//! The units that a member owns, and the writes of their records.
+//!
+//! A save waits for etcd only if a new owner could not do without it. That is every checkpoint of a
+//! routed source, and every change of a mirror's entry other than its progress, which resume reads
+//! from the destination's log. Progress is written when there is time, and at a release.
+//!
+//! A write is conditional on the owner's key, so a former owner cannot commit. It is also
+//! conditional on the record's revision, so a request that timed out cannot overtake a later one.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::member::SaveId;
+use super::record::{Record, of_entry};
+use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
+use super::{Key, Unit, View};
+use crate::statefile::control::Stop;
+use crate::statefile::{FeedState, StateFile};
+
+#[derive(Debug, Default)]
+pub(super) struct Holdings {
+    units: BTreeMap<Unit, Holding>,
+    /// The units to write or release with the next transactions.
+    urgent: BTreeSet<Unit>,
+    /// The units with unwritten progress, the oldest first.
+    progressed: VecDeque<Unit>,
+    /// The units of the transaction in flight, and whether it releases each.
+    in_flight: Vec<(Unit, bool)>,
+    /// The saves that wait, each with the units that it waits for.
+    saves: Vec<(SaveId, BTreeSet<Unit>)>,
+}
+
+#[derive(Debug)]
+struct Holding {
+    /// The revision of the owner's key.
+    claimed_at: Revision,
+    /// The revision of the latest write that is known to have succeeded.
+    written_at: Revision,
+    stage: Stage,
+    /// `None` unless it has run here.
+    record: Option<Record>,
+    is_unwritten: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Running,
+    Stopping,
+    /// It waits for its release.
+    Stopped,
+    /// The view does not show the release yet.
+    Released,
+}
+
+impl Holdings {
+    pub fn stage(&self, unit: &Unit) -> Option<Stage> {
+        self.units.get(unit).map(|it| it.stage)
+    }
+
+    pub fn claimed_at(&self, unit: &Unit) -> Option<Revision> {
+        self.units.get(unit).map(|it| it.claimed_at)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.units.is_empty()
+    }
+
+    pub fn of<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Unit> {
+        let units = self.units.range(Unit::of_source(&source.into())..).map(|(unit, _)| unit);
+        units.take_while(move |unit| *unit.source == *source)
+    }
+
+    pub fn add(&mut self, unit: Unit, claimed_at: Revision, record: Option<Record>) {
+        let (stage, written_at, is_unwritten) = (Stage::Running, 0, false);
+        self.units.insert(unit, Holding { claimed_at, written_at, stage, record, is_unwritten });
+    }
+
+    pub fn remove(&mut self, unit: &Unit) {
+        self.units.remove(unit);
+        self.urgent.remove(unit);
+        self.in_flight.retain(|(other, _)| other != unit);
+    }
+
+    /// Returns whether the unit was running.
+    pub fn stop(&mut self, unit: &Unit) -> bool {
+        let running = self.units.get_mut(unit).filter(|it| it.stage == Stage::Running);
+        running.map(|it| it.stage = Stage::Stopping).is_some()
+    }
+
+    pub fn handle_stopped(&mut self, unit: &Unit) {
+        if let Some(holding) = self.units.get_mut(unit).filter(|it| it.stage != Stage::Released) {
+            holding.stage = Stage::Stopped;
+            self.urgent.insert(unit.clone());
+        }
+    }
+
+    /// Takes a shard's state file. It also has old entries of partitions that ran there earlier.
+    pub fn handle_save(&mut self, id: SaveId, mut file: StateFile) -> Result<(), String> {
+        let (source, saved_at) = (file.state.source.clone(), file.state.saved_at);
+        let mut awaited = BTreeSet::new();
+        for entry in std::mem::take(&mut file.state.feeds) {
+            let unit = of_entry(&source, &entry);
+            let Some(record) = self.record(&unit) else { continue };
+            let old = record.entry();
+            if old.is_some_and(|old| old.version() >= entry.version()) {
+                continue;
+            }
+            let is_urgent = old.is_none_or(|old| !is_progress(old, &entry));
+            record.set_entry(&source, entry, saved_at);
+            awaited.extend(is_urgent.then(|| unit.clone()));
+            self.mark(unit, is_urgent);
+        }
+        if !file.state.captures.is_empty() || !file.opaque.is_empty() {
+            let (unit, new) =
+                (Unit::of_source(&source), Record { file: Some(file), ..Record::default() });
+            let size = new.encode().len();
+            if size > MAX_BYTES {
+                return Err(format!(
+                    "the checkpoint has {size} bytes, expected at most {MAX_BYTES}"
+                ));
+            }
+            *self.record(&unit).ok_or("this member does not own the source")? = new;
+            awaited.insert(unit.clone());
+            self.mark(unit, true);
+        }
+        self.saves.push((id, awaited));
+        Ok(())
+    }
+
+    pub fn set_stop(&mut self, unit: &Unit, stop: Option<&Stop>) {
+        let (Some(record), Some(topic)) = (self.record(unit), &unit.topic) else { return };
+        if record.control.stops.values().next() != stop {
+            let key = (topic.clone(), unit.partition);
+            record.control.stops = stop.map(|stop| (key, stop.clone())).into_iter().collect();
+            self.mark(unit.clone(), true);
+        }
+    }
+
+    fn record(&mut self, unit: &Unit) -> Option<&mut Record> {
+        let is_live = |it: &&mut Holding| matches!(it.stage, Stage::Running | Stage::Stopping);
+        self.units.get_mut(unit).filter(is_live)?.record.as_mut()
+    }
+
+    fn mark(&mut self, unit: Unit, is_urgent: bool) {
+        let Some(holding) = self.units.get_mut(&unit) else { return };
+        let was_unwritten = std::mem::replace(&mut holding.is_unwritten, true);
+        if is_urgent {
+            self.urgent.insert(unit);
+        } else if !was_unwritten {
+            self.progressed.push_back(unit);
+        }
+    }
+
+    pub fn has_progress(&self) -> bool {
+        !self.progressed.is_empty()
+    }
+
+    /// The next transaction with urgent writes, or `with_progress` alone.
+    pub fn poll_txn(&mut self, view: &View, with_progress: bool) -> Option<Txn> {
+        let (mut txn, mut size) = (Txn::default(), 0);
+        while txn.conditions.len() + 2 <= MAX_OPERATIONS {
+            let next =
+                if with_progress { self.progressed.pop_front() } else { self.urgent.pop_first() };
+            let Some(unit) = next else { break };
+            let Some(holding) = self.units.get_mut(&unit) else { continue };
+            let is_covered =
+                with_progress && (!holding.is_unwritten || self.urgent.contains(&unit));
+            if is_covered || holding.stage == Stage::Released {
+                continue;
+            }
+            let value =
+                holding.record.as_ref().filter(|_| holding.is_unwritten).map(Record::encode);
+            size += value.as_ref().map_or(0, |value| value.len());
+            if size > MAX_BYTES && !txn.writes.is_empty() {
+                self.urgent.insert(unit);
+                break;
+            }
+            holding.is_unwritten = false;
+            let revision = holding.written_at.max(view.record_revision(&unit));
+            txn.conditions.push((Key::Owner(unit.clone()), holding.claimed_at));
+            txn.conditions.push((Key::State(unit.clone()), revision));
+            txn.writes.extend(value.map(|value| Write::Put(Key::State(unit.clone()), value, None)));
+            let is_release = holding.stage == Stage::Stopped;
+            txn.writes.extend(is_release.then(|| Write::Delete(Key::Owner(unit.clone()))));
+            self.in_flight.push((unit, is_release));
+        }
+        (!self.in_flight.is_empty()).then_some(txn)
+    }
+
+    /// The latest transaction has ended, at this revision if it is known to have succeeded.
+    pub fn handle_committed(&mut self, revision: Option<Revision>) {
+        for (unit, is_release) in std::mem::take(&mut self.in_flight) {
+            let Some(holding) = self.units.get_mut(&unit) else { continue };
+            let Some(revision) = revision else {
+                self.mark(unit, true);
+                continue;
+            };
+            holding.written_at = revision;
+            if is_release {
+                holding.stage = Stage::Released;
+            }
+            if !self.urgent.contains(&unit) {
+                self.saves.iter_mut().for_each(|(_, awaited)| _ = awaited.remove(&unit));
+            }
+        }
+    }
+
+    /// The saves that etcd has all that is needed of.
+    pub fn take_saved(&mut self) -> impl Iterator<Item = SaveId> {
+        self.saves.extract_if(.., |(_, awaited)| awaited.is_empty()).map(|(id, _)| id)
+    }
+
+    /// Forgets every unit. Returns the saves that were waiting.
+    pub fn clear(&mut self) -> impl Iterator<Item = SaveId> + use<> {
+        std::mem::take(self).saves.into_iter().map(|(id, _)| id)
+    }
+}
+
+/// Whether `new` differs from `old` only in what resume finds at the destination, and in counters.
+fn is_progress(old: &FeedState, new: &FeedState) -> bool {
+    let FeedState { sequence, position, last, counters, .. } = *new;
+    FeedState { sequence, position, last, counters, ..old.clone() } == *new
+}

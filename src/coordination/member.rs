@@ -1,0 +1,433 @@
+//! One daemon in its group: which sources and units it starts and stops, and what it writes.
+//!
+//! The host applies each update to the [`View`], hands in what has happened, and calls
+//! [`Member::poll`]. It carries the outputs out in order. One transaction is in flight at a time.
+//!
+//! A member owns a unit from the revision at which its view shows so. That view also has the last
+//! record of the former owner, because both keys come through one watch.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::balance::{self, Candidate};
+use super::holdings::{self, Holdings};
+use super::offer::{Obstacle, Offer, Stage};
+use super::session::{RETRY, Session};
+use super::store::{LeaseId, MAX_OPERATIONS, Reply, Request, Revision, Txn, Write};
+use super::values::{Hold, MemberInfo, Profile};
+use super::{Key, Record, Unit, View};
+use crate::batch::SourceKey;
+use crate::statefile::StateFile;
+use crate::statefile::control::Stop;
+use crate::time::Millis;
+
+/// The group as a whole writes one transaction of progress in this time.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a transaction whose condition failed, in which the view catches up.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between two computations of the balance, which reads every unit, is 1 ms for this many.
+const UNITS_PER_MS: usize = 400;
+
+/// The host's number for a save.
+pub(crate) type SaveId = u64;
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Output {
+    Request(Request),
+    /// The shared sources may send until this time, and not after it.
+    SendUntil(Millis),
+    /// The view has the source's state. `is_superseded`: the files in `state_dir` hold other state.
+    StartSource {
+        source: SourceKey,
+        hold: Hold,
+        is_superseded: bool,
+    },
+    /// Stop the source with all its units, and call [`Member::handle_source_stopped`]. Without a
+    /// lease there is nothing to drain.
+    StopSource {
+        source: SourceKey,
+        has_lease: bool,
+    },
+    Hold(SourceKey, Hold),
+    StartUnit(Unit, Result<Box<Record>, String>),
+    /// Drain the unit, and call [`Member::handle_unit_stopped`].
+    StopUnit(Unit),
+    Saved(SaveId, Result<(), String>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Member {
+    profile: Profile,
+    session: Session,
+    offers: BTreeMap<SourceKey, Offer>,
+    holdings: Holdings,
+    is_leaving: bool,
+    /// The lease that `holdings` belong to, and whether the view has shown the member's key.
+    joined: Option<(LeaseId, bool)>,
+    writer: Writer,
+    claims: Vec<Unit>,
+    /// The version of the view that `claims` follow from, and the earliest time for another.
+    balanced: (Option<u64>, Millis),
+    reported_until: Millis,
+    watch_problem: Option<String>,
+    outputs: Vec<Output>,
+}
+
+/// The pace of transactions.
+#[derive(Debug, Default)]
+struct Writer {
+    /// Whether the one in flight was decided from the view alone, and not from the holdings.
+    in_flight: Option<bool>,
+    was_from_view: bool,
+    /// The next such transaction waits until the view shows the last one.
+    awaited: Revision,
+    paused_until: Millis,
+    progress_at: Millis,
+    problem: Option<String>,
+}
+
+impl Member {
+    pub fn new(profile: Profile, lease: Duration) -> Member {
+        Member {
+            profile,
+            session: Session::new(lease),
+            offers: BTreeMap::new(),
+            holdings: Holdings::default(),
+            is_leaving: false,
+            joined: None,
+            writer: Writer::default(),
+            claims: Vec::new(),
+            balanced: (None, Millis(0)),
+            reported_until: Millis(0),
+            watch_problem: None,
+            outputs: Vec::new(),
+        }
+    }
+
+    pub fn profile(&self) -> &Profile {
+        &self.profile
+    }
+
+    pub fn id(&self) -> Option<LeaseId> {
+        self.session.id()
+    }
+
+    /// What has last gone wrong with etcd, unless that works again.
+    pub fn problem(&self) -> Option<&str> {
+        let Member { session, watch_problem, writer, .. } = self;
+        [&session.problem, watch_problem, &writer.problem].into_iter().find_map(Option::as_deref)
+    }
+
+    /// The member must not have the source; see [`Member::has`].
+    pub fn offer(&mut self, offer: Offer) {
+        self.offers.insert(offer.source.clone(), offer);
+    }
+
+    /// Stops the source and releases its units. The member then no longer has it.
+    pub fn withdraw(&mut self, source: &str) {
+        self.offers.get_mut(source).into_iter().for_each(|offer| offer.is_withdrawn = true);
+    }
+
+    pub fn has(&self, source: &str) -> bool {
+        self.offers.contains_key(source)
+    }
+
+    /// Releases every unit as soon as it has stopped, and then revokes the lease.
+    pub fn leave(&mut self) {
+        (self.is_leaving, self.balanced.0) = (true, None);
+    }
+
+    pub fn has_left(&self) -> bool {
+        self.is_leaving && self.session.is_out()
+    }
+
+    /// Creates the record of a unit that a running mirror has found, unless it has one.
+    pub fn register(&mut self, view: &View, unit: Unit, record: &Record) {
+        if let Some(offer) = self.offers.get_mut(&unit.source) {
+            offer.register(view, unit, record);
+        }
+    }
+
+    /// Writes this hold to the source's header, until the wish is taken back with `None`.
+    pub fn want_hold(&mut self, source: &str, hold: Option<Hold>) {
+        if let Some(offer) = self.offers.get_mut(source) {
+            offer.wanted_hold = hold;
+        }
+    }
+
+    /// Takes a shard's state file. [`Output::Saved`] follows.
+    pub fn save(&mut self, id: SaveId, file: StateFile) {
+        let taken = match self.joined {
+            Some(_) => self.holdings.handle_save(id, file),
+            None => Err(NO_LEASE.to_owned()),
+        };
+        self.outputs.extend(taken.err().map(|why| Output::Saved(id, Err(why))));
+    }
+
+    /// Records why a partition has stopped, or that it has not.
+    pub fn set_stop(&mut self, unit: &Unit, stop: Option<&Stop>) {
+        self.holdings.set_stop(unit, stop);
+    }
+
+    pub fn handle_unit_stopped(&mut self, unit: &Unit) {
+        self.holdings.handle_stopped(unit);
+    }
+
+    pub fn handle_source_stopped(&mut self, source: &str) {
+        self.offers.get_mut(source).into_iter().for_each(|offer| offer.stage = Stage::Idle);
+        let units: Vec<Unit> = self.holdings.of(source).cloned().collect();
+        units.iter().for_each(|unit| self.holdings.handle_stopped(unit));
+    }
+
+    /// Takes any reply but an update, which goes to the view and then to [`Member::handle_update`].
+    pub fn handle_reply(&mut self, now: Millis, reply: Reply) {
+        match reply {
+            Reply::Watched(result) => self.watch_problem = result.err(),
+            Reply::Committed(result) => self.handle_committed(now, result),
+            reply => self.session.handle_reply(now, reply),
+        }
+    }
+
+    fn handle_committed(&mut self, now: Millis, result: Result<Option<Revision>, String>) {
+        let (writer, revision) = (&mut self.writer, result.clone().ok().flatten());
+        let is_from_view = writer.in_flight.take().unwrap_or(false);
+        match revision {
+            Some(revision) if is_from_view => writer.awaited = revision,
+            Some(_) => {}
+            None => {
+                writer.paused_until = now + if result.is_ok() { CONFLICT_PAUSE } else { RETRY };
+                self.balanced.0 = None;
+                self.claims.clear();
+            }
+        }
+        writer.problem = result.err();
+        self.holdings.handle_committed(revision);
+    }
+
+    /// The view has taken an update, and has returned these units.
+    pub fn handle_update(&mut self, now: Millis, view: &View, units: &[Unit]) {
+        self.watch_problem = None;
+        // A process that was frozen must not start what it has claimed before.
+        self.session.handle_timeout(now);
+        let Some(me) = self.session.id() else { return };
+        for unit in units {
+            let slot = view.slot(unit);
+            let claimed_at = slot.and_then(|it| it.owner).filter(|it| it.1 == me).map(|it| it.0);
+            if claimed_at == self.holdings.claimed_at(unit) {
+                continue;
+            }
+            if let Some(holdings::Stage::Running | holdings::Stage::Stopping) =
+                self.holdings.stage(unit)
+            {
+                return self
+                    .session
+                    .end(now, Some(format!("etcd no longer shows {unit} as its own")));
+            }
+            self.holdings.remove(unit);
+            let Some(claimed_at) = claimed_at else { continue };
+            let edits = view.header(&unit.source).map(|header| Stage::Running(header.edits));
+            let runs = self.offers.get(&unit.source).is_some_and(|it| Some(it.stage) == edits);
+            let stored =
+                slot.and_then(|it| it.record.as_ref()).filter(|_| runs && !self.is_leaving);
+            let record = stored.map(|(_, bytes)| Record::decode(unit, bytes));
+            self.holdings.add(unit.clone(), claimed_at, record.clone().and_then(Result::ok));
+            match record {
+                Some(it) => self.outputs.push(Output::StartUnit(unit.clone(), it.map(Box::new))),
+                None => self.holdings.handle_stopped(unit),
+            }
+        }
+    }
+
+    /// Why a source does not run here, if it does not.
+    pub fn obstacle(&self, view: &View, source: &str) -> Option<Obstacle> {
+        let offer = self.offers.get(source)?;
+        let shown = self.id().and_then(|id| view.members.get(&id)?.sources.get(source));
+        match shown.is_some_and(|it| it.digest == offer.digest) {
+            true => offer.obstacle(view),
+            false => Some(Obstacle::NotJoined),
+        }
+    }
+
+    /// The units of a source that this member's configuration has, each with its owner.
+    pub fn units<'a>(
+        &'a self,
+        view: &'a View,
+        source: &'a SourceKey,
+    ) -> impl Iterator<Item = (&'a Unit, Option<LeaseId>)> {
+        let mut has = self.offers.get(source).map(Offer::selector);
+        let units = view.units_of(source);
+        let units = units.filter(move |(unit, _)| has.as_mut().is_some_and(|has| has(unit)));
+        units.map(|(unit, slot)| (unit, slot.owner.map(|(_, id)| id)))
+    }
+
+    pub(super) fn sources(&self) -> impl Iterator<Item = &SourceKey> {
+        self.offers.keys()
+    }
+
+    /// Returns what to do now, and the latest time for the next call.
+    pub fn poll(&mut self, now: Millis, view: &View) -> (Vec<Output>, Millis) {
+        self.check_session(now, view);
+        let sources: Vec<SourceKey> = self.offers.keys().cloned().collect();
+        sources.iter().for_each(|source| self.start_or_stop(view, source));
+        self.balance(now, view);
+        self.outputs.extend(self.holdings.take_saved().map(|id| Output::Saved(id, Ok(()))));
+        if let Some(txn) = self.poll_txn(now, view) {
+            self.outputs.push(Output::Request(Request::Commit(txn)));
+        }
+        let is_idle = self.is_leaving || self.offers.values().all(|it| it.stage == Stage::Idle);
+        let is_idle = is_idle && self.offers.values().all(|it| it.stage != Stage::Stopping);
+        let request = self.session.poll_request(now, is_idle, !self.is_leaving);
+        self.outputs.extend(request.map(Output::Request));
+        let Writer { paused_until, progress_at, .. } = self.writer;
+        let deadlines = self.session.deadlines().into_iter();
+        let deadlines = deadlines.chain([paused_until, progress_at, self.balanced.1]);
+        let next = deadlines.filter(|at| *at > now).min().unwrap_or(Millis::NEVER);
+        (std::mem::take(&mut self.outputs), next)
+    }
+
+    fn check_session(&mut self, now: Millis, view: &View) {
+        self.session.handle_timeout(now);
+        if let Some((id, was_shown)) = &mut self.joined {
+            let is_shown = view.members.contains_key(id);
+            if *was_shown && !is_shown {
+                self.session.end(now, Some("etcd has removed the member".into()));
+            }
+            *was_shown |= is_shown;
+        }
+        if self.is_leaving && self.holdings.is_empty() {
+            self.session.end(now, None);
+        }
+        if self.session.id() != self.joined.map(|(id, _)| id) {
+            self.joined = self.session.id().map(|id| (id, false));
+            let failed = |id| Output::Saved(id, Err(NO_LEASE.to_owned()));
+            self.outputs.extend(self.holdings.clear().map(failed));
+            (self.writer.awaited, self.writer.problem) = (0, None);
+            self.claims.clear();
+        }
+        let until = self.session.until();
+        if std::mem::replace(&mut self.reported_until, until) != until {
+            self.outputs.insert(0, Output::SendUntil(until));
+        }
+    }
+
+    fn start_or_stop(&mut self, view: &View, source: &SourceKey) {
+        let header = view.header(source).filter(|_| self.obstacle(view, source).is_none());
+        let has_units = self.holdings.of(source).next().is_some();
+        let Some(offer) = self.offers.get_mut(source) else { return };
+        let source = source.clone();
+        match (offer.stage, header.filter(|_| !offer.is_withdrawn)) {
+            (Stage::Idle, _) if has_units => {}
+            (Stage::Idle, None) if offer.is_withdrawn => _ = self.offers.remove(&source),
+            (Stage::Idle, Some(header)) if !self.is_leaving => {
+                let is_superseded = offer.start(view, header.edits);
+                (offer.hold, self.balanced.0) = (header.hold.clone(), None);
+                let hold = header.hold.clone();
+                self.outputs.push(Output::StartSource { source, hold, is_superseded });
+            }
+            (Stage::Running(edits), Some(header)) if edits == header.edits => {
+                if offer.hold != header.hold {
+                    offer.hold = header.hold.clone();
+                    self.outputs.push(Output::Hold(source, header.hold.clone()));
+                }
+            }
+            (Stage::Running(_), _) => {
+                offer.stage = Stage::Stopping;
+                self.claims.retain(|unit| unit.source != source);
+                let has_lease = self.joined.is_some();
+                self.outputs.push(Output::StopSource { source, has_lease });
+            }
+            _ => {}
+        }
+    }
+
+    fn balance(&mut self, now: Millis, view: &View) {
+        let Some(me) = self.id() else { return };
+        let is_running = |offer: &&Offer| matches!(offer.stage, Stage::Running(_));
+        let running = self.offers.values().filter(is_running);
+        let releases = if self.is_leaving {
+            if self.balanced.0.replace(view.version).is_some() {
+                return;
+            }
+            self.claims.clear();
+            running.flat_map(|offer| self.holdings.of(&offer.source)).cloned().collect()
+        } else {
+            let Writer { in_flight, awaited, .. } = self.writer;
+            let is_busy =
+                !self.claims.is_empty() || in_flight == Some(true) || view.revision < awaited;
+            if is_busy || self.balanced.0 == Some(view.version) || now < self.balanced.1 {
+                return;
+            }
+            let sources = running.map(|offer| Candidate {
+                source: &offer.source,
+                digest: &offer.digest,
+                has: Box::new(offer.selector()),
+            });
+            let is_released =
+                |unit: &Unit| self.holdings.stage(unit) != Some(holdings::Stage::Running);
+            let moves = balance::moves(view, me, sources, is_released);
+            let pause = Duration::from_millis((view.units().size_hint().0 / UNITS_PER_MS) as u64);
+            (self.balanced, self.claims) = ((Some(view.version), now + pause), moves.claims);
+            moves.releases
+        };
+        let stopped = releases.into_iter().filter(|unit| self.holdings.stop(unit));
+        self.outputs.extend(stopped.map(Output::StopUnit));
+    }
+
+    /// Writes that follow from the view take turns with those of the holdings, so that neither
+    /// starves. Progress comes when it is due.
+    fn poll_txn(&mut self, now: Millis, view: &View) -> Option<Txn> {
+        let (me, writer) = (self.id()?, &mut self.writer);
+        if writer.in_flight.is_some() || now < writer.paused_until || view.revision == 0 {
+            return None;
+        }
+        if now >= writer.progress_at && self.holdings.has_progress() {
+            let members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
+            writer.progress_at = now + PROGRESS_INTERVAL.saturating_mul(members);
+            if let Some(txn) = self.holdings.poll_txn(view, true) {
+                writer.in_flight = Some(false);
+                return Some(txn);
+            }
+        }
+        let first = !writer.was_from_view;
+        [first, !first].into_iter().find_map(|is_from_view| {
+            let txn = match is_from_view {
+                true if view.revision < self.writer.awaited => None,
+                true => self.txn_from_view(now, view, me),
+                false => self.holdings.poll_txn(view, false),
+            }?;
+            (self.writer.in_flight, self.writer.was_from_view) = (Some(is_from_view), is_from_view);
+            Some(txn)
+        })
+    }
+
+    fn txn_from_view(&mut self, now: Millis, view: &View, me: LeaseId) -> Option<Txn> {
+        let offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
+        let sources = offers.map(|offer| (offer.source.clone(), offer.info(view))).collect();
+        let info =
+            MemberInfo { profile: self.profile.clone(), is_leaving: self.is_leaving, sources };
+        if view.members.get(&me) != Some(&info) {
+            let put = Write::Put(Key::Member(me), info.encode(), Some(me));
+            return Some(Txn { conditions: Vec::new(), writes: vec![put] });
+        }
+        let (home, may_begin) = (&self.profile.home, now >= self.session.settled_at());
+        let mut offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
+        offers.find_map(|it| it.poll_txn(view, home, may_begin)).or_else(|| self.claim(view, me))
+    }
+
+    /// A command that takes a source's lock also writes the header, so no claim can follow it.
+    fn claim(&mut self, view: &View, me: LeaseId) -> Option<Txn> {
+        let mut txn = Txn::default();
+        while txn.conditions.len() + 2 <= MAX_OPERATIONS {
+            let Some(unit) = self.claims.pop() else { break };
+            let header = view.header_condition(&unit.source);
+            if !txn.conditions.contains(&header) {
+                txn.conditions.push(header);
+            }
+            txn.conditions.push((Key::Owner(unit.clone()), 0));
+            txn.writes.push(Write::Put(Key::Owner(unit), me.to_string().into(), Some(me)));
+        }
+        (!txn.writes.is_empty()).then_some(txn)
+    }
+}
+
+const NO_LEASE: &str = "this member has no lease";

@@ -1,0 +1,31 @@
+//! Decides which daemon of a group runs what, from the keys in etcd. It performs no I/O.
+//!
+//! ```text
+//!  etcd ── watch ──▶ View ──▶ Member ── start, stop, saved ──▶ control thread
+//!   ▲                           │ ◀──── stopped, checkpoints ───────┘
+//!   └── lease, transactions ────┘
+//! ```
+//!
+//! A group has no leader. Every member computes the same [`balance`] from its [`View`], releases
+//! what it owns too much, and claims what is due to it. Each write is conditional on the revisions
+//! that it was decided from, so a stale view costs a retry and nothing else.
+
+mod balance;
+mod holdings;
+mod keys;
+mod member;
+mod offer;
+pub(crate) mod record;
+mod report;
+mod session;
+pub(crate) mod store;
+mod values;
+mod view;
+
+pub(crate) use self::keys::{Key, Unit};
+pub(crate) use self::member::{Member, Output, SaveId};
+pub(crate) use self::offer::{LocalState, Obstacle, Offer, Topics};
+pub(crate) use self::record::Record;
+pub(crate) use self::report::report;
+pub(crate) use self::values::{Header, Hold, Profile};
+pub(crate) use self::view::View;

@@ -1,0 +1,191 @@
+//! The saved state of one unit, and the way between such records and a source's files.
+//!
+//! A record holds the unit's part of the control file and of the state file, each in the format
+//! of that file without its padding. So it has their checksums and their migrations.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Key, Unit};
+use crate::batch::SourceKey;
+use crate::statefile::control::{self, ControlState, TopicPair, TopicStart};
+use crate::statefile::inspect::{file_name, newest_feeds};
+use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::statefile::{FeedState, SourceState, StateFile, StateFiles, format};
+
+/// The first byte of a record.
+const VERSION: u8 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Record {
+    /// The unit's start until it has a position, and its stop.
+    pub control: ControlState,
+    /// The entry of the partition, or those of the routed source.
+    pub file: Option<StateFile>,
+}
+
+impl Record {
+    /// The position of a partition.
+    pub fn entry(&self) -> Option<&FeedState> {
+        self.file.as_ref()?.state.feeds.first()
+    }
+
+    /// `saved_at` is in microseconds since the Unix epoch.
+    pub fn set_entry(&mut self, source: &SourceKey, entry: FeedState, saved_at: u64) {
+        self.control.starts.clear();
+        let state = SourceState { feeds: vec![entry], ..no_entries(source, saved_at) };
+        self.file = Some(StateFile::new(state, []));
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let control = (!self.control.is_empty()).then(|| self.control.encode());
+        let images = [control, self.file.as_ref().map(StateFile::encode)];
+        let parts = images.each_ref().map(|it| it.as_deref().map(format::without_padding));
+        let bytes = postcard::to_allocvec(&(VERSION, parts));
+        bytes.expect("serializing into memory does not fail").into()
+    }
+
+    pub fn decode(unit: &Unit, bytes: &[u8]) -> Result<Record, String> {
+        Record::read(unit, bytes).map_err(|why| {
+            format!(
+                "the key {:?} in etcd cannot be read: {why}",
+                Key::State(unit.clone()).to_string()
+            )
+        })
+    }
+
+    fn read(unit: &Unit, bytes: &[u8]) -> Result<Record, String> {
+        if let Some(seen) = bytes.first().filter(|it| **it != VERSION) {
+            return Err(format!("it has version {seen}, expected {VERSION}; run a newer release"));
+        }
+        let (_, parts): (u8, [Option<&[u8]>; 2]) =
+            postcard::from_bytes(bytes).map_err(|error| error.to_string())?;
+        let [control, file] = parts.map(|part| part.map(format::with_padding));
+        let fault = |error: format::FormatError| error.fault.to_string();
+        let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;
+        let file = file.map(|it| format::decode_up_to(format::LATEST, &it, "")).transpose();
+        let record = Record { control: control.unwrap_or_default(), file: file.map_err(fault)? };
+        let is_own = |StateFile { state, opaque, .. }: &StateFile| match &state.feeds[..] {
+            [] => unit.topic.is_none(),
+            [entry] => {
+                of_entry(&state.source, entry) == *unit
+                    && state.captures.is_empty()
+                    && opaque.is_empty()
+            }
+            _ => false,
+        };
+        match record.file.iter().all(|file| file.state.source == unit.source && is_own(file)) {
+            true => Ok(record),
+            false => Err("it holds the position of something else".into()),
+        }
+    }
+}
+
+pub(crate) fn of_entry(source: &SourceKey, entry: &FeedState) -> Unit {
+    let topic = (entry.upstream.clone(), entry.downstream.clone());
+    Unit::of_topic(source, topic, Some(entry.partition))
+}
+
+/// A record for each partition that has a start, or for the topic if none has.
+pub(crate) fn of_start(
+    source: &SourceKey,
+    topic: &TopicPair,
+    start: &TopicStart,
+) -> Vec<(Unit, Record)> {
+    let record = |offset: Option<(u32, u64)>| {
+        let TopicStart { seen_at, found, .. } = *start;
+        let (initial_offset, offsets) =
+            (start.initial_offset.clone(), offset.into_iter().collect());
+        let starts = [(topic.clone(), TopicStart { seen_at, found, initial_offset, offsets })];
+        let control = ControlState { starts: starts.into(), ..ControlState::default() };
+        let unit = Unit::of_topic(source, topic.clone(), offset.map(|(partition, _)| partition));
+        (unit, Record { control, file: None })
+    };
+    match start.offsets.is_empty() {
+        true => vec![record(None)],
+        false => start.offsets.iter().map(|(id, offset)| record(Some((*id, *offset)))).collect(),
+    }
+}
+
+/// The records of everything that the files hold of `source`. An error names an unusable file.
+pub(crate) fn split(
+    source: &SourceKey,
+    files: &StateFiles,
+) -> Result<BTreeMap<Unit, Record>, String> {
+    let files = files.of(source);
+    if let Some(error) = files.iter().find_map(|file| file.state.as_ref().err()) {
+        return Err(error.to_string());
+    }
+    let saved_at = files.usable().map(|file| file.saved_at).max().unwrap_or(0);
+    let entries = newest_feeds(files.usable());
+    let control = files.control(source).without_superseded(&entries);
+    let starts = control.starts.iter().flat_map(|(topic, start)| of_start(source, topic, start));
+    let mut records: BTreeMap<Unit, Record> = starts.collect();
+    // Every member finds the stop of a whole topic by itself.
+    for (key, stop) in control.stops.into_iter().filter(|((_, partition), _)| partition.is_some()) {
+        let unit = Unit::of_topic(source, key.0.clone(), key.1);
+        records.entry(unit).or_default().control.stops.insert(key, stop);
+    }
+    for entry in entries {
+        records.entry(of_entry(source, &entry)).or_default().set_entry(source, entry, saved_at);
+    }
+    let opaque = files.newest_opaque(source).into_iter().map(|(_, it)| RoutedState {
+        delivery: it.delivery.clone(),
+        checkpoint: Checkpoint::Opaque(it.checkpoint.clone()),
+    });
+    let routed: Vec<_> = files.newest_slots(source).into_iter().chain(opaque).collect();
+    if !routed.is_empty() {
+        let file = Some(StateFile::new(no_entries(source, saved_at), routed));
+        records.insert(Unit::of_source(source), Record { file, ..Record::default() });
+    }
+    Ok(records)
+}
+
+/// One record with the content of all `records`, which are those of `source` in the order of
+/// their units.
+pub(crate) fn join<'a>(
+    source: &SourceKey,
+    records: impl Iterator<Item = (&'a Unit, &'a [u8])>,
+) -> Result<Record, String> {
+    let mut all = Record::default();
+    for (unit, bytes) in records {
+        let Record { control, file } = Record::decode(unit, bytes)?;
+        all.control.stops.extend(control.stops);
+        for (topic, mut start) in control.starts {
+            let earlier = all.control.starts.remove(&topic);
+            start.offsets.extend(earlier.into_iter().flat_map(|it| it.offsets));
+            all.control.starts.insert(topic, start);
+        }
+        match (&mut all.file, file) {
+            (Some(StateFile { state, .. }), Some(file)) => {
+                state.saved_at = state.saved_at.max(file.state.saved_at);
+                state.feeds.extend(file.state.feeds);
+            }
+            (first @ None, file) => *first = file,
+            (Some(_), None) => {}
+        }
+    }
+    if let Some(StateFile { state, .. }) = &mut all.file {
+        (state.source, state.shard, state.generation) = (source.clone(), 0, 0);
+    }
+    Ok(all)
+}
+
+impl Record {
+    /// Adds the result of [`join`] to `files`, as the control file and the state file of shard 0.
+    pub fn add_to(&self, source: &SourceKey, files: &mut StateFiles) {
+        if let Some(file) = &self.file {
+            files.add(source, 0, format!("etcd/{}", file_name(source, 0)), Ok(&file.encode()));
+        }
+        if !self.control.is_empty() {
+            let name = format!("etcd/{}", control::file_name(source));
+            files.add_control(source, name, Ok(&self.control.encode()));
+        }
+    }
+}
+
+fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
+    let (source, feeds, captures) = (source.clone(), Vec::new(), Vec::new());
+    SourceState { source, shard: 0, generation: 0, saved_at, feeds, captures }
+}

@@ -1,0 +1,50 @@
+//! The members of a coordinated group and what each owns, as one member sees them.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupStatus {
+    pub name: String,
+    /// The name of the member that reports.
+    pub member: String,
+    /// Without a lease the member runs no shared source, and the lists may be out of date.
+    pub has_lease: bool,
+    /// What has last gone wrong with etcd, unless that works again.
+    pub problem: Option<String>,
+    pub members: Vec<MemberStatus>,
+    /// The units of this member's sources that wait for an owner.
+    pub unowned: Vec<Owned>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberStatus {
+    /// The member's lease in etcd.
+    pub id: String,
+    pub name: String,
+    /// `<host>:<state_dir>`.
+    pub home: String,
+    /// The address of its admin interface.
+    pub admin: Option<String>,
+    pub version: String,
+    pub is_self: bool,
+    pub is_leaving: bool,
+    /// The sources that it does not run, because an older member has another configuration.
+    pub disagrees: Vec<String>,
+    pub units: usize,
+    pub owns: Vec<Owned>,
+}
+
+/// A routed source, or some partitions of a mirrored topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owned {
+    pub source: String,
+    /// The upstream topic.
+    pub topic: Option<String>,
+    pub partitions: Vec<u32>,
+}
+
+impl Owned {
+    pub fn units(&self) -> usize {
+        self.partitions.len().max(1)
+    }
+}
