@@ -146,6 +146,7 @@ fn perform(
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
+        publish_group: Box::new(drop),
         commands: Some(commands),
         snapshots: Some(snapshots),
         accept_gap,

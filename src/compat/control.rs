@@ -108,6 +108,7 @@ pub fn run(
         stop,
         draining: Default::default(),
         publish,
+        publish_group: Box::new(drop),
         commands,
         snapshots: None,
         accept_gap,

@@ -54,7 +54,9 @@ impl From<ShardMessage> for FromShard {
         match message {
             ShardMessage::Pipeline(message) => FromShard::Control(message),
             ShardMessage::Status(status) => FromShard::Snapshot(Box::new(snapshot(*status))),
-            ShardMessage::Removed(_) => unreachable!("`ToShard` cannot remove a source"),
+            ShardMessage::Removed(_) | ShardMessage::Save(_) | ShardMessage::Released(_) => {
+                unreachable!("`ToShard` can neither remove nor share a source")
+            }
             ShardMessage::Ended(result) => FromShard::Ended(result),
         }
     }

@@ -6,11 +6,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
+use std::time::Duration;
 
+use super::group::Group;
 use super::pauses::Pauses;
+use super::stopping::POLL_INTERVAL;
 use super::{Control, FeedHome, RoutedSource};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
+use crate::coordination::Hold;
 use crate::shard::admin_command::{
     Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
 };
@@ -23,6 +27,9 @@ use crate::time::Now;
 
 /// The most commands that may wait for a shard's answer.
 const MAX_PENDING: usize = 64;
+
+/// How long a pause or a resume waits for etcd.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Reply = Box<dyn FnOnce(Answer) + Send>;
 
@@ -37,14 +44,14 @@ pub(super) struct AdminCommands {
 }
 
 impl AdminCommands {
-    pub fn handle(&self, control: &Control, request: AdminRequest) {
+    pub fn handle(&self, control: &Rc<Control>, request: AdminRequest) {
         let AdminRequest { source: key, action, reply } = request;
         if let Err(refused) = takes_commands(control, &key) {
             return reply(Err(refused));
         }
         tracing::info!(source = %key, %action, "ordered");
         match action {
-            Action::Pause => reply(self.set_paused(control, &key, true)),
+            Action::Pause => self.set_paused(control, key, true, reply),
             Action::Resume | Action::Restart if cut_over(control, &key).is_some() => {
                 reply(Err(Refused::Conflict(format!(
                     "source {key:?} was cut over and is stopped for good; to copy again, delete {} \
@@ -52,7 +59,7 @@ impl AdminCommands {
                     markers(control).cutover_marker(&key).display()
                 ))));
             }
-            Action::Resume => reply(self.set_paused(control, &key, false)),
+            Action::Resume => self.set_paused(control, key, false, reply),
             Action::Restart => reply(restart(control, &key)),
             Action::Abandon(range) => {
                 let can = |plan: &RoutedPlan| plan.capture().is_some() || plan.kind == "plugin";
@@ -67,7 +74,7 @@ impl AdminCommands {
         }
     }
 
-    pub fn handle_snapshot(&self, control: &Control, command: SnapshotCommand) {
+    pub fn handle_snapshot(&self, control: &Rc<Control>, command: SnapshotCommand) {
         let SnapshotCommand { source: key, request, reply } = command;
         let can = |plan: &RoutedPlan| plan.capture().is_some();
         let target = takes_commands(control, &key)
@@ -139,7 +146,27 @@ impl AdminCommands {
         self.paused.borrow().iter().filter_map(finding).collect()
     }
 
-    fn set_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
+    /// Follows the header of a shared source.
+    pub fn apply_hold(&self, control: &Control, key: &SourceKey, hold: &Hold) {
+        let why = match hold {
+            Hold::CutOver(home) => {
+                let detail = format!("the cutover marker is in {home}");
+                Some(condition(reason::CUT_OVER, detail, control.clock.now()))
+            }
+            _ => None,
+        };
+        self.apply_pause(control, key, *hold != Hold::None, why);
+    }
+
+    fn set_paused(&self, control: &Rc<Control>, key: SourceKey, paused: bool, reply: Reply) {
+        if group_of(control, &key).is_none() {
+            return reply(self.mark_paused(control, &key, paused));
+        }
+        let control = control.clone();
+        monoio::spawn(async move { reply(set_hold(&control, &key, paused).await) });
+    }
+
+    fn mark_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
         markers(control)
             .set_paused(key, paused)
             .map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
@@ -183,6 +210,16 @@ impl AdminCommands {
             Refused::Unsuited(format!("source {key:?} is {what}; only a capture can {task}"))
         };
         let routed = control.routed.borrow();
+        let is_absent = !routed.contains_key(key) && control.mirror(key).is_none();
+        if let Some(status) = group_of(control, key).filter(|_| is_absent).map(Group::status) {
+            return Err(Refused::Conflict(match status.owners(key).find(|it| !it.is_self) {
+                Some(it) => format!(
+                    "source {key:?} runs on member {} ({}); run the command there",
+                    it.name, it.home
+                ),
+                None => format!("source {key:?} does not run at the moment; see its status"),
+            }));
+        }
         let RoutedSource { plan, feed } = routed.get(key).ok_or_else(|| unsuited("a mirror"))?;
         if !can(plan) {
             return Err(unsuited(&format!("of kind {:?}", plan.kind)));
@@ -200,7 +237,7 @@ impl AdminCommands {
 pub(super) fn serve<T: 'static>(
     control: &Rc<Control>,
     mailbox: Option<(Inbox<T>, UnixStream)>,
-    handle: fn(&AdminCommands, &Control, T),
+    handle: fn(&AdminCommands, &Rc<Control>, T),
 ) {
     let Some((inbox, signal)) = mailbox else { return };
     let control = control.clone();
@@ -212,7 +249,8 @@ pub(super) fn serve<T: 'static>(
 
 fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
     let is_mirror = control.mirrors.borrow().iter().any(|source| source.plan.key == *key);
-    if !is_mirror && !control.routed.borrow().contains_key(key) {
+    let is_shared = group_of(control, key).is_some();
+    if !is_mirror && !is_shared && !control.routed.borrow().contains_key(key) {
         return Err(Refused::Unknown(key.to_string()));
     }
     if control.is_draining() {
@@ -222,6 +260,49 @@ fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
         return Err(Refused::Conflict("a reload is stopping the source".into()));
     }
     Ok(())
+}
+
+/// The group, if it shares this source.
+fn group_of<'a>(control: &'a Control, source: &str) -> Option<&'a Group> {
+    control.group.as_ref().filter(|group| group.has(source))
+}
+
+/// Pauses or resumes a shared source on all members, through its header.
+async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
+    let group = group_of(control, key).ok_or_else(|| Refused::Unknown(key.to_string()))?;
+    let wanted = match group.hold(key) {
+        Some(Hold::CutOver(home)) if paused => Hold::CutOver(home),
+        Some(Hold::CutOver(home)) if home != group.home() => {
+            return Err(Refused::Conflict(format!(
+                "source {key:?} was cut over; to copy again, delete its cutover marker in {home} \
+                 and run `tidegate resume` there"
+            )));
+        }
+        _ if !paused => Hold::None,
+        _ if cut_over(control, key).is_some() => Hold::CutOver(group.home()),
+        _ => Hold::Paused,
+    };
+    group.want_hold(key, Some(wanted.clone()));
+    let deadline = control.clock.now().mono + HOLD_TIMEOUT;
+    // Without a lease the view may be out of date.
+    let is_set = || group.hold(key).as_ref() == Some(&wanted) && group.status().has_lease;
+    loop {
+        // The group's task applies the hold meanwhile.
+        let was_set = is_set();
+        monoio::time::sleep(POLL_INTERVAL).await;
+        if was_set || control.clock.now().mono >= deadline {
+            break;
+        }
+    }
+    group.want_hold(key, None);
+    control.publish();
+    match (is_set(), paused) {
+        (true, true) => Ok("paused on all members, also after a restart".into()),
+        (true, false) => Ok("resumed on all members".into()),
+        (false, _) => Err(Refused::Failed(
+            "etcd has not confirmed it; see the source's status, and repeat the command".into(),
+        )),
+    }
 }
 
 fn markers(control: &Control) -> Pauses<'_> {

@@ -10,7 +10,7 @@ use crate::shard::snapshot::FeedSnapshot;
 pub(crate) struct MirrorFeeds {
     /// The shard and id of each feed, by topic and partition.
     homes: BTreeMap<(usize, u32), (u16, FeedId)>,
-    topics: BTreeMap<FeedId, usize>,
+    places: BTreeMap<FeedId, (usize, u32)>,
     /// The feeds that no report of a shard has shown yet.
     unreported: BTreeSet<FeedId>,
 }
@@ -18,8 +18,16 @@ pub(crate) struct MirrorFeeds {
 impl MirrorFeeds {
     pub fn insert(&mut self, (topic, partition): (usize, u32), shard: u16, id: FeedId) {
         self.homes.insert((topic, partition), (shard, id));
-        self.topics.insert(id, topic);
+        self.places.insert(id, (topic, partition));
         self.unreported.insert(id);
+    }
+
+    /// Returns the topic and partition of the feed.
+    pub fn remove(&mut self, feed: FeedId) -> Option<(usize, u32)> {
+        let place = self.places.remove(&feed)?;
+        self.homes.remove(&place);
+        self.unreported.remove(&feed);
+        Some(place)
     }
 
     /// The shard and id of the feed of a topic's partition.
@@ -33,7 +41,7 @@ impl MirrorFeeds {
     }
 
     pub fn topic_of(&self, feed: FeedId) -> Option<usize> {
-        self.topics.get(&feed).copied()
+        self.places.get(&feed).map(|(topic, _)| *topic)
     }
 
     /// The topic and partition of each of these feeds that is ours and has copied a message.

@@ -19,6 +19,7 @@ pub(crate) mod control_file;
 pub(crate) mod cut_over;
 pub(crate) mod discovery;
 mod foreign_nodes;
+pub(crate) mod group;
 pub(crate) mod import;
 pub(crate) mod large_slot;
 mod machine;
@@ -36,6 +37,7 @@ mod security;
 mod shards;
 pub(crate) mod sizing;
 mod sources;
+mod stopping;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -47,13 +49,15 @@ use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
 use self::discovery::Destinations;
+use self::group::{Group, PublishGroup};
 use self::large_slot::LargeSlot;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
-use self::reload::{ReloadOptions, SharedWorkers, Stopping};
+use self::reload::{ReloadOptions, SharedWorkers};
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
 use self::sizing::Sizing;
 use self::sources::Start;
+use self::stopping::Stopping;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
@@ -96,6 +100,8 @@ pub(crate) struct ControlOptions {
     /// Set when a stop begins, for `publish` to read.
     pub draining: Rc<Cell<bool>>,
     pub publish: publisher::Publish,
+    /// Called before `publish` when the group has changed.
+    pub publish_group: PublishGroup,
     /// Commands of the admin interface, and the socket that signals them.
     pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
     pub snapshots: Option<(Inbox<SnapshotCommand>, UnixStream)>,
@@ -168,6 +174,9 @@ pub(crate) fn run(
         let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::start();
+        let plan = config.coordination.as_ref();
+        let group = plan.map(|plan| Group::new(config, plan, options.publish_group));
+        let (group, replies) = group.transpose()?.unzip();
         let control = Rc::new(Control {
             security: RefCell::new(SecurityFindings::new(config, clock.now())),
             clock,
@@ -176,6 +185,7 @@ pub(crate) fn run(
             faults: options.faults,
             resolver: Resolver::new(resolver.clone())?,
             shards,
+            group,
             mirrors: RefCell::default(),
             destinations: RefCell::new(Destinations::new(config, files)),
             routed: RefCell::default(),
@@ -200,22 +210,30 @@ pub(crate) fn run(
         }
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
-        if let Err(error) = spills::remove_all(control.state_dir.path()) {
-            tracing::warn!(%error, "spill files of an earlier run cannot be removed");
-        }
+        remove_spills(&control.state_dir);
         let start =
             Start { files, imports, accept_gap: options.accept_gap, failed: BTreeMap::new() };
         start.apply(&control, config, &mut workers.lock());
+        replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
         if let Some(options) = options.reload {
             reload::spawn(control.clone(), config, workers.clone(), resolver, options);
         }
         commands::serve(&control, options.commands, AdminCommands::handle);
         commands::serve(&control, options.snapshots, AdminCommands::handle_snapshot);
         let ended = control.main_loop(config.daemon.drain_timeout).await;
+        if let Some(group) = &control.group {
+            group.await_left().await;
+        }
         provisioning::await_logouts(&control).await;
         workers.stop();
         Ok((ended, control.shards.statuses()))
     })
+}
+
+fn remove_spills(dir: &StateDir) {
+    if let Err(error) = spills::remove_all(dir.path()) {
+        tracing::warn!(%error, "spill files of an earlier run cannot be removed");
+    }
 }
 
 async fn await_stop(control: Rc<Control>, waker: StopWaker) {
@@ -235,6 +253,8 @@ struct Control {
     faults: FileFaults,
     resolver: Rc<Resolver>,
     shards: ShardSet,
+    /// `None` without `[coordination]`.
+    group: Option<Group>,
     mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
     destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
@@ -281,7 +301,9 @@ impl Control {
             if self.draining.get() && late.is_none() {
                 let until = *deadline.get_or_insert(now + drain_timeout);
                 let waiting = self.shards.not_drained();
-                if waiting.is_empty() || now >= until {
+                // A shard must outlast the group's orders to drop its feeds.
+                let is_released = self.group.as_ref().is_none_or(Group::has_stopped);
+                if waiting.is_empty() && is_released || now >= until {
                     late = Some(waiting);
                     deadline = Some(now + STOP_TIMEOUT);
                     self.stopping.set(true);
@@ -311,6 +333,13 @@ impl Control {
 
     /// The findings about each source that arise when it is started or provisioned.
     fn source_findings(&self) -> Vec<SourceFinding> {
+        let mut findings = self.own_findings();
+        findings.extend(self.group.iter().flat_map(|group| group.failures(self)));
+        findings
+    }
+
+    /// The same without those of the group.
+    fn own_findings(&self) -> Vec<SourceFinding> {
         let (mirrors, routed) = (self.mirrors.borrow(), self.routed.borrow());
         let routed = routed.values().filter_map(|source| source.feed.clone().err());
         mirrors.iter().flat_map(|source| source.findings()).chain(routed).collect()
@@ -318,7 +347,8 @@ impl Control {
 
     fn publish(&self) {
         let (statuses, now) = (self.shards.statuses(), self.clock.now());
-        let mut findings = self.source_findings();
+        let mut findings = self.own_findings();
+        findings.extend(self.group.iter().flat_map(|group| group.publish(self)));
         findings.extend(self.commands.pause_findings(&statuses, now));
         findings.extend(self.security.borrow().of_reported(&statuses));
         self.publisher.borrow_mut().publish(statuses, findings, now);
@@ -330,6 +360,7 @@ impl Control {
             return;
         }
         self.broadcast(|| FromControl::Drain);
+        self.group.iter().for_each(Group::leave);
         self.mirrors.borrow().iter().for_each(|source| source.end());
     }
 
@@ -380,6 +411,18 @@ impl Control {
                 self.feeds.borrow_mut().retain(|id, _| !removed.feeds.contains(id));
                 self.shards.handle_removed(shard, &removed.source);
                 self.stopping_sources.handle_removed(&removed);
+                self.group.iter().for_each(|group| group.stopping.handle_removed(&removed));
+            }
+            ShardMessage::Save(save) => {
+                self.group.as_ref().expect("only a group shares a source").handle_save(shard, save);
+            }
+            ShardMessage::Released(feed) => {
+                self.feeds.borrow_mut().remove(&feed);
+                let unit = self.mirror_of(feed).and_then(|(it, _)| it.handle_released(feed));
+                self.group
+                    .iter()
+                    .zip(unit)
+                    .for_each(|(group, unit)| group.handle_unit_stopped(&unit));
             }
             ShardMessage::Ended(result) => self.handle_ended(shard, result),
         }

@@ -34,6 +34,10 @@ impl Policies {
     /// Answers a shard's report with its part of the limit.
     pub fn handle_status(&self, control: &Control, source: &str, status: &ShardSnapshot) {
         let Some(limit) = self.limit else { return };
+        // The members of a group divide the limit by the partitions that they own.
+        let share = control.group.as_ref().map(|group| group.status().share(source));
+        let (own, all) = share.filter(|(own, _)| *own > 0).unwrap_or((1, 1));
+        let limit = (limit / all as u64 * own as u64).max(1);
         let feeds = status.feeds.iter().filter(|feed| *feed.source == *source);
         let mut bandwidth = self.bandwidth.borrow_mut();
         let Some(feed) = feeds.clone().next() else { return bandwidth.remove(status.shard) };

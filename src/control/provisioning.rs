@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::backlog::{self, Backlogs};
+use super::group::partitions::{Change, Partition, Partitions};
 use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
@@ -17,9 +18,10 @@ use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan};
 use crate::control::provision::{
-    NewFeed, NextCall, Notice, Output, Provisioner, Side, reply_limit,
+    NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side, reply_limit,
 };
 use crate::control::saved::SavedSource;
+use crate::coordination::{Record, Unit};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
@@ -29,7 +31,7 @@ use crate::shard::mailbox::ShardCommand;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
-use crate::statefile::control::ControlState;
+use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::{SourceState, format};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -51,6 +53,8 @@ pub(crate) struct Source {
     /// Why the control file cannot be written. The write is retried with every report of a shard.
     save_problem: RefCell<Option<SourceFinding>>,
     feeds: RefCell<MirrorFeeds>,
+    /// The partitions of a shared source, and the highest generation of its files at its start.
+    shared: Option<(RefCell<Partitions>, u64)>,
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
@@ -83,6 +87,7 @@ impl Source {
             findings: RefCell::default(),
             save_problem: RefCell::default(),
             feeds: RefCell::default(),
+            shared: None,
             listed_at: Cell::new(None),
             paused: Cell::new(false),
             needs_logout: Cell::new(false),
@@ -90,6 +95,11 @@ impl Source {
             poked: Notify::default(),
             ending: Latch::default(),
         }
+    }
+
+    /// Runs only the partitions that the group assigns to this daemon.
+    pub(super) fn shared(self, generation: u64) -> Source {
+        Source { shared: Some((RefCell::default(), generation)), ..self }
     }
 
     /// Makes every task of the source return.
@@ -138,12 +148,106 @@ impl Source {
         self.feeds.borrow().topic_of(feed)
     }
 
+    /// The provisioner has found a partition.
+    fn handle_found(
+        &self,
+        control: &Control,
+        machine: &mut Provisioner,
+        feed: NewFeed,
+        generation: u64,
+    ) {
+        let name = machine.name(feed.topic).clone();
+        if let Some((partitions, _)) = &self.shared {
+            machine.set_local(feed.topic, feed.partition, false);
+            return partitions.borrow_mut().handle_found(name, feed);
+        }
+        let recalled = machine.records().recall(&name, feed.partition);
+        self.add_feed(control, machine, (feed, recalled), generation);
+    }
+
+    /// This member owns the partition. [`Source::start_claimed`] follows.
+    pub(super) fn handle_claimed(&self, partition: Partition, record: Box<Record>) {
+        if let Some((partitions, _)) = &self.shared {
+            partitions.borrow_mut().handle_claimed(partition, record);
+        }
+    }
+
+    /// Gives a feed to each owned partition that the provisioner has found.
+    pub(super) fn start_claimed(&self, control: &Control) {
+        if let Some(machine) = self.machine.borrow_mut().as_mut().filter(|_| !self.ending.is_set())
+        {
+            self.follow_claims(control, machine);
+        }
+    }
+
+    fn follow_claims(&self, control: &Control, machine: &mut Provisioner) {
+        let (Some((partitions, generation)), now) = (&self.shared, control.clock.now()) else {
+            return;
+        };
+        for change in partitions.borrow_mut().take_changed() {
+            let (name, partition) = match change {
+                Change::Start(name, feed, record) => {
+                    let (Record { control: shared, .. }, partition) = (*record, feed.partition);
+                    let shared = shared.without_superseded(feed.saved.as_slice());
+                    let recalled = machine.records().adopt(&name, partition, &shared);
+                    machine.set_local(feed.topic, partition, true);
+                    self.add_feed(control, machine, (feed, recalled), *generation);
+                    (name, partition)
+                }
+                Change::LookUp((name, partition)) => {
+                    machine.hurry(now, &name);
+                    self.poke();
+                    (name, partition)
+                }
+            };
+            machine
+                .sharing()
+                .iter_mut()
+                .for_each(|it| it.handle_claimed(now.mono, &name, partition));
+        }
+    }
+
+    /// Gives a partition up. Returns whether it has a feed, which drains first.
+    pub(super) fn release(&self, control: &Control, partition: &Partition) -> bool {
+        let (name, number) = partition;
+        self.update(|machine| {
+            machine.sharing().iter_mut().for_each(|it| it.handle_released(name, *number))
+        });
+        let topic = self.shared.as_ref().and_then(|(it, _)| it.borrow_mut().release(partition));
+        let feed = topic.and_then(|topic| self.feeds.borrow().get((topic, *number)));
+        feed.inspect(|(shard, id)| control.shards.send(*shard, ShardCommand::Release(*id)))
+            .is_some()
+    }
+
+    /// The shard has dropped the feed of [`Source::release`]. Returns its unit.
+    pub(super) fn handle_released(&self, feed: FeedId) -> Option<Unit> {
+        let (topic, partition) = self.feeds.borrow_mut().remove(feed)?;
+        let mut machine = self.machine.borrow_mut();
+        let machine = machine.as_mut()?;
+        machine.set_local(topic, partition, false);
+        let name = machine.name(topic).clone();
+        self.offsets.iter().for_each(|offsets| offsets.handle_released(&name, partition));
+        Some(Unit::of_topic(&self.plan.key, (name.upstream, name.downstream), Some(partition)))
+    }
+
+    /// Gives the group the starts that the provisioner has fixed.
+    fn share_starts(&self, control: &Control, machine: &mut Provisioner) {
+        let (Some(group), Some(sharing)) = (&control.group, machine.sharing()) else { return };
+        let fixed = std::mem::take(&mut sharing.fixed).into_iter();
+        let starts = &machine.records().state().starts;
+        for topic in fixed.map(|it| (it.upstream, it.downstream)).chain([whole_source()]) {
+            if let Some(start) = starts.get(&topic) {
+                group.register(&self.plan.key, &topic, start);
+            }
+        }
+    }
+
     /// Hands a new feed to its shard, after its part of the control file.
     fn add_feed(
         &self,
         control: &Control,
         machine: &mut Provisioner,
-        feed: NewFeed,
+        (feed, recalled): (NewFeed, Option<MirrorEvent>),
         generation: u64,
     ) {
         let number = machine.topic_number(&feed, self.first_topic);
@@ -151,7 +255,7 @@ impl Source {
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
         let spec = machine.spec(feed, id, generation);
-        if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
+        if let Some(event) = recalled {
             control.shards.send(shard, ShardCommand::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);
@@ -178,6 +282,11 @@ impl Source {
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed);
             feeds.handle_report(feed.id);
+            if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
+                let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));
+                let stop = machine.records().state().stops.get(&key);
+                group.set_stop(&Unit::of_topic(&self.plan.key, key.0, key.1), stop);
+            }
         }
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
@@ -194,6 +303,10 @@ impl Source {
     }
 
     fn save_records(&self, control: &Control, machine: &mut Provisioner) {
+        if self.shared.is_some() {
+            // Starts and stops are in the records of their units.
+            return machine.records().handle_saved();
+        }
         let Some(state) = machine.records().unsaved() else { return };
         let mut problem = self.save_problem.borrow_mut();
         match control_file::write(control.state_dir.path(), &self.plan.key, state) {
@@ -242,6 +355,7 @@ pub(crate) async fn run(
     let (selection, known) = (&source.options.selection, (&saved.feeds[..], &file));
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
+    *machine.sharing() = source.shared.is_some().then(Sharing::default);
     source.machine.replace(Some(machine));
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
@@ -323,7 +437,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     }
     for output in outputs {
         match output {
-            Output::Add(feed) => source.add_feed(control, machine, *feed, generation),
+            Output::Add(feed) => source.handle_found(control, machine, *feed, generation),
             Output::Ready { feed, result } => {
                 if let Some(FeedHome { shard }) = control.home(feed) {
                     control.send(shard, FromControl::DestinationReady { feed, result });
@@ -338,6 +452,8 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
             Output::Notice(notice) => log_notice(&source.plan.key, notice),
         }
     }
+    source.share_starts(control, machine);
+    source.follow_claims(control, machine);
     for (topic, is_deleted) in deleted.into_iter().flatten() {
         for (shard, id) in source.feeds.borrow().of_topic(topic) {
             let event = MirrorEvent::UpstreamDeleted(is_deleted);

@@ -8,33 +8,29 @@
 //! change. Whatever blocks runs on a thread of its own. A stop of the daemon abandons the reload.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use super::Control;
 use super::import::{self, Imports};
 use super::security::SecurityFindings;
 use super::sources::{self, Start};
+use super::stopping::{POLL_INTERVAL, forget, has_tasks};
 use crate::batch::SourceKey;
 use crate::config::{Config, Difference};
 use crate::shard::driver::files;
 use crate::shard::driver::resolve::ResolverThread;
 use crate::shard::driver::wake::Listener;
 use crate::shard::mailbox::ShardCommand;
-use crate::shard::pipeline::leaving::Removed;
 use crate::shard::snapshot::ShardStatus;
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
 use crate::status::requests::RequestCounts;
 use crate::workers::Workers;
-
-/// How often a reload checks what it waits for.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads and validates the configuration, and fetches its mappings. Blocks.
 pub(crate) type Load = Box<dyn FnOnce() -> Result<Config, String> + Send>;
@@ -55,33 +51,6 @@ pub(crate) struct ReloadOptions {
     pub observer: Rc<RefCell<dyn ReloadObserver>>,
 }
 
-/// The sources that a reload is stopping or has stopped, until it starts the new ones.
-#[derive(Default)]
-pub(super) struct Stopping(RefCell<BTreeMap<SourceKey, Progress>>);
-
-struct Progress {
-    /// The shards that have not removed the source yet.
-    shards: u16,
-    is_drained: bool,
-}
-
-impl Stopping {
-    pub fn contains(&self, source: &str) -> bool {
-        self.0.borrow().contains_key(source)
-    }
-
-    pub fn handle_removed(&self, removed: &Removed) {
-        if let Some(progress) = self.0.borrow_mut().get_mut(&removed.source) {
-            progress.shards -= 1;
-            progress.is_drained &= removed.is_drained;
-        }
-    }
-
-    fn is_removed(&self, source: &str) -> bool {
-        self.0.borrow().get(source).is_none_or(|progress| progress.shards == 0)
-    }
-}
-
 /// The workers, which a reload lends to its thread while the control thread leaves them alone.
 #[derive(Clone)]
 pub(super) struct SharedWorkers(Arc<Mutex<Workers>>);
@@ -93,6 +62,15 @@ impl SharedWorkers {
 
     pub fn lock(&self) -> MutexGuard<'_, Workers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` while a reload's thread has them.
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, Workers>> {
+        match self.0.try_lock() {
+            Ok(workers) => Some(workers),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// The shards have ended. Waits until the listeners have written their last replies.
@@ -186,7 +164,7 @@ impl Reloader {
         if control.is_draining() {
             return None;
         }
-        let stopped = control.stopping_sources.0.take();
+        let timed_out = control.stopping_sources.take_timed_out();
         start.failed.extend(control.destinations.borrow_mut().reload(
             &config,
             &start.files,
@@ -205,9 +183,7 @@ impl Reloader {
             restarted: changed.into_iter().map(|(it, keys)| (it.to_string(), keys)).collect(),
             unchanged: names(unchanged),
             failed: failed.map(|(source, why)| (source.to_string(), why)).collect(),
-            timed_out: names(
-                stopped.into_iter().filter(|it| !it.1.is_drained).map(|it| it.0).collect(),
-            ),
+            timed_out: names(timed_out),
             ..ReloadReport::default()
         })
     }
@@ -217,27 +193,23 @@ impl Reloader {
     async fn stop(&self, sources: &[SourceKey]) -> Option<()> {
         let (control, timeout) = (&self.control, self.config.daemon.drain_timeout);
         let stopping = &control.stopping_sources;
+        let group = |source: &str| control.group.as_ref().filter(|group| group.has(source));
         for source in sources.iter().filter(|_| !control.is_draining()) {
-            let progress = Progress { shards: control.shards.count(), is_drained: true };
-            stopping.0.borrow_mut().insert(source.clone(), progress);
-            if let Some(mirror) = control.mirror(source) {
-                mirror.end();
+            match group(source) {
+                Some(_) => stopping.insert(source),
+                None => stopping.begin(control, source, timeout),
             }
-            control.shards.broadcast(|| ShardCommand::Remove(source.clone(), timeout));
         }
-        control.changed();
         let mut draining = sources.to_vec();
         while !control.is_draining() {
-            for source in draining.extract_if(.., |source| stopping.is_removed(source)) {
+            let is_removed = |source: &mut SourceKey| {
+                stopping.is_removed(source) && group(source).is_none_or(|it| it.remove(source))
+            };
+            for source in draining.extract_if(.., is_removed) {
                 self.workers.lock().disconnect(&source);
             }
-            // Each task of a mirror holds a reference, besides the list and this one.
-            let has_tasks =
-                |key: &SourceKey| control.mirror(key).is_some_and(|it| Rc::strong_count(&it) > 2);
-            if draining.is_empty() && !sources.iter().any(has_tasks) {
-                control.mirrors.borrow_mut().retain(|it| !stopping.contains(&it.plan.key));
-                control.routed.borrow_mut().retain(|key, _| !stopping.contains(key));
-                sources.iter().for_each(|source| control.commands.forget(source));
+            if draining.is_empty() && !sources.iter().any(|source| has_tasks(control, source)) {
+                sources.iter().for_each(|source| forget(control, source));
                 return Some(());
             }
             monoio::time::sleep(POLL_INTERVAL).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use super::group::{SharedPlan, marker};
 use super::import::Imports;
 use super::placement::{Placement, first_routed, first_topics};
 use super::saved::{mirror_start_with, routed_start};
@@ -31,18 +32,29 @@ pub(super) struct Start {
 }
 
 /// Why a source does not start.
-type Failure = (Reason, String);
+pub(super) type Failure = (Reason, String);
 
 impl Start {
     /// Starts the sources of `config` that `control` does not have yet. They are placed as a start
     /// of the daemon with `config` would place them, and the others stay where they are.
     pub fn apply(&self, control: &Rc<Control>, config: &Config, workers: &mut Workers) {
         let placement = Placement::of(config, control.shards.count());
+        // A local source may have the key of one that was shared before a reload.
+        control.group.iter().for_each(|group| group.send_lease(control));
         for (plan, first_topic) in config.mirrors.iter().zip(first_topics(config)) {
             if control.mirror(&plan.key).is_some() {
                 continue;
             }
             let (options, place) = (config.mirror_options(&plan.key), (placement, first_topic));
+            if config.is_shared(&plan.key) {
+                self.share(
+                    control,
+                    config,
+                    &plan.key,
+                    SharedPlan::Mirror(plan.clone(), options, place),
+                );
+                continue;
+            }
             let source = Rc::new(provisioning::Source::new(plan.clone(), options, place));
             control.mirrors.borrow_mut().push(source.clone());
             control.commands.restore_pause(control, &plan.key);
@@ -55,8 +67,14 @@ impl Start {
             if control.routed.borrow().contains_key(key) {
                 continue;
             }
+            let shard = placement.shard(number, 0);
+            if config.is_shared(key) {
+                let (plan, accept_gap) = (self.imports.plan(plan), self.accept_gap.contains(key));
+                self.share(control, config, key, SharedPlan::Routed { plan, shard, accept_gap });
+                continue;
+            }
             control.commands.restore_pause(control, key);
-            let feed = self.start_routed(control, plan, placement.shard(number, 0), workers);
+            let feed = self.start_routed(control, plan, shard, workers);
             let feed = feed.map_err(|failure| finding(control, key, failure));
             control
                 .routed
@@ -71,8 +89,7 @@ impl Start {
         source: &Rc<provisioning::Source>,
     ) -> Result<(), Failure> {
         let (plan, unreadable) = (&source.plan, |why| (reason::STATE_UNREADABLE, why));
-        self.check(&plan.key)?;
-        self.imports.check(&plan.key).map_err(unreadable)?;
+        self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
         let (selection, first) = (&source.options.selection, source.first_topic);
         let saved =
             mirror_start_with(plan, selection, first, &self.files, source.placement, wall());
@@ -90,31 +107,75 @@ impl Start {
         shard: u16,
         workers: &mut Workers,
     ) -> Result<FeedId, Failure> {
-        let (key, unreadable) = (&plan.delivery.key, |why| (reason::CHECKPOINT_UNREADABLE, why));
-        self.check(key)?;
-        self.imports.check(key).map_err(unreadable)?;
-        let saved = routed_start(plan, &self.files).map_err(unreadable)?;
-        set_all_aside(key, &saved.set_aside).map_err(unreadable)?;
-        if let Some(text) = saved.unused_slot(plan) {
-            tracing::warn!(source = %key, "{text}");
-        }
-        let (id, accept_gap) = (control.next_feed_id(), self.accept_gap.contains(key));
-        let opened = saved.open(id, &self.imports.plan(plan), accept_gap);
-        let (spec, refused) = opened.map_err(unreadable)?;
-        if let Some(why) = refused {
-            let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
-            tracing::warn!(source = %key, why, "{text}");
-        }
-        let worker = workers
-            .connect(plan, control.shards.port(shard, id))
-            .map_err(|error| (reason::START_FAILED, super::StartError::Io(error).to_string()))?;
-        control.shards.send(shard, ShardCommand::AddRouted(Box::new(spec), worker));
-        Ok(control.register_feed(FeedHome { shard }))
+        let key = &plan.delivery.key;
+        self.check_local(control, key, reason::CHECKPOINT_UNREADABLE)?;
+        let (files, accept_gap) = (&self.files, self.accept_gap.contains(key));
+        let start = RoutedStart { files, generation: 0, shard, accept_gap };
+        start_routed(control, &self.imports.plan(plan), start, workers)
     }
 
-    fn check(&self, source: &str) -> Result<(), Failure> {
-        self.failed.get(source).map_or(Ok(()), |why| Err((reason::START_FAILED, why.clone())))
+    /// Hands a source to the group, which starts it when its turn comes.
+    fn share(&self, control: &Control, config: &Config, key: &SourceKey, plan: SharedPlan) {
+        if let Some(group) = control.group.as_ref().filter(|group| !group.has(key)) {
+            let checked = self.check(key, reason::STATE_UNREADABLE);
+            group.add(
+                control,
+                (key, plan),
+                &self.files,
+                checked.map(|()| config.source_digest(key)),
+            );
+        }
     }
+
+    fn check_local(
+        &self,
+        control: &Control,
+        source: &str,
+        unreadable: Reason,
+    ) -> Result<(), Failure> {
+        self.check(source, unreadable)?;
+        marker::refuse(control.state_dir.path(), source).map_err(|why| (reason::STATE_SHARED, why))
+    }
+
+    fn check(&self, source: &str, unreadable: Reason) -> Result<(), Failure> {
+        self.failed.get(source).map_or(Ok(()), |why| Err((reason::START_FAILED, why.clone())))?;
+        self.imports.check(source).map_err(|why| (unreadable, why))
+    }
+}
+
+/// Where and from what a routed source starts.
+pub(super) struct RoutedStart<'a> {
+    pub files: &'a StateFiles,
+    /// The highest generation in `state_dir`, if `files` are not from there (I4).
+    pub generation: u64,
+    pub shard: u16,
+    pub accept_gap: bool,
+}
+
+pub(super) fn start_routed(
+    control: &Control,
+    plan: &RoutedPlan,
+    RoutedStart { files, generation, shard, accept_gap }: RoutedStart<'_>,
+    workers: &mut Workers,
+) -> Result<FeedId, Failure> {
+    let (key, unreadable) = (&plan.delivery.key, |why| (reason::CHECKPOINT_UNREADABLE, why));
+    let mut saved = routed_start(plan, files).map_err(unreadable)?;
+    saved.generation = saved.generation.max(generation);
+    set_all_aside(key, &saved.set_aside).map_err(unreadable)?;
+    if let Some(text) = saved.unused_slot(plan) {
+        tracing::warn!(source = %key, "{text}");
+    }
+    let id = control.next_feed_id();
+    let (spec, refused) = saved.open(id, plan, accept_gap).map_err(unreadable)?;
+    if let Some(why) = refused {
+        let text = "checkpoint discarded (on_corrupt_state = \"reset\")";
+        tracing::warn!(source = %key, why, "{text}");
+    }
+    let worker = workers
+        .connect(plan, control.shards.port(shard, id))
+        .map_err(|error| (reason::START_FAILED, super::StartError::Io(error).to_string()))?;
+    control.shards.send(shard, ShardCommand::AddRouted(Box::new(spec), worker));
+    Ok(control.register_feed(FeedHome { shard }))
 }
 
 /// The sources that have not started, each with the cause.
@@ -124,10 +185,15 @@ pub(super) fn failures(control: &Control) -> BTreeMap<SourceKey, String> {
 }
 
 pub(super) fn is_failure(finding: &SourceFinding) -> bool {
-    [reason::STATE_UNREADABLE.code, reason::START_FAILED.code].contains(&finding.condition.reason)
+    let reasons = [reason::STATE_UNREADABLE, reason::START_FAILED, reason::STATE_SHARED];
+    reasons.iter().any(|reason| reason.code == finding.condition.reason)
 }
 
-fn finding(control: &Control, source: &SourceKey, (reason, why): Failure) -> SourceFinding {
+pub(super) fn finding(
+    control: &Control,
+    source: &SourceKey,
+    (reason, why): Failure,
+) -> SourceFinding {
     let condition = condition(reason, why, control.clock.now());
     SourceFinding { source: source.clone(), topic: None, condition }
 }

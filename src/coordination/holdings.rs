@@ -64,6 +64,10 @@ impl Holdings {
         self.units.is_empty()
     }
 
+    pub fn any_runs(&self) -> bool {
+        self.units.values().any(|it| matches!(it.stage, Stage::Running | Stage::Stopping))
+    }
+
     pub fn of<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Unit> {
         let units = self.units.range(Unit::of_source(&source.into())..).map(|(unit, _)| unit);
         units.take_while(move |unit| *unit.source == *source)

@@ -25,7 +25,7 @@ use crate::time::Millis;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a transaction whose condition failed, in which the view catches up.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
-/// The pause between two computations of the balance, which reads every unit, is 1 ms for this many.
+/// The balance reads every unit, so it is followed by a pause of 1 ms for this many.
 const UNITS_PER_MS: usize = 400;
 
 /// The host's number for a save.
@@ -135,6 +135,10 @@ impl Member {
     /// Releases every unit as soon as it has stopped, and then revokes the lease.
     pub fn leave(&mut self) {
         (self.is_leaving, self.balanced.0) = (true, None);
+    }
+
+    pub fn runs_units(&self) -> bool {
+        self.holdings.any_runs()
     }
 
     pub fn has_left(&self) -> bool {

@@ -5,11 +5,12 @@
 //! pair, written only if none is pending, so a burst costs one wake-up. The reader resets the waker
 //! *before* it drains the queue, so a message that arrives in between wakes it again.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
@@ -23,6 +24,7 @@ use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_mailbox::*;
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::statefile::store::SaveError;
 
 /// Hands a source's request to its worker thread, and neither blocks nor locks.
 pub(crate) type WorkerHandle = Box<dyn Fn(WorkerRequest) + Send>;
@@ -40,6 +42,12 @@ pub(crate) enum ShardCommand {
     Remove(SourceKey, Duration),
     /// Replace or forget a cluster that no source of the shard uses.
     Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
+    /// The sources whose state is in etcd, and the time until which they may send.
+    Lease(Arc<BTreeSet<SourceKey>>, Instant),
+    /// Whether etcd has what it needs of a [`ShardMessage::Save`]. If so, write the file.
+    Shared(SharedSave, Result<(), SaveError>),
+    /// Drain this mirror feed, then drop it. [`ShardMessage::Released`] follows.
+    Release(FeedId),
     /// Close every connection and end the thread.
     Stop,
 }
@@ -51,8 +59,19 @@ pub(crate) enum ShardMessage {
     Status(Box<ShardStatus>),
     /// The source has no feed, connection or save on the shard any more.
     Removed(Removed),
+    /// A shared source saves its state.
+    Save(SharedSave),
+    /// The feed is gone, and its last save has ended.
+    Released(FeedId),
     /// The thread has ended, with the error if it failed.
     Ended(Result<(), String>),
+}
+
+/// A state file on its way through the control thread.
+pub(crate) struct SharedSave {
+    pub source: SourceKey,
+    pub generation: u64,
+    pub image: Vec<u8>,
 }
 
 /// The sending end; clones send to the same mailbox.

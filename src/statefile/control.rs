@@ -92,7 +92,7 @@ pub(crate) fn parse_file_name(name: &str) -> Option<&str> {
 }
 
 /// The key of the start that stands for the source's first listing. No topic has an empty name.
-fn whole_source() -> TopicPair {
+pub(crate) fn whole_source() -> TopicPair {
     (TopicName::new("", ""), TopicName::new("", ""))
 }
 

@@ -43,6 +43,22 @@ pub(crate) struct Owned {
     pub partitions: Vec<u32>,
 }
 
+impl GroupStatus {
+    /// The members that own a unit of the source.
+    pub fn owners(&self, source: &str) -> impl Iterator<Item = &MemberStatus> + Clone {
+        self.members.iter().filter(move |member| member.owns.iter().any(|it| it.source == source))
+    }
+
+    /// How many units of the source this member owns, and how many all members own.
+    pub fn share(&self, source: &str) -> (usize, usize) {
+        self.members.iter().fold((0, 0), |(own, all), member| {
+            let units: usize =
+                member.owns.iter().filter(|it| it.source == source).map(Owned::units).sum();
+            (own + if member.is_self { units } else { 0 }, all + units)
+        })
+    }
+}
+
 impl Owned {
     pub fn units(&self) -> usize {
         self.partitions.len().max(1)

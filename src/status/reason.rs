@@ -31,6 +31,32 @@ reasons! {
     SETTLING = Starting "settling", "";
     /// The ends of both logs are being compared.
     RESUMING = Starting "resuming", "";
+    /// The daemon is joining its group, or the source waits for an owner.
+    JOINING = Starting "joining", "";
+    /// Other members of the group run the source.
+    STANDBY = Running "standby", "";
+    /// The daemon has no lease in etcd, so it runs no shared source.
+    COORDINATION_LOST = Degraded "coordination_lost",
+        "bring etcd back or correct [coordination]; retried by itself, and members that reach etcd \
+         take over";
+    /// etcd refuses a request or does not answer it, and the lease has not run out yet.
+    COORDINATION_FAILING = Degraded "coordination_failing",
+        "see the detail and etcd's log; retried by itself";
+    /// A member that has offered the source for longer has another configuration of it.
+    CONFIG_DISAGREES = Degraded "config_disagrees",
+        "compare `tidegate config show --config <config>` on both members, give all the same \
+         [sources.<source>] and cluster addresses, and reload them";
+    /// A command edits the shared state, or it is being adopted or exported.
+    STATE_LOCKED = Degraded "state_locked",
+        "let the command end; if a move was interrupted, start the daemon or repeat the command \
+         where the detail says";
+    /// The source's state is in etcd, and the daemon runs it without coordination.
+    STATE_SHARED = Error "state_shared",
+        "put [coordination] back; to run alone, export the state with that configuration first";
+    /// The source has run in a group, and etcd has no state of it.
+    SHARED_STATE_MISSING = Error "shared_state_missing",
+        "correct etcd and group in [coordination], or restore etcd from a backup; if the state was \
+         exported, remove the source here; if it is lost, see docs/coordination.md";
     /// Upstream cluster does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
         "bring the upstream cluster back or correct its address; retried by itself";

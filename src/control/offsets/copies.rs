@@ -81,6 +81,14 @@ impl Copies {
         self.0.entry(topic).or_default().insert(partition, copied);
     }
 
+    /// Another member copies the partition from now on.
+    pub fn remove(&mut self, topic: &TopicPlan, partition: u32) {
+        self.0.entry(topic.clone()).or_default().remove(&partition);
+        if self.0[topic].is_empty() {
+            self.0.remove(topic);
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

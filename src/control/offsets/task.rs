@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{Copies, Ending, Next, Pass, Report, Rounds};
 use crate::batch::SourceKey;
+use crate::config::TopicPlan;
 use crate::control::provision::Side;
 use crate::control::{Control, provisioning};
 use crate::iggy_wire::management::Call;
@@ -36,6 +37,10 @@ impl OffsetSync {
             copies.handle_feed(feed, status.offsets.maps.remove(&feed.id));
         }
         status.offsets.figures.push((source.clone(), self.rounds.borrow().figures()));
+    }
+
+    pub fn handle_released(&self, topic: &TopicPlan, partition: u32) {
+        self.copies.borrow_mut().remove(topic, partition);
     }
 
     pub fn finding(&self, source: &SourceKey) -> Option<SourceFinding> {

@@ -25,6 +25,7 @@ mod output;
 pub(crate) mod preview;
 mod records;
 mod round;
+mod sharing;
 mod start_time;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ pub(crate) use self::output::{NextCall, Unstarted};
 pub(crate) use self::records::Records;
 pub(crate) use self::round::describe_failure;
 use self::round::{Rounds, into_reply};
+pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, Step, Topic};
@@ -283,6 +285,37 @@ impl Provisioner {
     /// What the control file holds. It must be saved before the next request to the destination.
     pub(crate) fn records(&mut self) -> &mut Records {
         &mut self.rounds.records
+    }
+
+    /// To be set before the first request, if the source is shared.
+    pub(crate) fn sharing(&mut self) -> &mut Option<Sharing> {
+        &mut self.rounds.sharing
+    }
+
+    pub(crate) fn name(&self, topic: usize) -> &TopicPlan {
+        &self.names[topic]
+    }
+
+    /// Records whether a partition that was added has its feed on this daemon.
+    pub(crate) fn set_local(&mut self, topic: usize, partition: u32, is_local: bool) {
+        if let Some((topic, _)) = self.topic(topic) {
+            _ = if is_local {
+                topic.remote.remove(&partition)
+            } else {
+                topic.remote.insert(partition)
+            };
+        }
+    }
+
+    /// Looks for a topic or its new partitions now, because another member has found them.
+    pub(crate) fn hurry(&mut self, now: Now, name: &TopicPlan) {
+        match self.topics.get_mut(name) {
+            Some(topic) if topic.condition.status == Status::Running => {
+                topic.due = topic.due.min(now.mono);
+            }
+            Some(_) => {}
+            None => self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now)),
+        }
     }
 
     /// What the last reply means for feeds, by topic index and partition.

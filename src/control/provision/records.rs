@@ -79,7 +79,36 @@ impl Records {
 
     /// What the feed of a partition must know before it starts, if anything.
     pub fn recall(&self, name: &TopicPlan, partition: u32) -> Option<MirrorEvent> {
-        let start = self.start_of(name).and_then(|start| {
+        self.event(self.start_of(name), name, partition)
+    }
+
+    /// The same for a partition that was on another member, with its part of the shared records.
+    pub fn adopt(
+        &mut self,
+        name: &TopicPlan,
+        partition: u32,
+        shared: &ControlState,
+    ) -> Option<MirrorEvent> {
+        let key = (pair(name), Some(partition));
+        self.state.stops.remove(&key);
+        self.state.stops.extend(shared.stops.get(&key).map(|stop| (key.clone(), stop.clone())));
+        let setting = setting(self.initial, self.start_time);
+        let start = shared.starts.get(&key.0);
+        let start = start.filter(|it| it.initial_offset == setting || it.is_imported());
+        self.event(start.or(self.start_of(name)), name, partition)
+    }
+
+    pub fn state(&self) -> &ControlState {
+        &self.state
+    }
+
+    fn event(
+        &self,
+        start: Option<&TopicStart>,
+        name: &TopicPlan,
+        partition: u32,
+    ) -> Option<MirrorEvent> {
+        let start = start.and_then(|start| {
             let offset = *start.offsets.get(&partition)?;
             Some(Start {
                 created_at: start.found?.0,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::checks::{Checks, Outcome};
 use super::link::Link;
 use super::records::Records;
+use super::sharing::Sharing;
 use super::topic::{Step, Topic};
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
@@ -31,6 +32,8 @@ pub(super) struct Rounds {
     pub records: Records,
     /// `None` behind the released interface, which has no requests for them.
     pub checks: Option<Checks>,
+    /// `None` unless other daemons provision the source too.
+    pub sharing: Option<Sharing>,
     /// See [`super::Provisioner::take_events`].
     pub events: Vec<((usize, u32), MirrorEvent)>,
 }
@@ -38,9 +41,20 @@ pub(super) struct Rounds {
 impl Rounds {
     pub fn new(plan: Arc<MirrorPlan>, records: Records, seed: u64) -> Rounds {
         let links = [Side::Upstream, Side::Downstream].map(|side| Link::new(&plan, side));
-        let (catalogue, logged_options, outputs, checks, events) = Default::default();
+        let (catalogue, logged_options, outputs, checks, sharing, events) = Default::default();
         let rng = fastrand::Rng::with_seed(seed);
-        Rounds { plan, rng, links, catalogue, logged_options, outputs, records, checks, events }
+        Rounds {
+            plan,
+            rng,
+            links,
+            catalogue,
+            logged_options,
+            outputs,
+            records,
+            checks,
+            sharing,
+            events,
+        }
     }
 
     pub fn link(&self, side: Side) -> &Link {
@@ -164,7 +178,10 @@ impl Rounds {
             Outcome::Ask(step) => topic.step = step,
             Outcome::Pass => match topic.destination.take() {
                 Some((info, is_old)) => self.supply(now, topic, &info, is_old),
-                None => topic.go(Step::FindDownstream, now.mono),
+                None => {
+                    self.share_start(&topic.name);
+                    topic.go(Step::FindDownstream, now.mono);
+                }
             },
             Outcome::Wait(until, reason, detail) => {
                 self.answer_feeds(topic, Err(&detail));
@@ -182,6 +199,10 @@ impl Rounds {
         }
     }
 
+    fn share_start(&mut self, name: &TopicPlan) {
+        self.sharing.iter_mut().for_each(|sharing| sharing.fixed.push(name.clone()));
+    }
+
     fn upstream_missing(&mut self, now: Now, topic: &mut Topic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
@@ -192,6 +213,7 @@ impl Rounds {
         let is_new = topic.added.is_empty();
         if is_new {
             self.records.handle_missing(&topic.name, now.wall);
+            self.share_start(&topic.name);
         }
         match self.plan.on_missing_upstream {
             // A discovered topic is missing only because somebody has deleted it.
@@ -281,6 +303,12 @@ impl Rounds {
             };
             let event = |partition| ((topic.index, partition), MirrorEvent::DestinationEmpty);
             self.events.extend(empty.into_iter().map(event));
+            // Nor would it notice what a former owner has appended late.
+            let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);
+            let rows = rows.filter(|row| !topic.remote.contains(&row.id));
+            let ends =
+                rows.map(|row| ((topic.index, row.id), MirrorEvent::DestinationEnd(row.end())));
+            self.events.extend(ends);
         }
         self.checks.iter().for_each(|checks| checks.handle_destination(now, topic, info));
         topic.destination = Some((info.clone(), is_old));
@@ -301,11 +329,16 @@ impl Rounds {
         if !self.plan.auto_create {
             self.found(now, topic, info.created_at, have);
             topic.condition.update(reason::WAITING_DESTINATION, detail, now);
-        } else if is_old {
+        } else if is_old || !self.may_grow(now, &topic.name) {
             self.retry(now, topic, reason::WAITING_DESTINATION, detail);
         } else {
             topic.go(Step::Grow { add: wanted - have }, now.mono);
         }
+    }
+
+    fn may_grow(&self, now: Now, name: &TopicPlan) -> bool {
+        let settle = self.link(Side::Downstream).settle();
+        self.sharing.as_ref().is_none_or(|sharing| sharing.may_grow(now.mono, name, settle))
     }
 
     /// Both topics exist. Adds feeds for the first `partitions` partitions and ends the round.

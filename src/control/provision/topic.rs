@@ -50,6 +50,8 @@ pub(super) struct Topic {
     /// The destination was absent at the latest lookup.
     is_gone: bool,
     pub added: BTreeSet<u32>,
+    /// Those of them whose feeds are not on this daemon.
+    pub remote: BTreeSet<u32>,
     /// The partitions that messages are known to have been copied to.
     pub copied: BTreeSet<u32>,
     /// Some feed has a position in the destination, saved or reported at its release.
@@ -154,6 +156,7 @@ impl Topic {
             seen_created_at: 0,
             is_gone: false,
             added: BTreeSet::new(),
+            remote: BTreeSet::new(),
             copied: BTreeSet::new(),
             has_begun: false,
             known_count: None,
@@ -337,7 +340,7 @@ impl Topic {
 
     /// Whether every feed must identify the destination again before it sends.
     pub fn is_released(&self) -> bool {
-        self.released.len() >= self.added.len()
+        self.released.len() + self.remote.len() >= self.added.len()
     }
 
     /// A destination that never had feeds may be created at once.
@@ -354,7 +357,7 @@ impl Topic {
 
     /// Whether no feed has a position in the destination. This is certain once it is released.
     pub fn is_untouched(&self) -> bool {
-        self.added.is_empty() || !self.has_begun && self.copied.is_empty()
+        self.added.is_empty() || !self.has_begun && self.copied.is_empty() && self.remote.is_empty()
     }
 
     /// Returns true once when the destination of running feeds disappears.

@@ -22,6 +22,16 @@ impl Clock {
         Now { mono: Millis(mono), wall: wall() }
     }
 
+    /// For the clock of another thread.
+    pub(crate) fn instant(&self, at: Millis) -> Instant {
+        self.start + Duration::from_millis(at.0)
+    }
+
+    /// Rounded down, and zero for a time before the start.
+    pub(crate) fn millis(&self, at: Instant) -> Millis {
+        Millis(0) + at.saturating_duration_since(self.start)
+    }
+
     /// How long until `at`, rounded up; zero if it has passed.
     pub fn until(&self, at: Millis) -> Duration {
         Duration::from_millis(at.0).saturating_sub(self.start.elapsed())

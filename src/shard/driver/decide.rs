@@ -1,5 +1,7 @@
 //! What the loop of a shard calls, so that a test double can stand in for the pipeline.
 
+use std::collections::BTreeSet;
+
 use crate::batch::{FeedId, SourceKey};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::admin_command::SnapshotOrder;
@@ -53,6 +55,17 @@ pub trait Decide {
     fn take_removed(&mut self) -> Vec<Removed> {
         Vec::new()
     }
+    /// See [`Pipeline::remove_feed`].
+    #[doc(hidden)]
+    fn remove_feed(&mut self, _: FeedId) {}
+    /// The feeds of [`Pipeline::remove_feed`] that the last step has dropped.
+    #[doc(hidden)]
+    fn take_released(&mut self) -> Vec<FeedId> {
+        Vec::new()
+    }
+    /// Closes the connections of these sources to Iggy, and keeps them closed until the next call.
+    #[doc(hidden)]
+    fn fence(&mut self, _: BTreeSet<SourceKey>, _: &mut Vec<Command>) {}
     /// See [`Pipeline::handle_worker`].
     #[doc(hidden)]
     fn handle_worker(&mut self, _: Now, _: FeedId, _: WorkerEvent, _: &mut Vec<Command>) {}
@@ -111,6 +124,15 @@ impl Decide for Pipeline {
     }
     fn take_removed(&mut self) -> Vec<Removed> {
         Pipeline::take_removed(self)
+    }
+    fn remove_feed(&mut self, id: FeedId) {
+        Pipeline::remove_feed(self, id);
+    }
+    fn take_released(&mut self) -> Vec<FeedId> {
+        std::mem::take(&mut self.leaving.released)
+    }
+    fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Command>) {
+        self.conns.fence(sources, out);
     }
     fn handle_worker(&mut self, now: Now, id: FeedId, event: WorkerEvent, out: &mut Vec<Command>) {
         Pipeline::handle_worker(self, now, id, event, out);

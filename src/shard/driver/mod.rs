@@ -21,6 +21,7 @@ mod connect;
 mod decide;
 mod dial;
 mod duplex;
+mod fence;
 pub mod files;
 pub mod frames;
 pub(crate) mod in_process;

@@ -1,20 +1,22 @@
 //! The commands since the shard's last turn that the released `Event` cannot carry: new routed
 //! feeds, the events of their workers, requests for snapshots, a few events for mirror feeds, and
-//! the changes of a reload.
+//! the changes of a reload or of the group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::fence::Fence;
 use super::shard::Decide;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::admin_command::SnapshotOrder;
 use crate::shard::event::Command;
-use crate::shard::mailbox::WorkerHandle;
+use crate::shard::mailbox::{SharedSave, WorkerHandle};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::routed::RoutedSpec;
+use crate::statefile::store::SaveError;
 use crate::time::Now;
 
 #[derive(Default)]
@@ -23,6 +25,9 @@ pub(super) struct RoutedInbox {
     pub snapshots: Vec<SnapshotOrder>,
     pub removals: Vec<(SourceKey, Duration)>,
     pub clusters: Vec<(Arc<str>, Option<Arc<ClusterPlan>>)>,
+    pub releases: Vec<FeedId>,
+    pub shared: Vec<(SharedSave, Result<(), SaveError>)>,
+    pub fence: Fence,
     added: Vec<RoutedSpec>,
     /// Feeds are added in the order of their ids.
     last_added: Option<FeedId>,
@@ -55,7 +60,11 @@ impl RoutedInbox {
     }
 
     pub fn adds_or_removes(&self) -> bool {
-        !self.added.is_empty() || !self.removals.is_empty()
+        !self.added.is_empty() || self.removes()
+    }
+
+    pub fn removes(&self) -> bool {
+        !self.removals.is_empty() || !self.releases.is_empty()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -63,6 +72,8 @@ impl RoutedInbox {
             && self.events.is_empty()
             && self.mirror.is_empty()
             && self.snapshots.is_empty()
+            && self.shared.is_empty()
+            && !self.fence.is_renewed()
     }
 
     /// Hands everything that has arrived to the decisions, before their step.
@@ -70,6 +81,7 @@ impl RoutedInbox {
         self.mirror.drain(..).for_each(|(feed, event)| decide.handle_mirror(feed, event));
         self.added.drain(..).for_each(|spec| decide.add_routed(now, spec));
         self.snapshots.drain(..).for_each(|order| decide.handle_snapshot(now, order, out));
+        self.releases.drain(..).for_each(|feed| decide.remove_feed(feed));
         for (source, timeout) in self.removals.drain(..) {
             decide.remove_source(source, now.mono + timeout);
         }

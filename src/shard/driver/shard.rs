@@ -38,7 +38,9 @@ use crate::shard::client::Memory;
 use crate::shard::event::{
     Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, Wake,
 };
-use crate::shard::mailbox::{ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, ToShard};
+use crate::shard::mailbox::{
+    ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard,
+};
 use crate::shard::pin;
 use crate::shard::pipeline::leaving::Removed;
 use crate::shard::snapshot::{OffsetStatus, ShardSnapshot, ShardStatus};
@@ -192,6 +194,13 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
                     arrived.borrow_mut().removals.push((key, limit))
                 }
                 ShardCommand::Cluster(key, plan) => arrived.borrow_mut().clusters.push((key, plan)),
+                ShardCommand::Lease(sources, until) => {
+                    arrived.borrow_mut().fence.renew(sources, until)
+                }
+                ShardCommand::Shared(save, result) => {
+                    arrived.borrow_mut().shared.push((save, result))
+                }
+                ShardCommand::Release(feed) => arrived.borrow_mut().releases.push(feed),
                 ShardCommand::Stop => stop.set(true),
             }
             queue.wake();
@@ -249,6 +258,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         // such a turn takes every event.
         let max = if self.routed.borrow().adds_or_removes() { usize::MAX } else { EVENTS };
         self.begin_changes(now);
+        self.follow_group(now);
         self.events.take_into(&mut self.batch, max);
         self.routed.borrow_mut().deliver(now, &mut self.decide, &mut self.commands);
         self.forget_ended();
@@ -281,14 +291,30 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             self.clusters.remove(&key);
             self.clusters.extend(plan.map(|plan| (key, plan)));
         }
-        let is_removing = !self.routed.borrow().removals.is_empty();
+        let is_removing = self.routed.borrow().removes();
         if is_removing {
             self.publish(now);
         }
     }
 
+    /// Applies the lease, and writes the files of the saves that etcd has taken.
+    fn follow_group(&mut self, now: Now) {
+        if let Some(sources) = self.routed.borrow_mut().fence.poll(&self.clock, now.mono) {
+            self.decide.fence(sources, &mut self.commands);
+        }
+        let shared = std::mem::take(&mut self.routed.borrow_mut().shared);
+        for (SharedSave { source, generation, image }, result) in shared {
+            match result {
+                Ok(()) => self.save(source, generation, image),
+                result => self.events.push(Event::Persisted { source, generation, result }),
+            }
+        }
+    }
+
     /// Ends the workers and the connections to Postgres of removed sources, and then reports them.
     fn finish_removals(&mut self) {
+        let released = self.decide.take_released().into_iter();
+        self.outbox.extend(released.map(ShardMessage::Released).map(Out::from));
         for removed in self.decide.take_removed() {
             self.routed.borrow_mut().remove_workers(&removed.feeds);
             let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));
@@ -328,6 +354,10 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
                 }
             }
             Command::Persist { source, generation, image } => {
+                if self.routed.borrow().fence.is_shared(&source) {
+                    let save = ShardMessage::Save(SharedSave { source, generation, image });
+                    return self.outbox.push_back(save.into());
+                }
                 self.save(source, generation, image);
             }
             Command::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
@@ -430,6 +460,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
     /// other tasks, and periodically to the timers.
     async fn sleep(&mut self, wake: Wake) {
         let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
+        at = at.min(self.routed.borrow().fence.poll_timeout());
         if !self.outbox.is_empty() {
             at = at.min(self.clock.now().mono + RETRY_SEND);
         }

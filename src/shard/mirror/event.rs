@@ -11,6 +11,8 @@ pub(crate) enum MirrorEvent {
     Echo(String),
     /// A lookup has shown the feed's destination with neither messages nor offsets.
     DestinationEmpty,
+    /// A lookup has shown this end of the destination, which a former owner may have moved.
+    DestinationEnd(u64),
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
     UpstreamDeleted(bool),
     /// The source's policies, unless they are the defaults. They precede the feed.

@@ -62,6 +62,8 @@ pub(crate) struct Feed {
     durable_position: u64,
     /// See [`MirrorEvent::DestinationEmpty`]. The next turn takes it.
     is_shown_empty: bool,
+    /// See [`MirrorEvent::DestinationEnd`]. The next turn takes it.
+    shown_end: Option<u64>,
     /// See [`MirrorEvent::Echo`]. The next turn takes it.
     echo: Option<String>,
 }
@@ -71,16 +73,9 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let parts = Parts::new(spec, ctx);
         let durable_position = parts.ledger.position();
-        let (poller, is_shown_empty, echo) = Default::default();
-        Feed {
-            stage: Stage::Waiting,
-            parts,
-            resume,
-            poller,
-            durable_position,
-            is_shown_empty,
-            echo,
-        }
+        let (poller, is_shown_empty, shown_end, echo) = Default::default();
+        let stage = Stage::Waiting;
+        Feed { stage, parts, resume, poller, durable_position, is_shown_empty, shown_end, echo }
     }
 
     /// The entry for the state file, once the feed has a position.
@@ -111,6 +106,10 @@ impl Feed {
         self.poller.wait.begin_turn();
         if std::mem::take(&mut self.is_shown_empty) && self.may_be_purged(ctx) {
             self.apply(ctx, Err(Transition::Restart));
+        }
+        if let Some(end) = self.shown_end.take().filter(|_| self.stage == Stage::Copying) {
+            let flow = send::check_end(&self.parts, end);
+            self.apply(ctx, flow);
         }
         if let Some(detail) = self.echo.take().filter(|_| !ctx.draining) {
             self.apply(ctx, Err(Transition::Fail(reason::ECHO, detail)));
@@ -469,6 +468,7 @@ impl Feed {
             }
             MirrorEvent::Echo(detail) => self.echo = Some(detail),
             MirrorEvent::DestinationEmpty => self.is_shown_empty = true,
+            MirrorEvent::DestinationEnd(end) => self.shown_end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
             MirrorEvent::Policies { on_bad_record, is_throttled } => {
                 self.parts.bad.set_policy(on_bad_record);

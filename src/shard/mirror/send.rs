@@ -157,6 +157,19 @@ fn advance(parts: &mut Parts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
     Ok(())
 }
 
+/// A lookup has shown this end of the destination. With a send in flight, its ack tells instead.
+pub(super) fn check_end(parts: &Parts, end: u64) -> Flow {
+    match parts.ledger.known_end().filter(|_| parts.writer.is_empty()) {
+        Some(known) if end > known && parts.ledger.sole_message().is_none() => {
+            Err(Transition::Skipped(format!(
+                "the destination ends at offset {end}, expected was {known}: somebody else writes \
+                 there, or a former owner has sent after its lease"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// A batch must begin at the position (I1). Otherwise going on would leave messages out.
 fn check_order(parts: &Parts, found: u64) -> Flow {
     let position = parts.ledger.position();

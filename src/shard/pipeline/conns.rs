@@ -4,7 +4,7 @@
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
 //! closed and can be reused for another node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -174,6 +174,8 @@ enum Roster {
 /// All slots and outstanding requests.
 #[derive(Debug, Default)]
 pub struct Conns {
+    /// The sources that must not send, because the daemon's lease has run out.
+    fenced: BTreeSet<SourceKey>,
     slots: Vec<Slot>,
     waiting: HashMap<Ticket, (ConnId, Waiter)>,
     last_ticket: u64,
@@ -260,6 +262,12 @@ impl Conns {
             are_down &= matches!(slot.state, State::Down { .. });
         }
         are_down
+    }
+
+    /// Closes the slots of these sources, and dials none of them until the next call.
+    pub(crate) fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Command>) {
+        sources.iter().for_each(|source| _ = self.close_source(source, out));
+        self.fenced = sources;
     }
 
     /// Frees the slots of a removed source for any other. They are down and have no users.
@@ -405,7 +413,7 @@ impl Conns {
         let mut next = None;
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let State::Down { dial_at } = slot.state else { continue };
-            if !slot.is_wanted() {
+            if !slot.is_wanted() || self.fenced.contains(&slot.source) {
                 continue;
             }
             if dial_at > now {

@@ -27,11 +27,14 @@ pub(crate) struct Removed {
 }
 
 #[derive(Default)]
-pub(super) struct Leaving {
+pub(crate) struct Leaving {
     /// The feeds that drain, each with its last save once it has stopped.
     feeds: BTreeMap<FeedId, Option<u64>>,
     sources: BTreeMap<SourceKey, Departure>,
     removed: Vec<Removed>,
+    /// The feeds that leave by themselves, and those of them that have been dropped.
+    single: BTreeSet<FeedId>,
+    pub released: Vec<FeedId>,
     /// The saves of removed sources that succeeded and failed.
     pub saves: (u64, u64),
 }
@@ -52,6 +55,7 @@ impl Departure {
 impl Leaving {
     pub fn add_feed(&mut self, id: FeedId) {
         self.feeds.insert(id, None);
+        self.single.insert(id);
     }
 
     pub fn add_source(&mut self, key: SourceKey, deadline: Millis) {
@@ -69,7 +73,7 @@ impl Leaving {
     }
 
     /// Starts the drain of the leaving sources' feeds, and cuts it short at the deadline.
-    pub fn begin_step(
+    pub(super) fn begin_step(
         &mut self,
         now: Millis,
         sources: &mut Sources,
@@ -95,7 +99,7 @@ impl Leaving {
 
     /// A feed that has stopped and has received all its replies. Unless its whole source leaves,
     /// its entry is on disk too.
-    pub fn poll_feed(
+    pub(super) fn poll_feed(
         &mut self,
         feeds: &mut Feeds,
         sources: &mut Sources,
@@ -117,11 +121,12 @@ impl Leaving {
             is_saved.then_some(id)
         })?;
         self.feeds.remove(&id);
+        self.released.extend(self.single.take(&id));
         Some(id)
     }
 
     /// Drops the sources that have no feed, save or connection left. Returns the next deadline.
-    pub fn end_step(
+    pub(super) fn end_step(
         &mut self,
         sources: &mut Sources,
         conns: &mut Conns,

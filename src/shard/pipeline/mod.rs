@@ -63,7 +63,7 @@ pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,
     budget: Budget,
-    conns: Conns,
+    pub(super) conns: Conns,
     pub(super) feeds: Feeds,
     sources: BTreeMap<SourceKey, Source>,
     /// The feeds that get a turn in this step.
@@ -72,7 +72,7 @@ pub struct Pipeline {
     watches: Watches,
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
-    leaving: Leaving,
+    pub(super) leaving: Leaving,
     worker_requests: Vec<(FeedId, WorkerRequest)>,
     draining: bool,
     drained: bool,
@@ -327,14 +327,11 @@ impl Pipeline {
         self.ready.push_back(id);
     }
 
-    /// Drains one feed and then drops it. Its entry stays in the state file. Its partition or slot
-    /// may get a new feed once snapshots no longer show this one, and continues from that entry.
-    #[cfg_attr(not(test), expect(dead_code, reason = "for topic discovery and reload"))]
+    /// Drains one feed, which the next step may add first, and then drops it. Its entry stays in
+    /// the state file. Its partition or slot may then get a new feed, which continues from that.
     pub(crate) fn remove_feed(&mut self, id: FeedId) {
-        if self.feeds.get(id).is_some() {
-            self.leaving.add_feed(id);
-            self.ready.push_back(id);
-        }
+        self.leaving.add_feed(id);
+        self.ready.push_back(id);
     }
 
     /// Drains a source and then forgets it, with any feed that the next step adds. See [`leaving`].

@@ -1,0 +1,409 @@
+//! The control thread's task for `[coordination]`: it connects the [`Member`] to etcd's worker, to
+//! the sources and to the shards.
+//!
+//! ```text
+//! etcd worker ── replies ──▶ Member ── outputs ──▶ sources start and stop, shards are fenced
+//! shards ── checkpoints, removed feeds ──▲
+//! ```
+//! This task also requests the renewals. A control thread that hangs therefore loses the lease, and
+//! other members take over.
+
+mod findings;
+pub(crate) mod marker;
+pub(super) mod partitions;
+mod shared_source;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::partitions::partition_of;
+pub(super) use self::shared_source::SharedPlan;
+use self::shared_source::SharedSource;
+use super::Control;
+use super::reload::SharedWorkers;
+use super::sources::{Failure, finding};
+use super::stopping::{POLL_INTERVAL, Stopping};
+use crate::batch::SourceKey;
+use crate::config::{Config, CoordinationPlan};
+use crate::coordination::store::Reply;
+use crate::coordination::{
+    Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
+};
+use crate::shard::driver::notify::Notify;
+use crate::shard::driver::wake::listen;
+use crate::shard::mailbox::{Inbox, ShardCommand, SharedSave, mailbox};
+use crate::shard::snapshot::SourceFinding;
+use crate::statefile::control::{Stop, TopicPair, TopicStart};
+use crate::statefile::store::SaveError;
+use crate::statefile::{StateFiles, format};
+use crate::status::group::GroupStatus;
+use crate::status::reason;
+use crate::workers::etcd::Etcd;
+
+/// Capacity of the mailbox for etcd's replies.
+const REPLIES: usize = 1024;
+/// How long a stopping daemon waits for etcd to take its units back. Otherwise the lease expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) type PublishGroup = Box<dyn FnMut(Arc<GroupStatus>)>;
+
+pub(super) struct Group {
+    name: String,
+    etcd: Etcd,
+    member: RefCell<Member>,
+    view: RefCell<View>,
+    sources: RefCell<BTreeMap<SourceKey, SharedSource>>,
+    /// The sources that are being removed from the shards.
+    pub stopping: Stopping,
+    /// Those of them that the member has stopped as a whole, and not only as a unit.
+    stopped_sources: RefCell<BTreeSet<SourceKey>>,
+    /// The saves that wait for etcd, each with its shard.
+    saves: RefCell<BTreeMap<SaveId, (u16, SharedSave)>>,
+    last_save: Cell<SaveId>,
+    send_until: Cell<Instant>,
+    status: RefCell<Published>,
+    drain_timeout: Duration,
+    wake: Notify,
+}
+
+struct Published {
+    publish: PublishGroup,
+    status: Arc<GroupStatus>,
+    /// The version of the view that `status` shows.
+    version: Option<u64>,
+    findings: BTreeMap<SourceKey, SourceFinding>,
+}
+
+/// Identifies a state directory among the machines of a group.
+pub(crate) fn home(state_dir: &Path) -> String {
+    let dir = std::path::absolute(state_dir).unwrap_or_else(|_| state_dir.to_owned());
+    format!("{}:{}", host_name(), dir.display())
+}
+
+fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    name.map_or_else(|_| "localhost".into(), |name| name.trim().to_owned())
+}
+
+impl Group {
+    /// Also returns the mailbox for [`spawn`].
+    pub fn new(
+        config: &Config,
+        plan: &Arc<CoordinationPlan>,
+        publish: PublishGroup,
+    ) -> io::Result<(Group, (Inbox<Reply>, UnixStream))> {
+        let (sender, inbox, signal) = mailbox(REPLIES)?;
+        let profile = Profile {
+            name: plan.member.clone().unwrap_or_else(host_name),
+            home: home(&config.daemon.state_dir),
+            admin: config.admin.as_ref().map(|admin| admin.listen.to_string()),
+            version: env!("CARGO_PKG_VERSION").into(),
+        };
+        let (status, version, findings) = Default::default();
+        let group = Group {
+            name: plan.group.clone(),
+            etcd: Etcd::start(plan, sender)?,
+            member: RefCell::new(Member::new(profile, plan.lease)),
+            view: RefCell::default(),
+            sources: RefCell::default(),
+            stopping: Stopping::default(),
+            stopped_sources: RefCell::default(),
+            saves: RefCell::default(),
+            last_save: Cell::new(0),
+            send_until: Cell::new(Instant::now()),
+            status: RefCell::new(Published { publish, status, version, findings }),
+            drain_timeout: config.daemon.drain_timeout,
+            wake: Notify::default(),
+        };
+        Ok((group, (inbox, signal)))
+    }
+
+    /// Hands an event to the member, and wakes the task.
+    fn update<T>(&self, event: impl FnOnce(&mut Member) -> T) -> T {
+        self.wake.notify();
+        event(&mut self.member.borrow_mut())
+    }
+
+    pub fn has(&self, source: &str) -> bool {
+        self.sources.borrow().contains_key(source)
+    }
+
+    /// Adds a source of the configuration. With an error in place of its digest it is not offered.
+    pub fn add(
+        &self,
+        control: &Control,
+        (key, plan): (&SourceKey, SharedPlan),
+        files: &StateFiles,
+        digest: Result<String, Failure>,
+    ) {
+        let (mut source, home) = (SharedSource::new(key.clone(), plan, files), self.home());
+        let offer = digest.and_then(|digest| {
+            let offer = source.offer(control, files, (digest, &home));
+            offer.map_err(|why| (reason::STATE_UNREADABLE, why))
+        });
+        match offer {
+            Ok(offer) => self.update(|member| member.offer(offer)),
+            Err(failure) => source.failure = Some(failure),
+        }
+        self.sources.borrow_mut().insert(key.clone(), source);
+    }
+
+    /// Stops the source and releases its units. Returns true once that is done.
+    pub fn remove(&self, source: &str) -> bool {
+        self.update(|member| member.withdraw(source));
+        let is_gone = !self.member.borrow().has(source);
+        if is_gone {
+            self.sources.borrow_mut().remove(source);
+        }
+        is_gone
+    }
+
+    pub fn home(&self) -> String {
+        self.member.borrow().profile().home.clone()
+    }
+
+    pub fn status(&self) -> Arc<GroupStatus> {
+        self.status.borrow().status.clone()
+    }
+
+    /// The hold in the source's header, if it has one.
+    pub fn hold(&self, source: &str) -> Option<Hold> {
+        self.view.borrow().header(source).map(|header| header.hold.clone())
+    }
+
+    pub fn want_hold(&self, source: &str, hold: Option<Hold>) {
+        self.update(|member| member.want_hold(source, hold));
+    }
+
+    /// Shares where the copies of a topic begin. The first member to do so decides.
+    pub fn register(&self, source: &SourceKey, topic: &TopicPair, start: &TopicStart) {
+        let view = self.view.borrow();
+        let records = record::of_start(source, topic, start).into_iter();
+        for (unit, record) in records.filter(|(unit, _)| view.record_revision(unit) == 0) {
+            self.update(|member| member.register(&view, unit, &record));
+        }
+    }
+
+    pub fn set_stop(&self, unit: &Unit, stop: Option<&Stop>) {
+        self.update(|member| member.set_stop(unit, stop));
+    }
+
+    pub fn handle_unit_stopped(&self, unit: &Unit) {
+        self.update(|member| member.handle_unit_stopped(unit));
+    }
+
+    pub fn handle_save(&self, shard: u16, save: SharedSave) {
+        let file = format::decode_up_to(format::LATEST, &save.image, "");
+        let file = file.expect("a shard encodes only what can be decoded");
+        if let Some(source) = self.sources.borrow_mut().get_mut(&save.source) {
+            source.generation = source.generation.max(save.generation);
+        }
+        let id = self.last_save.replace(self.last_save.get() + 1);
+        self.saves.borrow_mut().insert(id, (shard, save));
+        self.update(|member| member.save(id, file));
+    }
+
+    /// The daemon is stopping.
+    pub fn leave(&self) {
+        self.update(Member::leave);
+    }
+
+    /// Whether every unit has stopped.
+    pub fn has_stopped(&self) -> bool {
+        !self.member.borrow().runs_units() && self.stopping.is_empty()
+    }
+
+    /// Waits until etcd has the last positions and the lease is revoked.
+    pub async fn await_left(&self) {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while !self.member.borrow().has_left() && self.has_stopped() && Instant::now() < deadline {
+            monoio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Why sources that should run here do not.
+    pub fn failures(&self, control: &Control) -> Vec<SourceFinding> {
+        let sources = self.sources.borrow();
+        let failed = sources.iter().filter_map(|(key, it)| Some((key, it.failure.clone()?)));
+        failed.map(|(key, failure)| finding(control, key, failure)).collect()
+    }
+
+    /// Publishes the group's status if it has changed. Returns a finding for each source that has
+    /// one.
+    pub fn publish(&self, control: &Control) -> Vec<SourceFinding> {
+        let (member, view) = (self.member.borrow(), self.view.borrow());
+        let published = &mut *self.status.borrow_mut();
+        let shown = (published.status.has_lease, published.status.problem.as_deref());
+        if published.version != Some(view.version)
+            || shown != (member.id().is_some(), member.problem())
+        {
+            published.version = Some(view.version);
+            published.status = Arc::new(report(&self.name, &member, &view));
+            (published.publish)(published.status.clone());
+        }
+        let mut old = std::mem::take(&mut published.findings);
+        for (key, source) in self.sources.borrow().iter().filter(|_| !control.is_draining()) {
+            let found = findings::of(key, member.obstacle(&view, key), &published.status);
+            let Some(found) = source.failure.clone().or(found) else { continue };
+            let mut new = finding(control, key, found);
+            if let Some(old) =
+                old.remove(key).filter(|it| it.condition.reason == new.condition.reason)
+            {
+                new.condition.since = old.condition.since;
+            }
+            published.findings.insert(key.clone(), new);
+        }
+        published.findings.values().cloned().collect()
+    }
+
+    fn handle_reply(&self, control: &Control, reply: Reply) {
+        let now = control.clock.now().mono;
+        let Reply::Watched(Ok(update)) = reply else {
+            return self.update(|member| member.handle_reply(now, reply));
+        };
+        let mut view = self.view.borrow_mut();
+        let units = view.apply(update);
+        self.update(|member| member.handle_update(now, &view, &units));
+    }
+
+    /// Does what is due. Returns the time until the next turn.
+    fn turn(&self, control: &Rc<Control>, workers: &SharedWorkers) -> Duration {
+        let (outputs, next) =
+            self.member.borrow_mut().poll(control.clock.now().mono, &self.view.borrow());
+        for output in outputs {
+            self.perform(control, output);
+        }
+        let is_waiting = self.poll_workers(control, workers);
+        let mirrors = control.mirrors.borrow().clone();
+        mirrors.iter().for_each(|mirror| mirror.start_claimed(control));
+        let longest = if is_waiting { POLL_INTERVAL } else { Duration::from_secs(3600) };
+        control.clock.until(next).min(longest)
+    }
+
+    fn perform(&self, control: &Rc<Control>, output: Output) {
+        match output {
+            Output::Request(request) => self.etcd.send(request),
+            Output::SendUntil(until) => {
+                self.send_until.set(control.clock.instant(until));
+                self.send_lease(control);
+            }
+            Output::StartSource { source: key, hold, is_superseded } => {
+                self.send_lease(control);
+                self.with_source(&key, |source| {
+                    source.hold = hold.clone();
+                    source.failure =
+                        source.start(control, &self.view.borrow(), is_superseded).err();
+                });
+                control.commands.apply_hold(control, &key, &hold);
+            }
+            Output::Hold(key, hold) => {
+                self.with_source(&key, |source| source.hold = hold.clone());
+                control.commands.apply_hold(control, &key, &hold);
+            }
+            Output::StopSource { source, has_lease } => {
+                tracing::info!(%source, has_lease, "stopping the source on this member");
+                self.stop(
+                    control,
+                    &source,
+                    if has_lease { self.drain_timeout } else { Duration::ZERO },
+                );
+                self.stopped_sources.borrow_mut().insert(source);
+            }
+            Output::StartUnit(unit, record) => self.start_unit(control, &unit, record),
+            Output::StopUnit(unit) => {
+                tracing::debug!(%unit, "releasing");
+                match (partition_of(&unit), control.mirror(&unit.source)) {
+                    (None, _) => self.stop(control, &unit.source, self.drain_timeout),
+                    (Some(partition), Some(mirror)) if mirror.release(control, &partition) => {}
+                    _ => self.handle_unit_stopped(&unit),
+                }
+            }
+            Output::Saved(id, result) => {
+                let Some((shard, save)) = self.saves.borrow_mut().remove(&id) else { return };
+                let (step, path) = ("writing", "the checkpoint to etcd".to_owned());
+                let result = result.map_err(|why| SaveError::Io { step, path, why });
+                control.shards.send(shard, ShardCommand::Shared(save, result));
+                control.wake.notify();
+            }
+        }
+    }
+
+    fn with_source(&self, key: &str, change: impl FnOnce(&mut SharedSource)) {
+        if let Some(source) = self.sources.borrow_mut().get_mut(key) {
+            change(source);
+        }
+    }
+
+    /// Tells the shards which sources are shared, and until when they may send.
+    pub fn send_lease(&self, control: &Control) {
+        let sources: Arc<BTreeSet<_>> = Arc::new(self.sources.borrow().keys().cloned().collect());
+        control.shards.broadcast(|| ShardCommand::Lease(sources.clone(), self.send_until.get()));
+        control.changed();
+    }
+
+    fn start_unit(&self, control: &Control, unit: &Unit, record: Result<Box<Record>, String>) {
+        tracing::debug!(%unit, "claimed");
+        self.with_source(&unit.source, |source| match (record, partition_of(unit)) {
+            (Err(why), _) => source.failure = Some((reason::STATE_UNREADABLE, why)),
+            (Ok(record), None) => source.claimed = source.failure.is_none().then_some(record),
+            (Ok(record), Some(partition)) => {
+                if let Some(mirror) = control.mirror(&unit.source) {
+                    mirror.handle_claimed(partition, record);
+                }
+            }
+        });
+        control.changed();
+    }
+
+    fn stop(&self, control: &Control, key: &SourceKey, timeout: Duration) {
+        self.with_source(key, |source| source.claimed = None);
+        self.stopping.begin(control, key, timeout);
+    }
+
+    /// Finishes stops and starts routed sources, unless a reload has the workers. Returns whether
+    /// any of that is left.
+    fn poll_workers(&self, control: &Control, workers: &SharedWorkers) -> bool {
+        let Some(mut workers) = workers.try_lock() else { return true };
+        for key in self.stopping.finish_stopped(control) {
+            workers.disconnect(&key);
+            let is_whole = self.stopped_sources.borrow_mut().remove(&key);
+            self.with_source(&key, |source| source.handle_stopped(is_whole));
+            match is_whole {
+                true => self.update(|member| member.handle_source_stopped(&key)),
+                false => self.handle_unit_stopped(&Unit::of_source(&key)),
+            }
+            control.changed();
+        }
+        for source in self.sources.borrow_mut().values_mut().filter(|_| !control.is_draining()) {
+            if let Err(failure) = source.start_claimed(control, &mut workers) {
+                source.failure = Some(failure);
+            }
+        }
+        !self.stopping.is_empty()
+    }
+}
+
+/// Starts the tasks of `control.group`.
+pub(super) fn spawn(
+    control: Rc<Control>,
+    workers: SharedWorkers,
+    (inbox, signal): (Inbox<Reply>, UnixStream),
+) {
+    let receiver = control.clone();
+    monoio::spawn(listen(signal, inbox, move |reply| {
+        receiver.group.as_ref().map(|group| group.handle_reply(&receiver, reply)).is_some()
+    }));
+    monoio::spawn(async move {
+        let Some(group) = &control.group else { return };
+        loop {
+            let pause = group.turn(&control, &workers);
+            group.wake.wait(pause).await;
+        }
+    });
+}

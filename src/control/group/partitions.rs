@@ -1,0 +1,70 @@
+//! Matches the partitions of a shared mirror that this member owns with those that its provisioner
+//! has found. A partition gets its feed once it is both.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::config::TopicPlan;
+use crate::control::provision::NewFeed;
+use crate::coordination::{Record, Unit};
+
+pub(in crate::control) type Partition = (TopicPlan, u32);
+
+#[derive(Default)]
+pub(in crate::control) struct Partitions {
+    found: BTreeMap<Partition, NewFeed>,
+    /// The owned partitions without a feed.
+    waiting: BTreeMap<Partition, Box<Record>>,
+    /// The partitions that were found or claimed since the last [`Partitions::take_changed`].
+    changed: BTreeSet<Partition>,
+}
+
+/// What a change of a partition that this member owns leads to.
+pub(in crate::control) enum Change {
+    Start(TopicPlan, NewFeed, Box<Record>),
+    /// Another member has found it first.
+    LookUp(Partition),
+}
+
+pub(in crate::control) fn partition_of(unit: &Unit) -> Option<Partition> {
+    let (upstream, downstream) = unit.topic.clone()?;
+    Some((TopicPlan { upstream, downstream }, unit.partition?))
+}
+
+impl Partitions {
+    pub fn handle_found(&mut self, topic: TopicPlan, feed: NewFeed) {
+        let partition = (topic, feed.partition);
+        self.changed.insert(partition.clone());
+        self.found.insert(partition, NewFeed { saved: None, ..feed });
+    }
+
+    pub fn handle_claimed(&mut self, partition: Partition, record: Box<Record>) {
+        self.changed.insert(partition.clone());
+        self.waiting.insert(partition, record);
+    }
+
+    /// Returns the index of the partition's topic, unless the partition has had no feed.
+    pub fn release(&mut self, partition: &Partition) -> Option<usize> {
+        let has_waited = self.waiting.remove(partition).is_some();
+        self.found.get(partition).filter(|_| !has_waited).map(|feed| feed.topic)
+    }
+
+    pub fn take_changed(&mut self) -> Vec<Change> {
+        let change = |partition: Partition| {
+            let Some(found) = self.found.get(&partition) else {
+                return self.waiting.contains_key(&partition).then_some(Change::LookUp(partition));
+            };
+            let record = self.waiting.remove(&partition)?;
+            let saved = record.entry().cloned();
+            let start = record.control.starts.values().next().and_then(|start| start.found);
+            let first_count = saved.as_ref().and_then(|entry| entry.first_count);
+            let first_count = first_count.or(start.map(|(_, count)| count));
+            let first_count = first_count.unwrap_or(found.first_count);
+            // The record may be from a newer destination topic, or the lookup from an older one.
+            let downstream_created_at =
+                saved.as_ref().map_or(found.downstream_created_at, |it| it.downstream_created_at);
+            let feed = NewFeed { saved, first_count, downstream_created_at, ..found.clone() };
+            Some(Change::Start(partition.0, feed, record))
+        };
+        std::mem::take(&mut self.changed).into_iter().filter_map(change).collect()
+    }
+}

@@ -1,0 +1,164 @@
+//! A shared source on this member: how it is offered, started and stopped.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::marker;
+use crate::batch::SourceKey;
+use crate::config::{MirrorOptions, MirrorPlan, RoutedPlan};
+use crate::control::pauses::Pauses;
+use crate::control::placement::Placement;
+use crate::control::saved::{SavedSource, refuse_routed_entries};
+use crate::control::sources::{self, Failure, RoutedStart};
+use crate::control::{Control, RoutedSource, provisioning};
+use crate::coordination::{Hold, LocalState, Offer, Record, Topics, View, record};
+use crate::shard::driver::clock::wall;
+use crate::shard::driver::files::set_aside;
+use crate::statefile::StateFiles;
+use crate::status::reason;
+use crate::workers::Workers;
+
+/// How the source runs when it is this member's turn.
+pub(in crate::control) enum SharedPlan {
+    /// With the placement and the number of its first topic.
+    Mirror(Arc<MirrorPlan>, Arc<MirrorOptions>, (Placement, usize)),
+    Routed {
+        plan: RoutedPlan,
+        shard: u16,
+        accept_gap: bool,
+    },
+}
+
+pub(super) struct SharedSource {
+    key: SourceKey,
+    plan: SharedPlan,
+    /// The highest generation of its files in `state_dir` (I4).
+    pub generation: u64,
+    /// Those files, until the first start has decided whether they become the cache.
+    own_files: Option<Vec<String>>,
+    pub hold: Hold,
+    /// The record of a routed source that this member owns and has yet to start.
+    pub claimed: Option<Box<Record>>,
+    /// Why it does not run although it should.
+    pub failure: Option<Failure>,
+}
+
+impl SharedSource {
+    pub fn new(key: SourceKey, plan: SharedPlan, files: &StateFiles) -> SharedSource {
+        let files = files.of(&key);
+        let generation = files.usable().map(|file| file.generation).max().unwrap_or(0);
+        let own_files = Some(files.iter().map(|file| file.file.clone()).collect());
+        let (hold, claimed, failure) = Default::default();
+        SharedSource { key, plan, generation, own_files, hold, claimed, failure }
+    }
+
+    /// The next start tries again what has failed. That of a unit does not mark the files.
+    pub fn handle_stopped(&mut self, is_whole: bool) {
+        if is_whole || self.own_files.is_none() {
+            self.failure = None;
+        }
+    }
+
+    /// State that cannot be read is never adopted in part, whatever `on_corrupt_state` says.
+    pub fn offer(
+        &self,
+        control: &Control,
+        files: &StateFiles,
+        (digest, home): (String, &str),
+    ) -> Result<Offer, String> {
+        let (dir, key) = (control.state_dir.path(), &self.key);
+        let unreadable = |error| format!("{} cannot be read: {error}", dir.display());
+        let local = if marker::exists(dir, key).map_err(unreadable)? {
+            LocalState::Cache
+        } else {
+            let pauses = Pauses::new(dir, &control.faults);
+            let hold = match (pauses.is_cut_over(key), pauses.is_paused(key)) {
+                (Err(error), _) | (_, Err(error)) => return Err(unreadable(error)),
+                (Ok(true), _) => Hold::CutOver(home.to_owned()),
+                (_, Ok(true)) => Hold::Paused,
+                _ => Hold::None,
+            };
+            LocalState::Own(record::split(key, files)?, hold)
+        };
+        let topics = match &self.plan {
+            SharedPlan::Mirror(plan, options, _) => Some(topics(plan, options.clone())),
+            SharedPlan::Routed { .. } => None,
+        };
+        Ok(Offer::new(key.clone(), digest, topics, local))
+    }
+
+    /// Makes the files a cache, and starts a mirror's provisioner. Units follow.
+    pub fn start(
+        &mut self,
+        control: &Rc<Control>,
+        view: &View,
+        is_superseded: bool,
+    ) -> Result<(), Failure> {
+        self.mark(control, is_superseded).map_err(|error| {
+            (reason::START_FAILED, format!("state_dir cannot be marked as a cache: {error}"))
+        })?;
+        let SharedPlan::Mirror(plan, options, place) = &self.plan else { return Ok(()) };
+        let unreadable = |why| (reason::STATE_UNREADABLE, why);
+        let all = record::join(&self.key, view.records_of(&self.key)).map_err(unreadable)?;
+        let mut files = StateFiles::default();
+        all.add_to(&self.key, &mut files);
+        refuse_routed_entries(&files).map_err(unreadable)?;
+        let feeds = all.file.map(|file| file.state.feeds).unwrap_or_default();
+        let saved = SavedSource { feeds, generation: self.generation, ..SavedSource::default() };
+        let source = provisioning::Source::new(plan.clone(), options.clone(), *place);
+        let source = Rc::new(source.shared(self.generation));
+        control.mirrors.borrow_mut().push(source.clone());
+        monoio::spawn(provisioning::run(control.clone(), source, saved, all.control));
+        Ok(())
+    }
+
+    fn mark(&mut self, control: &Control, is_superseded: bool) -> std::io::Result<()> {
+        let Some(files) = &self.own_files else { return Ok(()) };
+        let dir = control.state_dir.path();
+        for file in files.iter().filter(|_| is_superseded) {
+            let aside = set_aside(file.as_ref(), wall().0)?;
+            tracing::warn!(
+                source = %self.key, file, aside = %aside.display(),
+                "the group has its own state of this source, so this file was not adopted"
+            );
+        }
+        marker::create(dir, &self.key)?;
+        // The source's header has taken over the pause.
+        Pauses::new(dir, &control.faults).set_paused(&self.key, false)?;
+        self.own_files = None;
+        Ok(())
+    }
+
+    /// Starts the routed source from its record.
+    pub fn start_claimed(
+        &mut self,
+        control: &Control,
+        workers: &mut Workers,
+    ) -> Result<(), Failure> {
+        let (Some(record), SharedPlan::Routed { plan, shard, accept_gap }) =
+            (self.claimed.take(), &mut self.plan)
+        else {
+            return Ok(());
+        };
+        let mut files = StateFiles::default();
+        record.add_to(&self.key, &mut files);
+        control.commands.apply_hold(control, &self.key, &self.hold);
+        let (shard, accept_gap) = (*shard, std::mem::take(accept_gap));
+        let start = RoutedStart { files: &files, generation: self.generation, shard, accept_gap };
+        let feed = Ok(sources::start_routed(control, plan, start, workers)?);
+        control
+            .routed
+            .borrow_mut()
+            .insert(self.key.clone(), RoutedSource { plan: plan.clone(), feed });
+        Ok(())
+    }
+}
+
+fn topics(plan: &MirrorPlan, options: Arc<MirrorOptions>) -> Topics {
+    let listed = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
+    let listed: std::collections::BTreeMap<_, _> = listed.collect();
+    Box::new(move |(upstream, downstream)| match listed.get(upstream) {
+        Some(listed) => listed == downstream,
+        None => options.selection.matching(upstream).is_some_and(|it| it.downstream == *downstream),
+    })
+}

@@ -1,0 +1,37 @@
+//! What a provisioner must mind when the other members of a group run one for the same source.
+//!
+//! Every request but one may be made by several members. Adding partitions is not idempotent, so it
+//! is left to the owner of the topic's partition 0.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::config::TopicPlan;
+use crate::time::Millis;
+
+#[derive(Default)]
+pub(crate) struct Sharing {
+    /// Since when this member owns partition 0 of each such topic.
+    led: BTreeMap<TopicPlan, Millis>,
+    /// The topics whose starts are fixed, until the host has shared them.
+    pub fixed: Vec<TopicPlan>,
+}
+
+impl Sharing {
+    pub fn handle_claimed(&mut self, now: Millis, topic: &TopicPlan, partition: u32) {
+        if partition == 0 {
+            self.led.entry(topic.clone()).or_insert(now);
+        }
+    }
+
+    pub fn handle_released(&mut self, topic: &TopicPlan, partition: u32) {
+        if partition == 0 {
+            self.led.remove(topic);
+        }
+    }
+
+    /// A request of the former owner may take effect for the settle time.
+    pub(super) fn may_grow(&self, now: Millis, topic: &TopicPlan, settle: Duration) -> bool {
+        self.led.get(topic).is_some_and(|since| now >= *since + settle)
+    }
+}
