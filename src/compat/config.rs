@@ -74,6 +74,7 @@ impl From<&Plan> for Config {
             has_auto_buffers: false,
             admin,
             iggy_api: None,
+            coordination: None,
             clusters,
             access,
             imports: Default::default(),

@@ -145,7 +145,7 @@ impl LoginPlan {
     }
 }
 
-fn expanded(written: &str, secrets: &dyn Secrets) -> Result<Secret, String> {
+pub(super) fn expanded(written: &str, secrets: &dyn Secrets) -> Result<Secret, String> {
     let value = secret::expand(written, secrets).map_err(|bad| bad.seen)?;
     Ok(value.map_or_else(|| written.into(), Secret::from))
 }
@@ -175,9 +175,16 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
             conflict(format!("tls_{key} next to {key} in the tls table"), "remove one of the two");
         }
     }
+    let plan = read_tls_table(&table);
+    let (ca_file, domain) = (plan.ca_file.or(string.ca_file), plan.domain.or(string.domain));
+    Some(TlsPlan { ca_file, domain, insecure_skip_verify: plan.insecure_skip_verify })
+}
+
+/// Reads the [`TLS_KEYS`] of a table.
+pub(super) fn read_tls_table(table: &Section<'_>) -> TlsPlan {
     let plan = TlsPlan {
-        ca_file: read_ca_file(&table).or(string.ca_file),
-        domain: read_domain(&table).or(string.domain),
+        ca_file: read_ca_file(table),
+        domain: read_domain(table),
         insecure_skip_verify: table.boolean_or("insecure_skip_verify", false),
     };
     if plan.insecure_skip_verify {
@@ -189,7 +196,7 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
         );
         table.warn("insecure_skip_verify", said);
     }
-    Some(plan)
+    plan
 }
 
 fn read_ca_file(table: &Section<'_>) -> Option<String> {

@@ -214,7 +214,7 @@ fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<Connec
     connection_string::parse(value.expose()).map_err(|said| section.fail(KEY, said)).ok()
 }
 
-fn is_cluster_key(key: &str) -> bool {
+pub(super) fn is_cluster_key(key: &str) -> bool {
     (1..=64).contains(&key.len())
         && key.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'))
 }

@@ -7,7 +7,7 @@ use super::{Config, RoutedPlan, RoutingPlan};
 use crate::batch::{SourceKey, TopicName};
 
 /// The tables that only a start applies.
-const FIXED_TABLES: [&str; 2] = ["daemon", "admin"];
+const FIXED_TABLES: [&str; 3] = ["daemon", "admin", "coordination"];
 
 /// The difference between the running configuration and a new one.
 #[derive(Debug, Default, PartialEq, Eq)]

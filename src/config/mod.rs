@@ -6,7 +6,7 @@
 //! kept elsewhere; an error shows the reference as written, never the expanded value.
 //!
 //! * `reader` typed reads from a table, `value` durations and sizes, `secret` references
-//! * `daemon`, `admin`, `clusters`, `sources`, `routing`, `transforms` one module per table
+//! * `daemon`, `admin`, `coordination`, `clusters`, `sources`, `routing`, `transforms` the tables
 //! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
 //! * `crossing` checks across sources (loops, two writers of one partition)
 //! * `describe` the effective configuration, schema and starter files; `difference` for a reload
@@ -22,6 +22,7 @@ pub mod capture_plan;
 mod clusters;
 pub(crate) mod column_rules;
 mod connection_string;
+mod coordination;
 mod crossing;
 mod daemon;
 pub(crate) mod describe;
@@ -46,12 +47,15 @@ mod transforms;
 pub(crate) mod value;
 mod wording;
 
+use std::sync::Arc;
+
 use toml::de::DeTable;
 
 use reader::{Words, words};
 
 pub(crate) use capture_options::CaptureOptions;
 pub(crate) use column_rules::{ColumnFilter, ColumnList, ColumnRules};
+pub(crate) use coordination::{CoordinationPlan, EtcdTls};
 pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
@@ -100,7 +104,7 @@ pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode}
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
 
-/// Top-level tables.
+/// Top-level tables, apart from `[coordination]`.
 const TABLES: &[&str] = &["daemon", "admin", "clusters", "sources"];
 
 impl Config {
@@ -113,14 +117,19 @@ impl Config {
 /// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
 /// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`. The
 /// defaults of `max_buffered_bytes` and of a mirror's `max_batch_bytes` are `"auto"` if it is for
-/// `"auto_buffers"`. A mirror has [`MirrorOptions`] if it is for `"mirror_options"`.
+/// `"auto_buffers"`. A mirror has [`MirrorOptions`] if it is for `"mirror_options"`. The
+/// table `[coordination]` is known if it is for `"coordination"`.
 pub(crate) fn read(
     doc: &Document<'_>,
     is_available: fn(&str) -> bool,
 ) -> Result<Config, ConfigErrors> {
     let table = parse_toml(doc)?;
     let root = doc.root(&table);
-    root.refuse_unknown(TABLES, &[]);
+    let optional = &[coordination::TABLE][..];
+    let has_groups = is_available(coordination::TABLE);
+    let known = if has_groups { &[TABLES, optional].concat() } else { TABLES };
+    root.refuse_unknown(known, optional);
+    let coordination = has_groups.then(|| coordination::read(&root)).flatten().map(Arc::new);
     let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
     let has_auto_buffers = is_auto == Some(true) && is_available("auto_buffers");
     let admin = admin::read_admin(&root);
@@ -133,25 +142,32 @@ pub(crate) fn read(
     if let Some(daemon) = daemon.as_ref().filter(|_| !has_auto_buffers) {
         check_budget(&root, daemon);
     }
-    match daemon {
-        Some(daemon) if !doc.has_findings() => Ok(Config {
-            file: None,
-            daemon,
-            has_auto_buffers,
-            admin,
-            iggy_api,
-            access: clusters.access.clone(),
-            clusters: clusters.plans(),
-            imports: sources.imports,
-            mirrors: sources.mirrors,
-            mirror_options: sources.mirror_options,
-            routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
-            warnings: doc.take_warnings(),
-            refused: Vec::new(),
-            settings: describe::Settings::of(&table, &doc.record),
-        }),
-        _ => Err(doc.take_errors()),
+    let Some(daemon) = daemon.filter(|_| !doc.has_findings()) else {
+        return Err(doc.take_errors());
+    };
+    let (access, clusters) = (clusters.access.clone(), clusters.plans());
+    let mut settings = describe::Settings::of(&table, &doc.record);
+    // The digests follow the references in connection strings.
+    if coordination.is_some() && root.credentials().is_some() {
+        settings.public_digests = describe::public_digests(&doc.record, &root, &clusters);
     }
+    Ok(Config {
+        file: None,
+        daemon,
+        has_auto_buffers,
+        admin,
+        iggy_api,
+        coordination,
+        access,
+        clusters,
+        imports: sources.imports,
+        mirrors: sources.mirrors,
+        mirror_options: sources.mirror_options,
+        routed: sources.routed.into_iter().map(|routed| routed.plan).collect(),
+        warnings: doc.take_warnings(),
+        refused: Vec::new(),
+        settings,
+    })
 }
 
 fn parse_toml<'d>(doc: &Document<'d>) -> Result<DeTable<'d>, ConfigErrors> {

@@ -31,6 +31,8 @@ pub(crate) struct Config {
     pub admin: Option<AdminPlan>,
     /// `None` unless the admin interface also answers as Iggy's connectors runtime.
     pub iggy_api: Option<super::IggyApi>,
+    /// `None` for a daemon that runs alone.
+    pub coordination: Option<Arc<super::CoordinationPlan>>,
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
     /// By the same keys. The driver gets it through `ResolverThread::for_clusters`.
     pub access: BTreeMap<Arc<str>, AccessPlan>,

@@ -103,7 +103,7 @@ fn split(text: &str) -> (&str, &str, &str) {
 }
 
 /// Formats a duration in configuration syntax.
-pub(super) fn show_duration(value: Duration) -> String {
+pub(crate) fn show_duration(value: Duration) -> String {
     if !value.subsec_nanos().is_multiple_of(1_000_000) {
         return humantime::format_duration(value).to_string();
     }

@@ -133,8 +133,8 @@ impl Reloader {
         let (config, mut difference) = compared.await.map_err(ReloadReport::refused)?;
         if !difference.fixed.is_empty() {
             let error = format!(
-                "{} changed, and only a start applies [daemon] and [admin]; restart the daemon, \
-                 or take that change back and reload",
+                "{} changed, and only a start applies [daemon], [admin] and [coordination]; \
+                 restart the daemon, or take that change back and reload",
                 difference.fixed.join(", ")
             );
             let needs_restart = difference.fixed;

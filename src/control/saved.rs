@@ -344,6 +344,7 @@ mod tests {
             has_auto_buffers: false,
             admin: None,
             iggy_api: None,
+            coordination: None,
             clusters: Default::default(),
             access: Default::default(),
             imports: Default::default(),

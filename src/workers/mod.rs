@@ -10,6 +10,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "workers have clocks, files, sockets and threads")]
 
+pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod http_client;

@@ -49,7 +49,7 @@ pub(super) fn keys_of(section: &Section<'_>, types: &Types) -> Option<&'static K
     fitting.min_by_key(|keys| section.names().filter(|name| !keys.contains_key(*name)).count())
 }
 
-fn table(record: &Record, section: &Section<'_>, types: &Types) -> Vec<Entry> {
+pub(super) fn table(record: &Record, section: &Section<'_>, types: &Types) -> Vec<Entry> {
     if let Some(keys) = keys_of(section, types) {
         return described(record, section, keys);
     }

@@ -7,6 +7,7 @@
 mod effective;
 mod keys;
 mod node;
+mod public_digest;
 mod schema;
 mod settings;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use effective::effective;
 pub(crate) use node::{Entry, Node, Origin};
+pub(super) use public_digest::public_digests;
 pub(crate) use schema::schema;
 pub(crate) use settings::Settings;
 

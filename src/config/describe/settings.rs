@@ -17,9 +17,14 @@ use crate::config::wording::dotted;
 
 pub(super) type Digest = [u8; 32];
 
-/// The digest of every key's value, by its dotted path. `Debug` shows none of them.
+/// Digests of a configuration. `Debug` shows none of them.
 #[derive(Clone, Default)]
-pub(crate) struct Settings(BTreeMap<String, Digest>);
+pub(crate) struct Settings {
+    /// The digest of every key's value, by its dotted path.
+    keys: BTreeMap<String, Digest>,
+    /// What [`super::public_digests`] returns, if the daemon belongs to a group.
+    pub(in crate::config) public_digests: BTreeMap<String, String>,
+}
 
 impl Settings {
     /// Of a document that the readers have accepted, and have described in `record`.
@@ -29,7 +34,7 @@ impl Settings {
         for (table, uses) in record.uses.borrow().iter() {
             for (key, used) in uses {
                 if let Used::Value(value) = used {
-                    settings.0.insert(dotted(table, key), digest(value));
+                    settings.keys.insert(dotted(table, key), digest(value));
                 }
             }
         }
@@ -40,18 +45,21 @@ impl Settings {
     pub fn differences(&self, other: &Settings, table: &str, name: Option<&str>) -> Vec<String> {
         let prefix = name.map_or_else(|| table.to_owned(), |name| dotted(table, name));
         let keys: BTreeSet<&String> = self.below(&prefix).chain(other.below(&prefix)).collect();
-        keys.into_iter().filter(|key| self.0.get(*key) != other.0.get(*key)).cloned().collect()
+        keys.into_iter()
+            .filter(|key| self.keys.get(*key) != other.keys.get(*key))
+            .cloned()
+            .collect()
     }
 
     /// Whether `source` reads from `cluster` or writes to it.
     pub fn uses(&self, source: &str, cluster: &str) -> bool {
         let (table, cluster) = (dotted("sources", source), digest(&cluster.into()));
-        ["from", "to"].iter().any(|key| self.0.get(&dotted(&table, key)) == Some(&cluster))
+        ["from", "to"].iter().any(|key| self.keys.get(&dotted(&table, key)) == Some(&cluster))
     }
 
     fn below<'s>(&'s self, table: &str) -> impl Iterator<Item = &'s String> + use<'s> {
         // `/` follows `.` in ASCII.
-        self.0.range(format!("{table}.")..format!("{table}/")).map(|(key, _)| key)
+        self.keys.range(format!("{table}.")..format!("{table}/")).map(|(key, _)| key)
     }
 
     fn add_table(&mut self, path: &str, table: &DeTable<'_>, record: &Record) {
@@ -61,7 +69,7 @@ impl Settings {
             let mut names: Vec<_> = table.keys().collect();
             names.sort_by_key(|name| name.span().start);
             let names = names.into_iter().map(|name| Node::Text(name.get_ref().to_string()));
-            self.0.insert(path.to_owned(), digest(&Node::List(names.collect())));
+            self.keys.insert(path.to_owned(), digest(&Node::List(names.collect())));
         }
         for (key, value) in table {
             self.add(dotted(path, key.get_ref()), value, record);
@@ -77,7 +85,7 @@ impl Settings {
                     self.add(format!("{path}[{index}]"), item, record);
                 }
             }
-            _ => _ = self.0.insert(path, digest_of_written(value, record)),
+            _ => _ = self.keys.insert(path, digest_of_written(value, record)),
         }
     }
 }

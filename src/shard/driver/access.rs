@@ -126,7 +126,8 @@ impl Tls {
     }
 }
 
-fn read_trust(plan: &TlsPlan) -> Result<Trust, TlsError> {
+/// Reads the authorities; that blocks.
+pub(crate) fn read_trust(plan: &TlsPlan) -> Result<Trust, TlsError> {
     let trust = |check, roots: Roots<'_>| {
         Trust::new(&TlsOptions { check, roots, client: None, protocol: None }, None)
     };

@@ -129,6 +129,11 @@ impl Trust {
         Ok(Trust { config: Arc::new(config), verifier })
     }
 
+    /// The check of a server's certificate, for a library that makes its own sessions.
+    pub(crate) fn verifier(&self) -> Arc<dyn ServerCertVerifier> {
+        self.verifier.clone()
+    }
+
     /// Begins a handshake with a host name or an IP address. Nothing is sent before
     /// [`Session::take_output`].
     pub fn begin(&self, host: &str) -> Result<Session, TlsError> {
@@ -416,7 +421,8 @@ fn certificates_in(pem: &[u8], name: &str) -> Result<Vec<CertificateDer<'static>
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+/// Reads a PEM file.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     read_named(path, &path.display().to_string())
 }
 

@@ -1,0 +1,119 @@
+//! Connects to one endpoint of etcd, and explains the errors of the client crate.
+
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+
+use etcdrs::{Client, OperationError};
+use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
+
+use super::requests;
+use crate::config::value::show_duration;
+use crate::config::{CoordinationPlan, EtcdTls, SystemSecrets};
+use crate::coordination::store::LeaseId;
+use crate::shard::driver::{access, tls};
+
+/// The least time that a page of a read or a login may take. etcd hashes passwords slowly.
+pub(super) const SLOW_TIMEOUT: Duration = Duration::from_secs(15);
+/// etcd chooses positive ids.
+const UNUSED_LEASE: LeaseId = LeaseId(-1);
+/// The most characters of a server's message that an error quotes.
+const MAX_MESSAGE: usize = 300;
+
+/// What to do about an error that contains a text.
+const ADVICE: &[(&str, &str)] = &[
+    ("invalid peer certificate", "check ca_file and domain in [coordination.tls]"),
+    ("fatal alert", "check cert_file and key_file in [coordination.tls]"),
+    ("authentication failed", "check username and password in [coordination]"),
+    ("authentication is not enabled", "enable it, or remove username and password"),
+    ("user name is empty", "etcd requires a login; set username and password in [coordination]"),
+    ("permission denied", "grant the user's role readwrite on the prefix /tidegate/<group>/"),
+    ("database space exceeded", "compact and defragment etcd, then run `etcdctl alarm disarm`"),
+];
+
+/// Returns a client whose endpoint has answered. The password and the files of TLS are read each
+/// time, so new ones need no restart.
+pub(super) async fn open(
+    plan: &CoordinationPlan,
+    url: &str,
+    timeout: Duration,
+) -> Result<Client, String> {
+    let endpoint = endpoint(plan, url)?;
+    let anonymous = client(&endpoint, None)?;
+    // Streams retry a refused connection without a pause and hide the cause, so a plain request
+    // goes first. It also finds a silent endpoint sooner than a login may take.
+    let probe = async { Ok(anonymous.get(plan.prefix()).await.map_err(|it| cause(&it))) };
+    let answer = within(timeout, probe).await?;
+    let Some(login) = &plan.login else { return answer.map(|_| anonymous) };
+    let password = login.password(&SystemSecrets)?;
+    let user = client(&endpoint, Some((login.username.as_str(), password.expose())))?;
+    let log_in = async {
+        // Only this call reports a refused login, and only a stream makes the client keep a token
+        // before etcd asks for one, which it does not if there is a client certificate.
+        user.authenticate().await.map_err(|it| cause(&it))?;
+        requests::keep_alive(&user, UNUSED_LEASE).await
+    };
+    within(timeout.max(SLOW_TIMEOUT), log_in).await?;
+    Ok(user)
+}
+
+/// It repeats a request only if etcd has refused its token, after a new login.
+fn client(endpoint: &Endpoint, login: Option<(&str, &str)>) -> Result<Client, String> {
+    let mut builder = Client::builder().add_endpoint(endpoint.clone()).retry_never();
+    if let Some((username, password)) = login {
+        builder = builder.credentials(username, password);
+    }
+    builder.build().map_err(|error| root_cause(&error))
+}
+
+/// Reads the files of TLS.
+pub(super) fn endpoint(plan: &CoordinationPlan, url: &str) -> Result<Endpoint, String> {
+    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| root_cause(&error))?;
+    match &plan.tls {
+        Some(tls) => with_tls(endpoint, tls).map_err(|why| format!("[coordination.tls]: {why}")),
+        None => Ok(endpoint),
+    }
+}
+
+fn with_tls(endpoint: Endpoint, plan: &EtcdTls) -> Result<Endpoint, String> {
+    let verifier = access::read_trust(&plan.server).map_err(|error| error.why)?.verifier();
+    let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']);
+    let name = plan.server.domain.as_deref().unwrap_or(host);
+    let mut config = ClientTlsConfig::new().domain_name(name);
+    if let Some((certificate, key)) = &plan.identity {
+        let read = |path: &Path| tls::read(path).map_err(|error| error.why);
+        config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
+    }
+    endpoint.tls_config_with_verifier(config, verifier).map_err(|error| {
+        format!("cert_file and key_file are not a certificate and its key: {}", root_cause(&error))
+    })
+}
+
+pub(super) async fn within<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let outcome = tokio::time::timeout(timeout, work).await;
+    outcome.unwrap_or_else(|_| Err(format!("no answer within {}", show_duration(timeout))))
+}
+
+/// What etcd or the network has said, and what to do about it.
+pub(super) fn cause(error: &impl OperationError) -> String {
+    let said = match error.grpc_status() {
+        Some(status) => status.source().map_or_else(|| status.message().to_owned(), root_cause),
+        None => error.to_string(),
+    };
+    let said: String = said.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect();
+    match ADVICE.iter().find(|(text, _)| said.contains(text)) {
+        Some((_, advice)) => format!("{said}; {advice}"),
+        None => said,
+    }
+}
+
+/// The outer errors say only "transport error".
+fn root_cause(mut error: &(dyn Error + 'static)) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}

@@ -1,0 +1,92 @@
+//! One endpoint serves all requests and the watch. After any failure the next one does.
+//!
+//! A watch on a member of etcd that has lost its quorum stays silent. Requests fail there, so
+//! sharing the endpoint with them is what ends such a watch.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use etcdrs::Client;
+use tokio::sync::{OnceCell, watch};
+
+use super::connection::{self, within};
+use crate::config::CoordinationPlan;
+
+/// The endpoints of a plan, and the one in use.
+pub(super) struct Endpoints(Mutex<Arc<Link>>);
+
+/// The use of one endpoint, until its first failure.
+pub(super) struct Link {
+    plan: Arc<CoordinationPlan>,
+    index: usize,
+    /// The time that a request may take.
+    pub timeout: Duration,
+    client: OnceCell<Result<Client, String>>,
+    failure: watch::Sender<Option<String>>,
+}
+
+impl Endpoints {
+    /// A request may take a quarter of the lease, which leaves time to renew it elsewhere.
+    pub fn new(plan: &Arc<CoordinationPlan>, min_timeout: Duration) -> Endpoints {
+        Endpoints(Mutex::new(Link::new(plan, 0, min_timeout.max(plan.lease / 4))))
+    }
+
+    pub fn current(&self) -> Arc<Link> {
+        let mut link = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_failed = link.failure.borrow().is_some();
+        if has_failed {
+            let next = (link.index + 1) % link.plan.endpoints.len();
+            *link = Link::new(&link.plan, next, link.timeout);
+        }
+        Arc::clone(&link)
+    }
+}
+
+impl Link {
+    fn new(plan: &Arc<CoordinationPlan>, index: usize, timeout: Duration) -> Arc<Link> {
+        let (client, failure) = (OnceCell::new(), watch::Sender::new(None));
+        Arc::new(Link { plan: plan.clone(), index, timeout, client, failure })
+    }
+
+    pub fn prefix(&self) -> String {
+        self.plan.prefix()
+    }
+
+    /// Connects and logs in at the first call.
+    pub async fn client(&self) -> Result<Client, String> {
+        let open = || connection::open(&self.plan, &self.plan.endpoints[self.index], self.timeout);
+        self.client.get_or_init(open).await.clone().map_err(|cause| self.fail(&cause))
+    }
+
+    /// Waits for the answer to a request, for at most [`Link::timeout`].
+    pub async fn call<T>(
+        &self,
+        request: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        within(self.timeout, request).await.map_err(|cause| self.fail(&cause))
+    }
+
+    /// Ends the use of the endpoint, and returns the cause with its URL.
+    pub fn fail(&self, cause: &str) -> String {
+        let text = format!("etcd at {}: {cause}", self.plan.endpoints[self.index]);
+        self.failure.send_modify(|first| _ = first.get_or_insert_with(|| text.clone()));
+        text
+    }
+
+    /// Abandons `work` at the first failure of anything that uses the endpoint.
+    pub async fn until_failure<T>(
+        &self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let mut failure = self.failure.subscribe();
+        let failed = async move {
+            let first = failure.wait_for(Option::is_some).await;
+            first.ok().and_then(|it| Option::clone(&it)).unwrap_or_default()
+        };
+        tokio::select! {
+            biased;
+            why = failed => Err(why),
+            outcome = work => outcome,
+        }
+    }
+}
