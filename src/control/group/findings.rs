@@ -47,3 +47,15 @@ pub(super) fn of(
         }
     })
 }
+
+/// Logs a change of the members, or of the number of this member's units.
+pub(super) fn log_change(old: &GroupStatus, new: &GroupStatus) {
+    fn summary(group: &GroupStatus) -> (Vec<&str>, usize) {
+        let own = group.members.iter().find(|member| member.is_self);
+        (group.members.iter().map(|it| it.name.as_str()).collect(), own.map_or(0, |it| it.units))
+    }
+    let (members, units) = summary(new);
+    if summary(old) != (members.clone(), units) {
+        tracing::info!(group = new.name, ?members, units, "the group has changed");
+    }
+}

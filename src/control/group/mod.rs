@@ -244,7 +244,11 @@ impl Group {
             || shown != (member.id().is_some(), member.problem())
         {
             published.version = Some(view.version);
-            published.status = Arc::new(report(&self.name, &member, &view));
+            let status = Arc::new(report(&self.name, &member, &view));
+            findings::log_change(
+                &std::mem::replace(&mut published.status, status.clone()),
+                &status,
+            );
             (published.publish)(published.status.clone());
         }
         let mut old = std::mem::take(&mut published.findings);
@@ -306,8 +310,12 @@ impl Group {
                 self.with_source(&key, |source| source.hold = hold.clone());
                 control.commands.apply_hold(control, &key, &hold);
             }
+            // The shards are ending, and would not answer.
+            Output::StopSource { source, .. } if control.stopping.get() => {
+                self.update(|member| member.handle_source_stopped(&source));
+            }
             Output::StopSource { source, has_lease } => {
-                tracing::info!(%source, has_lease, "stopping the source on this member");
+                tracing::debug!(%source, has_lease, "stopping the source on this member");
                 self.stop(
                     control,
                     &source,
