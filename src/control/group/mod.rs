@@ -245,10 +245,8 @@ impl Group {
         {
             published.version = Some(view.version);
             let status = Arc::new(report(&self.name, &member, &view));
-            findings::log_change(
-                &std::mem::replace(&mut published.status, status.clone()),
-                &status,
-            );
+            findings::log_change(&published.status, &status);
+            published.status = status;
             (published.publish)(published.status.clone());
         }
         let mut old = std::mem::take(&mut published.findings);
