@@ -1,4 +1,4 @@
-//! Fifteen planted bugs, which test that the simulator detects faults. Only tests enable the
+//! Planted bugs, which test that the simulator detects faults. Only tests enable the
 //! feature `sabotage`; without it, [`is`] is a constant.
 
 /// A planted bug.
@@ -80,4 +80,36 @@ pub fn is(sabotage: Sabotage) -> bool {
 #[inline(always)]
 pub const fn is(_: Sabotage) -> bool {
     false
+}
+
+/// A planted bug in the coordination of a group. Only unit tests can enable one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GroupSabotage {
+    /// The write of a record is not conditional on the owner's key.
+    WriteWithoutOwner,
+    /// The write of a record is not conditional on the record's revision.
+    WriteWithoutRevision,
+    /// A member sends for the whole time of its lease, by its own clock.
+    LeaseWithoutMargin,
+    /// A member claims units while another configuration of the source still runs.
+    ClaimBesideRival,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The bug that is enabled on this thread.
+    pub(crate) static IN_GROUP: std::cell::Cell<Option<GroupSabotage>> =
+        const { std::cell::Cell::new(None) };
+}
+
+impl GroupSabotage {
+    #[cfg(test)]
+    pub fn is_on(self) -> bool {
+        IN_GROUP.get() == Some(self)
+    }
+
+    #[cfg(not(test))]
+    pub const fn is_on(self) -> bool {
+        false
+    }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use super::store::LeaseId;
 use super::{Unit, View};
 use crate::batch::SourceKey;
+use crate::sabotage::GroupSabotage;
 
 /// What one member has to do.
 #[derive(Debug, Default, PartialEq)]
@@ -51,7 +52,7 @@ pub(super) fn moves<'a>(
         members.retain(|id| !view.members[id].is_leaving);
         let pool = pools.entry(members.clone()).or_default();
         pool.loads.resize(members.len(), 0);
-        let (first_free, mut has_rival) = (pool.free.len(), false);
+        let (first_free, mut has_rival) = (pool.free.len(), !view.may_claim(me, source, digest));
         for (unit, slot) in view.units_of(source) {
             let owner = slot.owner.map(|(_, id)| id);
             has_rival |= owner.is_some_and(|id| agreeing.binary_search(&id).is_err());
@@ -65,8 +66,8 @@ pub(super) fn moves<'a>(
             }
             pool.own.extend((owner == Some(me)).then_some(unit));
         }
-        // A member with another configuration still runs a part of the source.
-        if has_rival {
+        // Another configuration runs, or a member that has withdrawn the source still has units.
+        if has_rival && !GroupSabotage::ClaimBesideRival.is_on() {
             pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
         }
     }

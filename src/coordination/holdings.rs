@@ -13,6 +13,7 @@ use super::member::SaveId;
 use super::record::{Record, of_entry};
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::{Key, Unit, View};
+use crate::sabotage::GroupSabotage;
 use crate::statefile::control::Stop;
 use crate::statefile::{FeedState, StateFile};
 
@@ -39,6 +40,8 @@ struct Holding {
     /// `None` unless it has run here.
     record: Option<Record>,
     is_unwritten: bool,
+    /// It is in `progressed`.
+    is_queued: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,14 +77,17 @@ impl Holdings {
     }
 
     pub fn add(&mut self, unit: Unit, claimed_at: Revision, record: Option<Record>) {
-        let (stage, written_at, is_unwritten) = (Stage::Running, 0, false);
-        self.units.insert(unit, Holding { claimed_at, written_at, stage, record, is_unwritten });
+        let (stage, written_at, is_unwritten, is_queued) = (Stage::Running, 0, false, false);
+        let holding = Holding { claimed_at, written_at, stage, record, is_unwritten, is_queued };
+        self.units.insert(unit, holding);
     }
 
-    pub fn remove(&mut self, unit: &Unit) {
+    /// Returns the saves that were waiting for the unit.
+    pub fn remove(&mut self, unit: &Unit) -> impl Iterator<Item = SaveId> {
         self.units.remove(unit);
         self.urgent.remove(unit);
         self.in_flight.retain(|(other, _)| other != unit);
+        self.saves.extract_if(.., move |(_, awaited)| awaited.contains(unit)).map(|(id, _)| id)
     }
 
     /// Returns whether the unit was running.
@@ -103,6 +109,10 @@ impl Holdings {
         let mut awaited = BTreeSet::new();
         for entry in std::mem::take(&mut file.state.feeds) {
             let unit = of_entry(&source, &entry);
+            // The entry includes what an earlier save still waits for.
+            if self.saves.iter().any(|(_, earlier)| earlier.contains(&unit)) {
+                awaited.insert(unit.clone());
+            }
             let Some(record) = self.record(&unit) else { continue };
             let old = record.entry();
             if old.is_some_and(|old| old.version() >= entry.version()) {
@@ -146,26 +156,23 @@ impl Holdings {
 
     fn mark(&mut self, unit: Unit, is_urgent: bool) {
         let Some(holding) = self.units.get_mut(&unit) else { return };
-        let was_unwritten = std::mem::replace(&mut holding.is_unwritten, true);
+        holding.is_unwritten = true;
         if is_urgent {
             self.urgent.insert(unit);
-        } else if !was_unwritten {
+        } else if !std::mem::replace(&mut holding.is_queued, true) {
             self.progressed.push_back(unit);
         }
-    }
-
-    pub fn has_progress(&self) -> bool {
-        !self.progressed.is_empty()
     }
 
     /// The next transaction with urgent writes, or `with_progress` alone.
     pub fn poll_txn(&mut self, view: &View, with_progress: bool) -> Option<Txn> {
         let (mut txn, mut size) = (Txn::default(), 0);
-        while txn.conditions.len() + 2 <= MAX_OPERATIONS {
+        while self.in_flight.len() < MAX_OPERATIONS / 2 {
             let next =
                 if with_progress { self.progressed.pop_front() } else { self.urgent.pop_first() };
             let Some(unit) = next else { break };
             let Some(holding) = self.units.get_mut(&unit) else { continue };
+            holding.is_queued &= !with_progress;
             let is_covered =
                 with_progress && (!holding.is_unwritten || self.urgent.contains(&unit));
             if is_covered || holding.stage == Stage::Released {
@@ -180,8 +187,12 @@ impl Holdings {
             }
             holding.is_unwritten = false;
             let revision = holding.written_at.max(view.record_revision(&unit));
-            txn.conditions.push((Key::Owner(unit.clone()), holding.claimed_at));
-            txn.conditions.push((Key::State(unit.clone()), revision));
+            if !GroupSabotage::WriteWithoutOwner.is_on() {
+                txn.conditions.push((Key::Owner(unit.clone()), holding.claimed_at));
+            }
+            if !GroupSabotage::WriteWithoutRevision.is_on() {
+                txn.conditions.push((Key::State(unit.clone()), revision));
+            }
             txn.writes.extend(value.map(|value| Write::Put(Key::State(unit.clone()), value, None)));
             let is_release = holding.stage == Stage::Stopped;
             txn.writes.extend(is_release.then(|| Write::Delete(Key::Owner(unit.clone()))));
@@ -195,6 +206,8 @@ impl Holdings {
         for (unit, is_release) in std::mem::take(&mut self.in_flight) {
             let Some(holding) = self.units.get_mut(&unit) else { continue };
             let Some(revision) = revision else {
+                // Only the view can tell the revision of a record that was deleted or restored.
+                holding.written_at = 0;
                 self.mark(unit, true);
                 continue;
             };

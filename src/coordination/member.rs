@@ -1,7 +1,7 @@
 //! One daemon in its group: which sources and units it starts and stops, and what it writes.
 //!
 //! The host applies each update to the [`View`], hands in what has happened, and calls
-//! [`Member::poll`]. It carries the outputs out in order. One transaction is in flight at a time.
+//! [`Member::poll`]. It carries the outputs out in order.
 //!
 //! A member owns a unit from the revision at which its view shows so. That view also has the last
 //! record of the former owner, because both keys come through one watch.
@@ -12,19 +12,16 @@ use std::time::Duration;
 use super::balance::{self, Candidate};
 use super::holdings::{self, Holdings};
 use super::offer::{Obstacle, Offer, Stage};
-use super::session::{RETRY, Session};
+use super::session::Session;
 use super::store::{LeaseId, MAX_OPERATIONS, Reply, Request, Revision, Txn, Write};
 use super::values::{Hold, MemberInfo, Profile};
+use super::writer::{Kind, Writer};
 use super::{Key, Record, Unit, View};
 use crate::batch::SourceKey;
 use crate::statefile::StateFile;
 use crate::statefile::control::Stop;
 use crate::time::Millis;
 
-/// The group as a whole writes one transaction of progress in this time.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a transaction whose condition failed, in which the view catches up.
-const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
 /// The balance reads every unit, so it is followed by a pause of 1 ms for this many.
 const UNITS_PER_MS: usize = 400;
 
@@ -71,19 +68,6 @@ pub(crate) struct Member {
     reported_until: Millis,
     watch_problem: Option<String>,
     outputs: Vec<Output>,
-}
-
-/// The pace of transactions.
-#[derive(Debug, Default)]
-struct Writer {
-    /// Whether the one in flight was decided from the view alone, and not from the holdings.
-    in_flight: Option<bool>,
-    was_from_view: bool,
-    /// The next such transaction waits until the view shows the last one.
-    awaited: Revision,
-    paused_until: Millis,
-    progress_at: Millis,
-    problem: Option<String>,
 }
 
 impl Member {
@@ -193,19 +177,16 @@ impl Member {
     }
 
     fn handle_committed(&mut self, now: Millis, result: Result<Option<Revision>, String>) {
-        let (writer, revision) = (&mut self.writer, result.clone().ok().flatten());
-        let is_from_view = writer.in_flight.take().unwrap_or(false);
-        match revision {
-            Some(revision) if is_from_view => writer.awaited = revision,
-            Some(_) => {}
-            None => {
-                writer.paused_until = now + if result.is_ok() { CONFLICT_PAUSE } else { RETRY };
-                self.balanced.0 = None;
-                self.claims.clear();
-            }
+        let revision = self.writer.handle_committed(now, result);
+        if revision.is_none() {
+            self.forget_claims();
         }
-        writer.problem = result.err();
         self.holdings.handle_committed(revision);
+    }
+
+    fn forget_claims(&mut self) {
+        self.claims.clear();
+        self.balanced.0 = None;
     }
 
     /// The view has taken an update, and has returned these units.
@@ -227,7 +208,8 @@ impl Member {
                     .session
                     .end(now, Some(format!("etcd no longer shows {unit} as its own")));
             }
-            self.holdings.remove(unit);
+            let failed = |id| Output::Saved(id, Err(format!("this member has released {unit}")));
+            self.outputs.extend(self.holdings.remove(unit).map(failed));
             let Some(claimed_at) = claimed_at else { continue };
             let edits = view.header(&unit.source).map(|header| Stage::Running(header.edits));
             let runs = self.offers.get(&unit.source).is_some_and(|it| Some(it.stage) == edits);
@@ -278,13 +260,11 @@ impl Member {
         if let Some(txn) = self.poll_txn(now, view) {
             self.outputs.push(Output::Request(Request::Commit(txn)));
         }
-        let is_idle = self.is_leaving || self.offers.values().all(|it| it.stage == Stage::Idle);
-        let is_idle = is_idle && self.offers.values().all(|it| it.stage != Stage::Stopping);
+        let is_idle = self.offers.values().all(|it| it.stage == Stage::Idle);
         let request = self.session.poll_request(now, is_idle, !self.is_leaving);
         self.outputs.extend(request.map(Output::Request));
-        let Writer { paused_until, progress_at, .. } = self.writer;
-        let deadlines = self.session.deadlines().into_iter();
-        let deadlines = deadlines.chain([paused_until, progress_at, self.balanced.1]);
+        let deadlines = self.session.deadlines().into_iter().chain(self.writer.deadlines());
+        let deadlines = deadlines.chain([self.balanced.1]);
         let next = deadlines.filter(|at| *at > now).min().unwrap_or(Millis::NEVER);
         (std::mem::take(&mut self.outputs), next)
     }
@@ -305,7 +285,7 @@ impl Member {
             self.joined = self.session.id().map(|id| (id, false));
             let failed = |id| Output::Saved(id, Err(NO_LEASE.to_owned()));
             self.outputs.extend(self.holdings.clear().map(failed));
-            (self.writer.awaited, self.writer.problem) = (0, None);
+            self.writer.reset();
             self.claims.clear();
         }
         let until = self.session.until();
@@ -355,9 +335,7 @@ impl Member {
             self.claims.clear();
             running.flat_map(|offer| self.holdings.of(&offer.source)).cloned().collect()
         } else {
-            let Writer { in_flight, awaited, .. } = self.writer;
-            let is_busy =
-                !self.claims.is_empty() || in_flight == Some(true) || view.revision < awaited;
+            let is_busy = !self.claims.is_empty() || !self.writer.is_shown_by(view);
             if is_busy || self.balanced.0 == Some(view.version) || now < self.balanced.1 {
                 return;
             }
@@ -377,50 +355,45 @@ impl Member {
         self.outputs.extend(stopped.map(Output::StopUnit));
     }
 
-    /// Writes that follow from the view take turns with those of the holdings, so that neither
-    /// starves. Progress comes when it is due.
     fn poll_txn(&mut self, now: Millis, view: &View) -> Option<Txn> {
-        let (me, writer) = (self.id()?, &mut self.writer);
-        if writer.in_flight.is_some() || now < writer.paused_until || view.revision == 0 {
-            return None;
-        }
-        if now >= writer.progress_at && self.holdings.has_progress() {
-            let members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
-            writer.progress_at = now + PROGRESS_INTERVAL.saturating_mul(members);
-            if let Some(txn) = self.holdings.poll_txn(view, true) {
-                writer.in_flight = Some(false);
-                return Some(txn);
-            }
-        }
-        let first = !writer.was_from_view;
-        [first, !first].into_iter().find_map(|is_from_view| {
-            let txn = match is_from_view {
-                true if view.revision < self.writer.awaited => None,
-                true => self.txn_from_view(now, view, me),
-                false => self.holdings.poll_txn(view, false),
+        let me = self.id()?;
+        self.writer.turns(now, view).find_map(|kind| {
+            let txn = match kind {
+                Kind::Member => self.announce(view, me),
+                Kind::Source => self.write_source(now, view),
+                Kind::Claims => self.claim(view, me),
+                Kind::Urgent | Kind::Progress => {
+                    self.holdings.poll_txn(view, kind == Kind::Progress)
+                }
             }?;
-            (self.writer.in_flight, self.writer.was_from_view) = (Some(is_from_view), is_from_view);
+            self.writer.handle_sent(now, view, kind);
             Some(txn)
         })
     }
 
-    fn txn_from_view(&mut self, now: Millis, view: &View, me: LeaseId) -> Option<Txn> {
+    fn announce(&mut self, view: &View, me: LeaseId) -> Option<Txn> {
         let offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
         let sources = offers.map(|offer| (offer.source.clone(), offer.info(view))).collect();
         let info =
             MemberInfo { profile: self.profile.clone(), is_leaving: self.is_leaving, sources };
-        if view.members.get(&me) != Some(&info) {
-            let put = Write::Put(Key::Member(me), info.encode(), Some(me));
-            return Some(Txn { conditions: Vec::new(), writes: vec![put] });
+        if view.members.get(&me) == Some(&info) && !self.writer.is_member_in_doubt {
+            return None;
         }
-        let (home, may_begin) = (&self.profile.home, now >= self.session.settled_at());
-        let mut offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
-        offers.find_map(|it| it.poll_txn(view, home, may_begin)).or_else(|| self.claim(view, me))
+        self.forget_claims();
+        let put = Write::Put(Key::Member(me), info.encode(), Some(me));
+        Some(Txn { conditions: vec![view.member_condition(me)], writes: vec![put] })
     }
 
-    /// A command that takes a source's lock also writes the header, so no claim can follow it.
+    fn write_source(&mut self, now: Millis, view: &View) -> Option<Txn> {
+        let (home, may_begin) = (&self.profile.home, now >= self.session.settled_at());
+        let mut offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
+        offers.find_map(|offer| offer.poll_txn(view, home, may_begin))
+    }
+
+    /// A command that takes a source's lock also writes the header, and a member that stops a
+    /// source writes its own key. No claim can follow either.
     fn claim(&mut self, view: &View, me: LeaseId) -> Option<Txn> {
-        let mut txn = Txn::default();
+        let mut txn = Txn { conditions: vec![view.member_condition(me)], writes: Vec::new() };
         while txn.conditions.len() + 2 <= MAX_OPERATIONS {
             let Some(unit) = self.claims.pop() else { break };
             let header = view.header_condition(&unit.source);

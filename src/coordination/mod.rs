@@ -21,6 +21,7 @@ mod session;
 pub(crate) mod store;
 mod values;
 mod view;
+mod writer;
 
 pub(crate) use self::keys::{Key, Unit};
 pub(crate) use self::member::{Member, Output, SaveId};

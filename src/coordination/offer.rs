@@ -98,7 +98,8 @@ impl Offer {
         if self.since == 0 {
             self.since = view.revision;
         }
-        OfferInfo { digest: self.digest.clone(), since: self.since, has_state: self.has_state() }
+        let (has_state, is_running) = (self.has_state(), self.stage != Stage::Idle);
+        OfferInfo { digest: self.digest.clone(), since: self.since, has_state, is_running }
     }
 
     /// Tells which units the configuration has. It asks once for the partitions of a topic.

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::store::{LeaseId, Reply, Request};
+use crate::sabotage::GroupSabotage;
 use crate::time::Millis;
 
 /// The pause after a failed request.
@@ -80,7 +81,10 @@ impl Session {
         // A renewal that is answered late does not bring the lease back.
         self.handle_timeout(now);
         let Some(sent_at) = self.sent_at.take() else { return };
-        let until = sent_at + (self.ttl - self.ttl / 10);
+        let mut until = sent_at + (self.ttl - self.ttl / 10);
+        if GroupSabotage::LeaseWithoutMargin.is_on() {
+            until = sent_at + self.ttl;
+        }
         let renew_at = sent_at + self.ttl / RENEWALS;
         match (reply, self.stage) {
             (Reply::Granted(Ok(id)), Stage::Out) => {

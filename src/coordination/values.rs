@@ -40,6 +40,9 @@ pub(crate) struct OfferInfo {
     pub since: Revision,
     /// The source has run in this member's `state_dir`, so it must not start as a new one.
     pub has_state: bool,
+    /// The member may own units. It sets this before it looks for another configuration that has
+    /// it set, so at most one of the two claims.
+    pub is_running: bool,
 }
 
 /// A source runs only while it has a header, which shows that its state is in etcd.

@@ -20,6 +20,7 @@ pub(crate) struct View {
     pub headers: BTreeMap<SourceKey, (Revision, Result<Header, String>)>,
     /// The holder of each lock.
     pub locks: BTreeMap<SourceKey, String>,
+    member_revisions: BTreeMap<LeaseId, Revision>,
     units: BTreeMap<Unit, Slot>,
 }
 
@@ -55,6 +56,7 @@ impl View {
             // A member whose value cannot be read offers no source.
             Key::Member(id) => {
                 let info = value.map(|it| serde_json::from_slice(&it).unwrap_or_default());
+                replace(&mut self.member_revisions, id, info.as_ref().map(|_| revision));
                 replace(&mut self.members, id, info);
             }
             Key::Source(source) => {
@@ -119,11 +121,25 @@ impl View {
         (Key::Source(source.clone()), self.headers.get(source).map_or(0, |it| it.0))
     }
 
+    /// Holds until the member's key changes.
+    pub fn member_condition(&self, id: LeaseId) -> (Key, Revision) {
+        (Key::Member(id), self.member_revisions.get(&id).copied().unwrap_or(0))
+    }
+
     /// The member whose configuration of the source applies: the one that has offered it longest.
     pub fn oldest_offer(&self, source: &str) -> Option<(&MemberInfo, &OfferInfo)> {
         let staying = self.members.values().filter(|member| !member.is_leaving);
         let offers = staying.filter_map(|member| Some((member, member.sources.get(source)?)));
         offers.min_by_key(|(_, offer)| offer.since)
+    }
+
+    /// Whether this member runs the source, and no member runs it with another digest.
+    pub fn may_claim(&self, id: LeaseId, source: &str, digest: &str) -> bool {
+        let mut running = self.members.iter().filter_map(|(id, member)| {
+            Some((*id, member.sources.get(source).filter(|offer| offer.is_running)?))
+        });
+        running.clone().any(|(other, _)| other == id)
+            && running.all(|(_, offer)| offer.digest == digest)
     }
 
     /// The members that offer the source with this digest, leaving ones included.

@@ -1,0 +1,108 @@
+//! When a member sends a transaction, and of which kind. One is in flight at a time.
+
+use std::time::Duration;
+
+use super::View;
+use super::session::RETRY;
+use super::store::Revision;
+use crate::time::Millis;
+
+/// The group as a whole writes one transaction of progress in this time.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a transaction whose condition failed, in which the view catches up.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
+
+/// What a transaction writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The member's own key.
+    Member,
+    /// A header, or new records.
+    Source,
+    Claims,
+    /// Saves that wait, and releases.
+    Urgent,
+    Progress,
+}
+
+impl Kind {
+    /// Whether it is decided from the view alone, and not from the holdings.
+    fn is_from_view(self) -> bool {
+        !matches!(self, Kind::Urgent | Kind::Progress)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Writer {
+    in_flight: Option<Kind>,
+    was_from_view: bool,
+    /// The next transaction from the view waits until the view shows the last one.
+    awaited: Revision,
+    paused_until: Millis,
+    progress_at: Millis,
+    /// A write of the member's key has failed, and may take effect until another one succeeds.
+    pub is_member_in_doubt: bool,
+    pub problem: Option<String>,
+}
+
+impl Writer {
+    /// The kinds that may be sent now, in the order of their turns. Those from the view alternate
+    /// with urgent ones, so that neither starves. Progress comes when it is due.
+    pub fn turns(&self, now: Millis, view: &View) -> impl Iterator<Item = Kind> + use<> {
+        use Kind::{Claims, Member, Progress, Source, Urgent};
+        let order = match self.was_from_view {
+            true => [Progress, Urgent, Member, Source, Claims],
+            false => [Progress, Member, Source, Claims, Urgent],
+        };
+        let is_ready = self.in_flight.is_none() && now >= self.paused_until && view.revision != 0;
+        let (is_due, is_shown) = (now >= self.progress_at, self.is_shown_by(view));
+        order.into_iter().filter(move |kind| match kind {
+            Progress => is_ready && is_due,
+            Urgent => is_ready,
+            Member | Source | Claims => is_ready && is_shown,
+        })
+    }
+
+    /// Whether the view shows every transaction that was decided from it.
+    pub fn is_shown_by(&self, view: &View) -> bool {
+        !self.in_flight.is_some_and(Kind::is_from_view) && view.revision >= self.awaited
+    }
+
+    pub fn handle_sent(&mut self, now: Millis, view: &View, kind: Kind) {
+        self.in_flight = Some(kind);
+        if kind == Kind::Progress {
+            let members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
+            self.progress_at = now + PROGRESS_INTERVAL.saturating_mul(members);
+        } else {
+            self.was_from_view = kind.is_from_view();
+        }
+    }
+
+    /// Returns the revision of the transaction, if it is known to have succeeded.
+    pub fn handle_committed(
+        &mut self,
+        now: Millis,
+        result: Result<Option<Revision>, String>,
+    ) -> Option<Revision> {
+        let (kind, revision) = (self.in_flight.take()?, result.clone().ok().flatten());
+        match revision {
+            Some(revision) if kind.is_from_view() => self.awaited = revision,
+            Some(_) => {}
+            None => self.paused_until = now + if result.is_ok() { CONFLICT_PAUSE } else { RETRY },
+        }
+        if kind == Kind::Member {
+            self.is_member_in_doubt = revision.is_none();
+        }
+        self.problem = result.err();
+        revision
+    }
+
+    /// The member has lost its lease, or has a new one.
+    pub fn reset(&mut self) {
+        (self.awaited, self.problem) = (0, None);
+    }
+
+    pub fn deadlines(&self) -> [Millis; 2] {
+        [self.paused_until, self.progress_at]
+    }
+}
