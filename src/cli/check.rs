@@ -62,6 +62,7 @@ pub fn run(args: &CheckArgs) -> Exit {
         findings.push(Finding { class: Class::Config, ..note });
     }
     findings.extend(plan.routed.iter().flat_map(|it| super::plugin::findings(it, args.offline)));
+    findings.extend(super::check_group::findings(&plan, args.offline));
     if !args.offline {
         let files = files.unwrap_or_default();
         findings.extend(check_online::check(&plan, &files, holder.is_some()));

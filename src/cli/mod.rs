@@ -8,6 +8,7 @@
 pub mod announce;
 mod authority;
 pub mod check;
+mod check_group;
 mod check_listeners;
 pub mod check_online;
 mod check_snapshot;

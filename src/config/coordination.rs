@@ -219,3 +219,6 @@ fn read_tls(table: &Section<'_>) -> EtcdTls {
     });
     EtcdTls { server: access::read_tls_table(table), identity: certificate.zip(key) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -7,6 +7,7 @@ mod cli;
 mod config;
 mod console;
 mod demo;
+mod etcd;
 mod fault;
 mod file;
 mod grants;

@@ -66,11 +66,15 @@ fn client(endpoint: &Endpoint, login: Option<(&str, &str)>) -> Result<Client, St
     builder.build().map_err(|error| root_cause(&error))
 }
 
-/// Reads the files of TLS.
-pub(super) fn endpoint(plan: &CoordinationPlan, url: &str) -> Result<Endpoint, String> {
+/// Reads the certificates and the key as a connection does, and connects to nothing.
+pub(crate) fn check_tls_files(plan: &CoordinationPlan) -> Result<(), String> {
+    endpoint(plan, &plan.endpoints[0]).map(drop)
+}
+
+fn endpoint(plan: &CoordinationPlan, url: &str) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| root_cause(&error))?;
     match &plan.tls {
-        Some(tls) => with_tls(endpoint, tls).map_err(|why| format!("[coordination.tls]: {why}")),
+        Some(tls) => with_tls(endpoint, tls),
         None => Ok(endpoint),
     }
 }

@@ -19,6 +19,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 pub(crate) use self::client::EtcdClient;
+pub(crate) use self::connection::check_tls_files;
 use self::endpoints::Endpoints;
 use crate::config::CoordinationPlan;
 use crate::coordination::store::{Reply, Request};

@@ -10,7 +10,8 @@ use std::process::Command;
 use super::{PROGRAM, TEMPLATE, UNIT, path, setting};
 use crate::support::stage::limit;
 use crate::support::{
-    Config, Daemon, Home, Pair, Port, Workload, compare, eventually, skipped, unique_topic, when,
+    Config, Daemon, Etcd, Home, Pair, Port, Workload, compare, eventually, skipped, unique_topic,
+    when,
 };
 
 const PROFILE: &str = "packaging/container/seccomp.json";
@@ -105,6 +106,29 @@ fn the_daemon_makes_no_call_outside_the_units_filter() {
 #[test]
 fn the_daemon_makes_no_call_outside_the_containers_profile() {
     works_with_both_drivers(PROFILE);
+}
+
+#[test]
+fn a_member_of_a_group_makes_no_call_outside_either_filter() {
+    let (etcd, pair) = (Etcd::start(), Pair::start());
+    for file in [UNIT, PROFILE] {
+        let (home, topic) = (Home::new(), unique_topic("member"));
+        pair.up.create_topic(&topic, 1);
+        let table = etcd.table("4s").replace("127.0.0.1", "localhost");
+        let table = table.replace("test", &topic.stream);
+        fs::write(home.config_file(), Config::new(&pair).topic(&topic).text(&home) + &table)
+            .expect("a file");
+        let mut command = confined(file);
+        command.arg(PROGRAM);
+        let mut daemon = Daemon::start_command(command, &home, &[]);
+        eventually(limit(), "the copy of the topic, and its owner", || {
+            daemon.assert_running();
+            pair.down.topic(&topic)?;
+            let owners = format!("/tidegate/{}/owners/", topic.stream);
+            when(!etcd.ctl(&["get", &owners, "--prefix"]).is_empty())
+        });
+        daemon.stop();
+    }
 }
 
 #[test]
