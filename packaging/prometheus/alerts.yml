@@ -49,6 +49,35 @@ groups:
           summary: Shard {{ $labels.shard }} of {{ $labels.instance }} cannot save its state
           description: Free or repair the disk of state_dir. The daemon retries by itself.
 
+  - name: tidegate-group
+    rules:
+      - alert: TidegateLeaseLost
+        expr: |
+          tidegate_group_lease_held == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The member at {{ $labels.instance }} has no lease in etcd
+          description: >-
+            It runs no shared source. If every member reports this, nothing is copied. Restore etcd
+            or the route to it; `tidegate status` prints the error. The member rejoins by itself.
+
+      # A member without a lease has an old view.
+      - alert: TidegateUnitsUnowned
+        expr: |
+          max without (instance) (
+            tidegate_group_units_unowned and on (job, instance) tidegate_group_lease_held == 1
+          ) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No member runs {{ $value }} units of source {{ $labels.source }}
+          description: >-
+            Their lag is in no metric. `tidegate status` lists the units, and prints on each member
+            why it does not take them.
+
   - name: tidegate-sources
     rules:
       - alert: TidegateSourceFailed
@@ -191,19 +220,25 @@ groups:
   - name: tidegate-data-loss
     rules:
       # A mirror's total is too low until all its partitions have reported. So the first 2 minutes
-      # of a process are left out, and `for` outlasts their return through the offset.
+      # of a process are left out, and `for` outlasts their return through the offset. The units of a
+      # group move with their old gaps, so there the time of the latest gap decides.
       - alert: TidegateDataSkipped
         expr: |
-          increase((
-            tidegate_mirror_gaps_total
-              unless on (job, instance) time() - process_start_time_seconds < 120
-          )[1h:1m]) > 0
-          or increase(tidegate_capture_gaps_total[1h]) > 0
-          or increase(tidegate_file_lost_bytes_total[1h]) > 0
-          or tidegate_mirror_gaps_total > last_over_time(tidegate_mirror_gaps_total[1w] offset 1h)
-          or tidegate_capture_gaps_total > last_over_time(tidegate_capture_gaps_total[1w] offset 1h)
-          or tidegate_file_lost_bytes_total
-            > last_over_time(tidegate_file_lost_bytes_total[1w] offset 1h)
+          (
+            increase((
+              tidegate_mirror_gaps_total
+                unless on (job, instance) time() - process_start_time_seconds < 120
+            )[1h:1m]) > 0
+            or increase(tidegate_capture_gaps_total[1h]) > 0
+            or increase(tidegate_file_lost_bytes_total[1h]) > 0
+            or tidegate_mirror_gaps_total > last_over_time(tidegate_mirror_gaps_total[1w] offset 1h)
+            or tidegate_capture_gaps_total
+              > last_over_time(tidegate_capture_gaps_total[1w] offset 1h)
+            or tidegate_file_lost_bytes_total
+              > last_over_time(tidegate_file_lost_bytes_total[1w] offset 1h)
+          )
+          unless tidegate_group_last_gap_timestamp_seconds
+          or time() - (tidegate_group_last_gap_timestamp_seconds > 0) < 3600
         for: 3m
         labels:
           severity: critical

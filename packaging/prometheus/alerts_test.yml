@@ -18,6 +18,46 @@ tests:
         exp_samples:
           - { labels: '{instance="left"}', value: 1 }
 
+  - name: a member loses its lease
+    interval: 1m
+    input_series:
+      - series: 'tidegate_group_lease_held{job="tidegate", instance="cut_off"}'
+        values: 1 1 0x8
+      - series: 'tidegate_group_lease_held{job="tidegate", instance="rejoined"}'
+        values: 1 0 1x8
+    alert_rule_test:
+      - { eval_time: 2m, alertname: TidegateLeaseLost, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateLeaseLost", alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{instance="cut_off"}', value: 1 }
+
+  - name: units stay without an owner, which two members report
+    interval: 1m
+    input_series:
+      - series: 'tidegate_group_lease_held{job="tidegate", instance="a"}'
+        values: 1x10
+      - series: 'tidegate_group_lease_held{job="tidegate", instance="b"}'
+        values: 1x10
+      - series: 'tidegate_group_lease_held{job="tidegate", instance="c"}'
+        values: 0x10
+      - series: 'tidegate_group_units_unowned{job="tidegate", instance="a", source="orphaned"}'
+        values: 0 4x9
+      - series: 'tidegate_group_units_unowned{job="tidegate", instance="b", source="orphaned"}'
+        values: 0 4x9
+      - series: 'tidegate_group_units_unowned{job="tidegate", instance="a", source="taken_over"}'
+        values: 0 4 0x8
+      - series: 'tidegate_group_units_unowned{job="tidegate", instance="c", source="taken_over"}'
+        values: 0 4x9
+    alert_rule_test:
+      - { eval_time: 2m, alertname: TidegateUnitsUnowned, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateUnitsUnowned", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{source="orphaned"}', value: 1 }
+
   - name: the snapshot of a table stays blocked
     interval: 1m
     input_series:
@@ -356,6 +396,24 @@ tests:
     promql_expr_test:
       - expr: sum by (source) (max_over_time(ALERTS{alertname="TidegateDataSkipped", alertstate="firing"}[2h]))
         eval_time: 85m
+        exp_samples:
+          - { labels: '{source="new"}', value: 1 }
+
+  - name: units move to a member, one with an old gap and one that finds a gap
+    interval: 4m
+    input_series:
+      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="old"}'
+        values: 0 0 _x28 1x25
+      - series: 'tidegate_group_last_gap_timestamp_seconds{job="tidegate", instance="a", source="old"}'
+        values: 0x29 600x25
+      - series: 'tidegate_group_last_gap_timestamp_seconds{job="tidegate", instance="a", source="new"}'
+        values: 0x29 7190x25
+    alert_rule_test:
+      - { eval_time: 30m, alertname: TidegateDataSkipped, exp_alerts: [] }
+      - { eval_time: 190m, alertname: TidegateDataSkipped, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
+        eval_time: 130m
         exp_samples:
           - { labels: '{source="new"}', value: 1 }
 

@@ -9,6 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use super::STUCK_AFTER;
 use super::derive::Deriver;
+use super::group::Share;
 use super::ledger::{Change, Rates, Totals};
 use super::reloads::Reloads;
 use super::runtime::RuntimeApi;
@@ -19,6 +20,7 @@ use crate::shard::snapshot::{
 };
 use crate::status::Condition;
 use crate::status::advice::{Advisor, Names};
+use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
 use crate::status::requests::RequestCounts;
@@ -51,8 +53,12 @@ impl Daemon {
         let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from));
         let sources = sources.chain(config.refused.iter().map(ConfiguredSource::from));
         let advisor = Arc::new(Advisor::new(config));
-        let sources =
-            sources.map(|it| ConfiguredSource { advisor: advisor.clone(), ..it }).collect();
+        let sources = sources.map(|it| ConfiguredSource {
+            is_shared: it.kind != REFUSED && config.is_shared(&it.key),
+            advisor: advisor.clone(),
+            ..it
+        });
+        let sources = sources.collect();
         let plans = config.routed.iter().map(|source| &source.delivery);
         let routes = plans.filter_map(|it| Some((it.key.clone(), it.route()?.clone()))).collect();
         let (version, pid) = (env!("CARGO_PKG_VERSION"), std::process::id());
@@ -92,6 +98,8 @@ pub(crate) struct ConfiguredSource {
     pub guarantee: &'static str,
     /// The number of topics that a mirror includes.
     pub topics: usize,
+    /// The members of a group share its units.
+    pub is_shared: bool,
     pub advisor: Arc<Advisor>,
 }
 
@@ -102,8 +110,8 @@ impl From<&MirrorPlan> for ConfiguredSource {
             Partitions::Balanced => "at_least_once",
         };
         let (key, from, to) = (plan.key.clone(), plan.from.key.clone(), plan.to.key.clone());
-        let (topics, advisor) = (plan.topics.len(), Arc::default());
-        ConfiguredSource { key, kind: MIRROR, from, to, guarantee, topics, advisor }
+        let (topics, (is_shared, advisor)) = (plan.topics.len(), Default::default());
+        ConfiguredSource { key, kind: MIRROR, from, to, guarantee, topics, is_shared, advisor }
     }
 }
 
@@ -114,16 +122,16 @@ impl From<&RoutedPlan> for ConfiguredSource {
         let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
         // After a crash, messages that were sent after the saved checkpoint are sent again.
         let guarantee = "at_least_once";
-        let advisor = Arc::default();
-        ConfiguredSource { key, kind: plan.kind, from, to, guarantee, topics: 0, advisor }
+        let (topics, is_shared, advisor) = Default::default();
+        ConfiguredSource { key, kind: plan.kind, from, to, guarantee, topics, is_shared, advisor }
     }
 }
 
 impl From<&RefusedSource> for ConfiguredSource {
     fn from(source: &RefusedSource) -> ConfiguredSource {
         let (key, kind, guarantee) = (source.key.clone(), REFUSED, "at_least_once");
-        let (from, to, advisor) = Default::default();
-        ConfiguredSource { key, kind, from, to, guarantee, topics: 0, advisor }
+        let (from, to, topics, is_shared, advisor) = Default::default();
+        ConfiguredSource { key, kind, from, to, guarantee, topics, is_shared, advisor }
     }
 }
 
@@ -135,6 +143,8 @@ pub(crate) struct Overview {
     pub shards: Vec<ShardView>,
     /// The configured sources in their order, then any other that reported.
     pub sources: Vec<SourceOverview>,
+    /// Set with `[coordination]`.
+    pub group: Option<Arc<GroupStatus>>,
 }
 
 /// The published state of a shard.
@@ -183,7 +193,10 @@ pub(crate) struct SourceOverview {
     pub lag: LagFigures,
     pub feed_lags: Vec<LagFigures>,
     pub unstarted: UnstartedLag,
+    /// They never fall. See [`SourceOverview::reported_totals`].
     pub totals: Totals,
+    /// Set for a shared source.
+    pub share: Option<Share>,
     /// The latest changes, oldest first.
     pub history: Vec<Change>,
 }
@@ -194,6 +207,16 @@ impl SourceOverview {
         let findings = self.findings.iter().map(|finding| &finding.condition);
         let feeds = self.feeds.iter().map(|feed| &feed.snapshot.condition);
         findings.chain(feeds).chain(self.routed.iter().map(|feed| &feed.snapshot.condition))
+    }
+
+    /// The totals in `/status`. Those of a shared source are of the units that are here now.
+    pub fn reported_totals(&self) -> Totals {
+        if self.share.is_none() {
+            return self.totals;
+        }
+        let feeds = self.feeds.iter().map(|feed| Totals::of(&feed.snapshot));
+        let routed = self.routed.iter().map(|feed| Totals::of_routed(&feed.snapshot));
+        feeds.chain(routed).fold(Totals::default(), Totals::plus)
     }
 
     /// The completed advice of the feed or finding that `condition` is about.
@@ -285,6 +308,11 @@ impl Board {
         let now = self.now();
         let mut state = self.lock();
         state.view = Arc::new(state.deriver.derive(now, shards, findings));
+    }
+
+    /// The next view shows this group.
+    pub(crate) fn set_group(&self, group: Arc<GroupStatus>) {
+        self.lock().deriver.set_group(group);
     }
 
     /// The next view lists the sources of `info`.

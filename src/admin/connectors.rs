@@ -86,6 +86,7 @@ fn find<'v>(view: &'v Overview, key: &str) -> Option<&'v SourceOverview> {
 }
 
 fn connector_row(source: &SourceOverview) -> ConnectorReport {
+    let totals = source.reported_totals();
     ConnectorReport {
         key: source.info.key.to_string(),
         r#type: "source",
@@ -95,8 +96,8 @@ fn connector_row(source: &SourceOverview) -> ConnectorReport {
         condition: source.into(),
         feeds: source.feeds.len(),
         destinations: destination_rows(source).len(),
-        messages: source.totals.messages,
-        errors: source.totals.errors,
+        messages: totals.messages,
+        errors: totals.errors,
     }
 }
 

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use super::board::{
     ConfiguredSource, Daemon, FeedView, MIRROR, Overview, RoutedView, ShardView, SourceOverview,
 };
+use super::group::Share;
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use super::snapshots::BlockedSince;
 use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
+use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Condition, Status, reason};
 use crate::time::{Millis, Now};
@@ -31,9 +33,12 @@ pub(super) struct Deriver {
     shards: BTreeMap<u16, ShardMemory>,
     sources: HashMap<SourceKey, SourceMemory>,
     /// One small entry per partition ever seen, so that a feed that restarts under another id
-    /// continues its counters.
+    /// continues its counters. A partition of a shared source is forgotten when it leaves.
     feeds: HashMap<FeedKey, FeedMemory>,
     routed: HashMap<SourceKey, RoutedMemory>,
+    group: Option<Arc<GroupStatus>>,
+    /// By source.
+    shares: BTreeMap<String, Share>,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +67,8 @@ struct RoutedMemory {
 
 #[derive(Debug)]
 struct FeedMemory {
+    /// Of a shared source: whether the snapshots that are being read have shown it.
+    is_here: Option<bool>,
     high: Totals,
     rates: RateWindow,
     history: History,
@@ -75,6 +82,8 @@ impl Deriver {
             sources: HashMap::new(),
             feeds: HashMap::new(),
             routed: HashMap::new(),
+            group: None,
+            shares: BTreeMap::new(),
         }
     }
 
@@ -102,8 +111,8 @@ impl Deriver {
             let feeds = std::mem::take(&mut snapshot.feeds);
             shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
             for feed in feeds {
-                let view = self.derive_feed(now, number, feed);
-                sources.entry(&view.snapshot.source.clone()).feeds.push(view);
+                let source = sources.entry(&feed.source);
+                source.feeds.push(self.derive_feed(now, number, feed, source.info.is_shared));
             }
             for feed in routed {
                 let view = self.derive_routed(now, number, feed);
@@ -114,6 +123,7 @@ impl Deriver {
         for finding in findings {
             sources.entry(&finding.source.clone()).findings.push(finding);
         }
+        self.feeds.retain(|_, feed| feed.is_here.as_mut().is_none_or(std::mem::take));
         let mut sources = sources.list;
         for source in &mut sources {
             let offsets = all_offsets.iter().filter(|(key, _)| *key == source.info.key);
@@ -133,7 +143,12 @@ impl Deriver {
                 source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
             source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
         }
-        Overview { info: self.info.clone(), shards: shards.into_values().collect(), sources }
+        let (info, group) = (self.info.clone(), self.group.clone());
+        Overview { info, shards: shards.into_values().collect(), sources, group }
+    }
+
+    pub(super) fn set_group(&mut self, group: Arc<GroupStatus>) {
+        (self.shares, self.group) = (Share::all(&group), Some(group));
     }
 
     /// Forgets the sources that `info` lacks.
@@ -177,9 +192,19 @@ impl Deriver {
         }
     }
 
-    fn derive_feed(&mut self, now: Now, shard: u16, snapshot: FeedSnapshot) -> FeedView {
+    fn derive_feed(
+        &mut self,
+        now: Now,
+        shard: u16,
+        snapshot: FeedSnapshot,
+        is_shared: bool,
+    ) -> FeedView {
         let source = self.sources.entry(snapshot.source.clone()).or_insert_with(SourceMemory::new);
         let feed = self.feeds.entry(FeedKey::of(&snapshot)).or_insert_with(FeedMemory::new);
+        // The counters with which a partition arrives are the work of its former owners.
+        if is_shared && feed.is_here.replace(true).is_none() {
+            feed.high = Totals::of(&snapshot);
+        }
         source.totals.grow(&mut feed.high, Totals::of(&snapshot));
         feed.history.note(&snapshot.condition);
         let counters = snapshot.counters;
@@ -224,6 +249,8 @@ impl Deriver {
         memory.history.note(&view.condition);
         view.history = memory.history.to_vec();
         view.totals = memory.totals;
+        let share = || self.shares.get(&*view.info.key).cloned().unwrap_or_default();
+        view.share = view.info.is_shared.then(share);
     }
 }
 
@@ -249,6 +276,7 @@ impl SourceMemory {
 impl FeedMemory {
     fn new() -> FeedMemory {
         FeedMemory {
+            is_here: None,
             high: Totals::default(),
             rates: RateWindow::default(),
             history: History::new(FEED_HISTORY),
@@ -287,6 +315,7 @@ impl SourceList {
             feed_lags: Vec::new(),
             unstarted: UnstartedLag::default(),
             totals: Totals::default(),
+            share: None,
             history: Vec::new(),
         });
         place
@@ -301,6 +330,7 @@ impl SourceList {
                 to: "".into(),
                 guarantee: "at_least_once",
                 topics: 0,
+                is_shared: false,
                 advisor: Arc::default(),
             })
         });
@@ -308,7 +338,8 @@ impl SourceList {
     }
 }
 
-/// Whether every configured topic of a mirror has feeds. Otherwise its lag leaves a topic out.
+/// Whether every configured topic of a mirror has feeds. Otherwise its lag leaves a topic out. In a
+/// group, every topic must have units, and this member's units must have feeds.
 fn has_all_topics(source: &SourceOverview) -> bool {
     let topics = source.feeds.iter().map(|it| (&it.snapshot.upstream, &it.snapshot.downstream));
     let topics: BTreeSet<_> = topics.collect();
@@ -319,7 +350,12 @@ fn has_all_topics(source: &SourceOverview) -> bool {
         Some(topic) => !copied.contains(topic),
         None => finding.condition.reason == reason::TOO_MANY_TOPICS.code,
     };
-    topics.len() >= source.info.topics && !source.findings.iter().any(lacks_a_topic)
+    let has_feeds = match &source.share {
+        Some(share) if share.is_elsewhere() => false,
+        Some(share) => share.topics >= source.info.topics && share.has_started(source),
+        None => topics.len() >= source.info.topics,
+    };
+    has_feeds && !source.findings.iter().any(lacks_a_topic)
 }
 
 /// The condition of a source before its first report.

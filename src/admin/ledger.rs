@@ -96,11 +96,15 @@ impl Totals {
         }
     }
 
+    pub(super) fn plus(self, other: Totals) -> Totals {
+        self.zip(other, u64::saturating_add)
+    }
+
     /// Adds the amount by which `seen` exceeds `high`, and raises `high`. A counter that fell adds
     /// nothing.
     pub(super) fn grow(&mut self, high: &mut Totals, seen: Totals) {
         let news = seen.zip(*high, u64::saturating_sub);
-        *self = self.zip(news, u64::saturating_add);
+        *self = self.plus(news);
         *high = high.zip(seen, u64::max);
     }
 }

@@ -101,6 +101,7 @@ impl Collector for Exposition {
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::metrics::encode(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;
+        super::group::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
         self.view.info.reloads.encode(&mut out)?;
         self.encode_process(&mut out)

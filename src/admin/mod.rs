@@ -17,6 +17,7 @@ pub(crate) mod board;
 mod connectors;
 mod console;
 mod derive;
+mod group;
 mod lag;
 mod ledger;
 mod metrics;

@@ -6,10 +6,12 @@
 //! in UTC, positions are the next offset, and sizes are bytes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::Serialize;
 
 use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
+use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
 use super::offsets::OffsetsReport;
@@ -17,6 +19,7 @@ use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advisor, TO_DO, split_detail};
+use crate::status::group::GroupStatus;
 use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
@@ -30,6 +33,8 @@ pub struct StatusReport {
     daemon: DaemonReport,
     shards: Vec<ShardReport>,
     sources: Vec<SourceReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<Arc<GroupStatus>>,
 }
 
 /// Body of `/readyz`.
@@ -111,6 +116,8 @@ pub(super) struct SourceReport {
     #[serde(flatten)]
     condition: ConditionReport,
     subject: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    units: Option<Share>,
     totals: TotalsReport,
     feeds_by_status: BTreeMap<&'static str, usize>,
     findings: Vec<FindingReport>,
@@ -215,6 +222,7 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
         },
         shards: view.shards.iter().map(|shard| shard_report(shard, now)).collect(),
         sources: view.sources.iter().map(source_report).collect(),
+        group: view.group.clone(),
     }
 }
 
@@ -288,6 +296,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
         guarantee: source.info.guarantee,
         condition: source.into(),
         subject: source.subject.clone(),
+        units: source.share.clone(),
         totals: totals_report(source),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
         feeds_by_status,
@@ -311,18 +320,19 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
     let slot = source.routed.as_ref().and_then(|it| it.snapshot.status.slot.as_ref());
     let mut lag = LagReport::from(source.lag);
     lag.lag_bytes = lag.lag_bytes.or(slot.map(|it| it.lag_bytes));
+    let totals = source.reported_totals();
     TotalsReport {
         lag_messages: source.lag_messages(),
         lag,
         lag_as_of: source.lag_as_of.map(rfc3339),
-        messages: source.totals.messages,
-        bytes: source.totals.bytes,
+        messages: totals.messages,
+        bytes: totals.bytes,
         messages_per_second: tenths(per_second(|rates| rates.messages_per_second)),
         bytes_per_second: tenths(per_second(|rates| rates.bytes_per_second)),
-        errors: source.totals.errors,
-        gaps: source.totals.gaps,
-        gap_messages: is_mirror.then_some(source.totals.gap_messages),
-        resets: source.totals.resets,
+        errors: totals.errors,
+        gaps: totals.gaps,
+        gap_messages: is_mirror.then_some(totals.gap_messages),
+        resets: totals.resets,
     }
 }
 

@@ -45,6 +45,11 @@ impl Announcer {
     /// A reload starts new feeds `now`. Forgets the feeds that `shards` no longer show.
     pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardStatus]) {
         (self.started_at, self.advisor) = (now, advisor);
+        self.forget_absent(shards);
+    }
+
+    /// Forgets the feeds that `shards` no longer show, and ends their outages.
+    pub(super) fn forget_absent(&mut self, shards: &[ShardStatus]) {
         let mirrors = shards.iter().flat_map(|it| &it.shard.feeds).map(|feed| feed.id);
         let routed = shards.iter().flat_map(|it| &it.routed).map(|feed| feed.id);
         let kept: HashSet<FeedId> = mirrors.chain(routed).collect();

@@ -46,6 +46,10 @@ impl Observer {
 
     pub fn publish(&mut self, shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
         findings.extend_from_slice(&self.refused);
+        // The units of a group come and go without a reload.
+        if self.board.overview().group.is_some() {
+            self.announcer.forget_absent(&shards);
+        }
         self.announcer.log_changes(&shards, &findings);
         self.board.update(shards, findings);
         if let Some(notifier) = &mut self.notifier {

@@ -132,7 +132,7 @@ fn perform(
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
     let draining = Rc::new(Cell::new(false));
-    let observer = Observer::new(plan, &args.config, board, draining.clone());
+    let observer = Observer::new(plan, &args.config, board.clone(), draining.clone());
     let observer = Rc::new(RefCell::new(observer));
     let options = ControlOptions {
         sizing,
@@ -146,7 +146,7 @@ fn perform(
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
-        publish_group: Box::new(drop),
+        publish_group: Box::new(move |group| board.set_group(group)),
         commands: Some(commands),
         snapshots: Some(snapshots),
         accept_gap,

@@ -196,6 +196,7 @@ fn configured(SourceInfo { key, kind, from, to, guarantee }: SourceInfo) -> Conf
         to,
         guarantee,
         topics: 0,
+        is_shared: false,
         advisor: Arc::default(),
     }
 }
@@ -259,10 +260,11 @@ impl From<&View> for Overview {
                 unstarted: Default::default(),
                 feed_lags: Default::default(),
                 totals,
+                share: None,
                 history,
             }
         });
         let info = Arc::new((&*view.info).into());
-        Overview { info, shards: view.shards.clone(), sources: sources.collect() }
+        Overview { info, shards: view.shards.clone(), sources: sources.collect(), group: None }
     }
 }

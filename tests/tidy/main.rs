@@ -298,7 +298,7 @@ fn the_documents_name_every_reason_and_every_metric() {
     }
     assert!(refusals > 30, "only {refusals} refusals found: the scan is broken");
     let metrics = words(&read(Path::new("docs/metrics.md")));
-    let names: Vec<String> = ["metrics", "routed_metrics", "snapshots"]
+    let names: Vec<String> = ["group", "metrics", "routed_metrics", "snapshots"]
         .iter()
         .map(|name| Source::read(Path::new(&format!("src/admin/{name}.rs"))))
         .flat_map(|source| {

@@ -41,6 +41,18 @@ export function clock(milliseconds) {
   return CLOCK.format(milliseconds);
 }
 
+/** Ascending numbers as "0-3, 7". Those beyond the first `most` ranges are only counted. */
+export function ranges(numbers, most) {
+  const runs = [];
+  let at = 0;
+  while (at < numbers.length && runs.length < most) {
+    const first = numbers[at++];
+    while (numbers[at] === numbers[at - 1] + 1) at += 1;
+    runs.push(first === numbers[at - 1] ? first : `${first}-${numbers[at - 1]}`);
+  }
+  return runs.join(", ") + (at < numbers.length ? ` and ${count(numbers.length - at)} more` : "");
+}
+
 export function topic(name) {
   return `${name.stream}/${name.topic}`;
 }

@@ -3,7 +3,7 @@
 import { Unauthorized, get, hasToken, setToken } from "./api.js";
 import { update } from "./dom.js";
 import { clock, duration } from "./format.js";
-import { History, markStaleLag } from "./model.js";
+import { History, markStaleLag, ownersOf } from "./model.js";
 import * as views from "./views.js";
 
 const POLL_MS = 2000;
@@ -88,6 +88,7 @@ function draw() {
   update(find("#sources .rows"), views.sources(status, history, source));
   update(find("#findings .list"), views.findings(status));
   update(find("#shards .rows"), views.shards(status));
+  drawGroup(status.group);
   find("#source").hidden = !source;
   if (!source) return;
   update(find("#summary"), views.summary(source));
@@ -97,6 +98,15 @@ function draw() {
   const snapshots = source.capture?.snapshots.tables;
   drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
   drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
+}
+
+function drawGroup(group) {
+  find("#group").hidden = find("#sources .shown").hidden = !group;
+  if (!group) return;
+  update(find("#sources .shown"), views.scope(group));
+  update(find("#group .facts"), views.group(group));
+  update(find("#group .members"), views.members(group));
+  drawRows("#owners", views.owners, ownersOf(group));
 }
 
 function drawRows(section, view, all) {

@@ -79,6 +79,16 @@ export function worstDestinations(rows) {
     [breaker !== "closed", state !== "ready", last_error !== ""]);
 }
 
+export function membersOf(group) {
+  return [...group.members].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+}
+
+/** A row per owner and topic. The units without an owner come first, and their owner is null. */
+export function ownersOf(group) {
+  const rows = (owner, owns) => owns.map((units) => ({ ...units, owner }));
+  return [...rows(null, group.unowned), ...membersOf(group).flatMap((it) => rows(it.name, it.owns))];
+}
+
 /** Everything that has a reason, worst first. Partitions with the same reason count as one. */
 export function findingsOf(sources) {
   return descending(sources.flatMap(findingsOfSource), (finding) => [severity(finding)]);
@@ -87,7 +97,7 @@ export function findingsOf(sources) {
 function findingsOfSource(source) {
   const found = new Map();
   const add = (part, subject, group) => {
-    if (part.reason === "" && part.status === "Running") return;
+    if (["", "standby"].includes(part.reason) && part.status === "Running") return;
     const key = `${part.status} ${part.reason} ${group}`;
     if (found.has(key)) found.get(key).others += 1;
     else found.set(key, { ...part, source: source.key, subject, others: 0 });

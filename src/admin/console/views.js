@@ -1,12 +1,16 @@
 // Turns the daemon's answers into elements.
 
 import { html, table } from "./dom.js";
-import { bytes, count, duration, rounded, topic } from "./format.js";
-import { findingsOf, lagOf, partitionLag, worstDestinations, worstPartitions } from "./model.js";
+import { bytes, count, duration, ranges, rounded, topic } from "./format.js";
+import { findingsOf, lagOf, membersOf, partitionLag, worstDestinations, worstPartitions } from "./model.js";
 import { plot, sparkline } from "./plot.js";
 
 const MAX_ROWS = 25;
 const MAX_FINDINGS = 25;
+const MAX_MEMBERS = 100;
+const MAX_RANGES = 12;
+/** For a text that another member has written to etcd. */
+const MAX_TEXT_LENGTH = 200;
 const TONES = { Running: "good", Degraded: "warn", Error: "bad" };
 const STAGES = { done: "good", blocked: "warn" };
 const BREAKERS = { closed: ["good", "Closed"], half_open: ["warn", "Half open"], open: ["bad", "Open"] };
@@ -58,13 +62,16 @@ export function daemon({ version, uptime_seconds, live, ready }) {
 
 export function sources(status, history, chosen) {
   const link = (it) => html("a", { href: `#/${it.key}`, "aria-current": it === chosen }, it.key);
+  const owned = ({ units }) => (units ? `${count(units.owned)} of ${count(units.total)}` : muted("local"));
+  const isElsewhere = ({ units }) => units?.owned === 0 && units.total > 0;
   return table([
     ["Source", "", link],
     ["Kind", "wide", (it) => it.kind],
     ["State", "", (it) => [state(it), snapshotProgress(it.capture) && muted(" snapshot")]],
+    ...(status.group ? [["Units owned", "number", owned]] : []),
     ["Messages/s", "number", (it) => rounded(it.totals.messages_per_second)],
     ["Trend", "wide", (it) => sparkline(history.series(it.key, "rate"))],
-    ["Lag", "number", (it) => lagText(lagOf(it))],
+    ["Lag", "number", (it) => (isElsewhere(it) ? muted("–") : lagText(lagOf(it)))],
     ["Lag age", "number", (it) => span(it.totals.lag_seconds)],
     ["Messages", "number", (it) => count(it.totals.messages)],
     ["Errors", "number", (it) => count(it.totals.errors)],
@@ -99,6 +106,7 @@ export function summary(source) {
     ["From", source.from],
     ["To", source.to],
     ["Delivery", source.guarantee.replaceAll("_", " ")],
+    ["Figures of", source.units && `this member's ${count(source.units.owned)} of ${count(source.units.total)} units`],
     ["Acked", bytes(totals.bytes)],
     ["Backlog (estimate)", estimate(totals.lag_bytes, bytes, "unknown")],
     ["Caught up in (estimate)", estimate(totals.catch_up_eta_seconds, duration, "not catching up")],
@@ -133,7 +141,7 @@ export function plots(source, history, width) {
  * The first rows whose text has every word of the filter, and a line that counts them. A number
  * must match in full, so that "3" finds one partition among thousands.
  */
-function bounded(columns, rows, filter, textOf) {
+function bounded(columns, rows, filter, textOf, order = "worst first") {
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = rows.filter((row) => {
     const text = textOf(row).join(" ").toLowerCase();
@@ -142,7 +150,7 @@ function bounded(columns, rows, filter, textOf) {
   const shown = matches.slice(0, MAX_ROWS);
   const matching = words.length > 0 ? `, ${count(matches.length)} matching` : "";
   return {
-    shown: `${shown.length} of ${count(rows.length)}${matching}, worst first`,
+    shown: `${shown.length} of ${count(rows.length)}${matching}, ${order}`,
     rows: shown.length > 0 ? table(columns, shown) : muted("None."),
   };
 }
@@ -194,6 +202,48 @@ export function destinations(rows, filter) {
     ["Errors", "number", (it) => count(it.errors)],
     ["Last error", "prose", (it) => it.last_error],
   ], worstDestinations(rows), filter, (it) => [topic(it), it.breaker, it.state]);
+}
+
+export function scope({ member }) {
+  return ["The figures count only the units that member ", name(member), " owns."];
+}
+
+export function group({ name: title, has_lease, problem }) {
+  const lease = has_lease ? badge("good", "Lease held")
+    : [badge("bad", "No lease"), " This member runs no shared source, and these lists may be out of date."];
+  return [html("h2", {}, muted("Group "), name(title)), html("p", {}, lease),
+    problem && html("p", {}, muted("etcd: "), name(problem))];
+}
+
+function brief(text) {
+  return name(text.length > MAX_TEXT_LENGTH ? `${text.slice(0, MAX_TEXT_LENGTH)}…` : text);
+}
+
+/** An admin address is never a link, because another member has written it. */
+export function members(group) {
+  const standing = ({ is_leaving, disagrees }) => {
+    if (is_leaving) return badge("idle", "Leaving");
+    return disagrees.length > 0 ? [badge("warn", "Disagrees"), " on ", brief(disagrees.join(", "))]
+      : badge(group.has_lease ? "good" : "idle", "Joined");
+  };
+  const rest = group.members.length - MAX_MEMBERS;
+  return [table([
+    ["Member", "", (it) => [brief(it.name), it.is_self && muted(" this member")]],
+    ["State", "", standing],
+    ["Units", "number", (it) => count(it.units)],
+    ["Version", "", (it) => brief(it.version)],
+    ["Admin", "", (it) => (it.admin === null ? muted("–") : brief(it.admin))],
+    ["Home", "prose", (it) => brief(it.home)],
+  ], membersOf(group).slice(0, MAX_MEMBERS)), rest > 0 && muted(`${count(rest)} more are in /status.`)];
+}
+
+export function owners(rows, filter) {
+  return bounded([
+    ["Owner", "", (it) => (it.owner === null ? badge("warn", "None") : brief(it.owner))],
+    ["Source", "", (it) => it.source],
+    ["Upstream topic", "name", (it) => (it.topic === null ? muted("–") : brief(it.topic))],
+    ["Partitions", "name", (it) => ranges(it.partitions, MAX_RANGES) || muted("–")],
+  ], rows, filter, (it) => [it.owner ?? "none", it.source, it.topic, it.partitions.join(" ")], "by owner");
 }
 
 export function shards(status) {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Error;
+use super::group::Units;
 use super::lag::{Lag, Unit};
 use super::model::{Report, Source, Text};
 use super::snapshots::Snapshots;
@@ -29,7 +30,7 @@ const WAL_SLACK: Duration = Duration::from_secs(3);
 /// An end that was seen earlier in the wait may lack it.
 const WAL_WRITE_DELAY: Duration = Duration::from_millis(600);
 
-/// The state of one wait.
+/// The state of one wait for one daemon.
 #[derive(Default)]
 pub(super) struct CatchUp {
     /// The start of the daemon to which `sources` belongs.
@@ -49,29 +50,26 @@ pub(super) struct Progress {
 struct Tracker {
     samples: VecDeque<(Duration, u64)>,
     largest: u64,
-    /// Since when the source has run, and with how many feeds.
-    steady: Option<(Duration, usize)>,
+    /// Since when the source has run, and with how many feeds and units.
+    steady: Option<(Duration, (usize, Option<Units>))>,
     /// An end of the WAL that is newer than the start of the wait, and when it was seen.
     wal_mark: Option<(Duration, Lsn)>,
 }
 
 impl CatchUp {
     /// Takes a report that was requested `elapsed` after the wait began. Fails if that is futile.
-    pub fn handle_report(
+    pub fn handle_source(
         &mut self,
         elapsed: Duration,
         report: &Report,
-        sources: &[Source],
-    ) -> Result<Vec<Progress>, Error> {
+        source: &Source,
+    ) -> Result<Progress, Error> {
         if self.started_at != report.daemon.started_at {
             *self = CatchUp { started_at: report.daemon.started_at.clone(), ..CatchUp::default() };
         }
-        let progress = |source: &Source| {
-            let unit = check(report, source)?;
-            let tracker = self.sources.entry(source.key.clone()).or_default();
-            Ok(tracker.handle_report(elapsed, report, source, unit))
-        };
-        sources.iter().map(progress).collect()
+        let unit = check(report, source)?;
+        let tracker = self.sources.entry(source.key.clone()).or_default();
+        Ok(tracker.handle_report(elapsed, report, source, unit))
     }
 }
 
@@ -112,7 +110,7 @@ impl Tracker {
         let lag = Lag::of(report, source);
         let is_stuck = report.stuck_shards().next().is_some();
         let runs = source.condition.is(Status::Running) && !is_stuck;
-        let feeds = source.feeds.len();
+        let feeds = (source.feeds.len(), source.units);
         let since = self.steady.filter(|it| it.1 == feeds).map_or(now, |it| it.0);
         self.steady = runs.then_some((since, feeds));
         let delay = if unit == Unit::WalBytes { WAL_WRITE_DELAY } else { Duration::ZERO };
@@ -186,8 +184,7 @@ mod tests {
     use super::*;
 
     fn feed(wait: &mut CatchUp, second: u64, report: &Report) -> Result<Progress, Error> {
-        let all = wait.handle_report(Duration::from_secs(second), report, &report.sources);
-        all.map(|mut all| all.remove(0))
+        wait.handle_source(Duration::from_secs(second), report, &report.sources[0])
     }
 
     /// The first of 60 seconds in which the source counts as caught up.
@@ -260,7 +257,7 @@ mod tests {
             let (mut wait, status) = (CatchUp::default(), report([capture(16, 16, Some(5))]));
             feed(&mut wait, 0, &status).unwrap();
             let elapsed = Duration::from_millis(5000 + asked_at_millis);
-            wait.handle_report(elapsed, &status, &status.sources).unwrap()[0].is_caught_up
+            wait.handle_source(elapsed, &status, &status.sources[0]).unwrap().is_caught_up
         };
         assert_eq!([500, 700].map(is_caught_up), [false, true]);
     }

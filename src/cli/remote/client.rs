@@ -44,7 +44,15 @@ struct Done {
 
 impl Client {
     pub fn new(args: &TargetArgs) -> Result<Client, Error> {
-        let target = args.resolve()?;
+        args.resolve().map(Client::to)
+    }
+
+    /// A client of another member of the daemon's group.
+    pub fn member(&self, address: &str) -> Result<Client, Error> {
+        self.target.member(address).map(Client::to)
+    }
+
+    fn to(target: Target) -> Client {
         let agent = match &target.address {
             Address::Url(url) => {
                 let is_tls = !url.starts_with("http:");
@@ -52,7 +60,7 @@ impl Client {
             }
             Address::Unix(path) => unix::agent(http_client::config(REQUEST_TIMEOUT, false), path),
         };
-        Ok(Client { agent, target, reads_need_token: Cell::new(false) })
+        Client { agent, target, reads_need_token: Cell::new(false) }
     }
 
     pub fn address(&self) -> &Address {

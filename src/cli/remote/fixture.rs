@@ -69,3 +69,25 @@ pub fn snapshotting(stage: &str) -> Value {
     source["capture"]["snapshots"] = all;
     source
 }
+
+/// The report of the member at `place`, whose group shares the partitions of one mirror.
+pub fn member_report(mut source: Value, place: usize, owners: &[&[u32]], free: &[u32]) -> Report {
+    let units = |partitions: &[u32]| {
+        let units = json!({"source": "orders", "topic": "shop/events", "partitions": partitions});
+        Vec::from_iter((!partitions.is_empty()).then_some(units))
+    };
+    let member = |at: usize| {
+        json!({
+            "id": at.to_string(), "name": format!("m{at}"), "home": format!("host{at}:/state"),
+            "admin": format!("10.0.0.{at}:8099"), "version": "9.0.0", "is_self": at == place,
+            "units": owners[at].len(), "owns": units(owners[at]),
+        })
+    };
+    let total = owners.concat().len() + free.len();
+    source["units"] = json!({"total": total, "owned": owners[place].len(), "unowned": free.len()});
+    let group = json!({
+        "name": "dr", "member": format!("m{place}"), "has_lease": true, "unowned": units(free),
+        "members": Vec::from_iter((0..owners.len()).map(member)),
+    });
+    Report { group: serde_json::from_value(group).expect("a group"), ..report([source]) }
+}

@@ -11,9 +11,11 @@ mod client;
 mod commands;
 #[cfg(test)]
 mod fixture;
+mod group;
 mod handle;
 mod lag;
 mod model;
+mod owners;
 mod reload;
 mod snapshots;
 mod status;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use super::Error;
+use super::group::{Group, Units};
 use super::snapshots::Snapshots;
 use crate::config::nearest;
 use crate::status::Status;
@@ -53,6 +54,7 @@ pub(super) struct Report {
     pub daemon: Daemon,
     pub shards: Vec<Shard>,
     pub sources: Vec<Source>,
+    pub group: Option<Group>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -98,6 +100,8 @@ pub(super) struct Source {
     #[serde(flatten)]
     pub condition: Condition,
     pub subject: Text,
+    /// Set if the members of a group share the source.
+    pub units: Option<Units>,
     pub totals: Totals,
     pub findings: Vec<Finding>,
     pub feeds: Vec<Feed>,

@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::client::Client;
+use super::group::Group;
 use super::model::{Report, Source};
 use super::tables::{self, Table};
 use super::target::TargetArgs;
@@ -32,6 +33,9 @@ pub(in crate::cli) struct StatusArgs {
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     #[arg(requires = "wait_caught_up")]
     timeout: Option<Duration>,
+    /// The admin interface of another member of the group, which the wait also asks; repeatable
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', requires = "wait_caught_up")]
+    member: Vec<String>,
     /// Print the daemon's status as JSON
     #[arg(long)]
     pub json: bool,
@@ -39,8 +43,10 @@ pub(in crate::cli) struct StatusArgs {
 
 pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
     let (client, key) = (Client::new(&args.target)?, args.source.as_deref());
+    let members = args.member.iter().map(|address| client.member(address));
+    let members = members.collect::<Result<Vec<_>, _>>()?;
     let (status, body) = match args.wait_caught_up {
-        true => wait::run(&client, key, args.timeout)?,
+        true => wait::run(&client, &members, key, args.timeout)?,
         false => client.status(None)?,
     };
     let sources = status.select(key)?;
@@ -79,6 +85,7 @@ pub(super) fn json(body: &[u8], key: Option<&str>) -> String {
 }
 
 fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {
+    let only = sources.first().filter(|_| details.is_some()).map(|source| &source.key);
     let more = details.as_ref().map_or(0, |it| it.rows.len().saturating_sub(MAX_DETAILS));
     details.iter_mut().for_each(|it| it.rows.truncate(MAX_DETAILS));
     let snapshots = match details {
@@ -86,10 +93,14 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
         None => snapshots::overview(sources),
     };
     let shown = [tables::sources(status, sources), tables::backlogs(sources), snapshots];
-    let shown = shown.into_iter().chain(details).filter(|table| !table.rows.is_empty());
-    let mut blocks: Vec<String> =
-        shown.map(|it| report::table(it.head, &it.rows).trim_end().to_owned()).collect();
+    let block = |it: Table| {
+        (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
+    };
+    let mut blocks = Vec::from_iter(status.group.as_ref().map(Group::heading));
+    blocks.extend(shown.into_iter().chain(details).filter_map(block));
     blocks.extend((more > 0).then(|| format!("{more} more rows; --json shows all")));
+    let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
+    blocks.extend(group.filter_map(block));
     let problems = sources.iter().flat_map(|source| tables::problems(status, source));
     for problem in tables::shard_problems(status).chain(problems) {
         let lines: Vec<String> =
@@ -104,7 +115,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
 mod tests {
     use serde_json::json;
 
-    use super::super::fixture::{capture, mirror, report, set};
+    use super::super::fixture::{capture, member_report, mirror, report, set};
     use super::*;
 
     #[test]
@@ -151,6 +162,36 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
             assert!(text.contains(words), "{words}: {text}");
         }
         assert!(text.lines().count() < 70, "{text}");
+    }
+
+    #[test]
+    fn a_member_shows_its_group_and_says_whose_figures_these_are() {
+        let owners: &[&[u32]] = &[&[0, 1, 2, 5], &[3], &[]];
+        let status = member_report(mirror(&[Some(7)], Some(1)), 1, owners, &[4]);
+        let expected = "\
+member m1 of group dr: the figures of a source count only the units that it owns
+
+SOURCE  KIND  STATE    RATE         LAG    MESSAGES  GAPS  OWNED
+orders  iggy  Running  1,235 msg/s  7 msg         0     0  1 of 6
+
+MEMBER  UNITS  VERSION  ADMIN          HOME          NOTE
+m0          4  9.0.0    10.0.0.0:8099  host0:/state
+m1          1  9.0.0    10.0.0.1:8099  host1:/state  this member
+m2          0  9.0.0    10.0.0.2:8099  host2:/state
+
+OWNER   SOURCE  PARTITIONS
+(none)  orders  shop/events: 4
+m0      orders  shop/events: 0-2, 5
+m1      orders  shop/events: 3";
+        assert_eq!(text(&status, &status.sources, None), expected);
+
+        let mut standby = mirror(&[], None);
+        set(&mut standby, "Running", "standby");
+        let status = member_report(standby, 2, owners, &[]);
+        let text = text(&status, &status.sources, None);
+        assert!(text.contains("orders  iggy  Running (standby)  -     - "), "{text}");
+        assert!(!text.contains("to do"), "{text}");
+        assert_eq!(exit(&status, &status.sources), Exit::Ok);
     }
 
     #[test]

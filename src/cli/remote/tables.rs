@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount};
 
+use super::group::Units;
 use super::lag::{Lag, Unit};
 use super::model::{Backlog, Condition, Destination, Feed, Finding, Report, Source};
 use crate::status::Status;
 use crate::status::advice::TO_DO;
+use crate::status::reason::STANDBY;
 
 /// Further findings of a source with the same reason are only counted.
 const FINDINGS_PER_REASON: usize = 3;
@@ -28,17 +30,28 @@ pub(super) struct Problem {
 
 pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
     let row = |source: &Source| {
-        vec![
+        let is_here = !source.units.is_some_and(Units::is_elsewhere);
+        let figure = |text: String| if is_here { text } else { "-".to_owned() };
+        let state = &source.condition;
+        let mut row = vec![
             source.key.to_string(),
             source.kind.to_string(),
-            source.condition.status.to_string(),
-            rate(source.totals.messages_per_second),
-            Lag::of(report, source).to_string(),
+            if is_standby(state) { state.to_string() } else { state.status.to_string() },
+            figure(rate(source.totals.messages_per_second)),
+            figure(Lag::of(report, source).to_string()),
             source.totals.messages.to_string(),
             source.totals.gaps.to_string(),
-        ]
+        ];
+        row.extend(report.group.as_ref().map(|_| match source.units {
+            Some(Units { owned, total, .. }) => format!("{owned} of {total}"),
+            None => "local".to_owned(),
+        }));
+        row
     };
-    let head = &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS"];
+    let head: &[&str] = match report.group {
+        Some(_) => &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS", "OWNED"],
+        None => &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS"],
+    };
     Table { head, rows: sources.iter().map(row).collect() }
 }
 
@@ -179,7 +192,7 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
     }
     parts.retain(|(_, it, _)| {
         let is_quiet = it.is(Status::Running) || it.status.is_empty();
-        !is_quiet || !it.reason.is_empty() || !it.detail.is_empty()
+        !is_standby(it) && (!is_quiet || !it.reason.is_empty() || !it.detail.is_empty())
     });
     parts.sort_by_key(|(_, it, _)| it.reason != own.reason);
     let problem = |(subject, it, count): (String, &Condition, usize)| {
@@ -191,6 +204,11 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
         Problem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
     };
     parts.into_iter().map(problem).collect()
+}
+
+/// Other members run the source, which is no problem.
+fn is_standby(condition: &Condition) -> bool {
+    *condition.reason == *STANDBY.code
 }
 
 impl Problem {

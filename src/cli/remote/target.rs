@@ -72,6 +72,15 @@ impl TargetArgs {
     }
 }
 
+impl Target {
+    /// Another daemon with the same token, at an address that the operator has given.
+    pub fn member(&self, address: &str) -> Result<Target, Error> {
+        let address = Address::parse(address);
+        let address = address.map_err(|why| Error::usage(format!("--member {why}")))?;
+        Ok(Target { address, token: self.token.clone() })
+    }
+}
+
 fn from_config(path: &Path) -> Result<(Address, Result<Secret, String>), Error> {
     let file = config::iggy_connectors::unmarked(path).unwrap_or(path).display();
     let Some(access) = config::read_admin_access(path).map_err(Error::Config)? else {

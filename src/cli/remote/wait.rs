@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::Error;
-use super::catch_up::{CatchUp, Progress};
+use super::catch_up::Progress;
 use super::client::Client;
 use super::model::Report;
+use super::owners::{Answer, Owners};
 use crate::cli::{Exit, report};
 
 /// The daemon renews its status this often.
@@ -19,19 +20,26 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
 const BAR_STEPS: u64 = 1000;
 
-/// Returns the status that shows the sources caught up, and its body.
+/// Returns the status that shows the sources caught up, and its body. `members` are further daemons
+/// of its group.
 pub(super) fn run(
     client: &Client,
+    members: &[Client],
     key: Option<&str>,
     timeout: Option<Duration>,
 ) -> Result<(Report, Vec<u8>), Error> {
-    let (began, mut wait, mut display) = (Instant::now(), CatchUp::default(), Display::new());
+    let (began, mut wait, mut display) = (Instant::now(), Owners::default(), Display::new());
     loop {
         let elapsed = began.elapsed();
-        let left = timeout.map(|it| it.saturating_sub(elapsed).max(MIN_REQUEST_TIME));
-        let (exit, progress) = match client.status(left) {
+        let left = || timeout.map(|it| it.saturating_sub(began.elapsed()).max(MIN_REQUEST_TIME));
+        let (exit, progress) = match client.status(left()) {
             Ok((status, body)) => {
-                let progress = wait.handle_report(elapsed, &status, status.select(key)?)?;
+                let others = members.iter().map(|member| ask(member, left()));
+                let others = others.collect::<Result<Vec<_>, _>>()?;
+                let others: Vec<Answer<'_>> =
+                    others.iter().map(|it| it.as_ref().map_err(String::as_str)).collect();
+                let sources = status.select(key)?;
+                let progress = wait.handle_reports(elapsed, &status, &others, sources)?;
                 if progress.iter().all(|it| it.is_caught_up) {
                     return Ok((status, body));
                 }
@@ -50,6 +58,15 @@ pub(super) fn run(
         }
         display.show(elapsed, &progress);
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// A member that does not answer may own nothing, so only other errors end the wait.
+fn ask(member: &Client, timeout: Option<Duration>) -> Result<Result<Report, String>, Error> {
+    match member.status(timeout) {
+        Ok((report, _)) => Ok(Ok(report)),
+        Err(Error::Unreachable(why)) => Ok(Err(why)),
+        Err(error) => Err(error),
     }
 }
 

@@ -3,6 +3,7 @@
 //! One test makes all checks, because starting a browser is what takes the time.
 
 mod browser;
+mod group;
 mod picture;
 
 use std::io::{self, BufRead, BufReader, Write};

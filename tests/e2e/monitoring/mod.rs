@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use self::promql::{Scanner, Selector};
 use crate::support::stage::{Stage, limit};
-use crate::support::{Daemon, Port, Postgres, Writer, eventually, unique_topic};
+use crate::support::{Config, Daemon, Home, Port, Postgres, Writer, eventually, unique_topic};
 
 const RULES: &str = "prometheus/alerts.yml";
 const RULE_TESTS: &str = "prometheus/alerts_test.yml";
@@ -202,6 +202,15 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     (stage, daemon)
 }
 
+/// Starts a member that reaches no server. It exports the metrics of its group all the same.
+fn start_member(home: &Home, closed: &Port) -> Daemon {
+    let (closed, topic) = (closed.address(), unique_topic("shared"));
+    let mirror = Config::between(closed, closed).topic_to(&topic, &unique_topic("copy"));
+    let group = format!("[coordination]\netcd = [\"http://{closed}\"]\ngroup = \"test\"\n");
+    std::fs::write(home.config_file(), group + &mirror.text(home)).expect("a file");
+    Daemon::start_written(home, &[])
+}
+
 #[test]
 fn the_alerts_pass_their_unit_tests_and_each_has_a_firing_and_a_quiet_case() {
     for (arguments, file) in [(["check", "rules"], RULES), (["test", "rules"], RULE_TESTS)] {
@@ -244,10 +253,13 @@ fn a_daemon_exports_every_name_in_the_alerts_and_the_dashboard() {
     let queries: Vec<_> = alerts().into_values().chain(dashboard_queries()).chain(series).collect();
     let webhooks = Port::hold();
     let (_stage, daemon) = start_every_kind(&webhooks);
+    let (home, closed) = (Home::new(), Port::hold());
+    let member = start_member(&home, &closed);
     let (mut exported, begun) = (Exported::new(), Instant::now());
     let scrape = eventually(limit() * 2, "every name", || {
         let (_, scrape) = daemon.get("/metrics").ok()?;
         exported.add(&scrape);
+        exported.add(&member.get("/metrics").ok()?.1);
         let missing = BTreeSet::from_iter(queries.iter().flat_map(|it| exported.missing(it)));
         assert!(missing.is_empty() || begun.elapsed() < limit(), "{missing:?} not in\n{scrape}");
         missing.is_empty().then_some(scrape)
