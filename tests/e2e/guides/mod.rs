@@ -1,5 +1,6 @@
 //! Runs the guides' own fenced blocks, in order, and checks what they achieve.
 
+mod coordination;
 mod moves;
 mod outbox;
 mod page;

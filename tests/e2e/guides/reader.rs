@@ -9,6 +9,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -68,6 +69,11 @@ impl Reader {
         let (database, config) = ("postgres".to_owned(), home.config_file());
         let _ports = [webhooks, closed];
         Reader { daemon: None, brokers, postgres, database, home, places, config, _ports }
+    }
+
+    /// Lets one more address of a guide stand for a server of the test.
+    pub fn replace_address(&mut self, shown: &'static str, own: SocketAddr) {
+        self.places.addresses.insert(shown, own.to_string());
     }
 
     /// Follows the next `count` blocks, which must be in this section. Returns the last output.

@@ -1,6 +1,7 @@
 //! The daemon as a service: its messages to systemd, and the files in `packaging/`.
 
 mod files;
+mod kubernetes;
 mod manual;
 mod notify;
 mod syscalls;
