@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::report::{self, Class, Finding, exit_of};
+use super::saved_state::{Location, SavedState};
 use super::statedir::{self, StateDirError};
 use super::{Exit, check_listeners, check_online, check_snapshot, route, route_mapping};
 use crate::batch::FeedId;
@@ -54,7 +55,16 @@ pub fn run(args: &CheckArgs) -> Exit {
         files => files,
     };
     let holder = statedir::holder(dir);
+    let mut saved = SavedState::default();
+    let files = files.map(|files| {
+        if args.offline && plan.coordination.is_some() {
+            return files;
+        }
+        saved = SavedState::with_local(&plan, files);
+        std::mem::take(&mut saved.files)
+    });
     findings.extend(offline(&plan, &files, holder));
+    findings.extend(unavailable_findings(&saved));
     let sizing = Sizing::plan(&plan, files.as_deref().unwrap_or_default());
     if let Err(error) = &sizing {
         // The error already includes advice.
@@ -64,8 +74,8 @@ pub fn run(args: &CheckArgs) -> Exit {
     findings.extend(plan.routed.iter().flat_map(|it| super::plugin::findings(it, args.offline)));
     findings.extend(super::check_group::findings(&plan, args.offline));
     if !args.offline {
-        let files = files.unwrap_or_default();
-        findings.extend(check_online::check(&plan, &files, holder.is_some()));
+        let (files, known) = (files.unwrap_or_default(), with_known_state(&plan, &saved));
+        findings.extend(check_online::check(&known, &files, holder.is_some() || saved.has_members));
     }
     let advisor = Advisor::new(&plan);
     for finding in &mut findings {
@@ -204,6 +214,23 @@ fn connection_warnings(source: &RoutedPlan) -> impl Iterator<Item = Finding> {
     source.postgres().into_iter().flat_map(|postgres| &postgres.warnings).map(|warning| Finding {
         class: Class::Warning,
         ..Finding::note(format!("sources.{}.connection", source.delivery.key), warning.clone())
+    })
+}
+
+/// Leaves out the sources of which only a cache could be compared with the clusters.
+fn with_known_state(plan: &Config, saved: &SavedState) -> Config {
+    let mut known = plan.clone();
+    known.mirrors.retain(|it| saved.require(&it.key).is_ok());
+    known.routed.retain(|it| saved.require(&it.delivery.key).is_ok());
+    known
+}
+
+fn unavailable_findings(saved: &SavedState) -> impl Iterator<Item = Finding> {
+    saved.elsewhere.iter().filter_map(|(source, location)| {
+        let Location::Unavailable((exit, why)) = location else { return None };
+        let class = if *exit == Exit::Peer { Class::Peer } else { Class::State };
+        let seen = format!("not checked, because {why}");
+        Some(Finding { class, ..Finding::note(format!("sources.{source}"), seen) })
     })
 }
 

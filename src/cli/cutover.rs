@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
 
 mod destination;
+mod group;
 mod mirror;
 mod offsets;
 mod stops;
@@ -27,6 +28,7 @@ use self::offsets::Offsets;
 use self::summary::{Missing, Obstacle, Summary, few};
 use self::survey::Survey;
 use super::clusters::ReadError;
+use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
 use super::{Exit, report, topics};
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
@@ -39,9 +41,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause between two surveys, and between two progress lines.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// An exit code, and what went wrong.
-type Failure = (Exit, String);
 
 /// Arguments of `tidegate cutover`.
 #[derive(Debug, Args)]
@@ -83,7 +82,7 @@ pub(super) fn run(args: &CutoverArgs) -> Exit {
         Err(errors) => return report::fail_config(args.json, &errors),
     };
     let source = verify::exact_mirror(&config, &args.source).map_err(|why| (Exit::Usage, why));
-    let (source, mirror) = match source.and_then(|it| Ok((it, Mirror::open(&config, args)?))) {
+    let (source, mirror) = match source.and_then(|it| Ok((it, mirror::open(&config, args)?))) {
         Ok(both) => both,
         Err((exit, why)) => return report::fail(args.json, exit, &why),
     };
@@ -106,7 +105,7 @@ struct Cutover<'a> {
     args: &'a CutoverArgs,
     config: &'a Config,
     source: &'a MirrorPlan,
-    mirror: Mirror<'a>,
+    mirror: Box<dyn Mirror + 'a>,
     /// Every topic that the state files or a survey have shown.
     topics: BTreeSet<TopicPlan>,
     summary: Summary,
@@ -185,8 +184,7 @@ impl Cutover<'_> {
     }
 
     fn read_state(&mut self) -> Result<(StateFiles, Saved), Failure> {
-        let state = verify::read_state(self.config, &self.source.key);
-        let (files, mut saved) = state.map_err(|why| (Exit::State, why))?;
+        let (files, mut saved) = verify::read_state(self.config, &self.source.key)?;
         self.topics.extend(topics::saved(self.config, self.source, &files).topics);
         saved.retain(|topic, _| self.topics.contains(topic));
         Ok((files, saved))
@@ -239,6 +237,7 @@ impl Cutover<'_> {
 
     /// Why the partitions that are behind will not all catch up, and what to do.
     fn blocker(&mut self, now: &Survey) -> Result<Option<String>, Failure> {
+        let is_paused = self.mirror.is_paused()?;
         if !self.mirror.has_daemon() {
             return Ok(Some("no daemon runs, so start it".to_owned()));
         }
@@ -254,10 +253,7 @@ impl Cutover<'_> {
             Some((((topic, _), _), stop)) => {
                 Some(format!("{topic} has stopped with {}; see `tidegate status`", stop.reason))
             }
-            None => self
-                .mirror
-                .is_paused()?
-                .then(|| "the source is paused; run `tidegate resume`".into()),
+            None => is_paused.then(|| "the source is paused; run `tidegate resume`".into()),
         })
     }
 

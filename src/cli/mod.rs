@@ -31,6 +31,8 @@ pub mod report;
 pub mod route;
 mod route_mapping;
 pub mod run;
+mod saved_state;
+mod shared_source;
 pub mod state;
 pub mod statedir;
 mod topics;
@@ -45,6 +47,7 @@ pub use exit::Exit;
 #[doc(hidden)]
 pub use remote::parse_admin_address;
 
+use self::state::LaterState;
 use crate::bench::SourceBench;
 pub use crate::compat::paths::cli::*;
 use crate::config::{self, Config, LogFormat};
@@ -141,7 +144,8 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// The released [`Arguments`], with the subcommands that were added since.
 fn command_line() -> clap::Command {
     let later = LaterCommand::augment_subcommands(clap::Command::new("tidegate"));
-    iggy_connectors::add_flag(Arguments::command().subcommands(later.get_subcommands().cloned()))
+    let released = Arguments::command().mut_subcommand("state", LaterState::augment_subcommands);
+    iggy_connectors::add_flag(released.subcommands(later.get_subcommands().cloned()))
         // One position for all lists them by name.
         .mut_subcommands(|it| it.display_order(0))
         .mut_subcommand("run", |it| it.mut_arg("accept_gap", run::accept_gap_argument))
@@ -179,6 +183,12 @@ fn dispatch_matches(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         Some(("run", matches)) => {
             let (args, accept_gap) = run::arguments(matches)?;
             serve(level, &args, &accept_gap)
+        }
+        Some(("state", state))
+            if state.subcommand_name().is_some_and(LaterState::has_subcommand) =>
+        {
+            let command = LaterState::from_arg_matches(state)?;
+            with_logs(level, command.json(), || command.run())
         }
         Some(("demo", demo)) if demo.subcommand().is_some() => {
             let DemoCommand::Routing(args) = DemoCommand::from_arg_matches(demo)?;
@@ -314,6 +324,7 @@ mod tests {
             "route explain --config f --source s --payload {}",
             "route explain --config f --source s --row {}",
             "route explain --config f --source s --table a.b --row {} --key id --key x --json",
+            "state export --config f --source orders --yes --json",
             "state show --config f",
             "state show --config f --json orders",
             "state reset --config f --source orders --yes --json",

@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::check_online::outlook::{self, Action, Outlook, TopicOutlook};
+use super::saved_state::SavedState;
 use super::statedir::{self, StateDirError};
 use super::{Exit, report};
 use crate::batch::TopicName;
@@ -91,7 +92,9 @@ fn ask(config: &Config, source: Option<&str>) -> Result<Vec<Outlook>, (Exit, Str
         Err(StateDirError::Missing(_)) => StateFiles::default(),
         files => files.map_err(|error| (Exit::State, error.to_string()))?,
     };
-    let running = statedir::holder(dir).is_some();
+    let saved = SavedState::with_local(config, files);
+    chosen.iter().try_for_each(|it| saved.require(&it.key))?;
+    let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
     let built = Runtimes::new(IoDriver::Epoll).build();
     let (mut runtime, _) = built.map_err(|it| (Exit::Findings, format!("cannot start: {it}")))?;
     chosen

@@ -1,15 +1,18 @@
-//! `tidegate state show | reset | rebuild`: inspects and changes saved positions.
+//! `tidegate state show | reset | rebuild | export`: inspects and changes saved positions.
 //!
 //! `show` takes no lock and can run beside a daemon. `reset` takes the lock, asks for confirmation,
 //! and renames files instead of deleting them; for one topic or partition it rewrites them
 //! ([`forget`]). Neither reads passwords or tokens. [`rebuild`] takes the lock, queries the
-//! clusters, and asks for confirmation.
+//! clusters, and asks for confirmation. For a source of a group, the state and the lock are in etcd
+//! ([`shared`]).
 #![allow(clippy::disallowed_methods)] // an operator's command, no shard runs
 
 mod control;
+mod export;
 mod forget;
 pub mod rebuild;
 mod routed;
+mod shared;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -23,6 +26,8 @@ use self::forget::{Removed, Selection};
 use super::Exit;
 use super::confirm::{Declined, confirm};
 use super::report::{self, table, utc};
+use super::saved_state::{Failure, Location, SavedState};
+use super::shared_source::SharedSource;
 use super::statedir::{self, StateDir};
 use crate::batch::TopicName;
 use crate::config::{self, Config};
@@ -94,6 +99,26 @@ impl StateCommand {
     }
 }
 
+// Further subcommands of `tidegate state`, since the released `StateCommand` cannot grow. A doc
+// comment here would replace the description of `state`.
+#[derive(Debug, Subcommand)]
+pub(super) enum LaterState {
+    /// Move the state of a group's sources from etcd into state_dir, to run without coordination
+    Export(export::ExportArgs),
+}
+
+impl LaterState {
+    pub fn json(&self) -> bool {
+        let LaterState::Export(args) = self;
+        args.json
+    }
+
+    pub fn run(&self) -> Exit {
+        let LaterState::Export(args) = self;
+        exit_of(args.json, export::run(args))
+    }
+}
+
 /// Runs the command and reports.
 pub fn run(command: &StateCommand) -> Exit {
     let result = match command {
@@ -101,10 +126,14 @@ pub fn run(command: &StateCommand) -> Exit {
         StateCommand::Reset(args) => reset(args),
         StateCommand::Rebuild(args) => rebuild::run(args),
     };
+    exit_of(command.json(), result)
+}
+
+fn exit_of(json: bool, result: Result<Exit, Stop>) -> Exit {
     match result {
         Ok(exit) => exit,
-        Err(Stop::Config(errors)) => report::fail_config(command.json(), &errors),
-        Err(Stop::Other(exit, message)) => report::fail(command.json(), exit, &message),
+        Err(Stop::Config(errors)) => report::fail_config(json, &errors),
+        Err(Stop::Other(exit, message)) => report::fail(json, exit, &message),
     }
 }
 
@@ -120,6 +149,12 @@ impl From<Declined> for Stop {
     }
 }
 
+impl From<Failure> for Stop {
+    fn from((exit, message): Failure) -> Stop {
+        Stop::Other(exit, message)
+    }
+}
+
 impl From<statedir::StateDirError> for Stop {
     fn from(error: statedir::StateDirError) -> Stop {
         Stop::Other(Exit::State, error.to_string())
@@ -128,6 +163,15 @@ impl From<statedir::StateDirError> for Stop {
 
 fn load(path: &Path) -> Result<Config, Stop> {
     Config::load_without_credentials(path).map_err(Stop::Config)
+}
+
+/// Asks for confirmation, unless `--yes` has given it.
+fn ask(is_confirmed: bool, question: &str, lines: &[String]) -> Result<(), Declined> {
+    if is_confirmed {
+        return Ok(());
+    }
+    let (stdin, lines) = (io::stdin(), lines.iter().map(String::as_str).collect::<Vec<_>>());
+    confirm(question, &lines, stdin.is_terminal(), &mut stdin.lock())
 }
 
 /// What `state show --json` prints.
@@ -140,6 +184,12 @@ struct Shown {
 struct ShownSource {
     #[serde(flatten)]
     entries: SourceReport,
+    /// Absent for a source that has nothing to do with a group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    location: Option<&'static str>,
+    /// Why only the cache is shown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
     checkpoints: Vec<routed::CheckpointReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<routed::SnapshotReport>,
@@ -149,22 +199,30 @@ struct ShownSource {
 
 fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
-    let mut files = statedir::read(&plan.daemon.state_dir)?;
+    let mut saved = SavedState::read(&plan)?;
     if let Some(source) = &args.source {
-        check_source(&plan, &files, source)?;
-        files = files.of(source);
+        check_source(&plan, &saved, source)?;
+        saved.files = saved.files.of(source);
+        saved.elsewhere.retain(|key, _| **key == **source);
     }
-    let mut sources = merge(&files).sources;
-    for source in files.controlled() {
+    let files = &saved.files;
+    let mut sources = merge(files).sources;
+    for source in files.controlled().chain(saved.elsewhere.keys().map(|key| &**key)) {
         if let Err(place) = sources.binary_search_by(|it| it.source.as_str().cmp(source)) {
             let (files, feeds, captures) = Default::default();
             sources.insert(place, SourceReport { source: source.into(), files, feeds, captures });
         }
     }
     let sources = sources.into_iter().map(|entries| ShownSource {
-        control: ControlReport::new(&control::current(&files, &entries.source)),
-        checkpoints: routed::checkpoints(&files, &entries.source),
-        snapshots: routed::snapshots(&files, &entries.source),
+        location: match saved.elsewhere.get(&*entries.source) {
+            Some(Location::Etcd) => Some("etcd"),
+            Some(Location::Unavailable(_)) => Some("cache"),
+            Some(Location::StateDir) | None => plan.coordination.as_ref().map(|_| "state_dir"),
+        },
+        error: saved.require(&entries.source).err().map(|(_, why)| why),
+        control: ControlReport::new(&control::current(files, &entries.source)),
+        checkpoints: routed::checkpoints(files, &entries.source),
+        snapshots: routed::snapshots(files, &entries.source),
         entries,
     });
     let merged = Shown { sources: sources.collect() };
@@ -175,17 +233,19 @@ fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     } else if merged.sources.is_empty() {
         report::out(&format!("no saved positions in {}", plan.daemon.state_dir.display()));
     } else {
-        let texts: Vec<String> = merged.sources.iter().map(|it| source_text(it, &files)).collect();
+        let texts: Vec<String> = merged.sources.iter().map(|it| source_text(it, files)).collect();
         report::out(texts.join("\n").trim_end());
     }
     let broken = files.iter().any(|file| file.state.is_err());
-    Ok(if broken { Exit::State } else { Exit::Ok })
+    let unavailable = saved.elsewhere.keys().find_map(|source| saved.require(source).err());
+    Ok(if broken { Exit::State } else { unavailable.map_or(Exit::Ok, |(exit, _)| exit) })
 }
 
-/// Checks that the source exists in the configuration or has state files.
-fn check_source(plan: &Config, files: &StateFiles, source: &str) -> Result<(), Stop> {
+/// Checks that the source exists in the configuration or has state.
+fn check_source(plan: &Config, saved: &SavedState, source: &str) -> Result<(), Stop> {
     let mut known: Vec<&str> = plan.sources().map(|(key, _)| &**key).collect();
-    known.extend(files.iter().map(|file| &*file.source).chain(files.controlled()));
+    known.extend(saved.files.iter().map(|file| &*file.source).chain(saved.files.controlled()));
+    known.extend(saved.elsewhere.keys().map(|key| &**key));
     known.sort_unstable();
     known.dedup();
     if known.contains(&source) {
@@ -196,8 +256,14 @@ fn check_source(plan: &Config, files: &StateFiles, source: &str) -> Result<(), S
 }
 
 fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
-    let ShownSource { entries: source, checkpoints, snapshots, control } = shown;
+    let ShownSource { entries: source, location, error, checkpoints, snapshots, control } = shown;
     let mut text = format!("{}\n", source.source);
+    text.extend(match error {
+        Some(why) => {
+            Some(format!("  {why}\n  only the local cache is shown; it may be outdated\n"))
+        }
+        None => location.map(|location| format!("  the state is in {location}\n")),
+    });
     for file in &source.files {
         let line = match (&file.error, file.generation, file.saved_at_us) {
             (Some(error), ..) => format!("  {error}\n"),
@@ -305,21 +371,23 @@ fn feed_details(feed: &FeedReport) -> String {
 
 fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
+    if let Some(source) = SharedSource::open(&plan, &args.source)? {
+        return shared::reset(args, &plan, source);
+    }
     let dir = StateDir::open(&plan.daemon.state_dir)?;
-    let files = dir.read()?;
-    check_source(&plan, &files, &args.source)?;
-    let files = files.of(&args.source);
+    let saved = SavedState { files: dir.read()?, ..SavedState::default() };
+    check_source(&plan, &saved, &args.source)?;
+    let files = saved.files.of(&args.source);
     if let Some(topic) = &args.topic {
         let selection = Selection { topic, partition: args.partition };
         return reset_some(args, &plan, &dir, &files, selection);
     }
     let has_control = files.controlled().next().is_some();
-    if (!files.is_empty() || has_control) && !args.yes {
-        let stdin = io::stdin();
-        let names: Vec<&str> = files.iter().map(|file| &*file.file).collect();
+    if !files.is_empty() || has_control {
+        let names: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
         let (source, count) = (&args.source, files.len());
         let question = format!("Forget the positions of {source:?}, {count} file(s)?");
-        confirm(&question, &names, stdin.is_terminal(), &mut stdin.lock())?;
+        ask(args.yes, &question, &names)?;
     }
     end_import(args, &plan)?;
     let moved = set_aside(&files).map_err(|(path, error)| {
@@ -384,22 +452,21 @@ fn reset_some(
         return Err(Stop::Other(Exit::Usage, nothing_matches(args, files, selection)));
     }
     let lines: Vec<String> = rewrite.removed.iter().map(removed_text).collect();
-    if !args.yes {
-        let stdin = io::stdin();
-        let names: Vec<&str> = lines.iter().map(String::as_str).collect();
-        let (what, source) = (selection.text(), &args.source);
-        let question = format!("Forget the positions of {what} of {source:?}?");
-        confirm(&question, &names, stdin.is_terminal(), &mut stdin.lock())?;
-    }
+    let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
+    ask(args.yes, &question, &lines)?;
     end_import(args, plan)?;
     forget::write(dir.path(), files, &rewrite.states).map_err(state_stop)?;
     control::write(dir.path(), files, &args.source, &kept).map_err(state_stop)?;
+    tell_removed(args, selection, &rewrite.removed);
+    Ok(Exit::Ok)
+}
+
+fn tell_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed]) {
     if args.json {
-        let removed: Vec<_> = rewrite.removed.iter().map(removed_json).collect();
-        report::out(&json!({"source": args.source, "removed": removed}).to_string());
-        return Ok(Exit::Ok);
+        let removed: Vec<_> = removed.iter().map(removed_json).collect();
+        return report::out(&json!({"source": args.source, "removed": removed}).to_string());
     }
-    for line in &lines {
+    for line in removed.iter().map(removed_text) {
         report::out(&format!("removed {line}"));
     }
     report::out(&format!(
@@ -407,7 +474,6 @@ fn reset_some(
         args.source,
         selection.text()
     ));
-    Ok(Exit::Ok)
 }
 
 fn nothing_matches(args: &ResetArgs, files: &[FoundFile], selection: Selection<'_>) -> String {

@@ -106,7 +106,7 @@ pub fn probe_writable(dir: &Path) -> Result<(), StateDirError> {
     std::fs::remove_file(&path).map_err(failed)
 }
 
-fn check_directory(path: &Path) -> Result<(), StateDirError> {
+pub(super) fn check_directory(path: &Path) -> Result<(), StateDirError> {
     match std::fs::metadata(path) {
         Ok(meta) if meta.is_dir() => Ok(()),
         Ok(_) => Err(StateDirError::NotADirectory(path.to_owned())),

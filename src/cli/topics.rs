@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::check_online::answer_of;
-use super::statedir;
+use super::saved_state::SavedState;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 pub(crate) use crate::control::discovery::Refusal;
 use crate::control::discovery::{Destinations, Discovery, LIST_REPLY_LIMIT};
@@ -41,7 +41,7 @@ pub(crate) async fn discover(
     let (refused, deleted, copies) = Default::default();
     let mut topics = Topics { plan: plan.clone(), refused, deleted, copies };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
-    let files = statedir::read(&config.daemon.state_dir).unwrap_or_default();
+    let files = SavedState::read(config).unwrap_or_default().files;
     let Some((mut discovery, mut destinations)) = resume(config, plan, &files) else {
         return Ok(topics);
     };

@@ -22,7 +22,8 @@ use self::outcome::{Outcome, Verified};
 use self::read::{Job, Reader};
 pub(super) use self::read::{Saved, Scope, Start};
 use super::clusters::{ReadError, with_clusters};
-use super::{Exit, report, statedir, topics};
+use super::saved_state::{Failure, SavedState};
+use super::{Exit, report, topics};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan, value};
 use crate::shard::driver::clock::wall;
@@ -155,11 +156,13 @@ fn progress_bar(is_hidden: bool) -> ProgressBar {
 }
 
 /// The state files of a source, all of them readable, and their newest entries.
-pub(super) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Saved), String> {
-    let files = statedir::read(&config.daemon.state_dir).map_err(|error| error.to_string())?;
+pub(super) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Saved), Failure> {
+    let state = SavedState::read(config).map_err(|error| (Exit::State, error.to_string()))?;
+    state.require(key)?;
+    let files = state.files;
     let own = files.of(key);
     if let Some(error) = own.iter().find_map(|file| file.state.as_ref().err()) {
-        return Err(error.to_string());
+        return Err((Exit::State, error.to_string()));
     }
     let mut saved = Saved::new();
     for entry in newest_feeds(own.usable()) {
@@ -174,7 +177,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
     let Reader { config, source, .. } = *reader;
     let (files, saved) = match read_state(config, &source.key) {
         Ok(state) => state,
-        Err(why) => return Some(Verified::refused(&source.key, Exit::State, why)),
+        Err((exit, why)) => return Some(Verified::refused(&source.key, exit, why)),
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();

@@ -24,6 +24,12 @@ pub(crate) fn write(dir: &Path, source: &str, state: &ControlState) -> Result<()
     })
 }
 
+/// Replaces any file, and syncs its directory.
+pub(crate) fn replace_durably(file: &Path, image: &[u8]) -> io::Result<()> {
+    replace(file, image)?;
+    File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
+}
+
 /// The new file is durable once its directory is synced.
 pub(super) fn replace(file: &Path, image: &[u8]) -> io::Result<()> {
     let mut temp = file.to_owned();

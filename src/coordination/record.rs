@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::{Key, Unit};
 use crate::batch::SourceKey;
 use crate::statefile::control::{self, ControlState, TopicPair, TopicStart};
+use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, SourceState, StateFile, StateFiles, format};
@@ -55,14 +56,18 @@ impl Record {
         })
     }
 
-    fn read(unit: &Unit, bytes: &[u8]) -> Result<Record, String> {
-        if let Some(seen) = bytes.first().filter(|it| **it != VERSION) {
-            return Err(format!("it has version {seen}, expected {VERSION}; run a newer release"));
+    /// Like [`Record::decode`], with the faults of a state file.
+    pub fn read(unit: &Unit, bytes: &[u8]) -> Result<Record, Fault> {
+        let (seen, known) = (u32::from(*bytes.first().ok_or(Fault::Empty)?), u32::from(VERSION));
+        if seen > known {
+            return Err(Fault::NewerVersion { seen, known });
+        } else if seen < known {
+            return Err(Fault::BadBody(format!("its version is {seen}, expected {known}")));
         }
         let (_, parts): (u8, [Option<&[u8]>; 2]) =
-            postcard::from_bytes(bytes).map_err(|error| error.to_string())?;
+            postcard::from_bytes(bytes).map_err(|error| Fault::BadBody(error.to_string()))?;
         let [control, file] = parts.map(|part| part.map(format::with_padding));
-        let fault = |error: format::FormatError| error.fault.to_string();
+        let fault = |error: format::FormatError| error.fault;
         let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;
         let file = file.map(|it| format::decode_up_to(format::LATEST, &it, "")).transpose();
         let record = Record { control: control.unwrap_or_default(), file: file.map_err(fault)? };
@@ -77,7 +82,7 @@ impl Record {
         };
         match record.file.iter().all(|file| file.state.source == unit.source && is_own(file)) {
             true => Ok(record),
-            false => Err("it holds the position of something else".into()),
+            false => Err(Fault::BadBody("it holds the position of something else".into())),
         }
     }
 }
@@ -189,3 +194,6 @@ fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
     let (source, feeds, captures) = (source.clone(), Vec::new(), Vec::new());
     SourceState { source, shard: 0, generation: 0, saved_at, feeds, captures }
 }
+
+#[cfg(test)]
+mod tests;

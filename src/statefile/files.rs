@@ -107,6 +107,13 @@ impl StateFiles {
         StateFiles { found, opaque, snapshots, controls: controls.into_iter().collect() }
     }
 
+    pub fn remove_source(&mut self, source: &str) {
+        self.found.retain(|file| *file.source != *source);
+        self.opaque.retain(|(key, _), _| **key != *source);
+        self.snapshots.retain(|(key, _), _| **key != *source);
+        self.controls.remove(source);
+    }
+
     /// The content of every usable file.
     pub fn usable(&self) -> impl Iterator<Item = &SourceState> + Clone {
         self.found.iter().filter_map(|file| file.state.as_ref().ok())

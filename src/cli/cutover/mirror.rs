@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::group::GroupMirror;
 use super::{CutoverArgs, Failure};
 use crate::cli::Exit;
 use crate::cli::remote::SourceHandle;
+use crate::cli::shared_source::SharedSource;
 use crate::cli::statedir::{self, StateDir, StateDirError};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
@@ -19,7 +21,42 @@ use crate::shard::driver::files::{FileFaults, LockError};
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) struct Mirror<'a> {
+/// Whatever runs the source.
+pub(super) trait Mirror {
+    fn has_daemon(&self) -> bool;
+
+    /// The source's object in the status of a daemon that runs all of it.
+    fn status(&self) -> Result<Option<Value>, Failure>;
+
+    fn is_paused(&mut self) -> Result<bool, Failure>;
+
+    fn is_cut_over(&mut self) -> Result<bool, Failure>;
+
+    /// Returns when no partition is copied and every acked position is saved.
+    fn pause(&mut self) -> Result<(), Failure>;
+
+    fn resume(&mut self) -> Result<(), Failure>;
+
+    /// The source must be paused, so that a release that does not know the marker stops too.
+    fn stop_for_good(&mut self) -> Result<(), Failure>;
+}
+
+pub(super) fn open<'a>(
+    config: &'a Config,
+    args: &'a CutoverArgs,
+) -> Result<Box<dyn Mirror + 'a>, Failure> {
+    if let Some(source) = SharedSource::open(config, &args.source)? {
+        return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
+    }
+    let mirror = LocalMirror::open(config, args)?;
+    if config.coordination.is_some() && mirror.has_daemon() {
+        let why = "the group has not started the source yet; see `tidegate status`, and try again";
+        return Err((Exit::Findings, why.to_owned()));
+    }
+    Ok(Box::new(mirror))
+}
+
+struct LocalMirror<'a> {
     config: &'a Config,
     key: &'a str,
     faults: FileFaults,
@@ -28,8 +65,8 @@ pub(super) struct Mirror<'a> {
     _lock: Option<StateDir>,
 }
 
-impl<'a> Mirror<'a> {
-    pub fn open(config: &'a Config, args: &'a CutoverArgs) -> Result<Mirror<'a>, Failure> {
+impl<'a> LocalMirror<'a> {
+    fn open(config: &'a Config, args: &'a CutoverArgs) -> Result<LocalMirror<'a>, Failure> {
         let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
         let state = |error: StateDirError| (Exit::State, error.to_string());
         let connect = || {
@@ -55,7 +92,7 @@ impl<'a> Mirror<'a> {
             },
         };
         let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
-        Ok(Mirror { config, key, faults, daemon, _lock: lock })
+        Ok(LocalMirror { config, key, faults, daemon, _lock: lock })
     }
 
     fn markers(&self) -> Pauses<'_> {
@@ -65,31 +102,31 @@ impl<'a> Mirror<'a> {
     fn failed(&self, error: std::io::Error) -> Failure {
         (Exit::State, format!("a marker in {}: {error}", self.config.daemon.state_dir.display()))
     }
+}
 
-    pub fn has_daemon(&self) -> bool {
+impl Mirror for LocalMirror<'_> {
+    fn has_daemon(&self) -> bool {
         self.daemon.is_some()
     }
 
-    /// The source's object in the status of the daemon, if one runs.
-    pub fn status(&self) -> Result<Option<Value>, Failure> {
+    fn status(&self) -> Result<Option<Value>, Failure> {
         self.daemon.as_ref().map(SourceHandle::status).transpose()
     }
 
-    pub fn is_paused(&self) -> Result<bool, Failure> {
+    fn is_paused(&mut self) -> Result<bool, Failure> {
         self.markers().is_paused(self.key).map_err(|error| self.failed(error))
     }
 
-    pub fn is_cut_over(&self) -> Result<bool, Failure> {
+    fn is_cut_over(&mut self) -> Result<bool, Failure> {
         self.markers().is_cut_over(self.key).map_err(|error| self.failed(error))
     }
 
-    /// Returns when no partition is copied and every acked position is saved.
-    pub fn pause(&self) -> Result<(), Failure> {
+    fn pause(&mut self) -> Result<(), Failure> {
         let Some(daemon) = &self.daemon else {
             return self.markers().set_paused(self.key, true).map_err(|error| self.failed(error));
         };
         daemon.command("pause")?;
-        if !self.is_paused()? {
+        if !self.markers().is_paused(self.key).map_err(|error| self.failed(error))? {
             let why = "the daemon that answers uses another state_dir than this configuration";
             return Err((Exit::Usage, why.to_owned()));
         }
@@ -104,15 +141,14 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    pub fn resume(&self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), Failure> {
         match &self.daemon {
             Some(daemon) => daemon.command("resume"),
             None => self.markers().set_paused(self.key, false).map_err(|error| self.failed(error)),
         }
     }
 
-    /// The source must be paused, so that a release that does not know the marker stops too.
-    pub fn stop_for_good(&self) -> Result<(), Failure> {
+    fn stop_for_good(&mut self) -> Result<(), Failure> {
         self.markers().set_cut_over(self.key).map_err(|error| self.failed(error))
     }
 }

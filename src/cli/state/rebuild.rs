@@ -16,7 +16,6 @@ mod look;
 mod outcome;
 mod tail;
 
-use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -26,15 +25,17 @@ use self::look::Wanted;
 use self::outcome::Outcome;
 use self::tail::Tail;
 use super::forget::{self, Selection};
-use super::{Stop, confirm, report, set_aside};
+use super::{Stop, ask, report, set_aside, shared};
 use crate::batch::SourceKey;
 use crate::cli::Exit;
+use crate::cli::shared_source::SharedSource;
 use crate::cli::statedir::StateDir;
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions};
 use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
+use crate::coordination::{Key, Unit};
 use crate::shard::driver::clock::wall;
-use crate::statefile::inspect::{FoundFile, newest_feeds};
+use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};
 use crate::statefile::{FeedState, SourceState, StateFiles};
 
 /// Arguments of `tidegate state rebuild`.
@@ -65,6 +66,44 @@ pub struct RebuildArgs {
     pub json: bool,
 }
 
+/// The place of the source's state, whose lock the command holds.
+enum Store<'a> {
+    Directory(StateDir),
+    Etcd(Box<SharedSource<'a>>),
+}
+
+impl<'a> Store<'a> {
+    /// Also returns the files of all sources that are in the same place.
+    fn lock(plan: &'a Config, args: &RebuildArgs) -> Result<(Store<'a>, StateFiles), Stop> {
+        let Some(mut source) = SharedSource::open(plan, &args.source)? else {
+            let dir = StateDir::open(&plan.daemon.state_dir)?;
+            let files = dir.read()?;
+            return Ok((Store::Directory(dir), files));
+        };
+        let is_enough = |source: &SharedSource<'_>| match args.topic {
+            Some(_) => source.require_complete(),
+            None => Ok(()),
+        };
+        // The members are not stopped for a command that is refused.
+        is_enough(&source)?;
+        check_files(&source.files(), args)?;
+        source.lock("state rebuild")?;
+        is_enough(&source)?;
+        let files = source.files();
+        Ok((Store::Etcd(Box::new(source)), files))
+    }
+
+    /// The keys of the source, if etcd has lost some of them.
+    fn incomplete(&self) -> Option<String> {
+        let Store::Etcd(source) = self else { return None };
+        source.require_complete().is_err().then(|| keys_name(source))
+    }
+}
+
+fn keys_name(source: &SharedSource<'_>) -> String {
+    source.name(&Key::State(Unit::of_source(&source.key)))
+}
+
 /// Runs the command.
 pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let is_auto = args.accept_tail == [Tail::AUTO];
@@ -78,8 +117,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     check_topic(source, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
-    let dir = StateDir::open(&plan.daemon.state_dir)?;
-    let all = dir.read()?;
+    let (store, all) = Store::lock(&plan, args)?;
     // A plan that cannot start must not block a rebuild. The daemon moves entries between shards
     // when it starts.
     let shards = Sizing::plan(&plan, &all).map_or(1, |sizing| sizing.shards());
@@ -115,7 +153,7 @@ pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     };
     let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
     let states = rewrite(&source.key, &files, &saved, entries, home, now);
-    conclude(args, &plan, source, &dir, &files, &outcomes, &states)
+    conclude(args, &plan, source, store, &files, &outcomes, &states)
 }
 
 fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a MirrorPlan), Stop> {
@@ -228,7 +266,7 @@ fn conclude(
     args: &RebuildArgs,
     plan: &Config,
     source: &MirrorPlan,
-    dir: &StateDir,
+    store: Store<'_>,
     files: &StateFiles,
     outcomes: &[Outcome],
     states: &[SourceState],
@@ -239,27 +277,46 @@ fn conclude(
         report::out(outcome::text(outcomes).trim_end());
     }
     let broken: Vec<FoundFile> = files.iter().filter(|file| file.state.is_err()).cloned().collect();
-    if states.is_empty() && broken.is_empty() {
+    let lost = broken.first().map(|file| file.file.clone()).or_else(|| store.incomplete());
+    if states.is_empty() && lost.is_none() {
         tell(args, outcomes, &[], &[]);
         return Ok(exit);
     }
-    check_refused(source, outcomes, &broken)?;
-    if !args.yes {
-        let mut lines: Vec<String> = broken.iter().map(to_go).collect();
-        if args.json {
-            lines.extend(outcome::text(outcomes).lines().map(ToOwned::to_owned));
-        }
-        let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-        let stdin = io::stdin();
-        let count = outcomes.iter().filter(|outcome| outcome.entry.is_some()).count();
-        let question = format!("Save these positions of {count} partitions of {:?}?", args.source);
-        confirm(&question, &lines, stdin.is_terminal(), &mut stdin.lock())?;
+    check_refused(source, outcomes, lost.as_deref())?;
+    let mut lines: Vec<String> = broken.iter().map(to_go).collect();
+    if args.json {
+        lines.extend(outcome::text(outcomes).lines().map(ToOwned::to_owned));
     }
+    let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
+    let count = entries.clone().count();
+    let question = format!("Save these positions of {count} partitions of {:?}?", args.source);
+    ask(args.yes, &question, &lines)?;
     check_ends(plan, source, outcomes)?;
     let rebuilt = outcomes.iter().filter(|outcome| outcome.entry.is_some());
     let topics = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
     look::turn_around(plan, source, &topics).map_err(peer)?;
-    let aside = set_aside(&broken).map_err(|(path, error)| {
+    let (written, aside) = match store {
+        Store::Directory(dir) => {
+            let names = states.iter().map(|state| file_name(&state.source, state.shard));
+            (names.collect(), write_files(&dir, files, &broken, states)?)
+        }
+        Store::Etcd(mut source) => {
+            let aside = shared::rebuild(&plan.daemon.state_dir, &mut source, entries)?;
+            (Vec::from_iter((count > 0).then(|| keys_name(&source))), aside)
+        }
+    };
+    tell(args, outcomes, &written, &aside);
+    Ok(exit)
+}
+
+/// Returns the old and the new name of each unreadable file.
+fn write_files(
+    dir: &StateDir,
+    files: &StateFiles,
+    broken: &[FoundFile],
+    states: &[SourceState],
+) -> Result<Vec<(String, String)>, Stop> {
+    let aside = set_aside(broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         Stop::Other(Exit::State, message)
     })?;
@@ -268,8 +325,7 @@ fn conclude(
             aside.iter().map(|(from, to)| format!("; {from} is now {to}")).collect();
         Stop::Other(Exit::State, format!("{message}{moved}"))
     })?;
-    tell(args, outcomes, states, &aside);
-    Ok(exit)
+    Ok(aside)
 }
 
 /// The notice for an unreadable file that is about to be renamed.
@@ -286,20 +342,19 @@ fn to_go(file: &FoundFile) -> String {
 fn check_refused(
     source: &MirrorPlan,
     outcomes: &[Outcome],
-    broken: &[FoundFile],
+    lost: Option<&str>,
 ) -> Result<(), Stop> {
     let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
-    let Some(file) = broken.first().filter(|_| appends) else { return Ok(()) };
+    let Some(file) = lost.filter(|_| appends) else { return Ok(()) };
     let Some(refused) = outcomes.iter().find(|outcome| outcome.begins_anew()) else {
         return Ok(());
     };
     let message = format!(
-        "{} was refused, and its position may be in {}, which cannot be read; with \
+        "{} was refused, and its position may be in {file}, which cannot be read; with \
          on_nonempty_destination = \"append\" the next start would copy it again from \
          initial_offset; nothing was changed; set on_nonempty_destination = \"fail\" and run the \
          same command again, then name its place with --accept-tail",
         refused.name(),
-        file.file
     );
     Err(Stop::Other(Exit::State, message))
 }
@@ -323,16 +378,7 @@ fn check_ends(plan: &Config, source: &MirrorPlan, outcomes: &[Outcome]) -> Resul
     Ok(())
 }
 
-fn tell(
-    args: &RebuildArgs,
-    outcomes: &[Outcome],
-    states: &[SourceState],
-    aside: &[(String, String)],
-) {
-    let names: Vec<String> = states
-        .iter()
-        .map(|state| crate::statefile::inspect::file_name(&state.source, state.shard))
-        .collect();
+fn tell(args: &RebuildArgs, outcomes: &[Outcome], names: &[String], aside: &[(String, String)]) {
     if args.json {
         let aside: Vec<_> =
             aside.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();

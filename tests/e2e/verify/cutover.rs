@@ -26,7 +26,7 @@ fn markers(rig: &Rig) -> Vec<&'static str> {
     ["paused", "cutover"].into_iter().filter(exists).collect()
 }
 
-fn is_marked(rig: &Rig) -> bool {
+pub fn is_marked(rig: &Rig) -> bool {
     let groups = Groups::at(&rig.pair.down.address()).list(&rig.topic);
     groups.iter().any(|(name, _)| name.starts_with("tidegate.copy-of."))
 }

@@ -21,6 +21,8 @@ pub struct Rig {
     pub partitions: u32,
     /// The source selects every topic of the stream.
     pub has_pattern: bool,
+    /// The `[coordination]` table, or nothing.
+    pub coordination: String,
 }
 
 impl Rig {
@@ -29,9 +31,10 @@ impl Rig {
         let topic = unique_topic("verify");
         pair.up.create_topic(&topic, partitions);
         let config = Config::new(pair).topic(&topic).daemon("shards", 1);
-        let (home, has_pattern) = (Home::new(), false);
-        let rig = Rig { pair: pair.clone(), home, config, topic, partitions, has_pattern };
-        (0..partitions).for_each(|partition| rig.write(&*pair.up, partition, 0..messages));
+        let (pair, home, has_pattern) = (pair.clone(), Home::new(), false);
+        let coordination = String::new();
+        let rig = Rig { pair, home, config, topic, partitions, has_pattern, coordination };
+        (0..partitions).for_each(|partition| rig.write(&*rig.pair.up, partition, 0..messages));
         rig
     }
 
@@ -61,6 +64,7 @@ impl Rig {
             let listed = format!("{topic:?}, to_stream = {stream:?}, to_topic = {topic:?}");
             text = text.replace(&listed, "\"*\"");
         }
+        text.push_str(&self.coordination);
         std::fs::write(self.home.config_file(), text).expect("a configuration file");
         self.home.config_file().display().to_string()
     }

@@ -1,0 +1,91 @@
+//! Stops a shared source on every member of its group, through etcd alone.
+//!
+//! The source's lock takes the place of a pause. Once no partition has an owner, etcd has the last
+//! positions, and no member can continue until the command ends.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::Failure;
+use super::mirror::Mirror;
+use crate::cli::shared_source::SharedSource;
+use crate::cli::{Exit, statedir};
+use crate::control::cut_over::Pauses;
+use crate::control::group::{home, marker};
+use crate::coordination::{Header, Hold};
+use crate::shard::driver::files::FileFaults;
+
+pub(super) struct GroupMirror<'a> {
+    source: SharedSource<'a>,
+    dir: &'a Path,
+}
+
+impl<'a> GroupMirror<'a> {
+    pub fn open(
+        source: SharedSource<'a>,
+        dir: &'a Path,
+        is_dry_run: bool,
+    ) -> Result<GroupMirror<'a>, Failure> {
+        source.require_complete()?;
+        // Only the member that has the cutover marker can undo the cutover.
+        if !is_dry_run {
+            if !marker::exists(dir, &source.key).is_ok_and(|exists| exists) {
+                let seen = format!("source {:?} has not run in state_dir {dir:?}", source.key);
+                return Err((Exit::Usage, format!("{seen}; run the command on a member")));
+            }
+            statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
+        }
+        Ok(GroupMirror { source, dir })
+    }
+
+    fn failed(&self, error: &std::io::Error) -> Failure {
+        let seen = format!("a marker in {}: {error}", self.dir.display());
+        (Exit::State, format!("{seen}; the source stays stopped, so run the same command again"))
+    }
+
+    fn hold(&mut self) -> Result<Hold, Failure> {
+        self.source.refresh()?;
+        Ok(self.source.header().map(|header| header.hold.clone()).unwrap_or_default())
+    }
+}
+
+impl Mirror for GroupMirror<'_> {
+    fn has_daemon(&self) -> bool {
+        self.source.view.oldest_offer(&self.source.key).is_some()
+    }
+
+    /// The status of one member would leave out the partitions of the others.
+    fn status(&self) -> Result<Option<Value>, Failure> {
+        Ok(None)
+    }
+
+    fn is_paused(&mut self) -> Result<bool, Failure> {
+        Ok(self.hold()? != Hold::None)
+    }
+
+    /// Without its marker, the source is merely paused.
+    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+        let Hold::CutOver(at) = self.hold()? else { return Ok(false) };
+        let is_marked = Pauses::new(self.dir, &FileFaults::default()).is_cut_over(&self.source.key);
+        Ok(at != home(self.dir) || is_marked.map_err(|error| self.failed(&error))?)
+    }
+
+    fn pause(&mut self) -> Result<(), Failure> {
+        self.source.lock("cutover")?;
+        self.source.require_complete()
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        self.source.unlock();
+        Ok(())
+    }
+
+    /// The header comes first, because a marker alone would stop one member only.
+    fn stop_for_good(&mut self) -> Result<(), Failure> {
+        let hold = Hold::CutOver(home(self.dir));
+        self.source.set_header(|header| Some(Header { hold: hold.clone(), ..header }))?;
+        let marked = Pauses::new(self.dir, &FileFaults::default()).set_cut_over(&self.source.key);
+        marked.map_err(|error| self.failed(&error))
+    }
+}

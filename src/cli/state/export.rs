@@ -1,0 +1,177 @@
+//! `tidegate state export`: moves the state of shared sources from etcd into `state_dir`.
+//!
+//! ```text
+//! marker ─▶ lock, header names this home ─▶ files ─▶ no marker ─▶ no records ─▶ no header
+//!           └───────────── etcd is complete ──────────┘ └──── the files are complete ────┘
+//! ```
+//!
+//! While the header names this home, the marker says which side is complete. So a repeated command
+//! continues where the last one ended. It also takes back an adoption that has not ended.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::json;
+
+use super::{Stop, ask, check_source, load, set_aside};
+use crate::batch::SourceKey;
+use crate::cli::saved_state::{Failure, SavedState, has_files};
+use crate::cli::shared_source::SharedSource;
+use crate::cli::statedir::StateDir;
+use crate::cli::{Exit, report};
+use crate::config::Config;
+use crate::control::cut_over::Pauses;
+use crate::control::group::{home, marker};
+use crate::control::{control_file, import};
+use crate::coordination::store::Write;
+use crate::coordination::{Header, Hold, Key, Record, record};
+use crate::shard::driver::clock::wall;
+use crate::shard::driver::files::{self, FileFaults};
+use crate::statefile::inspect::file_name;
+use crate::statefile::{StateFiles, control};
+
+/// Arguments of `tidegate state export`.
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Only this source
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+pub(super) fn run(args: &ExportArgs) -> Result<Exit, Stop> {
+    let config = load(&args.config)?;
+    if config.coordination.is_none() {
+        let why = "the configuration has no [coordination]; expected the table of the group that \
+                   has the state";
+        return Err(Stop::Other(Exit::Usage, why.to_owned()));
+    }
+    let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
+    let dir = StateDir::open(&config.daemon.state_dir)?;
+    let local = dir.read()?;
+    let saved = SavedState::with_local(&config, local.clone());
+    args.source.iter().try_for_each(|source| check_source(&config, &saved, source))?;
+    let is_wanted = |key: &&SourceKey| args.source.as_ref().is_none_or(|it| **it == ***key);
+    let export = Export { config: &config, dir: dir.path(), local, faults };
+    let mut keys = Vec::new();
+    for key in saved.elsewhere.keys().filter(is_wanted) {
+        let Some(source) = SharedSource::connect(&config, key)? else { continue };
+        // With neither, an earlier export has ended, although members may still offer the source.
+        if source.view.headers.contains_key(key) || export.is_cache(key)? {
+            export.remaining(&source)?;
+            keys.push(key.to_string());
+        }
+    }
+    if !keys.is_empty() {
+        let question = format!(
+            "Stop these sources on every member, and move their state from etcd to {:?}?",
+            dir.path()
+        );
+        ask(args.yes, &question, &keys)?;
+    }
+    for key in &keys {
+        SharedSource::connect(&config, key)?.map(|it| export.perform(it)).transpose()?;
+        if !args.json {
+            report::out(&format!("{key}: the state is now in {}", dir.path().display()));
+        }
+    }
+    report::out(&match (args.json, keys.is_empty()) {
+        (true, _) => json!({"exported": keys}).to_string(),
+        (false, true) => "etcd has no state to export".to_owned(),
+        (false, false) => "remove [coordination] before the next start, or the group adopts the \
+                           state again"
+            .to_owned(),
+    });
+    Ok(Exit::Ok)
+}
+
+struct Export<'a> {
+    config: &'a Config,
+    /// The command holds its lock.
+    dir: &'a Path,
+    local: StateFiles,
+    faults: FileFaults,
+}
+
+impl Export<'_> {
+    fn is_cache(&self, source: &str) -> Result<bool, Failure> {
+        marker::exists(self.dir, source).map_err(|error| self.failed(&error))
+    }
+
+    /// What is yet to be written to `state_dir`. `None` if the files are complete.
+    fn remaining(&self, source: &SharedSource<'_>) -> Result<Option<Record>, Failure> {
+        let key = &source.key;
+        let all = record::join(key, source.view.records_of(key)).map_err(|why| {
+            (Exit::State, format!("{why}; run `tidegate state rebuild` or `tidegate state reset`"))
+        });
+        if source.header().is_some_and(|it| it.moving == Some(home(self.dir))) {
+            if self.is_cache(key)? {
+                return all.map(Some);
+            }
+            // Otherwise the directory has been emptied since, and neither side is complete.
+            if has_files(&self.local, key) || all == Ok(Record::default()) {
+                return Ok(None);
+            }
+        }
+        source.require_complete()?;
+        all.map(Some)
+    }
+
+    fn perform(&self, mut source: SharedSource<'_>) -> Result<(), Stop> {
+        let key = source.key.clone();
+        source.lock_with("state export", |source| {
+            // The source may never have run in this directory.
+            if self.remaining(source)?.is_some() {
+                marker::create(self.dir, &key).map_err(|error| self.failed(&error))?;
+            }
+            let header = source.header().cloned().unwrap_or_default();
+            Ok(Header { moving: Some(home(self.dir)), ..header })
+        })?;
+        if let Some(all) = self.remaining(&source)? {
+            let hold = source.header().map(|it| it.hold.clone()).unwrap_or_default();
+            self.write_files(&key, all, &hold).map_err(|error| self.failed(&error))?;
+        }
+        // This also makes an earlier removal durable.
+        marker::remove(self.dir, &key).map_err(|error| self.failed(&error))?;
+        let units = source.view.records_of(&key).map(|(unit, _)| unit.clone());
+        let writes = units.map(|unit| Write::Delete(Key::State(unit))).collect();
+        source.write(writes)?;
+        Ok(source.set_header(|_| None)?)
+    }
+
+    fn write_files(&self, source: &SourceKey, all: Record, hold: &Hold) -> io::Result<()> {
+        let cache = self.local.of(source);
+        set_aside(&cache).map_err(|(_, error)| error)?;
+        if cache.controlled().next().is_some() {
+            files::set_aside(&self.dir.join(control::file_name(source)), wall().0)?;
+        }
+        if let Some(mut file) = all.file {
+            file.state.generation = 1 + cache.usable().map(|it| it.generation).max().unwrap_or(0);
+            control_file::replace_durably(&self.dir.join(file_name(source, 0)), &file.encode())?;
+        }
+        control_file::write(self.dir, source, &all.control).map_err(io::Error::other)?;
+        if self.config.imports.contains_key(source) {
+            import::mark(self.dir, source)?;
+        }
+        let markers = Pauses::new(self.dir, &self.faults);
+        markers.set_paused(source, *hold != Hold::None)?;
+        match hold {
+            Hold::CutOver(_) => markers.set_cut_over(source),
+            _ => Ok(()),
+        }
+    }
+
+    fn failed(&self, error: &io::Error) -> Failure {
+        let what = format!("writing to {:?} failed: {error}", self.dir);
+        (Exit::State, format!("{what}; run the same command again"))
+    }
+}

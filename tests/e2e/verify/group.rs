@@ -1,0 +1,204 @@
+//! The commands that read or change state, for a group with a real etcd.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::cutover::is_marked;
+use super::rig::{LIMIT, Rig};
+use crate::support::{Daemon, Etcd, Home, Pair, compare, eventually, when};
+
+const SHOW: [&str; 2] = ["state", "show"];
+const RESET: [&str; 4] = ["state", "reset", "--source", "mirror"];
+const REBUILD: [&str; 4] = ["state", "rebuild", "--source", "mirror"];
+const EXPORT: [&str; 3] = ["state", "export", "--yes"];
+const HEADER: &str = "/tidegate/test/sources/mirror";
+
+fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
+    [words, more].concat()
+}
+
+/// The same configuration with an empty `state_dir`.
+fn other_machine(rig: &Rig) -> Rig {
+    Rig {
+        pair: rig.pair.clone(),
+        home: Home::new(),
+        config: rig.config.clone(),
+        topic: rig.topic.clone(),
+        coordination: rig.coordination.clone(),
+        ..*rig
+    }
+}
+
+fn header(etcd: &Etcd) -> String {
+    etcd.ctl(&["get", "--print-value-only", HEADER]).trim().to_owned()
+}
+
+fn has(rig: &Rig, name: &str) -> bool {
+    let mut entries = std::fs::read_dir(rig.home.state_dir()).unwrap();
+    entries.any(|entry| entry.unwrap().file_name().to_string_lossy().starts_with(name))
+}
+
+fn positions(source: &Value) -> Vec<u64> {
+    let feeds = source["feeds"].as_array().into_iter().flatten();
+    feeds.filter_map(|feed| feed["position"].as_u64()).collect()
+}
+
+#[track_caller]
+fn await_shared(rig: &Rig, expected: &[u64]) {
+    eventually(LIMIT, &format!("the positions {expected:?} in etcd"), || {
+        let shown: Value = serde_json::from_str(&rig.run(&with(&SHOW, &["--json"])).1).ok()?;
+        let source = &shown["sources"][0];
+        when(source["location"] == "etcd" && positions(source) == expected)
+    });
+}
+
+#[track_caller]
+fn await_reason(daemon: &Daemon, reason: &str) {
+    eventually(LIMIT, reason, || when(daemon.status()?["sources"][0]["reason"] == reason));
+}
+
+/// Adds ten messages to each partition.
+fn grow(rig: &Rig) {
+    for partition in 0..rig.partitions {
+        let end = rig.pair.up.end(&rig.topic, partition);
+        rig.write(&*rig.pair.up, partition, end..end + 10);
+    }
+}
+
+#[track_caller]
+fn assert_exact(Rig { pair, topic, partitions, .. }: &Rig) {
+    let report = compare(&*pair.up, topic, &*pair.down, topic, *partitions);
+    assert!(report.is_exact(), "{report}");
+}
+
+#[test]
+fn the_state_is_reset_and_rebuilt_beside_a_running_member() {
+    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    rig.coordination = etcd.table("10s");
+    rig.says(&SHOW, 0, &["the state is in state_dir", "mirror.0.state"]);
+    let (mut daemon, far) = (rig.start(), other_machine(&rig));
+    grow(&rig);
+    await_shared(&far, &[20, 20]);
+    far.says(&["verify"], 0, &["40 messages"]);
+
+    let (topic, before) = (rig.topic.to_string(), header(&etcd));
+    let reset = |more: &[&'static str]| with(&with(&RESET, &["--topic", &topic]), more);
+    far.says(&reset(&["--partition", "9", "--yes"]), 2, &["no position of", "partition 9"]);
+    far.says(&reset(&["--partition", "1"]), 2, &["--yes"]);
+    assert_eq!(header(&etcd), before, "a refused command stops no member");
+
+    far.says(&reset(&["--partition", "1", "--yes"]), 0, &["partition 1, position 20, from etcd"]);
+    assert!(has(&far, "mirror.0.state.aside-"));
+    grow(&rig);
+    daemon.wait_for_reason(LIMIT, &rig.topic, 1, "nonempty_destination");
+    await_shared(&far, &[30]);
+    far.says(&with(&REBUILD, &["--yes"]), 0, &["wrote etcd:/tidegate/test/state/mirror"]);
+    await_shared(&far, &[30, 30]);
+
+    etcd.ctl(&["del", HEADER]);
+    etcd.ctl(&["del", "--prefix", "/tidegate/test/state/"]);
+    await_reason(&daemon, "shared_state_missing");
+    rig.says(&SHOW, 3, &["is missing in etcd", "only the local cache is shown"]);
+    far.says(&["verify"], 3, &["is missing in etcd"]);
+    far.says(&with(&REBUILD, &["--yes", "--topic", &topic]), 3, &["is missing in etcd"]);
+    far.says(&REBUILD, 2, &["--yes"]);
+    assert_eq!(header(&etcd), "", "an unconfirmed rebuild lets no member start");
+    far.says(&with(&REBUILD, &["--yes"]), 0, &[]);
+    grow(&rig);
+    await_shared(&far, &[40, 40]);
+    assert_exact(&rig);
+}
+
+#[test]
+fn an_interrupted_export_is_repeated_and_the_daemon_then_runs_alone() {
+    let (mut etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    rig.coordination = etcd.table("10s");
+    let (daemon, mut heir) = (rig.start(), other_machine(&rig));
+    grow(&rig);
+    await_shared(&heir, &[20, 20]);
+
+    let mut export = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    export.args(EXPORT).args(["--config", &heir.config_file()]);
+    let failed = export.env("TIDEGATE_FAULT_FILES", "mark_remove:eio").output().unwrap();
+    assert_eq!(failed.status.code(), Some(3), "{failed:?}");
+    let moving = header(&etcd);
+    await_reason(&daemon, "state_locked");
+    rig.says(&SHOW, 3, &["is incomplete in etcd"]);
+    heir.says(&EXPORT, 0, &["mirror: the state is now in"]);
+    await_reason(&daemon, "shared_state_missing");
+    daemon.stop();
+    assert_eq!(etcd.ctl(&["get", "--prefix", "--keys-only", "/tidegate/test/"]).trim(), "");
+
+    // A crash before the last step leaves the header without the records.
+    etcd.ctl(&["put", HEADER, &moving]);
+    heir.says(&EXPORT, 0, &[]);
+    assert_eq!(header(&etcd), "");
+    heir.says(&EXPORT, 0, &["no state to export"]);
+    heir.coordination.clear();
+    assert_eq!(positions(&heir.json(&SHOW, 0)["sources"][0]), [20, 20]);
+    grow(&heir);
+    heir.mirror().stop();
+    assert_exact(&heir);
+
+    etcd.kill();
+    let shown = rig.json(&SHOW, 4);
+    assert_eq!(shown["sources"][0]["location"], "cache");
+    rig.says(&["plan"], 4, &["cannot be read from etcd"]);
+    rig.coordination.clear();
+    rig.says(&with(&RESET, &["--yes"]), 3, &["has no [coordination]", "mirror.shared"]);
+}
+
+#[test]
+fn an_unreadable_record_is_reset_or_rebuilt() {
+    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 3, 10));
+    rig.coordination = etcd.table("10s");
+    rig.mirror().stop();
+    let (topic, prefix) = (rig.topic.to_string(), "/tidegate/test/state/mirror");
+    let damage = |partition: u32| {
+        let key = format!("{prefix}/{topic}/{topic}/{partition}");
+        etcd.ctl(&["put", &key, "\u{1}damaged"]);
+        key
+    };
+    let keys = [damage(0), damage(1)];
+    rig.says(&SHOW, 3, &[&keys[0], &keys[1]]);
+    rig.says(&EXPORT, 3, &["cannot be read"]);
+    rig.says(&with(&RESET, &["--yes", "--topic", &topic, "--partition", "0"]), 0, &[]);
+    assert!(has(&rig, "mirror.0.record.aside-"));
+    assert!(!rig.says(&SHOW, 3, &[&keys[1]]).contains(&keys[0]));
+    rig.says(&with(&REBUILD, &["--yes"]), 0, &[&keys[1]]);
+    assert_eq!(positions(&rig.json(&SHOW, 0)["sources"][0]), [10, 10, 10]);
+
+    damage(2);
+    rig.says(&with(&RESET, &["--yes"]), 0, &["mirror.0.state.aside-", "begins at initial_offset"]);
+    assert_eq!(etcd.ctl(&["get", "--prefix", "--keys-only", prefix]).trim(), "");
+    assert_eq!(rig.json(&SHOW, 0)["sources"][0]["location"], "etcd");
+}
+
+#[test]
+fn a_cutover_covers_every_member() {
+    const CUTOVER: [&str; 5] = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];
+    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    rig.coordination = etcd.table("10s");
+    rig.has_pattern = true;
+    let (first, other) = (rig.mirror(), other_machine(&rig));
+    other.says(&CUTOVER, 2, &["run the command on a member"]);
+    let second = other.start();
+    eventually(LIMIT, "a partition on the second member", || {
+        (0..2).find_map(|partition| second.feed(&rig.topic, partition))
+    });
+    grow(&rig);
+    eventually(LIMIT, "a mark", || when(is_marked(&rig)));
+    rig.says(&CUTOVER, 0, &["40 messages compared", "mirror: cut over"]);
+    [&first, &second].into_iter().for_each(|daemon| await_reason(daemon, "cut_over"));
+    grow(&rig);
+    other.says(&CUTOVER, 0, &["was cut over before", "offsets 20 to 29"]);
+    [&first, &second].into_iter().for_each(|daemon| await_reason(daemon, "cut_over"));
+    other.says(&["resume", "mirror"], 1, &["cut over"]);
+    assert_eq!((rig.pair.down.total(&rig.topic, 2), is_marked(&rig)), (40, false));
+
+    std::fs::remove_file(rig.home.state_dir().join("mirror.cutover")).unwrap();
+    rig.says(&["resume", "mirror"], 0, &[]);
+    await_shared(&rig, &[30, 30]);
+    assert_exact(&rig);
+}
