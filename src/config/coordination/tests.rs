@@ -1,3 +1,5 @@
+//! Tests of `[coordination]` and of the digests that members compare.
+
 use super::*;
 use crate::config::{Difference, Document, SecretError};
 
