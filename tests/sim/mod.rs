@@ -14,6 +14,7 @@ mod blame;
 mod capture;
 mod cluster;
 mod control;
+mod coordination;
 mod coverage;
 mod crash;
 mod daemon;

@@ -35,6 +35,11 @@ thread_local! {
 
 /// Runs a seed without output.
 pub fn attempt(seed: u64) -> Outcome {
+    quietly(|| run::run(seed, false)).map_or_else(Outcome::Failed, Outcome::Passed)
+}
+
+/// Returns the words of a panic in place of printing them.
+pub fn quietly<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = take_hook();
@@ -45,12 +50,9 @@ pub fn attempt(seed: u64) -> Outcome {
         }));
     });
     IS_ATTEMPT.set(true);
-    let result = catch_unwind(AssertUnwindSafe(|| run::run(seed, false)));
+    let result = catch_unwind(AssertUnwindSafe(work));
     IS_ATTEMPT.set(false);
-    match result {
-        Ok(figures) => Outcome::Passed(figures),
-        Err(cause) => Outcome::Failed(words(&*cause)),
-    }
+    result.map_err(|cause| words(&*cause))
 }
 
 fn words(cause: &dyn Any) -> String {
