@@ -4,7 +4,7 @@
 //! cargo test --lib sim::coordination                   CI's seeds and sizes
 //! SEED=n cargo test --lib coordination::no_seed        replays one seed and prints its story
 //! SEEDS=n FIRST_SEED=m …                               other seeds
-//! PARTITIONS=100000 cargo test --lib a_large_group     the figures of tuning.md
+//! PARTITIONS=100000 cargo test --lib scale::a_large    the figures of tuning.md
 //! ```
 
 mod command;
