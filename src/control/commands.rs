@@ -326,7 +326,16 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
     for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
         source.update(|provisioner| provisioner.begin_again(control.clock.now()));
     }
-    Ok("restarting from the saved positions".into())
+    let status = group_of(control, key).map(Group::status).unwrap_or_default();
+    let others: Vec<_> = status.owners(key).filter(|it| !it.is_self).map(|it| &*it.name).collect();
+    let others = others.join(", ");
+    match status.share(key) {
+        (own, all) if own == all => Ok("restarting from the saved positions".into()),
+        (0, _) => {
+            Err(Refused::Conflict(format!("source {key:?} runs on {others}; restart it there")))
+        }
+        _ => Ok(format!("restarting this member's partitions; the others run on {others}")),
+    }
 }
 
 /// The reason, if the source did not start. No command can change that.

@@ -254,8 +254,9 @@ impl Source {
         let shard = self.placement.shard(number, feed.partition);
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
+        let standing = machine.standing_events(feed.topic).filter(|_| self.shared.is_some());
         let spec = machine.spec(feed, id, generation);
-        if let Some(event) = recalled {
+        for event in recalled.into_iter().chain(standing) {
             control.shards.send(shard, ShardCommand::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);

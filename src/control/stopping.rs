@@ -64,9 +64,15 @@ impl Stopping {
     }
 
     /// Forgets the sources that have stopped, here and in `control`, and returns them.
-    pub fn finish_stopped(&self, control: &Control) -> Vec<SourceKey> {
-        let is_stopped =
-            |key: &SourceKey, it: &mut Progress| it.shards == 0 && !has_tasks(control, key);
+    /// `is_idle` tells whether a source's worker has ended.
+    pub fn finish_stopped(
+        &self,
+        control: &Control,
+        is_idle: impl Fn(&str) -> bool,
+    ) -> Vec<SourceKey> {
+        let is_stopped = |key: &SourceKey, it: &mut Progress| {
+            it.shards == 0 && !has_tasks(control, key) && is_idle(key)
+        };
         let stopped: Vec<_> =
             self.0.borrow_mut().extract_if(.., is_stopped).map(|it| it.0).collect();
         stopped.iter().for_each(|source| forget(control, source));

@@ -104,7 +104,13 @@ impl Holdings {
     }
 
     /// Takes a shard's state file. It also has old entries of partitions that ran there earlier.
-    pub fn handle_save(&mut self, id: SaveId, mut file: StateFile) -> Result<(), String> {
+    /// See [`super::Offer::is_exact`].
+    pub fn handle_save(
+        &mut self,
+        id: SaveId,
+        mut file: StateFile,
+        is_exact: bool,
+    ) -> Result<(), String> {
         let (source, saved_at) = (file.state.source.clone(), file.state.saved_at);
         let mut awaited = BTreeSet::new();
         for entry in std::mem::take(&mut file.state.feeds) {
@@ -118,7 +124,7 @@ impl Holdings {
             if old.is_some_and(|old| old.version() >= entry.version()) {
                 continue;
             }
-            let is_urgent = old.is_none_or(|old| !is_progress(old, &entry));
+            let is_urgent = !is_exact || old.is_none_or(|old| !is_progress(old, &entry));
             record.set_entry(&source, entry, saved_at);
             awaited.extend(is_urgent.then(|| unit.clone()));
             self.mark(unit, is_urgent);

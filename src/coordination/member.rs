@@ -112,6 +112,10 @@ impl Member {
         self.offers.get_mut(source).into_iter().for_each(|offer| offer.is_withdrawn = true);
     }
 
+    pub fn is_offered(&self, source: &str) -> bool {
+        self.offers.get(source).is_some_and(|offer| !offer.is_withdrawn)
+    }
+
     pub fn has(&self, source: &str) -> bool {
         self.offers.contains_key(source)
     }
@@ -145,8 +149,9 @@ impl Member {
 
     /// Takes a shard's state file. [`Output::Saved`] follows.
     pub fn save(&mut self, id: SaveId, file: StateFile) {
+        let is_exact = self.offers.get(&file.state.source).is_none_or(|offer| offer.is_exact);
         let taken = match self.joined {
-            Some(_) => self.holdings.handle_save(id, file),
+            Some(_) => self.holdings.handle_save(id, file, is_exact),
             None => Err(NO_LEASE.to_owned()),
         };
         self.outputs.extend(taken.err().map(|why| Output::Saved(id, Err(why))));
@@ -277,6 +282,13 @@ impl Member {
                 self.session.end(now, Some("etcd has removed the member".into()));
             }
             *was_shown |= is_shown;
+        }
+        // etcd renews leases even when it has no space. Mirrors then go on, but a stop must end.
+        let is_stuck =
+            self.writer.failing_since.is_some_and(|at| now.since(at) >= self.session.ttl);
+        if is_stuck && self.offers.values().any(|it| it.is_withdrawn || it.stage == Stage::Stopping)
+        {
+            self.session.end(now, self.writer.problem.clone());
         }
         if self.is_leaving && self.holdings.is_empty() {
             self.session.end(now, None);

@@ -54,6 +54,8 @@ pub(crate) struct Offer {
     pub(super) digest: String,
     /// `None` for a routed source.
     topics: Option<Topics>,
+    /// A new owner finds a mirror's progress in the destination's log. In balanced mode it cannot.
+    pub is_exact: bool,
     local: LocalState,
     since: Revision,
     pub(super) stage: Stage,
@@ -78,6 +80,7 @@ impl Offer {
             source,
             digest,
             topics,
+            is_exact: true,
             local,
             since: 0,
             stage: Stage::Idle,

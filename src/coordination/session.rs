@@ -17,7 +17,7 @@ const RENEWALS: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct Session {
-    ttl: Duration,
+    pub ttl: Duration,
     stage: Stage,
     /// When the request in flight was sent.
     sent_at: Option<Millis>,

@@ -43,6 +43,8 @@ pub(super) struct Writer {
     /// A write of the member's key has failed, and may take effect until another one succeeds.
     pub is_member_in_doubt: bool,
     pub problem: Option<String>,
+    /// Since when every transaction has ended in an error.
+    pub failing_since: Option<Millis>,
 }
 
 impl Writer {
@@ -93,13 +95,14 @@ impl Writer {
         if kind == Kind::Member {
             self.is_member_in_doubt = revision.is_none();
         }
+        self.failing_since = result.is_err().then(|| self.failing_since.unwrap_or(now));
         self.problem = result.err();
         revision
     }
 
     /// The member has lost its lease, or has a new one.
     pub fn reset(&mut self) {
-        (self.awaited, self.problem) = (0, None);
+        (self.awaited, self.problem, self.failing_since) = (0, None, None);
     }
 
     pub fn deadlines(&self) -> [Millis; 2] {

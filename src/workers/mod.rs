@@ -52,6 +52,11 @@ impl Workers {
         self.listeners.disconnect(source);
     }
 
+    /// Whether the child process of the source's plug-in may still run.
+    pub fn has_child(&self, source: &str) -> bool {
+        self.plugins.get(source).is_some_and(|thread| !thread.is_finished())
+    }
+
     /// Waits for the child processes of the `stopped` sources, and changes the listeners to those
     /// of `config`. Returns the sources that have no listener, with the cause. Blocks.
     pub fn reload(

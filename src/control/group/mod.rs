@@ -250,9 +250,13 @@ impl Group {
             (published.publish)(published.status.clone());
         }
         let mut old = std::mem::take(&mut published.findings);
-        for (key, source) in self.sources.borrow().iter().filter(|_| !control.is_draining()) {
+        for (key, source) in self.sources.borrow_mut().iter_mut().filter(|_| !control.is_draining())
+        {
             let found = findings::of(key, member.obstacle(&view, key), &published.status);
             let Some(found) = source.failure.clone().or(found) else { continue };
+            if found.0 == reason::STANDBY {
+                source.handle_standby();
+            }
             let mut new = finding(control, key, found);
             if let Some(old) =
                 old.remove(key).filter(|it| it.condition.reason == new.condition.reason)
@@ -376,19 +380,24 @@ impl Group {
     /// any of that is left.
     fn poll_workers(&self, control: &Control, workers: &SharedWorkers) -> bool {
         let Some(mut workers) = workers.try_lock() else { return true };
-        for key in self.stopping.finish_stopped(control) {
+        for key in self.stopping.finish_stopped(control, |key| !workers.has_child(key)) {
             workers.disconnect(&key);
             let is_whole = self.stopped_sources.borrow_mut().remove(&key);
-            self.with_source(&key, |source| source.handle_stopped(is_whole));
+            self.with_source(&key, SharedSource::handle_stopped);
             match is_whole {
                 true => self.update(|member| member.handle_source_stopped(&key)),
                 false => self.handle_unit_stopped(&Unit::of_source(&key)),
             }
             control.changed();
         }
-        for source in self.sources.borrow_mut().values_mut().filter(|_| !control.is_draining()) {
+        for (key, source) in self.sources.borrow_mut().iter_mut().filter(|_| !control.is_draining())
+        {
             if let Err(failure) = source.start_claimed(control, &mut workers) {
                 source.failure = Some(failure);
+            }
+            // The cause is on this machine, so other members take over. A reload offers it again.
+            if source.has_failed_here() && self.member.borrow().is_offered(key) {
+                self.update(|member| member.withdraw(key));
             }
         }
         !self.stopping.is_empty()

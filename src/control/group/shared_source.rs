@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::marker;
 use crate::batch::SourceKey;
-use crate::config::{MirrorOptions, MirrorPlan, RoutedPlan};
+use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan};
 use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
@@ -52,10 +52,27 @@ impl SharedSource {
         SharedSource { key, plan, generation, own_files, hold, claimed, failure }
     }
 
-    /// The next start tries again what has failed. That of a unit does not mark the files.
-    pub fn handle_stopped(&mut self, is_whole: bool) {
-        if is_whole || self.own_files.is_none() {
+    /// The next start reads the shared state again, which may have been repaired.
+    pub fn handle_stopped(&mut self) {
+        if !self.has_failed_here() {
             self.failure = None;
+        }
+    }
+
+    pub fn has_failed_here(&self) -> bool {
+        self.failure.as_ref().is_some_and(|(reason, _)| *reason == reason::START_FAILED)
+    }
+
+    /// Another member runs the source. A gap that is found at some later takeover has not been
+    /// accepted by anyone.
+    pub fn handle_standby(&mut self) {
+        if let SharedPlan::Routed { accept_gap: accept_gap @ true, .. } = &mut self.plan {
+            *accept_gap = false;
+            tracing::warn!(
+                source = %self.key,
+                "--accept-gap is ignored, because another member runs the capture; stop all \
+                 members, and give it to the first that starts"
+            );
         }
     }
 
@@ -84,7 +101,11 @@ impl SharedSource {
             SharedPlan::Mirror(plan, options, _) => Some(topics(plan, options.clone())),
             SharedPlan::Routed { .. } => None,
         };
-        Ok(Offer::new(key.clone(), digest, topics, local))
+        let mut offer = Offer::new(key.clone(), digest, topics, local);
+        if let SharedPlan::Mirror(plan, ..) = &self.plan {
+            offer.is_exact = plan.partitions == Partitions::Preserve;
+        }
+        Ok(offer)
     }
 
     /// Makes the files a cache, and starts a mirror's provisioner. Units follow.

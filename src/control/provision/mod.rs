@@ -307,6 +307,18 @@ impl Provisioner {
         }
     }
 
+    /// What the feeds of a topic have been told for good. A feed that starts later needs it too.
+    pub(crate) fn standing_events(
+        &self,
+        topic: usize,
+    ) -> impl Iterator<Item = MirrorEvent> + use<> {
+        let condition = &self.topics[&self.names[topic]].condition;
+        let echo = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
+        let deleted =
+            self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
+        echo.map(MirrorEvent::Echo).into_iter().chain(deleted)
+    }
+
     /// Looks for a topic or its new partitions now, because another member has found them.
     pub(crate) fn hurry(&mut self, now: Now, name: &TopicPlan) {
         match self.topics.get_mut(name) {
@@ -456,7 +468,8 @@ impl Provisioner {
     /// A feed has released a destination that is gone. `began_in` is the creation time of the topic
     /// in which it has a position.
     pub fn released(&mut self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
-        let settle = self.rounds.link(Side::Downstream).settle();
+        let (settle, round) =
+            (self.rounds.link(Side::Downstream).settle(), self.plan.discovery_interval);
         let Some((topic, is_busy)) = self.topic(topic) else { return };
         topic.release(feed, began_in);
         if !topic.is_released() {
@@ -464,6 +477,10 @@ impl Provisioner {
         }
         // Their sends may arrive until then and must not reach the new topic.
         topic.create_at = now.mono + settle;
+        if !topic.remote.is_empty() {
+            // The other members of the group notice the loss at their next lookup.
+            topic.create_at = topic.create_at + round;
+        }
         if !is_busy {
             topic.go(Step::FindUpstream, topic.create_at);
         }

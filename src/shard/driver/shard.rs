@@ -156,6 +156,8 @@ struct Shard<D, Out> {
     /// The removed sources whose connections to Postgres are closing.
     removed: Vec<Removed>,
     saving: Rc<Cell<u32>>,
+    /// The latest save of a shared source has failed. That stops nothing, because etcd has it.
+    is_cache_failing: Rc<Cell<bool>>,
     spills: Spills,
     stopped: Rc<Cell<bool>>,
     routed: Rc<RefCell<RoutedInbox>>,
@@ -226,6 +228,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             pg_conns: HashMap::new(),
             removed: Vec::new(),
             saving: Rc::default(),
+            is_cache_failing: Rc::default(),
             spills,
             stopped,
             routed,
@@ -408,8 +411,16 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         let (dir, faults) = (self.state_dir.clone(), self.faults.clone());
         let (events, saving) = (self.events.clone(), self.saving.clone());
         saving.set(saving.get() + 1);
+        let cache =
+            self.routed.borrow().fence.is_shared(&source).then(|| self.is_cache_failing.clone());
         monoio::spawn(async move {
-            let result = files::save(&dir, save, &faults).await;
+            let mut result = files::save(&dir, save, &faults).await;
+            if let Some(was_failing) = cache {
+                let error = std::mem::replace(&mut result, Ok(())).err();
+                if let (false, Some(error)) = (was_failing.replace(error.is_some()), error) {
+                    tracing::warn!(%source, %error, "the cache of the shared state is not written");
+                }
+            }
             saving.set(saving.get() - 1);
             events.push(Event::Persisted { source, generation, result });
         });
