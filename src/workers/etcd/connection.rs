@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use etcdrs::{Client, OperationError};
+use tonic::ConnectError;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::requests;
@@ -23,7 +24,7 @@ const MAX_MESSAGE: usize = 300;
 /// What to do about an error that contains a text.
 const ADVICE: &[(&str, &str)] = &[
     ("invalid peer certificate", "check ca_file and domain in [coordination.tls]"),
-    ("fatal alert", "check cert_file and key_file in [coordination.tls]"),
+    ("fatal alert", "etcd has refused the client certificate"),
     ("authentication failed", "check username and password in [coordination]"),
     ("authentication is not enabled", "enable it, or remove username and password"),
     ("user name is empty", "etcd requires a login; set username and password in [coordination]"),
@@ -42,9 +43,18 @@ pub(super) async fn open(
     let anonymous = client(&endpoint, None)?;
     // Streams retry a refused connection without a pause and hide the cause, so a plain request
     // goes first. It also finds a silent endpoint sooner than a login may take.
-    let probe = async { Ok(anonymous.get(plan.prefix()).await.map_err(|it| cause(&it))) };
-    let answer = within(timeout, probe).await?;
-    let Some(login) = &plan.login else { return answer.map(|_| anonymous) };
+    let answer = within(timeout, async { Ok(anonymous.get(plan.prefix()).await) }).await?;
+    if let Some(error) = answer.as_ref().err().filter(|it| is_closed_by_peer(*it)) {
+        // In TLS 1.3 a refused client learns of it after the handshake, and the alert can be lost.
+        let advice = match plan.tls {
+            Some(_) => "check cert_file and key_file in [coordination.tls]",
+            None => "check that this is etcd's client port, and whether it needs https://",
+        };
+        return Err(format!("{}; {advice}", cause(error)));
+    }
+    let Some(login) = &plan.login else {
+        return answer.map(|_| anonymous).map_err(|it| cause(&it));
+    };
     let password = login.password(&SystemSecrets)?;
     let user = client(&endpoint, Some((login.username.as_str(), password.expose())))?;
     let log_in = async {
@@ -112,6 +122,13 @@ pub(super) fn cause(error: &impl OperationError) -> String {
         Some((_, advice)) => format!("{said}; {advice}"),
         None => said,
     }
+}
+
+/// Whether a connection was made, and ended without an answer.
+fn is_closed_by_peer(error: &impl OperationError) -> bool {
+    let first = error.grpc_status().and_then(|status| status.source());
+    let mut chain = std::iter::successors(first, |&error| error.source());
+    first.is_some() && !chain.any(|error| error.is::<ConnectError>())
 }
 
 /// The outer errors say only "transport error".
