@@ -52,6 +52,12 @@ impl Rig {
         rig.write_all(0..messages);
         let mut daemon = rig.start();
         rig.catch_up(&mut daemon);
+        for partition in 0..partitions {
+            eventually(LIMIT, "a saved position", || {
+                let feed = daemon.feed(&rig.topic, partition)?;
+                when(messages == 0 || feed["durable_position"] == messages)
+            });
+        }
         daemon.kill();
         rig
     }
