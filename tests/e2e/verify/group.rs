@@ -81,6 +81,7 @@ fn the_state_is_reset_and_rebuilt_beside_a_running_member() {
     grow(&rig);
     await_shared(&far, &[20, 20]);
     far.says(&["verify"], 0, &["40 messages"]);
+    far.says(&["check"], 0, &[]);
 
     let (topic, before) = (rig.topic.to_string(), header(&etcd));
     let reset = |more: &[&'static str]| with(&with(&RESET, &["--topic", &topic]), more);
@@ -100,6 +101,7 @@ fn the_state_is_reset_and_rebuilt_beside_a_running_member() {
     etcd.ctl(&["del", "--prefix", "/tidegate/test/state/"]);
     await_reason(&daemon, "shared_state_missing");
     rig.says(&SHOW, 3, &["is missing in etcd", "only the local cache is shown"]);
+    far.says(&["check"], 3, &["not checked", "is missing in etcd"]);
     far.says(&["verify"], 3, &["is missing in etcd"]);
     far.says(&with(&REBUILD, &["--yes", "--topic", &topic]), 3, &["is missing in etcd"]);
     far.says(&REBUILD, 2, &["--yes"]);
