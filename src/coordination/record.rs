@@ -178,10 +178,12 @@ pub(crate) fn join<'a>(
 }
 
 impl Record {
-    /// Adds the result of [`join`] to `files`, as the control file and the state file of shard 0.
+    /// Adds a record or the result of [`join`] to `files`, as a control file and a state file. The
+    /// record of a routed source names the shard that has saved it.
     pub fn add_to(&self, source: &SourceKey, files: &mut StateFiles) {
         if let Some(file) = &self.file {
-            files.add(source, 0, format!("etcd/{}", file_name(source, 0)), Ok(&file.encode()));
+            let name = format!("etcd/{}", file_name(source, file.state.shard));
+            files.add(source, file.state.shard, name, Ok(&file.encode()));
         }
         if !self.control.is_empty() {
             let name = format!("etcd/{}", control::file_name(source));

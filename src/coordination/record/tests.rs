@@ -140,3 +140,12 @@ fn damage_is_refused_and_noise_never_panics() {
         _ = Record::decode(&unit, &bytes);
     }
 }
+
+#[test]
+fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
+    let mut file = full_file();
+    (file.state.shard, file.state.feeds) = (3, Vec::new());
+    let mut files = StateFiles::default();
+    Record { file: Some(file), ..Record::default() }.add_to(&source(), &mut files);
+    assert_eq!(files.usable().count(), 1);
+}
