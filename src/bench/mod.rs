@@ -137,6 +137,8 @@ pub(crate) enum SourceBench {
     Placement(placement::PlacementArgs),
     /// Compare a copy with its original, side by side with the mirror that made it
     Verify(verify::VerifyArgs),
+    /// Mirror with and without etcd, and time the takeovers among three daemons
+    Coordination(relay::coordination::CoordinationArgs),
 }
 
 impl SourceBench {
@@ -149,6 +151,7 @@ impl SourceBench {
             SourceBench::File(args) => args.json,
             SourceBench::Placement(args) => args.json,
             SourceBench::Verify(args) => args.json,
+            SourceBench::Coordination(args) => args.json,
         }
     }
 
@@ -160,6 +163,7 @@ impl SourceBench {
             SourceBench::File(args) => file::run(args),
             SourceBench::Placement(args) => placement::run(args),
             SourceBench::Verify(args) => verify::run(args),
+            SourceBench::Coordination(args) => relay::coordination::run(args),
         }
     }
 }

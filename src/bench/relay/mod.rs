@@ -9,6 +9,7 @@
 
 mod brokers;
 mod certificate;
+pub(super) mod coordination;
 mod copy;
 mod figures;
 pub mod idle;
@@ -389,9 +390,19 @@ impl Bench {
 
     /// One run, from the start of a process to its end.
     fn measure(&self, who: Who, upstream: &mut Upstream) -> Result<Run, BenchError> {
+        self.measure_with(who, upstream, "")
+    }
+
+    /// The same with further tables in the daemon's configuration.
+    fn measure_with(
+        &self,
+        who: Who,
+        upstream: &mut Upstream,
+        tables: &str,
+    ) -> Result<Run, BenchError> {
         let mut destination = upstream.destination()?;
-        let mut side =
-            Side::start_with(who, upstream, &destination, &self.setting, self.overrides)?;
+        let sizes = (&self.setting, self.overrides);
+        let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
         let begun = Instant::now();
         let expected = upstream.messages();
         // Count and time of the first and of the latest observed progress.

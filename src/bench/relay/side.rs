@@ -104,11 +104,22 @@ impl Side {
         setting: &Setting,
         overrides: Overrides,
     ) -> Result<Side, BenchError> {
+        Side::start_with_tables(who, upstream, destination, (setting, overrides), "")
+    }
+
+    /// The same with further tables in the daemon's configuration.
+    pub(super) fn start_with_tables(
+        who: Who,
+        upstream: &Upstream,
+        destination: &Destination,
+        (setting, overrides): (&Setting, Overrides),
+        tables: &str,
+    ) -> Result<Side, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let command = match who {
             Who::Ours => {
                 let text = config(upstream, destination, setting, overrides, &dir.state_dir());
-                let file = dir.write_private("tidegate.toml", &text);
+                let file = dir.write_private("tidegate.toml", &(text + tables));
                 let file = file.map_err(BenchError::machine("a configuration file"))?;
                 let mut command =
                     daemon_command(&file).map_err(BenchError::machine("this program"))?;

@@ -1,0 +1,170 @@
+//! `tidegate bench coordination`: what etcd costs a mirror, and how long a partition waits for its
+//! next owner.
+
+mod takeover;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use self::takeover::{Fleet, Pauses};
+use super::{Bench, Brokers, Overrides, RUNS_WORTH, Setting, Shape, Who, wait_limit};
+use crate::bench::error::BenchError;
+use crate::bench::figures::{HEADING, Spread, json_report, rounded, text_report};
+use crate::bench::wait::Waiter;
+use crate::bench::{finish, flags, machine, progress};
+use crate::cli::{Exit, report};
+use crate::config::{Config, CoordinationPlan, SystemSecrets};
+use crate::coordination::store::{MAX_OPERATIONS, Txn, Write};
+use crate::coordination::{Key, View};
+use crate::workers::etcd::EtcdClient;
+
+/// The topic whose rate is measured.
+const SHAPE: Shape = Shape { size: 1_000, record: 1_000, partitions: 8 };
+
+/// Arguments of `tidegate bench coordination`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+How the figures are measured:
+  rate            of one daemon with and without [coordination], from the first ack to the last
+  restart pause   the longest time in which a partition gets no message, while three daemons are
+                  stopped with SIGTERM and started again, one after the other
+  kill pause      the same after one of them is killed with SIGKILL
+All figures are medians of the runs. The groups are named tidegate-bench-… and are deleted.")]
+pub(crate) struct CoordinationArgs {
+    /// An etcd that needs no login, such as `http://127.0.0.1:2379`
+    #[arg(long, value_name = "URL")]
+    etcd: String,
+    /// Messages of 1,000 bytes in each run that measures the rate
+    #[arg(long, value_name = "N", default_value_t = 2_000_000,
+          value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    messages: u64,
+    /// Seconds of a member's lease
+    #[arg(long, value_name = "SECONDS", default_value_t = 10,
+          value_parser = flags::seconds(2..=300))]
+    lease: u64,
+    /// Runs of each measurement
+    #[arg(long, value_name = "N", default_value_t = RUNS_WORTH,
+          value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A group of the benchmark's own. Its keys are deleted on drop.
+struct Group {
+    /// The table `[coordination]`.
+    table: String,
+    client: EtcdClient,
+    url: String,
+}
+
+/// Measures and prints.
+pub(crate) fn run(args: &CoordinationArgs) -> Exit {
+    finish(args.json, perform(args))
+}
+
+fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
+    let waiter = Waiter::for_bench(wait_limit(args.messages) + Duration::from_secs(args.lease))?;
+    let [alone, coordinated] = rates(args, &waiter)?;
+    let (group, mut pauses) = (Group::open(args)?, Vec::new());
+    let mut fleet = Fleet::start(&group, &waiter)?;
+    for turn in 1..=args.runs {
+        let Pauses { restart, kill } = fleet.measure()?;
+        progress(args.json, format!("run {turn}: restart {restart:.2?}, kill {kill:.2?}"));
+        pauses.push([restart, kill]);
+    }
+    fleet.finish()?;
+    let pause = |which: usize| Spread::of(pauses.iter().map(|it| it[which].as_secs_f64()));
+    let (ratio, runs) = (rounded(coordinated.ratio(alone)), args.runs as usize);
+    let figures = [
+        ("messages_per_second", "messages a second, coordinated", 0, coordinated),
+        ("alone_messages_per_second", "messages a second, alone", 0, alone),
+        ("restart_pause_seconds", "longest pause in a rolling restart, s", 2, pause(0)),
+        ("kill_pause_seconds", "longest pause after SIGKILL, s", 2, pause(1)),
+    ];
+    if args.json {
+        let mut report = json!({ "ratio": ratio });
+        figures.iter().for_each(|(name, _, _, spread)| spread.add_to(&mut report, name));
+        let settle = takeover::SETTLE.as_secs();
+        let settings = json!({
+            "messages": args.messages, "lease_seconds": args.lease, "settle_seconds": settle,
+        });
+        return Ok(json_report(report, runs, machine(settings)).to_string());
+    }
+    let lines = figures.map(|(_, head, digits, spread)| vec![head.into(), spread.shown(digits)]);
+    let table = report::table(&["", HEADING], &lines);
+    Ok(text_report(&format!("{table}ratio of the rates: {ratio}"), runs))
+}
+
+/// Messages per second of one daemon without and with coordination.
+fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchError> {
+    let group = Group::open(args)?;
+    let bench = Bench {
+        setting: Setting { shape: SHAPE, ..Setting::usual() },
+        overrides: Overrides::default(),
+        real: None,
+        round_trip: Duration::ZERO,
+        tls: false,
+        messages: args.messages,
+        duration: None,
+        waiter: waiter.clone(),
+    };
+    let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);
+    let mut sides = [(0, "alone", ""), (1, "coordinated", &*group.table)];
+    for turn in 1..=args.runs {
+        for (side, name, tables) in sides {
+            let run = bench.measure_with(Who::Ours, &mut upstream, tables)?;
+            progress(args.json, format!("run {turn} {}", run.line(name, SHAPE.size)));
+            rates[side].push(run.rate());
+        }
+        sides.reverse();
+    }
+    Ok(rates.map(Spread::of))
+}
+
+impl Group {
+    fn open(args: &CoordinationArgs) -> Result<Group, BenchError> {
+        let table = format!(
+            "[coordination]\netcd = [{}]\ngroup = \"tidegate-bench-{:08x}\"\nlease = \"{}s\"\n",
+            toml::Value::from(&*args.etcd),
+            fastrand::u32(..),
+            args.lease,
+        );
+        let client = EtcdClient::connect(&plan(&table)?).map_err(|why| failure(&args.etcd, why))?;
+        let group = Group { table, client, url: args.etcd.clone() };
+        group.read().map(|_| group)
+    }
+
+    fn read(&self) -> Result<View, BenchError> {
+        self.client.read().map_err(|why| failure(&self.url, why))
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        // Keys that cannot be deleted are recognizable by the group's name.
+        let Ok(view) = self.read() else { return };
+        let units = view.units().flat_map(|it| [Key::State, Key::Owner].map(|of| of(it.0.clone())));
+        let keys = units.chain(view.headers.keys().cloned().map(Key::Source));
+        let keys = keys.chain(view.members.keys().copied().map(Key::Member));
+        for writes in keys.map(Write::Delete).collect::<Vec<_>>().chunks(MAX_OPERATIONS) {
+            let _ = self.client.commit(Txn { conditions: Vec::new(), writes: writes.to_vec() });
+        }
+    }
+}
+
+/// Reads the table as a daemon would, in the smallest valid configuration.
+fn plan(table: &str) -> Result<Arc<CoordinationPlan>, BenchError> {
+    let text = takeover::config("/".as_ref(), ["127.0.0.1:1", "127.0.0.1:2"], table);
+    let config = Config::parse(&text, "--etcd and --lease", &SystemSecrets);
+    let config = config.map_err(|errors| BenchError::Refused(errors.to_string()))?;
+    Ok(config.coordination.clone().expect("the text has the table"))
+}
+
+fn failure(url: &str, why: String) -> BenchError {
+    BenchError::Server { address: url.to_owned(), why: std::io::Error::other(why) }
+}
