@@ -6,6 +6,7 @@ mod check;
 mod cli;
 mod config;
 mod console;
+mod coordination;
 mod demo;
 mod etcd;
 mod fault;

@@ -15,6 +15,7 @@ mod clock;
 mod cluster;
 mod daemon;
 pub mod etcd;
+pub mod fleet;
 mod groups;
 mod newer;
 pub mod pg_client;

@@ -3,7 +3,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -36,6 +36,9 @@ struct Switches {
     ending: AtomicBool,
     sockets: Mutex<Vec<TcpStream>>,
     accepted: AtomicU64,
+    /// The connections with a lower number have their requests held.
+    held_below: AtomicU64,
+    held_bytes: AtomicUsize,
 }
 
 /// What happens to the bytes of one direction.
@@ -77,6 +80,21 @@ impl Proxy {
     /// Ends every pause; what waited goes on.
     pub fn resume(&self) {
         BOTH.into_iter().for_each(|it| self.way(it).paused.store(false, Ordering::Relaxed));
+    }
+
+    /// Keeps back what the clients send on the connections that are open now. New ones pass.
+    pub fn hold_requests(&self) {
+        self.switches.held_below.store(self.accepted(), Ordering::Relaxed);
+    }
+
+    /// Bytes that were kept back.
+    pub fn held_bytes(&self) -> usize {
+        self.switches.held_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Delivers what was kept back, on the connections that are still open.
+    pub fn release_requests(&self) {
+        self.switches.held_below.store(0, Ordering::Relaxed);
     }
 
     /// Everything is read and thrown away, until set back.
@@ -123,11 +141,11 @@ fn accept(listener: &TcpListener, target: &str, switches: &Arc<Switches>) {
     while !switches.ending.load(Ordering::Relaxed) {
         match listener.accept() {
             Ok((client, _)) => {
-                switches.accepted.fetch_add(1, Ordering::Relaxed);
+                let number = switches.accepted.fetch_add(1, Ordering::Relaxed);
                 // A target that is down closes the client's connection, as it would by itself.
                 if let Ok(server) = TcpStream::connect(target) {
-                    forward(&client, &server, Toward::Server, switches);
-                    forward(&server, &client, Toward::Client, switches);
+                    forward(&client, &server, (number, Toward::Server), switches);
+                    forward(&server, &client, (number, Toward::Client), switches);
                     switches.sockets.lock().expect("no panic").extend([client, server]);
                 }
             }
@@ -138,7 +156,12 @@ fn accept(listener: &TcpListener, target: &str, switches: &Arc<Switches>) {
 }
 
 /// One direction, on a thread that ends with the connection.
-fn forward(from: &TcpStream, to: &TcpStream, toward: Toward, switches: &Arc<Switches>) {
+fn forward(
+    from: &TcpStream,
+    to: &TcpStream,
+    (number, toward): (u64, Toward),
+    switches: &Arc<Switches>,
+) {
     let (mut from, mut to) = (from.try_clone().expect("a socket"), to.try_clone().expect("one"));
     let switches = Arc::clone(switches);
     for socket in [&from, &to] {
@@ -148,8 +171,13 @@ fn forward(from: &TcpStream, to: &TcpStream, toward: Toward, switches: &Arc<Swit
     from.set_read_timeout(Some(READ_AT_MOST)).expect("a socket option");
     std::thread::spawn(move || {
         let way = &switches.ways[toward as usize];
-        let mut buffer = vec![0; 64 << 10];
+        let (mut buffer, mut held) = (vec![0; 64 << 10], Vec::new());
+        let is_held =
+            || toward == Toward::Server && number < switches.held_below.load(Ordering::Relaxed);
         while !switches.ending.load(Ordering::Relaxed) {
+            if !is_held() && to.write_all(&std::mem::take(&mut held)).is_err() {
+                break;
+            }
             if way.paused.load(Ordering::Relaxed) {
                 std::thread::sleep(LOOK_EVERY);
                 continue;
@@ -160,6 +188,11 @@ fn forward(from: &TcpStream, to: &TcpStream, toward: Toward, switches: &Arc<Swit
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(_) => break,
             };
+            if is_held() || !held.is_empty() {
+                held.extend_from_slice(&buffer[..length]);
+                switches.held_bytes.fetch_add(length, Ordering::Relaxed);
+                continue;
+            }
             std::thread::sleep(Duration::from_millis(way.delay_ms.load(Ordering::Relaxed)));
             while way.paused.load(Ordering::Relaxed) && !switches.ending.load(Ordering::Relaxed) {
                 std::thread::sleep(LOOK_EVERY);

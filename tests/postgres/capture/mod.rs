@@ -6,6 +6,7 @@ mod basics;
 mod commits;
 mod debezium;
 mod failover;
+mod group;
 mod headroom;
 mod logical;
 mod memory;
