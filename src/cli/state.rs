@@ -405,7 +405,7 @@ fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
         for (from, to) in &moved {
             report::out(&format!("{from} is now {to}"));
         }
-        report::out(&format!("{}: {}", args.source, next_start(&files, &args.source)));
+        report::out(&format!("{}: {}", args.source, next_start(&plan, &files, &args.source)));
     }
     Ok(Exit::Ok)
 }
@@ -424,11 +424,14 @@ fn end_import(args: &ResetArgs, plan: &Config) -> Result<(), Stop> {
 }
 
 /// What a source does at its next start without the positions in `files`.
-fn next_start(files: &StateFiles, source: &str) -> &'static str {
-    if !files.newest_opaque(source).is_empty() {
+fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
+    let routed = plan.routed.iter().find(|it| *it.delivery.key == *source);
+    // Without a position, only the configuration tells the kind.
+    let is_capture = routed.filter(|_| files.is_empty()).map(|it| it.capture().is_some());
+    if !files.newest_opaque(source).is_empty() || is_capture == Some(false) {
         return "the next start begins as the first one did; its messages may be sent again";
     }
-    if files.usable().any(|state| !state.captures.is_empty()) {
+    if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
         return "the next start begins where the replication slot was confirmed, or makes a new \
                 slot and begins there; changes before that never arrive";
     }

@@ -275,7 +275,8 @@ async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
         Some(Hold::CutOver(home)) if home != group.home() => {
             return Err(Refused::Conflict(format!(
                 "source {key:?} was cut over; to copy again, delete its cutover marker in {home} \
-                 and run `tidegate resume` there"
+                 and run `tidegate resume` there; if that directory is gone, see \
+                 docs/cutover.md"
             )));
         }
         _ if !paused => Hold::None,

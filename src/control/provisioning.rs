@@ -191,7 +191,7 @@ impl Source {
                     let shared = shared.without_superseded(feed.saved.as_slice());
                     let recalled = machine.records().adopt(&name, partition, &shared);
                     machine.set_local(feed.topic, partition, true);
-                    self.add_feed(control, machine, (feed, recalled), *generation);
+                    self.add_feed(control, machine, (*feed, recalled), *generation);
                     (name, partition)
                 }
                 Change::LookUp((name, partition)) => {

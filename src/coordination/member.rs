@@ -321,10 +321,8 @@ impl Member {
                 self.outputs.push(Output::StartSource { source, hold, is_superseded });
             }
             (Stage::Running(edits), Some(header)) if edits == header.edits => {
-                if offer.hold != header.hold {
-                    offer.hold = header.hold.clone();
-                    self.outputs.push(Output::Hold(source, header.hold.clone()));
-                }
+                let is_new = std::mem::replace(&mut offer.hold, header.hold.clone()) != header.hold;
+                self.outputs.extend(is_new.then(|| Output::Hold(source, header.hold.clone())));
             }
             (Stage::Running(_), _) => {
                 offer.stage = Stage::Stopping;

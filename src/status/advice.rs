@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::reason::Reason;
+use super::reason::{NONEMPTY_DESTINATION, Reason};
 use super::{Condition, Status};
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, RoutedPlan};
@@ -106,6 +106,8 @@ pub(crate) struct Advisor {
     is_translated: bool,
     /// Whether the admin interface accepts commands.
     has_admin: bool,
+    /// The daemon's `[coordination] group`.
+    group: Option<String>,
     /// The names that the configuration gives each routed source.
     sources: BTreeMap<String, Names>,
 }
@@ -116,6 +118,7 @@ impl Advisor {
             config: config.file.as_ref().map(|it| unmarked(it).unwrap_or(it).display().to_string()),
             is_translated: config.is_translated(),
             has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
+            group: config.coordination.as_ref().map(|plan| plan.group.clone()),
             sources: config
                 .routed
                 .iter()
@@ -132,6 +135,14 @@ impl Advisor {
         let restart = if self.has_admin { RESTART_SOURCE } else { RESTART_DAEMON };
         let reload = if self.has_admin { RELOAD } else { RESTART_DAEMON };
         let mut text = template.replace("<restart>", restart).replace("<reload>", reload);
+        // A member with a mistyped group takes the copy of the right group for one without state.
+        if let Some(group) = self.group.as_ref().filter(|_| template == NONEMPTY_DESTINATION.advice)
+        {
+            text = format!(
+                "first make sure that no daemon outside group {group:?} makes this copy, because \
+                 two writers damage it; otherwise {text}"
+            );
+        }
         if !self.has_admin && ADMIN_STEPS.iter().any(|step| text.contains(step)) {
             text.push_str(" (that command needs listen and token in [admin])");
         }

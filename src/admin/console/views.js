@@ -205,7 +205,7 @@ export function destinations(rows, filter) {
 }
 
 export function scope({ member }) {
-  return ["The figures count only the units that member ", name(member), " owns."];
+  return ["States and figures count only the units that member ", name(member), " owns."];
 }
 
 export function group({ name: title, has_lease, problem }) {

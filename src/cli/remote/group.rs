@@ -66,7 +66,7 @@ impl Group {
     pub fn heading(&self) -> String {
         let Group { name, member, .. } = self;
         let mut text = format!(
-            "member {member} of group {name}: the figures of a source count only the units that \
+            "member {member} of group {name}: states and figures count only the units that \
              it owns"
         );
         if !self.has_lease {

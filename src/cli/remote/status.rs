@@ -169,7 +169,7 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
         let owners: &[&[u32]] = &[&[0, 1, 2, 5], &[3], &[]];
         let status = member_report(mirror(&[Some(7)], Some(1)), 1, owners, &[4]);
         let expected = "\
-member m1 of group dr: the figures of a source count only the units that it owns
+member m1 of group dr: states and figures count only the units that it owns
 
 SOURCE  KIND  STATE    RATE         LAG    MESSAGES  GAPS  OWNED
 orders  iggy  Running  1,235 msg/s  7 msg         0     0  1 of 6

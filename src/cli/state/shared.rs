@@ -49,7 +49,7 @@ pub(super) fn reset(
         report::out(&json!({"source": args.source, "set_aside": list}).to_string());
     } else {
         aside.iter().for_each(|(from, to)| report::out(&format!("{from} is now {to}")));
-        report::out(&format!("{}: {}", args.source, next_start(&files, &args.source)));
+        report::out(&format!("{}: {}", args.source, next_start(plan, &files, &args.source)));
     }
     Ok(Exit::Ok)
 }

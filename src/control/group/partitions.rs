@@ -20,7 +20,7 @@ pub(in crate::control) struct Partitions {
 
 /// What a change of a partition that this member owns leads to.
 pub(in crate::control) enum Change {
-    Start(TopicPlan, NewFeed, Box<Record>),
+    Start(TopicPlan, Box<NewFeed>, Box<Record>),
     /// Another member has found it first.
     LookUp(Partition),
 }
@@ -63,7 +63,7 @@ impl Partitions {
             let downstream_created_at =
                 saved.as_ref().map_or(found.downstream_created_at, |it| it.downstream_created_at);
             let feed = NewFeed { saved, first_count, downstream_created_at, ..found.clone() };
-            Some(Change::Start(partition.0, feed, record))
+            Some(Change::Start(partition.0, Box::new(feed), record))
         };
         std::mem::take(&mut self.changed).into_iter().filter_map(change).collect()
     }
