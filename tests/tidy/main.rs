@@ -152,6 +152,22 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
     assert_none(&wrong);
 }
 
+/// I6. Only tests inject file faults.
+#[test]
+fn a_shard_takes_no_lock() {
+    const EXCEPTIONS: [&str; 2] =
+        ["src/shard/driver/allocator/", "src/shard/driver/files/faults.rs"];
+    let mut wrong = Vec::new();
+    for file in sources().iter().filter(|file| file.path.starts_with("src/shard/")) {
+        if !file.is_test() && !EXCEPTIONS.iter().any(|path| file.path.starts_with(path)) {
+            for (line, token) in file.find_any(&["Mutex", "RwLock", "Condvar"]) {
+                wrong.push(format!("{}:{line}: a shard must not use a `{token}`", file.path));
+            }
+        }
+    }
+    assert_none(&wrong);
+}
+
 #[test]
 fn the_wire_cannot_panic_on_what_it_reads() {
     const CASTS: [&str; 12] = [

@@ -1,10 +1,9 @@
-//! The current credentials and TLS settings of each cluster, for all threads of a process.
+//! The current credentials and TLS settings of a cluster.
 //!
 //! A connection gets them from its thread's [`super::resolve::Resolver`]. The files that they come
 //! from are read at the start, at a reload, and on a thread of the resolver after a refusal.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust, read_named};
 use crate::config::access::{AccessPlan, Authorities, TlsPlan};
@@ -17,6 +16,8 @@ pub(super) struct Access {
     pub tls: Option<Tls>,
     /// The cluster is from a configuration that could turn TLS on.
     pub is_configured: bool,
+    /// Some of it comes from a file.
+    pub has_files: bool,
     /// Grows when a file has changed.
     pub version: u64,
 }
@@ -28,70 +29,49 @@ pub(crate) struct Tls {
     domain: Option<String>,
 }
 
-/// The clusters by key. One that is absent is plain and keeps the credentials of its plan.
-#[derive(Default)]
-pub(super) struct Accesses(Mutex<BTreeMap<Arc<str>, Arc<Cluster>>>);
-
-type Cluster = (AccessPlan, Mutex<Current>);
-
-#[derive(Clone, Default)]
-struct Current {
-    /// Present once they have been read again.
+/// A cluster's plan with the content of its files.
+#[derive(Clone)]
+pub(super) struct Loaded {
+    plan: Arc<AccessPlan>,
+    /// Present once they have changed.
     credentials: Option<Credentials>,
     tls: Option<Tls>,
     version: u64,
 }
 
-impl Accesses {
-    /// Reads the authorities; blocks.
-    pub fn read(plans: &BTreeMap<Arc<str>, AccessPlan>) -> Accesses {
-        let accesses = Accesses::default();
-        plans.iter().for_each(|(key, plan)| accesses.set(key, Some(plan)));
-        accesses
-    }
-
-    /// Replaces or forgets a cluster; blocks.
-    pub fn set(&self, key: &Arc<str>, plan: Option<&AccessPlan>) {
-        let Some(plan) = plan else { return drop(lock(&self.0).remove(key)) };
-        let current = Current { tls: plan.tls.as_ref().map(Tls::read), ..Current::default() };
-        lock(&self.0).insert(key.clone(), Arc::new((plan.clone(), Mutex::new(current))));
-    }
-
-    fn get(&self, key: &str) -> Option<Arc<Cluster>> {
-        lock(&self.0).get(key).cloned()
-    }
-
-    pub fn of(&self, cluster: &ClusterPlan) -> Access {
-        let current = self.get(&cluster.key).map(|cluster| lock(&cluster.1).clone());
-        let is_configured = current.is_some();
-        let Current { credentials, tls, version } = current.unwrap_or_default();
+impl Access {
+    /// Without `loaded`, the cluster is plain and keeps the credentials of its plan.
+    pub fn new(cluster: &ClusterPlan, loaded: Option<Loaded>) -> Access {
+        let is_configured = loaded.is_some();
+        let (has_files, credentials, tls, version) = loaded
+            .map(|it| (it.plan.has_files(), it.credentials, it.tls, it.version))
+            .unwrap_or_default();
         let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
-        Access { credentials, tls, is_configured, version }
+        Access { credentials, tls, is_configured, has_files, version }
+    }
+}
+
+impl Loaded {
+    /// Reads the authorities; blocks.
+    pub fn read(plan: &AccessPlan) -> Loaded {
+        let tls = plan.tls.as_ref().map(Tls::read);
+        Loaded { plan: Arc::new(plan.clone()), credentials: None, tls, version: 0 }
     }
 
-    /// Whether anything of the cluster comes from a file.
-    pub fn has_files(&self, key: &str) -> bool {
-        self.get(key).is_some_and(|cluster| cluster.0.has_files())
-    }
-
-    /// Reads the cluster's files; blocks. A file that has become unusable changes nothing.
-    pub fn read_again(&self, key: &str) {
-        let Some(cluster) = self.get(key) else { return };
-        let (plan, current) = &*cluster;
+    /// Reads the files of cluster `key`; blocks. A file that has become unusable changes nothing.
+    pub fn read_again(mut self, key: &str) -> Loaded {
         let unusable = |why: &str| {
             tracing::warn!(cluster = key, why, "a file is not usable; its earlier content is kept");
         };
-        let mut next = lock(current).clone();
         let mut changed = false;
-        match plan.login.as_ref().map(|login| (&login.first, login.read(&SystemSecrets))) {
-            Some((first, Ok(read))) => {
-                changed = !next.credentials.as_ref().unwrap_or(first).is(&read);
-                next.credentials = Some(read);
+        match self.plan.login.as_ref().map(|login| (&login.first, login.read(&SystemSecrets))) {
+            Some((first, Ok(read))) if !self.credentials.as_ref().unwrap_or(first).is(&read) => {
+                (self.credentials, changed) = (Some(read), true);
             }
             Some((_, Err(why))) => unusable(&why),
-            None => {}
+            _ => {}
         }
-        if let (Some(known), Some(read)) = (&mut next.tls, plan.tls.as_ref().map(Tls::read)) {
+        if let (Some(known), Some(read)) = (&mut self.tls, self.plan.tls.as_ref().map(Tls::read)) {
             match (&known.trust, &read.trust) {
                 (Ok(_), Err(error)) => unusable(&error.why),
                 (old, new) if old == new => {}
@@ -100,15 +80,15 @@ impl Accesses {
         }
         if changed {
             tracing::info!(cluster = key, "the credentials or authorities in files have changed");
-            next.version += 1;
-            *lock(current) = next;
+            self.version += 1;
         }
+        self
     }
-}
 
-fn lock<T>(current: &Mutex<T>) -> MutexGuard<'_, T> {
-    // It is held for a clone or an assignment, and neither panics.
-    current.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Whether this has newer files than `known`, for a plan that no reload has replaced since.
+    pub fn succeeds(&self, known: &Loaded) -> bool {
+        Arc::ptr_eq(&self.plan, &known.plan) && self.version > known.version
+    }
 }
 
 impl Tls {

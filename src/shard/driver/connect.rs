@@ -52,21 +52,28 @@ impl Connector<'_> {
         address: &str,
         log_in: impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
     ) -> Result<Opened<T>, ConnError> {
-        let mut access = self.resolver.access(self.cluster);
+        let mut access = self.access(address).await?;
         let mut is_first = true;
         loop {
             let outcome = self.try_name(address, &access, &log_in).await;
-            let is_refused = outcome.as_ref().is_err_and(may_be_cured);
+            let is_refused = access.has_files && outcome.as_ref().is_err_and(may_be_cured);
             if !(is_refused && std::mem::take(&mut is_first)) {
                 return outcome;
             }
             let limit = self.cluster.connect_timeout;
             Attempt::new(self.task).read_again(self.resolver, &self.cluster.key, limit).await;
-            let used = std::mem::replace(&mut access, self.resolver.access(self.cluster));
-            if used.version == access.version || self.task.is_ending() {
-                return outcome;
+            match self.access(address).await {
+                Ok(read) if read.version != access.version && !self.task.is_ending() => {
+                    access = read;
+                }
+                _ => return outcome,
             }
         }
+    }
+
+    async fn access(&self, address: &str) -> Result<Access, ConnError> {
+        let access = Attempt::new(self.task).access(self.resolver, self.cluster).await;
+        access.map_err(|why| unreachable(address, why))
     }
 
     async fn try_name<T>(

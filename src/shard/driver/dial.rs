@@ -14,9 +14,11 @@ use std::time::{Duration, Instant};
 
 use monoio::net::TcpStream;
 
+use super::access::Access;
 use super::resolve::{Answer, Resolver};
 use super::socket::{self, SocketOptions, Target};
 use super::wake::with_alarm;
+use crate::config::ClusterPlan;
 
 /// Socket addresses tried for one host name.
 const MAX_RESOLVED: usize = 8;
@@ -113,6 +115,12 @@ impl<'a, E: Clone> Attempt<'a, E> {
         let mut found = self.within(limit, resolver.look_up(name, || self.is_abandoned())).await?;
         found.truncate(MAX_RESOLVED);
         Ok(found)
+    }
+
+    /// The current credentials and TLS settings of a cluster, within its `connect_timeout`.
+    pub async fn access(&self, resolver: &Resolver, of: &ClusterPlan) -> Result<Access, String> {
+        let access = self.within(of.connect_timeout, resolver.access(of, || self.is_abandoned()));
+        access.await.map_err(|why| self.timeout().unwrap_or(why))
     }
 
     /// Has the files of a cluster read again, and waits for that within `limit`.

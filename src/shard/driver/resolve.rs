@@ -1,129 +1,57 @@
-//! Address resolution. Literal addresses are parsed at once. Names are looked up on separate
-//! threads, because `getaddrinfo` can block indefinitely. The result returns through a mailbox, so
-//! the caller's thread never blocks.
+//! What a dial needs from outside its thread: addresses, and each cluster's TLS settings and
+//! current credentials ([`super::access`]).
 //!
-//! Concurrent requests for a name share one lookup. Each name has its own thread, so one cluster's
-//! dead name server delays no other cluster. Beyond [`THREADS`] lookups, names are queued, and a
-//! queued name without waiters is skipped.
-//!
-//! The resolver also holds each cluster's TLS settings and current credentials ([`super::access`]),
-//! because the released `ClusterPlan` and `Dial` cannot gain fields. Its threads read their files
-//! again, which can block too.
+//! One thread owns all of it ([`service`]). The others send it requests and are woken for the
+//! replies ([`reply`]), so a shard neither blocks nor locks when it dials (I6). Literal addresses
+//! are parsed at once.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+mod reply;
+mod service;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::thread;
+use std::time::Duration;
 
-use super::access::{Access, Accesses};
+use crossbeam_channel::{Sender, TrySendError};
+
+use self::reply::{Reply, Signal};
+use self::service::{Job, Request};
+use super::access::{Access, Loaded};
 use super::wake::listen;
 use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
-use crate::shard::mailbox::{ChannelSender, mailbox};
+use crate::shard::mailbox::mailbox;
 
-/// The most concurrent lookups. Each occupies a thread.
-const THREADS: usize = 8;
-/// Names that may wait for a thread; more are answered with an error at once.
-const QUEUE: usize = 256;
+/// The wait before a request is offered again to a full queue.
+const RESEND_AFTER: Duration = Duration::from_millis(1);
 
 /// The result of a lookup.
 pub type Answer = Result<Vec<SocketAddr>, String>;
 
-/// What a thread is asked for.
-#[derive(Clone, PartialEq, Eq, Hash)]
-enum Name {
-    /// The addresses of `host:port`.
-    Host(String),
-    /// The files of the cluster with this key. The answer is empty.
-    Files(String),
-}
-
-/// A caller that waits for a name.
-struct Asker {
-    id: u64,
-    reply: ChannelSender<(u64, Answer)>,
-    /// Dead once the caller has cancelled.
-    alive: Weak<()>,
-}
-
-/// The waiting callers of each name.
-#[derive(Default)]
-struct Book {
-    askers: HashMap<Name, Vec<Asker>>,
-    /// Names that wait for a thread.
-    waiting: VecDeque<Name>,
-    threads: usize,
-}
-
-/// The caller's next step after [`Book::ask`].
-#[derive(Debug, PartialEq, Eq)]
-enum Asked {
-    /// Nothing: a thread has the name or will take it.
-    Taken,
-    /// Start a thread.
-    ThreadWanted,
-    /// Too many names wait.
-    Full,
-}
-
-impl Book {
-    fn ask(&mut self, name: &Name, asker: Asker) -> Asked {
-        if let Some(askers) = self.askers.get_mut(name) {
-            askers.retain(|asker| asker.alive.strong_count() > 0);
-            askers.push(asker);
-            return Asked::Taken;
-        }
-        if self.waiting.len() >= QUEUE {
-            return Asked::Full;
-        }
-        self.askers.insert(name.clone(), vec![asker]);
-        self.waiting.push_back(name.clone());
-        if self.threads >= THREADS {
-            return Asked::Taken;
-        }
-        self.threads += 1;
-        Asked::ThreadWanted
-    }
-
-    /// The next name that still has a waiter. `None` ends the calling thread.
-    fn next(&mut self) -> Option<Name> {
-        while let Some(name) = self.waiting.pop_front() {
-            let askers = self.askers.get(&name).map(Vec::as_slice).unwrap_or_default();
-            if askers.iter().any(|asker| asker.alive.strong_count() > 0) {
-                return Some(name);
-            }
-            self.askers.remove(&name);
-        }
-        self.threads -= 1;
-        None
-    }
-
-    fn answered(&mut self, name: &Name) -> Vec<Asker> {
-        self.askers.remove(name).unwrap_or_default()
-    }
-}
-
-/// How a name is looked up.
-type LookUp = dyn Fn(&str) -> Answer + Send + Sync;
-
-/// A handle to the resolver's threads, which exit when no name is queued.
+/// A handle to the resolver's thread, which ends with the last handle.
 #[derive(Clone)]
-pub struct ResolverThread {
-    book: Arc<Mutex<Book>>,
-    look_up: Arc<LookUp>,
-    accesses: Arc<Accesses>,
+pub struct ResolverThread(Result<Handle, String>);
+
+#[derive(Clone)]
+struct Handle {
+    requests: Sender<Request>,
+    /// Dropped after `requests`, so that the thread wakes and finds the queue closed.
+    signal: Signal,
 }
 
 impl ResolverThread {
     /// For the clusters of a configuration: uses the system's resolver, and reads their
     /// authorities now.
     pub(crate) fn for_clusters(plans: &BTreeMap<Arc<str>, AccessPlan>) -> io::Result<Self> {
-        Ok(ResolverThread { accesses: Arc::new(Accesses::read(plans)), ..Self::start()? })
+        let thread = Self::start()?;
+        thread.reload(plans, &plans.keys().cloned().collect());
+        Ok(thread)
     }
 
     /// Replaces the `changed` clusters, which nothing may be connected to, and reads the files of
@@ -133,96 +61,63 @@ impl ResolverThread {
         plans: &BTreeMap<Arc<str>, AccessPlan>,
         changed: &BTreeSet<Arc<str>>,
     ) {
-        changed.iter().for_each(|key| self.accesses.set(key, plans.get(key)));
+        let Ok(handle) = &self.0 else { return };
+        for key in changed {
+            handle.send(Request::Replace(key.clone(), plans.get(key).map(Loaded::read)));
+        }
         let kept = plans.iter().filter(|(key, plan)| !changed.contains(*key) && plan.has_files());
-        kept.for_each(|(key, _)| self.accesses.read_again(key));
+        for (key, _) in kept {
+            let (reply, pending) = reply::pair(handle.signal.clone());
+            handle.send(Request::Access(key.clone(), reply));
+            if let Ok(Some(loaded)) = pending.wait() {
+                handle.send(Request::Update(key.clone(), loaded.read_again(key)));
+            }
+        }
     }
 
     /// Uses the system's resolver. Connections to Iggy that use it are plain, so the program itself
     /// calls `for_clusters`.
     pub fn start() -> io::Result<ResolverThread> {
-        let look_up = |name: &str| name.to_socket_addrs().map(Iterator::collect);
-        Ok(ResolverThread::with(move |name| look_up(name).map_err(|error| error.to_string())))
+        let look_up = |name: &str| {
+            name.to_socket_addrs().map(Iterator::collect).map_err(|error| error.to_string())
+        };
+        service::start(Arc::new(look_up)).map(|handle| ResolverThread(Ok(handle)))
     }
 
     /// Names are looked up by `look_up`.
     pub fn with(look_up: impl Fn(&str) -> Answer + Send + Sync + 'static) -> ResolverThread {
-        ResolverThread {
-            book: Arc::default(),
-            look_up: Arc::new(look_up),
-            accesses: Arc::default(),
-        }
-    }
-
-    fn ask(&self, name: &Name, asker: Asker) -> Result<(), String> {
-        match lock(&self.book).ask(name, asker) {
-            Asked::Taken => return Ok(()),
-            Asked::Full => return Err("too many names are being looked up".into()),
-            Asked::ThreadWanted => {}
-        }
-        let threads = self.clone();
-        let work = move || answer_all(&threads);
-        let started = thread::Builder::new().name("resolver".into()).spawn(work);
-        started.map(drop).map_err(|error| {
-            let mut book = lock(&self.book);
-            book.threads -= 1;
-            book.waiting.retain(|waiting| waiting != name);
-            book.answered(name);
-            format!("no thread to look the name up: {error}")
-        })
+        ResolverThread(service::start(Arc::new(look_up)).map_err(|error| error.to_string()))
     }
 }
 
-fn lock(book: &Mutex<Book>) -> std::sync::MutexGuard<'_, Book> {
-    // No code panics while holding the lock.
-    book.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn answer_all(ResolverThread { book, look_up, accesses }: &ResolverThread) {
-    loop {
-        // A guard in the loop's condition would be held while the name is looked up.
-        let next = lock(book).next();
-        let Some(name) = next else { return };
-        let answer = match &name {
-            Name::Host(address) => look_up(address),
-            Name::Files(cluster) => {
-                accesses.read_again(cluster);
-                Ok(Vec::new())
-            }
-        };
-        for Asker { id, reply, alive } in lock(book).answered(&name) {
-            if alive.strong_count() > 0 {
-                // If the mailbox is full or its thread has ended, the caller times out.
-                let _ = reply.send((id, answer.clone()));
-            }
-        }
+impl Handle {
+    /// Blocks while the queue is full.
+    fn send(&self, request: Request) {
+        // A request that is dropped fails its reply.
+        let _ = self.requests.send(request);
+        self.signal.wake();
     }
-}
-
-/// A look-up that this thread waits for.
-#[derive(Default)]
-struct Slot {
-    answer: Option<Answer>,
-    waker: Option<Waker>,
 }
 
 /// One thread's access to the resolver.
 pub struct Resolver {
-    thread: ResolverThread,
-    reply: ChannelSender<(u64, Answer)>,
-    last_id: Cell<u64>,
-    slots: RefCell<HashMap<u64, Slot>>,
+    thread: Handle,
+    /// Wakes the `waiting` tasks.
+    signal: Signal,
+    waiting: RefCell<Vec<Waker>>,
 }
 
 impl Resolver {
     /// Must be called inside the runtime that will use the resolver.
     pub fn new(thread: ResolverThread) -> io::Result<Rc<Resolver>> {
-        let (reply, inbox, heard) = mailbox(QUEUE)?;
-        let (last_id, slots) = Default::default();
-        let resolver = Rc::new(Resolver { thread, reply, last_id, slots });
+        let thread = thread.0.map_err(io::Error::other)?;
+        let (sender, inbox, heard) = mailbox(1)?;
+        let (signal, waiting) = (Signal(sender), RefCell::default());
+        let resolver = Rc::new(Resolver { thread, signal, waiting });
         let weak = Rc::downgrade(&resolver);
-        monoio::spawn(listen(heard, inbox, move |(id, answer)| {
-            weak.upgrade().map(|resolver| resolver.arrived(id, answer)).is_some()
+        monoio::spawn(listen(heard, inbox, move |()| {
+            let wake = |it: Rc<Resolver>| it.waiting.take().into_iter().for_each(Waker::wake);
+            weak.upgrade().map(wake).is_some()
         }));
         Ok(resolver)
     }
@@ -233,63 +128,59 @@ impl Resolver {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
-        self.ask(&Name::Host(address.to_owned()), given_up).await
+        self.ask(|reply| Request::Run(Job::LookUp(address.to_owned()), reply), given_up).await
     }
 
-    /// The current credentials and TLS settings of a cluster.
-    pub(super) fn access(&self, cluster: &ClusterPlan) -> Access {
-        self.thread.accesses.of(cluster)
+    /// The current credentials and TLS settings of a cluster. Waits as [`Resolver::look_up`] does.
+    pub(super) async fn access(
+        &self,
+        cluster: &ClusterPlan,
+        given_up: impl Fn() -> bool,
+    ) -> Result<Access, String> {
+        let loaded = self.ask(|reply| Request::Access(cluster.key.clone(), reply), given_up).await;
+        Ok(Access::new(cluster, loaded?))
     }
 
     /// Has the files of a cluster read again, and waits as [`Resolver::look_up`] does.
     pub(super) async fn read_again(&self, cluster: &str, given_up: impl Fn() -> bool) {
-        if self.thread.accesses.has_files(cluster) {
-            // Without an answer, what was read before stays in use.
-            let _ = self.ask(&Name::Files(cluster.to_owned()), given_up).await;
+        // Without an answer, what was read before stays in use.
+        let _ = self.ask(|reply| Request::Run(Job::Read(cluster.into()), reply), given_up).await;
+    }
+
+    async fn ask<T: Clone>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> Request,
+        given_up: impl Fn() -> bool,
+    ) -> Result<T, String> {
+        let (reply, pending) = reply::pair(self.signal.clone());
+        let mut request = request(reply);
+        while let Err(TrySendError::Full(unsent)) = self.thread.requests.try_send(request) {
+            if given_up() {
+                return Err("too many connections are being opened".into());
+            }
+            request = unsent;
+            monoio::time::sleep(RESEND_AFTER).await;
         }
-    }
-
-    async fn ask(&self, name: &Name, given_up: impl Fn() -> bool) -> Answer {
-        let id = self.last_id.get() + 1;
-        self.last_id.set(id);
-        self.slots.borrow_mut().insert(id, Slot::default());
-        let alive = Arc::new(());
-        let asker = Asker { id, reply: self.reply.clone(), alive: Arc::downgrade(&alive) };
-        let answer = match self.thread.ask(name, asker) {
-            Ok(()) => poll_fn(|cx| self.poll(id, cx.waker(), &given_up)).await,
-            Err(why) => Err(why),
-        };
-        drop(alive);
-        self.slots.borrow_mut().remove(&id);
-        answer
-    }
-
-    fn poll(&self, id: u64, waker: &Waker, given_up: &impl Fn() -> bool) -> Poll<Answer> {
-        let mut slots = self.slots.borrow_mut();
-        let slot = slots.entry(id).or_default();
-        slot.waker = Some(waker.clone());
-        match slot.answer.take() {
+        self.thread.signal.wake();
+        poll_fn(|cx| match pending.get() {
             Some(answer) => Poll::Ready(answer),
             None if given_up() => Poll::Ready(Err("no answer from the name service".into())),
-            None => Poll::Pending,
-        }
-    }
-
-    fn arrived(&self, id: u64, answer: Answer) {
-        // An unknown id belongs to a cancelled lookup.
-        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
-            slot.answer = Some(answer);
-            slot.waker.iter().for_each(Waker::wake_by_ref);
-        }
+            None => {
+                self.waiting.borrow_mut().push(cx.waker().clone());
+                Poll::Pending
+            }
+        })
+        .await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::Future;
-    use std::sync::mpsc::{Receiver, Sender, channel};
-    use std::time::Duration;
+    use std::sync::Mutex;
+    use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
+    use super::service::{REQUESTS, THREADS};
     use super::*;
     use crate::shard::driver::runtime::{IoDriver, Runtimes};
 
@@ -358,12 +249,12 @@ mod tests {
             let resolver = Resolver::new(thread).unwrap();
             let hanging: Vec<_> =
                 (0..THREADS).map(|n| ask(&resolver, &format!("slow{n}:1"))).collect();
-            let book = resolver.thread.book.clone();
-            until(|| {
-                let book = book.lock().unwrap();
-                (book.threads, book.waiting.len()) == (THREADS, 0)
-            })
-            .await;
+            let asked = RefCell::new(Vec::new());
+            let count = || {
+                asked.borrow_mut().extend(names.try_iter());
+                asked.borrow().len()
+            };
+            until(|| count() == THREADS).await;
             let given_up = resolver.look_up("abandoned:1", || true).await;
             assert!(given_up.is_err());
             let wanted = ask(&resolver, "wanted:1");
@@ -371,10 +262,21 @@ mod tests {
             drop(release);
             until(|| wanted.borrow().is_some()).await;
             until(|| hanging.iter().all(|found| found.borrow().is_some())).await;
-            let asked: Vec<String> = names.try_iter().collect();
-            assert_eq!(asked.len(), THREADS + 1);
-            assert!(!asked.contains(&"abandoned:1".to_owned()), "{asked:?}");
-            until(|| book.lock().unwrap().threads == 0).await;
+            assert_eq!(count(), THREADS + 1);
+            assert!(!asked.borrow().contains(&"abandoned:1".to_owned()), "{asked:?}");
+            // Every thread holds the lookup function, and with it the sender of the names.
+            drop(resolver);
+            until(|| names.try_recv() == Err(TryRecvError::Disconnected)).await;
+        });
+    }
+
+    #[test]
+    fn more_requests_than_the_queue_holds_are_all_answered() {
+        in_runtime(|| async {
+            let (thread, _release, _names) = scripted();
+            let resolver = Resolver::new(thread).unwrap();
+            let all: Vec<_> = (0..3 * REQUESTS).map(|_| ask(&resolver, "quick:1")).collect();
+            until(|| all.iter().all(|found| matches!(*found.borrow(), Some(Ok(_))))).await;
         });
     }
 }
