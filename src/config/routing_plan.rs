@@ -67,7 +67,7 @@ pub struct TopicDefaults {
     pub partitions_count: u32,
     /// `none` or `gzip`.
     pub compression_algorithm: Option<String>,
-    /// The number of replicas. No 0.9 server supports it per topic.
+    /// The number of nodes with a copy of each partition. Only servers of 0.10 have the option.
     pub replication_factor: Option<u8>,
     /// Microseconds, `u64::MAX` never.
     pub message_expiry: Option<u64>,

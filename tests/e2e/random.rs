@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
-use tidegate::loopback::{Crash, Fault, Scope, Times};
+use tidegate::loopback::{Crash, Fault, Scope, ServerVersion, Times};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use crate::support::schema::violations;
 use crate::support::stage::{Got, got_in, limit};
 use crate::support::{
-    ADMIN_TOKEN, Daemon, Home, Loopbacks, Pair, Port, eventually, throughout, unique_topic, when,
+    ADMIN_TOKEN, Daemon, Home, Loopbacks, Pair, Port, Versions, eventually, throughout,
+    unique_topic, when,
 };
 
 const STEADY: &str = "interval = \"10ms\"\nmessages_range = [5, 15]\n";
@@ -108,6 +109,27 @@ fn slow_acks_enlarge_the_sends_unless_max_batch_bytes_is_set() {
     // Ten or eleven messages make 1 MiB.
     let Some((auto, fixed)) = sends("").zip(sends("max_batch_bytes = \"1MiB\"")) else { return };
     assert!(auto < 18 && fixed >= 18, "{auto} and {fixed} sends");
+}
+
+#[test]
+fn replication_factor_is_applied_where_the_server_has_it_and_reported_where_not() {
+    for (down, factor) in [(ServerVersion::V0_10, Some("2")), (ServerVersion::V0_9, None)] {
+        let versions = Versions { down, ..Versions::chosen() };
+        let Some(brokers) = Loopbacks::of("replication_factor", versions, 3) else { return };
+        let rig = Rig { home: Home::new(), pair: brokers.pair, topic: unique_topic("random") };
+        rig.configure(&format!("{STEADY}topic_defaults.replication_factor = 2"));
+        let (_, out, err) = rig.run(&["check"]);
+        assert_eq!(
+            (out.clone() + &err).contains("replication_factor"),
+            factor.is_none(),
+            "{out}{err}"
+        );
+        let _daemon = rig.start();
+        rig.wait_for(1);
+        let options = rig.pair.down.topic(&rig.topic).expect("the topic").options;
+        let option = options.iter().find(|it| it.key == "replication_factor");
+        assert_eq!(option.map(|it| it.value.as_str()), factor);
+    }
 }
 
 #[test]

@@ -212,11 +212,6 @@ pub fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     }
     let compression = [("none", "none"), ("gzip", "gzip")];
     let factor = section.number("replication_factor", 1..=255);
-    if factor.is_some() {
-        let seen = "servers of 0.9 do not have it per topic: it is left out for all servers";
-        let advice = "remove the key; every partition has a copy on each node of the cluster";
-        section.warn("replication_factor", words(seen, "no such key", advice));
-    }
     let durability = [("persisted", Durability::Persisted), ("replicated", Durability::Replicated)];
     TopicDefaults {
         partitions_count: count,

@@ -476,8 +476,8 @@ fn what_nothing_can_reach_is_warned_about() {
     warns(&unused, 14, key, &["nothing can reach s/t", "every table"]);
     let factor =
         changed(&[("partitions_count = 4", "partitions_count = 4\nreplication_factor = 3")]);
-    let key = "sources.shop.routing.topic_defaults.replication_factor";
-    warns(&factor, 32, key, &["left out"]);
+    let (plan, warnings) = capture(&factor);
+    assert_eq!((plan.routing.topic_defaults.replication_factor, warnings.len()), (Some(3), 0));
 }
 
 #[test]
