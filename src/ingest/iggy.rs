@@ -201,6 +201,11 @@ impl Reader {
         self.not_ready_since = None;
     }
 
+    /// The offset that upstream's next message has at least.
+    pub(crate) fn awaited_offset(&self) -> u64 {
+        self.lost_end.filter(|(cursor, _)| *cursor == self.cursor).map_or(self.cursor, |it| it.1)
+    }
+
     fn stored_end(&self, reported: u64) -> u64 {
         if self.lost_end == Some((self.cursor, reported)) { self.cursor } else { reported }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use iggy_binary_protocol::HEADER_SIZE;
 
 use super::arrivals::Tally;
-use super::core::{Core, Delivery, Effect, Inbound, Settings};
+use super::core::{Core, Effect, Inbound, Settings};
 use super::frame::{Framing, RequestHead, framing};
 use super::server::unix_micros;
 use super::v0_10::Context;
@@ -63,8 +63,8 @@ impl InProcessBroker {
             Inbound::counted_in(Context::read(header), RequestHead::read(header), body, beyond);
         let acks = inbound.acks(watching);
         let effect = self.core.handle(connection, inbound, unix_micros()).pop();
-        // Other effects need a fault, and none can be set on this broker.
-        let Some(Effect::Reply(frame, Delivery::Now)) = effect else { return None };
+        // Other effects need a fault, and none can be set on this broker. No reply is delayed.
+        let Some(Effect::Reply(frame, _)) = effect else { return None };
         if let Some(acks) = acks.filter(|_| frame.answers_send && frame.is_ok()) {
             self.tally.record(&acks, unix_micros());
         }

@@ -400,6 +400,14 @@ fn size_limit_drops_the_oldest_segments() {
 }
 
 #[test]
+fn discarded_messages_get_offsets_and_are_not_stored() {
+    let (_server, control) = broker_with(ServerOptions { discard: true, ..Default::default() });
+    let mut peer = peer(&control);
+    assert_eq!([0, 2].map(|id| confirmed(&peer.send(0, id, 2))), [0, 2]);
+    assert_eq!(polled(&peer.poll(0, 0, 9)), Ok(vec![]));
+}
+
+#[test]
 fn shutdown_ends_every_thread_even_while_paused_with_held_replies() {
     let (server, control) = broker();
     let mut peer = peer(&control);

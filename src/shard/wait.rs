@@ -46,10 +46,12 @@ pub(crate) enum Finding {
     Messages,
     /// No message was returned. The offset is that of the last message, or 0 without any.
     CurrentOffset(u64),
+    /// It had no message at or after its offset when the wait began.
+    Idle,
     Refused(u32),
 }
 
-/// The findings by partition. Any partition may be left out.
+/// The findings by partition. Any partition may be left out, also one with messages.
 pub(crate) type Waited = Result<Vec<(u32, Finding)>, Failure>;
 
 /// The pipeline takes these before the events that were reported with them.

@@ -9,7 +9,7 @@ use crate::iggy_wire::encode::{Credentials, Envelope, Outgoing, encode, encode_l
 use crate::iggy_wire::frame::{HEADER_LEN, ServerHeader};
 use crate::iggy_wire::v010::{self, PollLimits, Stamps};
 use crate::iggy_wire::{MessageView, Relay, Request, Verify, record};
-use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
+use crate::loopback::core::{Core, Effect, Inbound, Settings};
 use crate::loopback::log::{Log, VerifiedBatch};
 use crate::loopback::{LateSend, ServerVersion};
 
@@ -148,7 +148,7 @@ impl Cluster {
         let version = self.core.server_version();
         let mut exchange = |frame: Outgoing| {
             let effects = self.core.handle(transport, inbound(&frame), now);
-            let Some(Effect::Reply(frame, Delivery::Now)) = effects.into_iter().next() else {
+            let Some(Effect::Reply(frame, _)) = effects.into_iter().next() else {
                 panic!("an administrator meets a fault");
             };
             let bytes = Bytes::from(frame.to_vec());

@@ -1,13 +1,18 @@
 //! What only a cluster of release 0.10 does: replies that come later, and its own faults.
 
 use crate::loopback::ServerVersion;
+use crate::shard::snapshot::FeedSnapshot;
+use crate::status::Status;
 
 use crate::sim::agenda::{Due, EPOCH};
 use crate::sim::cluster;
 use crate::sim::coverage::Reach;
 use crate::sim::faults::{MOST_PARTITIONS, SETTLE, users_of};
 use crate::sim::run::Sim;
-use crate::sim::scenario::WEST;
+use crate::sim::scenario::{EAST, WEST};
+
+/// A mirror at rest renews the time of its lag within this, ms.
+const LAG_RENEWAL: u64 = 30_000;
 
 impl Sim {
     /// Delivers the replies to parked reads and held sends. Returns when the next ones are due.
@@ -73,6 +78,25 @@ impl Sim {
     pub fn release_sends(&mut self, cluster: usize) {
         self.world.clusters[cluster].core.behaviour().hold_commits = false;
         self.answer_later();
+    }
+
+    /// Upstream says nothing of idle partitions. A mirror at rest must still confirm their ends.
+    pub fn await_renewed_lag(&mut self, feeds: &[FeedSnapshot]) {
+        if !self.is_newer(EAST) || feeds.iter().any(|it| it.condition.status != Status::Running) {
+            return;
+        }
+        let (since, end) = (self.world.agenda.wall(), self.world.agenda.now() + LAG_RENEWAL);
+        let is_renewed = |sim: &Sim| {
+            let now = sim.world.agenda.clock();
+            sim.daemon.iter().flat_map(|daemon| &daemon.shards).all(|shard| {
+                let times = shard.pipeline.feeds.lag_times(now);
+                shard.pipeline.snapshot(now).iter().all(|it| times.of(&it.source) >= Some(since))
+            })
+        };
+        while !is_renewed(self) {
+            assert!(self.world.agenda.now() < end, "the lag is not renewed: {feeds:#?}");
+            self.run_for(1000);
+        }
     }
 
     pub fn is_newer(&self, cluster: usize) -> bool {

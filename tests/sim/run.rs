@@ -377,6 +377,7 @@ impl Sim {
                 assert!(self.step(end), "shard {shard} keeps {bytes} bytes at rest");
             }
         }
+        self.await_renewed_lag(&feeds);
     }
 
     /// Every consumer group must come to its exact place at the destination.

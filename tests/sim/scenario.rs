@@ -114,9 +114,15 @@ impl Scenario {
             if bits & bit != 0 {
                 cluster.core.set_server_version(ServerVersion::V0_10);
                 let behaviour = cluster.core.behaviour();
-                (behaviour.omit_empty_sections, behaviour.answer_cancelled) =
-                    (rng.bool(), rng.bool());
-                behaviour.parked_per_session = [0, 1, 64, 64, 64][rng.usize(0..5)];
+                behaviour.answer_cancelled = rng.bool();
+                // Servers that depart from the defaults, each in one way.
+                match rng.u8(0..10) {
+                    0 => behaviour.parked = 0,
+                    1 | 2 => behaviour.parked_per_session = 1,
+                    3 => behaviour.longest_wait = std::time::Duration::from_secs(1),
+                    4 => behaviour.omit_empty_sections = false,
+                    _ => {}
+                }
             }
         }
         east.latency = [0, 1, 1, 30][rng.usize(0..4)];

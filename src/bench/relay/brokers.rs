@@ -369,6 +369,8 @@ fn start(brokers: Brokers, round_trip: Duration, discard: bool) -> Result<Server
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
     let broker = broker.with_version(brokers.server_version);
+    // The delays that reorder replies would be measured as the daemon's.
+    broker.control().behaviour(|behaviour| behaviour.reorder_reads = false);
     if !round_trip.is_zero() {
         broker.control().fault(Fault::Slow(round_trip), Scope::any(), Times::UntilCleared);
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How a 0.10 broker behaves. The limits default to those of the server, and every switch is off.
+/// How a 0.10 broker behaves. The defaults are those of the server, without any fault.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Behaviour {
@@ -12,7 +12,8 @@ pub struct Behaviour {
     pub sessions: usize,
     /// Sessions that write to one partition. A further writer gets 58.
     pub writers_per_partition: usize,
-    /// Parked reads of one session. A further one gets 90.
+    /// Parked reads of one session. Any further deferred poll or fetch gets 90, even one that
+    /// would not wait.
     pub parked_per_session: usize,
     /// Parked reads of the cluster. A further one gets 90.
     pub parked: usize,
@@ -27,11 +28,12 @@ pub struct Behaviour {
     /// So many of the next polls (100, 106) get status 0 with an all-zero context.
     pub zero_context_polls: u32,
     /// A fetch (109) omits partitions without messages even when its wait ends. A fetch that
-    /// returns messages always omits them.
+    /// returns messages always omits them. On by default.
     pub omit_empty_sections: bool,
     /// A cancelled read gets a reply.
     pub answer_cancelled: bool,
     /// Replies to reads with an odd request number are delayed, so that later ones overtake them.
+    /// On by default.
     pub reorder_reads: bool,
 }
 
@@ -48,9 +50,9 @@ impl Default for Behaviour {
             uncommitted_duplicate: super::OUTCOME_UNKNOWN,
             hold_commits: false,
             zero_context_polls: 0,
-            omit_empty_sections: false,
+            omit_empty_sections: true,
             answer_cancelled: false,
-            reorder_reads: false,
+            reorder_reads: true,
         }
     }
 }

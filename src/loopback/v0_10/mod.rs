@@ -47,7 +47,6 @@ pub(super) const FETCH: u32 = 109;
 // Error codes.
 const SESSION_GONE: u32 = 30;
 const OUTCOME_UNKNOWN: u32 = 57;
-const MESSAGE_TOO_LARGE: u32 = 80;
 const REQUEST_TOO_OLD: u32 = 85;
 const OTHER_INCARNATION: u32 = 87;
 const NOT_PRIMARY: u32 = 89;

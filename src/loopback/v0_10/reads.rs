@@ -3,6 +3,9 @@
 //! A read is evaluated when it arrives, and again whenever one of its partitions changes. It is
 //! answered once it has `min_count` messages, meets its byte limit, fails, or its wait ends.
 //!
+//! A fetch has no section for an idle partition, unless another partition has failed or lost
+//! messages. Only its first message may exceed a byte limit, and nothing else is read then.
+//!
 //! A fault that is scoped to a partition acts on that partition's section of a fetch: `Reject`
 //! gives the section its status, and `DropRequest` omits it.
 
@@ -11,7 +14,7 @@ use bytes::Bytes;
 use super::layout::{self, POLL_HEAD, SectionHead};
 use super::parked::Reading;
 use super::request::{Context, Part, Read};
-use super::{FETCH, MESSAGE_TOO_LARGE, SESSION_GONE, TOO_MANY_PARKED, micros};
+use super::{FETCH, SESSION_GONE, TOO_MANY_PARKED, micros};
 use crate::loopback::answer::{Answer, Call, INVALID_COMMAND, UNAUTHENTICATED, local_status};
 use crate::loopback::catalog::ConsumerKey;
 use crate::loopback::core::{Core, Effect};
@@ -25,8 +28,12 @@ struct Section {
     records: Vec<Bytes>,
     /// Whose offset `auto_commit` stores.
     consumer: Option<ConsumerKey>,
-    /// The byte limit left messages out, or the log has shrunk: waiting would not help.
-    complete: bool,
+    /// The byte limit left messages out.
+    is_cut: bool,
+    /// It has one message, which exceeds the byte limit.
+    is_oversized: bool,
+    /// The read failed, or the log lacks messages that it held or reports.
+    is_broken: bool,
 }
 
 /// What is left of the limits of a reply.
@@ -85,15 +92,19 @@ impl Core {
             deadline = deadline.min(self.starting_until);
         }
         let (client, session) = (identity.client, identity.session);
+        let has_quota =
+            self.v0_10.parked.count_of(session) < self.v0_10.behaviour.parked_per_session;
+        if read.max_bytes.is_some() && !has_quota {
+            return Err(TOO_MANY_PARKED);
+        }
         let reading = Reading { call: *call, read, topic, client, session, deadline };
         if let Some(sections) = self.evaluate(&reading, call.now) {
             return Ok(self.reply(&reading, sections));
         }
-        let (parked, limits) = (&mut self.v0_10.parked, &self.v0_10.behaviour);
-        if parked.len() >= limits.parked || parked.count_of(session) >= limits.parked_per_session {
+        if self.v0_10.parked.len() >= self.v0_10.behaviour.parked {
             return Err(TOO_MANY_PARKED);
         }
-        parked.insert(reading);
+        self.v0_10.parked.insert(reading);
         Ok(Answer::Silence)
     }
 
@@ -145,30 +156,25 @@ impl Core {
         let (read, fetch) = (&reading.read, reading.call.head.code == FETCH);
         let limit = read.max_bytes.map(|bytes| bytes.min(self.v0_10.behaviour.largest_reply));
         let head = if fetch { 0 } else { POLL_HEAD as u64 };
-        let whole = Budget { count: read.count, bytes: limit.unwrap_or(u64::MAX) };
-        let whole = Budget { bytes: whole.bytes.saturating_sub(head), ..whole };
-        let (mut left, mut sections, mut complete) = (whole, Vec::new(), false);
+        let bytes = limit.unwrap_or(u64::MAX).saturating_sub(head);
+        let (mut left, mut sections) = (Budget { count: read.count, bytes }, Vec::new());
         for part in &read.parts {
-            let section =
-                self.section(reading, part, (left, whole), now).unwrap_or_else(|status| {
-                    let head =
-                        SectionHead { partition: part.partition, status, ..Default::default() };
-                    Section { head, complete: true, ..Section::default() }
-                });
-            left.count -= section.head.count;
+            let section = self.section(reading, part, left, now).unwrap_or_else(|status| {
+                let head = SectionHead { partition: part.partition, status, ..Default::default() };
+                Section { head, is_broken: true, ..Section::default() }
+            });
+            left.count = if section.is_oversized { 0 } else { left.count - section.head.count };
             left.bytes = left.bytes.saturating_sub(section.head.bytes);
-            complete |= section.complete || left.bytes == 0;
             sections.push(section);
-            if left.count == 0 {
-                break;
-            }
         }
-        let found = whole.count - left.count;
-        if !complete && found < read.min_count && now < reading.deadline {
+        let found: u32 = sections.iter().map(|section| section.head.count).sum();
+        let is_broken = sections.iter().any(|section| section.is_broken);
+        let is_full = left.bytes == 0 || sections.iter().any(|section| section.is_cut);
+        if !is_broken && !is_full && found < read.min_count && now < reading.deadline {
             return None;
         }
-        if fetch && (found > 0 || self.v0_10.behaviour.omit_empty_sections) {
-            sections.retain(|section| section.head.count > 0 || section.head.status != 0);
+        if fetch && (found > 0 || (self.v0_10.behaviour.omit_empty_sections && !is_broken)) {
+            sections.retain(|section| section.head.count > 0 || section.is_broken);
         }
         Some(sections)
     }
@@ -177,7 +183,7 @@ impl Core {
         &self,
         reading: &Reading,
         part: &Part,
-        (left, whole): (Budget, Budget),
+        left: Budget,
         now: u64,
     ) -> Result<Section, u32> {
         part.rejection.map_or(Ok(()), Err)?;
@@ -197,22 +203,20 @@ impl Core {
         if now < self.starting_until {
             return Ok(Section { head, ..Section::default() });
         }
-        let (mut found, cut) = log.read_within(from, left.count, part.max_bytes.min(left.bytes));
-        if cut && found.count == 0 {
-            // A poll returns an oversized first message alone. A fetch never passes its limit.
-            let first = log.read(from, 1);
-            if call.head.code != FETCH {
-                found = first;
-            } else if size(&first.pieces) > part.max_bytes.min(whole.bytes) {
-                return Err(MESSAGE_TOO_LARGE);
-            }
+        let (mut found, is_cut) = log.read_within(from, left.count, part.max_bytes.min(left.bytes));
+        let is_oversized = is_cut && found.count == 0 && left.count == read.count;
+        if is_oversized {
+            found = log.read(from, 1);
         }
         head.current_offset = log.current();
         head.count = found.count;
         head.next_offset = found.last.map_or(from, |last| last + 1);
         head.bytes = size(&found.pieces);
-        let complete = cut || log.end() < part.end;
-        Ok(Section { head, records: found.pieces, consumer: Some(consumer), complete })
+        // A fetch judges by offsets, and so ends its wait for messages that are gone.
+        let is_gone = call.head.code == FETCH && from < log.end() && log.read(from, 1).count == 0;
+        let is_broken = is_gone || log.end() < part.end;
+        let (records, consumer) = (found.pieces, Some(consumer));
+        Ok(Section { head, records, consumer, is_cut, is_oversized, is_broken })
     }
 
     fn reply(&mut self, reading: &Reading, mut sections: Vec<Section>) -> Answer {

@@ -5,7 +5,8 @@
 //! | 57 to a write | the outcome is unknown: the identical frame again |
 //! | 89 to a call for a partition | ask for the route, and again at the primary |
 //! | 88 | again, with a new number |
-//! | 58, 90, 11001, any other 89 | reported as 58, unless the outcome is unknown: then again |
+//! | 90 | back-pressure: again at the same node, after a pause or once another poll has ended |
+//! | 58, 11001, any other 89 | reported as 58, unless the outcome is unknown: then again |
 //! | 85 | reported as 57 |
 //! | 30, 40, 14001 | reported as 40 |
 //!
@@ -14,6 +15,7 @@
 
 use std::time::Duration;
 
+use super::SocketId;
 use super::login::Login;
 use super::routes::{Partition, Primary};
 use super::socket::{Answer, Flight, Owner};
@@ -49,6 +51,8 @@ pub(super) struct Call {
     /// No attempt begins before the first time or after the second.
     pub retry_at: Millis,
     pub give_up_at: Millis,
+    /// The latest refusal was for lack of room at the server.
+    pub lacks_room: bool,
     retries: u32,
     /// Those of the latest attempt. Every attempt has the context of the first.
     stamps: Option<Stamps>,
@@ -85,6 +89,7 @@ impl Call {
             primary: None,
             retry_at: now,
             give_up_at: now + timeout,
+            lacks_room: false,
             retries: 0,
             stamps: None,
             frame: None,
@@ -95,6 +100,13 @@ impl Call {
     /// Whether it is a send or stores an offset.
     pub fn writes_partition(&self) -> bool {
         self.partition.is_some() && !self.is_read()
+    }
+
+    /// Where the latest attempt of a poll went.
+    pub fn polled_socket(&self) -> Option<SocketId> {
+        let is_poll =
+            matches!(self.request, Asked::Plain(Request::Poll { .. }) | Asked::FirstSince { .. });
+        self.primary.as_ref().filter(|_| is_poll).map(|primary| primary.socket)
     }
 
     pub fn is_unknown(&self) -> bool {
@@ -178,7 +190,9 @@ impl Call {
         if !error.is_passing() {
             return report(error.code);
         }
-        if !self.is_unknown && !is_moved && error.code != ServerError::LIFECYCLE_BUSY {
+        self.lacks_room = error.code == ServerError::TOO_MANY_POLLS;
+        let is_busy = self.lacks_room || error.code == ServerError::LIFECYCLE_BUSY;
+        if !self.is_unknown && !is_moved && !is_busy {
             return report(ServerError::NOT_ACCEPTED);
         }
         self.pause(now);

@@ -3,6 +3,9 @@
 //! Sends, polls and consumer offsets go to the primary of their partition, and everything else to
 //! the home node. A server keeps one reply per session and partition, so a partition has one write
 //! at a time, from its first attempt to its last.
+//!
+//! Polls and waits share a quota at each node. A poll that finds it full takes the place of the
+//! next poll that ends there. If no other request is in flight, a wait gives way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use super::pool::Pool;
 use super::routes::{Located, Partition, Routes};
 use super::socket::{Answer, Owner};
 use super::waits::Waits;
-use super::{Home, Output, malformed, unencodable};
+use super::{Home, Output, SocketId, malformed, unencodable};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{ServerError, WireError};
@@ -170,7 +173,7 @@ impl Calls {
         pool: &mut Pool,
     ) -> Result<Option<ServerError>, WireError> {
         if let Owner::Wait(id) = answer.owner {
-            return self.waits.handle_answer(id, &answer, &mut self.routes, pool);
+            return self.waits.handle_answer(now, id, &answer, &mut self.routes, pool);
         }
         if let Owner::Call(ticket) = answer.owner {
             let Some(call) = self.calls.get_mut(&ticket) else { return Ok(None) };
@@ -180,7 +183,12 @@ impl Calls {
             let result = call.handle_answer(answer)?;
             let refusal = result.as_ref().err().copied();
             match result {
-                Ok(reply) => self.finish(ticket, Ok(reply), pool),
+                Ok(reply) => {
+                    if let Some(socket) = call.polled_socket() {
+                        self.hand_over_room(now, socket);
+                    }
+                    self.finish(ticket, Ok(reply), pool);
+                }
                 Err(error) => self.handle_refusal(now, ticket, error, pool),
             }
             return Ok(refusal);
@@ -243,6 +251,11 @@ impl Calls {
         let Some(call) = self.calls.get_mut(&ticket) else { return };
         match &call.partition {
             Some(partition) if error.needs_lookup() => self.routes.forget(partition),
+            _ if error.code == ServerError::TOO_MANY_POLLS => {
+                if let Some(socket) = call.polled_socket().filter(|it| !pool.is_busy(*it)) {
+                    self.waits.give_way(socket, pool);
+                }
+            }
             Some(partition) if error.is_passing() => {
                 let denier = call.primary.take().filter(|_| error.code == ServerError::NOT_PRIMARY);
                 self.routes.doubt(partition, denier);
@@ -252,6 +265,19 @@ impl Calls {
         match call.handle_refusal(now, error) {
             Next::Retry => self.waiting.push(ticket),
             Next::Report(result) => self.finish(ticket, result, pool),
+        }
+    }
+
+    /// A poll has ended on this socket, so the poll that was refused there first is due.
+    fn hand_over_room(&mut self, now: Millis, socket: SocketId) {
+        for ticket in &self.waiting {
+            if let Some(call) = self.calls.get_mut(ticket)
+                && call.lacks_room
+                && call.polled_socket() == Some(socket)
+            {
+                (call.lacks_room, call.retry_at) = (false, now);
+                return;
+            }
         }
     }
 

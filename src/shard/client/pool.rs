@@ -145,6 +145,11 @@ impl Pool {
         self.outputs.push_back(Output::ConnEvent(ConnEvent::Waited(id, waited)));
     }
 
+    /// Whether anything but a ping or a wait is in flight on the socket.
+    pub fn is_busy(&self, socket: SocketId) -> bool {
+        self.sockets.get(&socket).is_some_and(Socket::is_busy)
+    }
+
     /// Tells the server to drop a parked read. Its reply, if one comes, is discarded.
     pub fn cancel(&mut self, socket: SocketId, number: u64) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };

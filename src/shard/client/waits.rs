@@ -2,7 +2,10 @@
 //!
 //! A fetch serves as a notification. It asks for the fewest bytes that a server allows, and only
 //! the table at the start of its reply is kept, because a first message of any size comes anyway.
-//! The first answer ends the wait, and the other fetches are cancelled.
+//! The first answer that names a partition ends the wait, and the other fetches are cancelled.
+//!
+//! A server leaves out idle partitions, but also those that it has no room for. A partition with
+//! messages ends a fetch at once, so only an empty answer that took its time shows idle partitions.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +24,6 @@ use crate::time::Millis;
 
 /// The byte limit of a whole fetch. It leaves every target room for its own limit.
 const FETCH_BYTES: u32 = 1 << 20;
-/// The status of a section whose first message exceeds the limit.
-const MESSAGE_TOO_LARGE: u32 = 80;
 
 #[derive(Default)]
 pub(super) struct Waits {
@@ -31,6 +32,9 @@ pub(super) struct Waits {
 
 struct Fetches {
     topic: TopicName,
+    partitions: Vec<u32>,
+    /// A fetch that is answered after this time has waited. The server's clock may run faster.
+    waited_at: Millis,
     /// By request number.
     in_flight: BTreeMap<u64, Primary>,
 }
@@ -54,7 +58,7 @@ impl Waits {
     ) -> Result<(), WireError> {
         let mut by_socket: BTreeMap<SocketId, (Primary, Vec<FetchTarget>)> = BTreeMap::new();
         let (mut partition, mut unrouted) = (Partition { id: 0, topic: wait.topic }, Vec::new());
-        for (id, offset) in wait.targets {
+        for &(id, offset) in &wait.targets {
             partition.id = id;
             let Located::At(primary) = routes.locate(now, &partition, pool)? else {
                 unrouted.push((id, Finding::Refused(ServerError::NOT_ACCEPTED)));
@@ -69,8 +73,13 @@ impl Waits {
             pool.waited(wait.id, Ok(unrouted));
             return Ok(());
         }
-        let fetches = Fetches { topic: partition.topic, in_flight: BTreeMap::new() };
-        let Fetches { topic, in_flight } = self.waits.entry(wait.id).or_insert(fetches);
+        let fetches = Fetches {
+            topic: partition.topic,
+            partitions: wait.targets.iter().map(|(id, _)| *id).collect(),
+            waited_at: now + wait.duration * 9 / 10,
+            in_flight: BTreeMap::new(),
+        };
+        let Fetches { topic, in_flight, .. } = self.waits.entry(wait.id).or_insert(fetches);
         let timeout = wait.duration + pool.cluster.request_timeout;
         let limits = PollLimits { wait: wait.duration, timeout, max_bytes: FETCH_BYTES };
         for (primary, targets) in by_socket.into_values() {
@@ -104,15 +113,25 @@ impl Waits {
         }
     }
 
-    /// Ends the wait. Returns the server's refusal of the whole fetch, if it is one.
+    /// Ends one wait with a fetch on this socket, so that the server has room for a poll.
+    pub fn give_way(&mut self, socket: SocketId, pool: &mut Pool) {
+        let is_there = |it: &Fetches| it.in_flight.values().any(|primary| primary.socket == socket);
+        if let Some((&id, _)) = self.waits.iter().find(|(_, fetches)| is_there(fetches)) {
+            self.finish(id, Err(Failure::Refused(ServerError::TOO_MANY_POLLS)), pool);
+        }
+    }
+
+    /// Returns the server's refusal of the whole fetch, if it is one.
     pub fn handle_answer(
         &mut self,
+        now: Millis,
         id: WaitId,
         answer: &Answer,
         routes: &mut Routes,
         pool: &mut Pool,
     ) -> Result<Option<ServerError>, WireError> {
-        let Some(Fetches { topic, in_flight }) = self.waits.get_mut(&id) else { return Ok(None) };
+        let Some(fetches) = self.waits.get_mut(&id) else { return Ok(None) };
+        let Fetches { topic, partitions, waited_at, in_flight } = fetches;
         let primary = in_flight.remove(&answer.header.request);
         if let code @ 1.. = answer.header.status {
             self.finish(id, Err(Failure::Refused(code)), pool);
@@ -126,9 +145,15 @@ impl Waits {
             }
             findings.push(match (section.status, section.polled.count) {
                 (0, 0) => (id, Finding::CurrentOffset(section.polled.current_offset)),
-                (0 | MESSAGE_TOO_LARGE, _) => (id, Finding::Messages),
+                (0 | ServerError::OVER_BYTE_LIMIT, _) => (id, Finding::Messages),
                 (code, _) => (id, Finding::Refused(code)),
             });
+        }
+        if findings.is_empty() && now >= *waited_at {
+            if !in_flight.is_empty() {
+                return Ok(None);
+            }
+            findings.extend(partitions.iter().map(|id| (*id, Finding::Idle)));
         }
         self.finish(id, Ok(findings), pool);
         Ok(None)

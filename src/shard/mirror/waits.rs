@@ -4,20 +4,26 @@
 //! A waiting feed does not poll and holds no memory. The answer names the feeds that have to poll,
 //! and the others wait again. A feed that joins replaces the wait. Groups that the server has no
 //! room for, or whose waits keep failing, are left to the lookups of [`super::watch`].
+//!
+//! An answer may name only one of many partitions with messages, so a lookup follows it. Only a
+//! wait that lasts confirms the ends of the others. A feed without such a wait polls now and then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::watch::{IDLE_LOOKUP, IDLE_POLL, WatchCtx, Watched};
 use crate::batch::{FeedId, TopicName};
+use crate::iggy_wire::ServerError;
 use crate::ingest::iggy::Reader;
 use crate::shard::event::{ConnId, Failure, Wake};
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, Waited};
 use crate::time::Millis;
 
-/// The most groups that wait on one connection. A server parks 64 reads of a session by default,
-/// and cancelled waits may still occupy some.
-const GROUPS_PER_CONNECTION: usize = 60;
+/// The most groups that wait on one connection. A server admits 64 reads of a session by default,
+/// and the polls need the rest.
+const GROUPS_PER_CONNECTION: usize = 48;
+/// A waiting feed polls when its end was last confirmed longer ago than this.
+const CONFIRM_WITHIN: Duration = IDLE_POLL.saturating_mul(2);
 /// A wait costs the server a read for each partition, so a group's waits start this much apart for
 /// each of them. They are never further apart than lookups would be.
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
@@ -41,7 +47,7 @@ pub(super) struct Waits {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The waiting feeds and their cursors, by partition. Two feeds may copy one partition.
+    /// The waiting feeds and the offsets that they wait for. Two feeds may copy one partition.
     feeds: BTreeMap<(u32, FeedId), u64>,
     /// It has a wait in flight or due.
     is_active: bool,
@@ -72,8 +78,8 @@ impl Waits {
             *load += 1;
             group.is_active = true;
         }
-        let cursor = parts.reader.cursor();
-        if group.feeds.insert((parts.partition, parts.id), cursor) != Some(cursor) {
+        let offset = parts.reader.awaited_offset();
+        if group.feeds.insert((parts.partition, parts.id), offset) != Some(offset) {
             self.due.insert((group.next_at, key));
         }
         true
@@ -126,31 +132,43 @@ impl Waits {
     }
 
     /// Wakes the feeds that have new messages. If the wait failed, all poll to find out why.
-    pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {
-        let Some(key) = self.in_flight.remove(&id) else { return };
-        let Some(group) = self.groups.get_mut(&key) else { return };
+    /// Returns the feeds that wait on, although the answer may have left their messages out.
+    pub fn handle_waited(
+        &mut self,
+        cx: &mut WatchCtx<'_>,
+        id: WaitId,
+        waited: Waited,
+    ) -> Vec<FeedId> {
+        let Some(key) = self.in_flight.remove(&id) else { return Vec::new() };
+        let Some(group) = self.groups.get_mut(&key) else { return Vec::new() };
         let (is_answered, is_lost) = (waited.is_ok(), waited == Err(Failure::Lost));
+        let lacks_room = waited == Err(Failure::Refused(ServerError::TOO_MANY_POLLS));
         let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
         let is_refused = findings.values().any(|it| matches!(it, Finding::Refused(_)));
         group.failures =
             if (is_answered && !is_refused) || is_lost { 0 } else { group.failures + 1 };
-        if group.failures >= TRIES {
+        if group.failures >= TRIES || lacks_room {
             (group.failures, group.suspended_until) = (0, cx.now + SUSPENSION);
         }
         let goes_on = is_answered && cx.now >= group.suspended_until;
-        let asked_at = group.started_at;
+        let (now, asked_at) = (cx.now, group.started_at);
         group.wake_unless(cx, |partition, feed| {
-            let finding = findings.get(&partition);
-            !finding.is_some_and(|it| take_finding(&mut feed.parts.reader, *it, asked_at))
-                && goes_on
+            let reader = &mut feed.parts.reader;
+            let has_to_poll = match findings.get(&partition) {
+                Some(finding) => take_finding(reader, *finding, asked_at),
+                None => reader.end_as_of().is_none_or(|at| now.since(at) > CONFIRM_WITHIN),
+            };
+            goes_on && !has_to_poll
         });
         self.due.remove(&(group.next_at, key.clone()));
-        if !findings.values().any(|it| *it == Finding::Messages) {
+        let has_messages = findings.values().any(|it| *it == Finding::Messages);
+        if !has_messages {
             // A server that does not wait must not be asked without a pause.
             group.next_at = group.started_at + IDLE_LOOKUP;
         }
         group.wait = None;
         self.due.insert((group.next_at, key));
+        group.feeds.keys().filter(|_| has_messages).map(|(_, id)| *id).collect()
     }
 }
 
@@ -177,7 +195,7 @@ impl Group {
 
     /// Each partition once. A server may leave out the last ones, so the first one changes.
     fn targets(&self) -> Vec<(u32, u64)> {
-        let mut targets: Vec<_> = self.feeds.iter().map(|(key, cursor)| (key.0, *cursor)).collect();
+        let mut targets: Vec<_> = self.feeds.iter().map(|(key, offset)| (key.0, *offset)).collect();
         targets.sort_unstable();
         targets.dedup_by_key(|(partition, _)| *partition);
         let first = self.started % targets.len();
@@ -194,10 +212,11 @@ fn take_finding(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool
             reader.saw_end(reader.cursor().saturating_add(1));
             true
         }
-        Finding::CurrentOffset(last) if last == reader.reported_end().saturating_sub(1) => {
+        Finding::Refused(_) => true,
+        Finding::CurrentOffset(last) if last != reader.reported_end().saturating_sub(1) => true,
+        Finding::CurrentOffset(_) | Finding::Idle => {
             reader.confirm_end(asked_at);
             false
         }
-        Finding::CurrentOffset(_) | Finding::Refused(_) => true,
     }
 }

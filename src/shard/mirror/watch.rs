@@ -70,8 +70,9 @@ impl Watched<'_> {
             && !throttle.is_queued()
     }
 
-    fn needs_lookups(&self) -> bool {
-        self.parts.reader.is_idle() && !self.parts.reader.is_parked()
+    /// A feed that waits at the server needs them only while its topic is known to change.
+    fn needs_lookups(&self, is_changed: bool) -> bool {
+        self.parts.reader.is_idle() && (is_changed || !self.parts.reader.is_parked())
     }
 
     /// Neither watched nor polling, so its lag is out of date.
@@ -132,12 +133,13 @@ pub(crate) struct Watches {
 
 #[derive(Debug, Default)]
 struct Watch {
-    idle: Vec<FeedId>,
+    idle: BTreeSet<FeedId>,
     next_at: Millis,
     is_in_flight: bool,
     /// Creation time, message count and size in the latest listing.
     listed: Option<(u64, u64, u64)>,
-    /// A listing showed a change, so the topic is looked up until a reply arrives after this time.
+    /// A listing or a wait showed a change, so the topic is looked up until a reply arrives after
+    /// this time.
     changed_until: Option<Millis>,
 }
 
@@ -173,9 +175,7 @@ impl Watches {
             }
         }
         let watch = self.topics.entry(feed.key()).or_default();
-        if !watch.idle.contains(&feed.parts.id) {
-            watch.idle.push(feed.parts.id);
-        }
+        watch.idle.insert(feed.parts.id);
         self.next_at = earlier(self.next_at, watch.next_at);
         let at = feed.parts.reader.replied_at() + IDLE_POLL;
         feed.parts.reader.sleep_until(at);
@@ -186,7 +186,7 @@ impl Watches {
     pub fn remove_feed(&mut self, id: FeedId) {
         self.waits.remove_feed(id);
         self.topics.retain(|_, watch| {
-            watch.idle.retain(|feed| *feed != id);
+            watch.idle.remove(&id);
             watch.is_in_flight || !watch.idle.is_empty()
         });
         self.lists.retain(|(source, stream), list| {
@@ -200,7 +200,13 @@ impl Watches {
     }
 
     pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {
-        self.waits.handle_waited(cx, id, waited);
+        for id in self.waits.handle_waited(cx, id, waited) {
+            let Some(key) = cx.feed(id).map(|feed| feed.key()) else { continue };
+            let watch = self.topics.entry(key).or_default();
+            watch.idle.insert(id);
+            watch.changed_until = watch.changed_until.max(Some(cx.now));
+            self.next_at = earlier(self.next_at, watch.next_at);
+        }
     }
 
     /// Sends the waits, lookups and listings that are due. Returns when the next ones are.
@@ -257,7 +263,8 @@ impl Watches {
         self.next_at = None;
         for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight) {
             if watch.next_at <= cx.now {
-                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.needs_lookups()));
+                let is_changed = watch.changed_until.is_some();
+                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.needs_lookups(is_changed)));
                 if watch.idle.is_empty() {
                     continue;
                 }
@@ -267,7 +274,6 @@ impl Watches {
                 };
                 if let Some(feed) = watch.idle.iter().find(is_up) {
                     let due = found.entry((key.0.clone(), key.1.stream.clone())).or_default();
-                    let is_changed = watch.changed_until.is_some();
                     let topics = if is_changed { &mut due.changed } else { &mut due.quiet };
                     topics.push((key.clone(), *feed));
                 }

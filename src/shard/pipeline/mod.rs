@@ -64,7 +64,7 @@ pub struct Pipeline {
     rng: fastrand::Rng,
     budget: Budget,
     pub(super) conns: Conns,
-    pub(super) feeds: Feeds,
+    pub(crate) feeds: Feeds,
     sources: BTreeMap<SourceKey, Source>,
     /// The feeds that get a turn in this step.
     ready: VecDeque<FeedId>,

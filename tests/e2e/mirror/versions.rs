@@ -92,7 +92,6 @@ fn clusters_of_0_10_with_moving_primaries_copy_every_message_once() {
     let pair = Pair { up: east.pair.down.clone(), down: west.pair.down.clone() };
     for side in [&east.down, &west.down] {
         side.set_server_version(NEW);
-        side.behaviour(|behaviour| behaviour.reorder_reads = true);
         side.nodes(|nodes| nodes.spread_primaries(3));
     }
     let rig = Rig::new(&pair, 3);

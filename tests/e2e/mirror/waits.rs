@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use tidegate::loopback::{Control, Message, ServerVersion};
+use tidegate::loopback::{Control, Fault, Message, Scope, ServerVersion, Times};
 
-use super::{Rig, THEN, limit};
-use crate::support::{Loopbacks, Versions, eventually, throughout, when};
+use super::{Rig, THEN, each, limit, source};
+use crate::support::{Daemon, Loopbacks, Versions, eventually, throughout, when};
 
 const BIND: u32 = 15;
 const LOGIN: u32 = 40;
 const TOPIC_LOOKUP: u32 = 300;
+const ROUTE: u32 = 105;
 const POLL: u32 = 106;
 const FETCH: u32 = 109;
 
@@ -32,11 +33,128 @@ fn until_parked(up: &Control, reads: usize) {
     });
 }
 
+/// Upstream is a cluster of three nodes.
+fn three_nodes(test: &str) -> Option<Loopbacks> {
+    let versions = Versions { up: ServerVersion::V0_9, down: ServerVersion::V0_10 };
+    let mut brokers = Loopbacks::of(test, versions, 3)?;
+    std::mem::swap(&mut brokers.pair.up, &mut brokers.pair.down);
+    brokers.nodes[0].nodes(|nodes| nodes.spread_primaries(12));
+    Some(brokers)
+}
+
+/// The time up to which the lag counts everything upstream. Such texts sort by time.
+fn lag_as_of(daemon: &Daemon) -> Option<String> {
+    source(daemon, "mirror")?["totals"]["lag_as_of"].as_str().map(str::to_owned)
+}
+
+#[track_caller]
+fn assert_no_errors(rig: &Rig, daemon: &Daemon) {
+    for partition in 0..rig.partitions {
+        let feed = eventually(limit(), "the copy in status", || {
+            daemon.feed(&rig.topic, partition).filter(|it| it["messages"] == rig.up_end(partition))
+        });
+        assert_eq!(feed["errors"], 0, "{feed}");
+    }
+}
+
+#[test]
+fn idle_partitions_on_every_primary_are_caught_up_without_a_poll() {
+    let Some(brokers) = three_nodes("idle_partitions_on_every_primary") else { return };
+    let (up, rig) = (&brokers.nodes[0], one_shard(&brokers, 12));
+    rig.write_all(0..3);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    until_parked(up, 12);
+    let (polls, config) = (up.requests(POLL), rig.home.config_file().display().to_string());
+    let wait = ["status", "--wait-caught-up", "--timeout", "1m", "--config", &config];
+    let (code, out, err) = rig.home.run(&wait);
+    assert_eq!((code, up.requests(POLL)), (0, polls), "{out}{err}");
+}
+
+#[test]
+fn the_lag_is_renewed_although_no_wait_lasts() {
+    each(&["the server cuts waits", "a neighbour has messages"], |&case| {
+        let Some(brokers) = brokers("the_lag_is_renewed") else { return };
+        let (up, rig) = (&brokers.up, one_shard(&brokers, 8));
+        let is_cut = case == "the server cuts waits";
+        if is_cut {
+            up.behaviour(|it| it.longest_wait = Duration::from_secs(1));
+        }
+        let daemon = rig.start();
+        until_parked(up, 4);
+        let idle_since = eventually(limit(), "the time", || {
+            daemon.status()?["daemon"]["now"].as_str().map(str::to_owned)
+        });
+        eventually(limit(), "a later lag", || {
+            if !is_cut {
+                (0..4).for_each(|it| rig.write(it, rig.up_end(it)..rig.up_end(it) + 1));
+                std::thread::sleep(Duration::from_millis(300));
+            }
+            lag_as_of(&daemon).filter(|it| *it > idle_since)
+        });
+    });
+}
+
+#[test]
+fn one_large_message_in_each_of_many_partitions_takes_few_waits() {
+    let Some(brokers) = brokers("one_large_message_in_each") else { return };
+    let (up, rig) = (&brokers.up, one_shard(&brokers, 200));
+    let mut daemon = rig.start();
+    until_parked(up, 4);
+    // The daemon hears of the first message when all are written.
+    let held = up.fault(Fault::HoldReply, Scope::polls(), Times::UntilCleared);
+    for partition in 0..rig.partitions {
+        let message = rig.workload.message(partition, 0, THEN);
+        let large = Message { payload: vec![7; 20_000].into(), ..message };
+        brokers.pair.up.append(&rig.topic, partition, &[large]);
+    }
+    let fetches = up.requests(FETCH);
+    up.fault(Fault::Slow(Duration::from_millis(80)), Scope::any(), Times::UntilCleared);
+    up.clear(held);
+    up.release_held();
+    rig.copied(&mut daemon);
+    let fetches = up.requests(FETCH) - fetches;
+    assert!(fetches < 100, "{fetches} fetches, of which each names one of 200 partitions");
+    rig.assert_exact();
+}
+
+#[test]
+fn a_poll_that_the_server_has_no_room_for_keeps_its_route_and_is_no_error() {
+    let Some(brokers) = brokers("a_poll_that_the_server_has_no_room_for") else { return };
+    let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
+    let rig = rig.with(|config| config.up("request_timeout", "20s"));
+    let mut daemon = rig.start();
+    until_parked(up, 1);
+    let routes = up.requests(ROUTE);
+    up.fault(Fault::Reject { code: 90, applied: false }, Scope::polls(), Times::Next(3));
+    rig.write_all(0..3);
+    rig.copied(&mut daemon);
+    assert_no_errors(&rig, &daemon);
+    assert_eq!((up.applied_faults().len(), up.requests(ROUTE)), (3, routes));
+}
+
+#[test]
+fn waits_that_take_the_whole_quota_give_way_to_polls() {
+    let Some(brokers) = brokers("waits_that_take_the_whole_quota") else { return };
+    let (up, rig) = (&brokers.up, one_shard(&brokers, 8));
+    let rig = rig.with(|config| config.up("request_timeout", "20s"));
+    let mut daemon = rig.start();
+    until_parked(up, 4);
+    up.behaviour(|it| it.parked_per_session = 1);
+    rig.write(0, 0..5_000);
+    rig.copied(&mut daemon);
+    eventually(limit(), "a wait that has given way", || when(up.parked_reads() == 3));
+    rig.write(0, 5_000..5_010);
+    rig.copied(&mut daemon);
+    assert_no_errors(&rig, &daemon);
+    rig.assert_exact();
+}
+
 #[test]
 fn idle_partitions_are_not_polled_and_wake_for_a_message_of_any_size() {
     let Some(brokers) = brokers("idle_partitions_are_not_polled") else { return };
     let (up, rig) = (&brokers.up, one_shard(&brokers, 12));
-    up.behaviour(|it| (it.longest_wait, it.answer_cancelled) = (Duration::from_secs(1), true));
+    up.behaviour(|it| it.answer_cancelled = true);
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
@@ -79,7 +197,6 @@ fn partitions_that_the_server_has_no_room_for_are_looked_up() {
 fn a_waiting_partition_notices_that_its_topic_was_replaced() {
     let Some(brokers) = brokers("a_waiting_partition_notices") else { return };
     let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
-    up.behaviour(|it| it.omit_empty_sections = true);
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
@@ -90,14 +207,8 @@ fn a_waiting_partition_notices_that_its_topic_was_replaced() {
 
 #[test]
 fn partitions_wait_at_their_primaries_and_follow_them() {
-    let versions = Versions { up: ServerVersion::V0_9, down: ServerVersion::V0_10 };
-    let Some(mut brokers) = Loopbacks::of("partitions_wait_at_their_primaries", versions, 3) else {
-        return;
-    };
-    // The cluster of three nodes is upstream here.
-    std::mem::swap(&mut brokers.pair.up, &mut brokers.pair.down);
+    let Some(brokers) = three_nodes("partitions_wait_at_their_primaries") else { return };
     let (up, rig) = (&brokers.nodes[0], one_shard(&brokers, 12));
-    up.nodes(|nodes| nodes.spread_primaries(12));
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);

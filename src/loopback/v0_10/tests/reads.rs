@@ -6,8 +6,10 @@ use proptest::prelude::*;
 
 use super::super::{CANCEL, Context, DEFERRED_POLL, FETCH, Read};
 use super::*;
-use crate::loopback::Crash;
+use crate::loopback::batches::verified;
+use crate::loopback::log::Log;
 use crate::loopback::testing::poll_body;
+use crate::loopback::{Crash, Message};
 
 /// Bytes of a record with one message, and of each further message.
 const ONE: u32 = 256 + EACH;
@@ -97,6 +99,8 @@ fn parked_reads_are_limited_and_end_with_a_cancel_or_their_connection() {
     let (client, body) = (cluster.client(1), deferred(0, SECOND, 1, MIB));
     (1..=64).for_each(|number| assert_eq!(cluster.ask(client, DEFERRED_POLL, number, &body), None));
     assert_eq!(cluster.ask(client, DEFERRED_POLL, 65, &body).map(|it| it.status()), Some(90));
+    let at_once = cluster.ask(client, DEFERRED_POLL, 66, &deferred(0, 0, 1, MIB));
+    assert_eq!(at_once.map(|it| it.status()), Some(90));
     assert_eq!((cluster.ask(client, CANCEL, 7, &[]), cluster.after(1)), (None, vec![]));
     cluster.core.behaviour().answer_cancelled = true;
     cluster.ask(client, CANCEL, 8, &[]);
@@ -162,8 +166,6 @@ fn a_poll_waits_across_skipped_offsets_and_can_fail_with_a_zero_context() {
 fn a_fetch_serves_earlier_partitions_first_and_gives_each_its_status() {
     let mut cluster = Cluster::new();
     let client = cluster.client(1);
-    assert_eq!(cluster.ask(client, FETCH, 1, &fetch(client, &[0, 1], SECOND, MIB)), None);
-    assert_eq!(sections(&cluster.after(SECOND)[0]), [(0, 0, 0), (1, 0, 0)]);
     assert_eq!(cluster.ask(client, FETCH, 2, &fetch(client, &[0, 1], SECOND, MIB)), None);
     cluster.send(client, 3, 1, 3).expect("a confirmation");
     assert_eq!(sections(&cluster.after(1)[0]), [(1, 0, 3)]);
@@ -179,7 +181,54 @@ fn a_fetch_serves_earlier_partitions_first_and_gives_each_its_status() {
     }
     cluster.core.behaviour().largest_reply = u64::from(ONE) - 1;
     let reply = cluster.ask(client, FETCH, 6, &fetch(client, &[0], SECOND, MIB));
-    assert_eq!(sections(&reply.expect("no wait")), [(0, 80, 0)]);
+    assert_eq!(sections(&reply.expect("no wait")), [(0, 0, 1)]);
+}
+
+#[test]
+fn a_fetch_names_idle_partitions_only_if_one_has_failed_or_lost_messages() {
+    fn log(cluster: &mut Cluster) -> &mut Log {
+        cluster.core.log(STREAM, TOPIC, 1).expect("a partition")
+    }
+    let changes: [(fn(&mut Cluster, Client), &[_]); 4] = [
+        (|_, _| (), &[]),
+        (|it, _| it.core.behaviour().omit_empty_sections = false, &[(0, 0, 0), (1, 0, 0)]),
+        (|it, _| it.core.nodes().move_primary(1, 1), &[(0, 0, 0), (1, 89, 0)]),
+        (
+            |it, client| {
+                assert_eq!(it.send(client, 2, 1, 2), Ok(0));
+                log(it).retain_from(2);
+            },
+            &[(0, 0, 0), (1, 0, 0)],
+        ),
+    ];
+    for (change, expected) in changes {
+        let mut cluster = Cluster::new();
+        let client = cluster.client(1);
+        assert_eq!(cluster.ask(client, FETCH, 1, &fetch(client, &[0, 1], SECOND, MIB)), None);
+        change(&mut cluster, client);
+        assert_eq!(sections(&cluster.after(SECOND)[0]), expected);
+    }
+}
+
+#[test]
+fn an_oversized_message_comes_alone_and_only_as_the_first_of_a_fetch() {
+    let mut cluster = Cluster::new();
+    let client = cluster.client(1);
+    let large = Message {
+        id: 1,
+        origin_timestamp: 1,
+        payload: vec![7; 2000].into(),
+        user_headers: "".into(),
+    };
+    let target = cluster.core.target(STREAM, TOPIC, 1).expect("a partition");
+    cluster.core.append(target, verified(1, &[large]).expect("a batch"), 1);
+    assert_eq!([0, 2].map(|partition| cluster.send(client, 1, partition, 2)), [Ok(0); 2]);
+    for (partitions, expected) in
+        [([1, 0, 2], &[(1, 0, 1)][..]), ([0, 1, 2], &[(0, 0, 2), (2, 0, 2)])]
+    {
+        let reply = cluster.ask(client, FETCH, 2, &fetch(client, &partitions, SECOND, 1000));
+        assert_eq!(sections(&reply.expect("no wait")), expected);
+    }
 }
 
 #[test]

@@ -95,11 +95,11 @@ fn grants_are_checked_before_a_retry_is_answered_and_end_with_their_topic() {
 fn every_other_read_can_be_overtaken() {
     let mut cluster = Cluster::new();
     let client = cluster.client(1);
-    cluster.core.behaviour().reorder_reads = true;
-    let delayed = [1, 2].map(|request| {
+    let delayed = [(1, true), (2, true), (3, false)].map(|(request, reorders)| {
+        cluster.core.behaviour().reorder_reads &= reorders;
         let frame =
             client.frame(Operation::NonReplicated, codes::GET_TOPIC_CODE, request, &names());
         matches!(cluster.effects(client, &frame)[..], [Effect::Reply(_, Delivery::After(_))])
     });
-    assert_eq!(delayed, [true, false]);
+    assert_eq!(delayed, [true, false, false]);
 }

@@ -121,3 +121,15 @@ fn a_held_commit_is_answered_on_its_connection() {
     assert_eq!((reply.number(200), reply.confirmed()), (2, Ok(0)));
     eventually("both are answered", || peer.control.unacked_sends() == 0);
 }
+
+#[test]
+fn a_forgotten_producer_begins_again_at_sequence_0() {
+    let peer = Peer::new();
+    let send = |request| {
+        peer.write(Operation::SendMessages, 0, request, &writes::produced(0, 0, 2));
+        peer.read().expect("a reply").confirmed()
+    };
+    assert_eq!([2, 3].map(send), [Ok(0), Ok(0)]);
+    peer.control.forget_producers(STREAM, TOPIC, 0).expect("a partition");
+    assert_eq!(send(4), Ok(2));
+}

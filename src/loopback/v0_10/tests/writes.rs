@@ -15,7 +15,7 @@ use crate::loopback::{InProcessBroker, LateSend, Producer, Tally};
 const LATE: Fault = Fault::LateAppend { after: Duration::ZERO };
 
 /// A send to partition 0 with the section of producer 5.
-fn produced(epoch: u16, sequence: u32, count: u32) -> Vec<u8> {
+pub(super) fn produced(epoch: u16, sequence: u32, count: u32) -> Vec<u8> {
     let mut body = send_body(0, 1, count);
     let start = 4 + (&body[..]).get_u32_le() as usize;
     let (mut header, _) = decode_header(&body[start..]).expect("a header");

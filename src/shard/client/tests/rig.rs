@@ -17,6 +17,7 @@ use crate::shard::client::{
     Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
 };
 use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::wait::{ConnEvent, Waited};
 use crate::time::Millis;
 
 pub const TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +46,8 @@ pub struct Rig {
     /// Frames are begun and never finished, as when the peer has stopped reading.
     pub is_clogged: bool,
     pub events: VecDeque<Event>,
+    /// The answers to waits.
+    pub waited: Vec<Waited>,
     client: Option<Client>,
     memory: Memory,
     rng: fastrand::Rng,
@@ -81,6 +84,7 @@ impl Rig {
             tamper: Box::new(|_| ()),
             is_clogged: false,
             events: VecDeque::new(),
+            waited: Vec::new(),
             client: None,
             memory: Memory::default(),
             rng: fastrand::Rng::with_seed(1),
@@ -208,7 +212,8 @@ impl Rig {
         let arrival = self.arriving.first_key_value().map(|((at, _), _)| *at);
         let timeout = self.client().poll_timeout();
         let dial = self.sockets.iter().filter_map(|(id, it)| Some((it.give_up_at?, *id))).min();
-        let times = [arrival, timeout, dial.map(|(at, _)| at)];
+        let parked = self.core.next_deadline().map(|micros| Millis(micros.div_ceil(1000)));
+        let times = [arrival, timeout, parked, dial.map(|(at, _)| at)];
         let now = times.into_iter().flatten().fold(limit, Millis::min).max(self.now);
         self.now = now;
         if arrival.is_some_and(|at| at <= now) {
@@ -250,6 +255,7 @@ impl Rig {
             }
             Output::Reset { socket } => self.end(socket, ConnError::Closed),
             Output::Event(event) => self.events.push_back(event),
+            Output::ConnEvent(ConnEvent::Waited(_, waited)) => self.waited.push(waited),
             _ => {}
         }
     }
@@ -284,7 +290,7 @@ impl Rig {
         let header: HeaderBytes = frame.try_into().expect("a header");
         let (client, now) = (self.client.as_mut().expect("a client"), self.now);
         if socket.give_up_at.is_none() {
-            if let Body::Read(_) = client.handle_header(now, id, &header) {
+            if let Body::Read(_) | Body::Start { .. } = client.handle_header(now, id, &header) {
                 client.handle_body(now, id, body);
             }
             return;
