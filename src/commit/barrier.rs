@@ -4,9 +4,14 @@
 //! asserts I1, committed ≤ durable ≤ acked ≤ sealed, whenever one of them moves.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::time::Millis;
+
+/// The most pending batches that are timed. While one destination fails, the others go on and
+/// batches pile up without limit (I5).
+const MAX_TIMED: usize = 4096;
 
 /// Batches of one feed are numbered from 0 in the order in which they are sealed.
 pub(crate) type BatchId = u64;
@@ -30,8 +35,10 @@ pub(crate) struct Barrier {
     acked: BatchId,
     durable: BatchId,
     committed: BatchId,
-    /// Sealed batches that are not acked, each with its seal time if it has messages.
-    pending: VecDeque<(BatchId, Option<Millis>)>,
+    /// Sealed batches that are not acked.
+    pending: Range<BatchId>,
+    /// The seal times of those that have messages.
+    timed: VecDeque<(BatchId, Millis)>,
     /// The save in progress: what it covers, and when it began.
     saving: Option<(BatchId, Millis)>,
     /// A save has finished that no commit covers yet.
@@ -51,10 +58,12 @@ impl Barrier {
         assert!(id >= self.sealed, "I1: batch {id} is sealed twice: {self:?}");
         // Time without pending work does not count as a stall.
         if self.pending.is_empty() {
-            self.moved_at = now;
+            (self.moved_at, self.pending.start) = (now, id);
         }
-        self.sealed = id + 1;
-        self.pending.push_back((id, has_messages.then_some(now)));
+        (self.sealed, self.pending.end) = (id + 1, id + 1);
+        if has_messages && self.timed.len() < MAX_TIMED {
+            self.timed.push_back((id, now));
+        }
     }
 
     /// Passes the batches below `complete`, and reports how long each one with messages took.
@@ -65,18 +74,19 @@ impl Barrier {
         complete: BatchId,
         mut took: impl FnMut(Duration),
     ) -> Option<BatchId> {
-        let before = self.acked;
-        while let Some((id, sealed_at)) = self.pending.pop_front_if(|(id, _)| *id < complete) {
-            self.acked = id + 1;
-            sealed_at.into_iter().for_each(|at| took(now.since(at)));
+        let below = Some(complete.min(self.pending.end)).filter(|it| *it > self.pending.start)?;
+        (self.acked, self.pending.start) = (below, below);
+        while let Some((_, sealed_at)) = self.timed.pop_front_if(|(id, _)| *id < below) {
+            took(now.since(sealed_at));
         }
         self.check();
-        (self.acked != before).then_some(self.acked)
+        Some(below)
     }
 
     /// Forgets the batches that are not acked.
     pub fn discard(&mut self) {
-        self.pending.clear();
+        self.pending.start = self.pending.end;
+        self.timed.clear();
     }
 
     /// A save of the acked position begins.
@@ -127,7 +137,7 @@ impl Barrier {
 
     /// The number of sealed batches that are not acked.
     pub fn pending(&self) -> usize {
-        self.pending.len()
+        (self.pending.end - self.pending.start) as usize
     }
 
     pub fn failures(&self) -> u32 {
@@ -183,6 +193,14 @@ mod tests {
         assert_eq!(barrier.ack(NOW, 2, drop), None);
         barrier.begin_save(NOW);
         assert_eq!((barrier.end_save(NOW, false), barrier.begin_commit()), (None, None));
+    }
+
+    #[test]
+    fn batches_behind_one_that_is_not_acked_take_bounded_memory() {
+        let mut barrier = Barrier::new(NOW);
+        (0..10_000).for_each(|id| barrier.seal(NOW, id, true));
+        assert_eq!((barrier.pending(), barrier.timed.len()), (10_000, MAX_TIMED));
+        assert_eq!((barrier.ack(NOW, 9_000, drop), barrier.pending()), (Some(9_000), 1_000));
     }
 
     #[test]

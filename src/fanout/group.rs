@@ -203,6 +203,11 @@ impl Groups {
         self.messages
     }
 
+    /// The destination of the message that was just added.
+    pub(super) fn last_destination(&self) -> DestId {
+        self.open[self.current].dest
+    }
+
     /// Whether the batch is empty.
     pub fn is_empty(&self) -> bool {
         self.messages == 0

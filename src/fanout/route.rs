@@ -204,7 +204,7 @@ pub struct Router {
     /// The dead-letter record, if the lists do not admit that topic. No row may be routed to it
     /// directly.
     reserved: Option<(DestId, Reason)>,
-    counters: RouteCounters,
+    pub(super) counters: RouteCounters,
     transforms: Option<Arc<Transforms>>,
 }
 

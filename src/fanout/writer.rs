@@ -3,6 +3,7 @@
 //! A message is written straight into the record that will be sent. The usual path is inlined into
 //! the source's loop, and it neither copies nor allocates.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use super::admission::{Disposition, Reason, dead_letter_headers, disposition};
@@ -142,6 +143,62 @@ impl<'a> BatchWriter<'a> {
         }
     }
 
+    /// As [`BatchWriter::append`], but a message for a `deferred` destination is neither written
+    /// nor counted. Returns whether the message was appended.
+    #[inline(never)]
+    pub fn append_unless<M: Message>(
+        &mut self,
+        route: &BoundRoute,
+        message: M,
+        deferred: &BTreeSet<DestId>,
+    ) -> Result<bool, M::Error> {
+        self.transformed(route, message, |writer, route, message| {
+            let counters = writer.producer.router.counters;
+            let routed =
+                message.too_large.is_none().then(|| writer.producer.route(route, &message));
+            writer.producer.router.counters = counters;
+            if routed.and_then(destination).is_some_and(|dest| deferred.contains(&dest)) {
+                message.unparsed = None;
+                return Ok(false);
+            }
+            writer.append_prepared(route, message).map(|()| true)
+        })
+    }
+
+    /// The destination of the last message, if the batch has more than `messages` by now.
+    pub fn destination_since(&self, messages: u64) -> Option<DestId> {
+        let groups = &self.producer.groups;
+        (groups.messages() > messages).then(|| groups.last_destination())
+    }
+
+    /// Whether a message of this route can be sent while one for another destination waits.
+    pub fn can_overtake(&self, route: &BoundRoute) -> bool {
+        let Producer { plan, queues, .. } = &*self.producer;
+        let has_choice = plan.route().is_some() || route.columns.names.iter().any(Option::is_some);
+        has_choice && !queues.is_ordered()
+    }
+
+    /// Every message that was written for this destination in an earlier batch is delivered, also
+    /// one that has become a dead letter since, because its partition proved to be missing.
+    pub fn delivered_below(&self, dest: DestId) -> u64 {
+        let Producer { plan, router, queues, .. } = &*self.producer;
+        let by_id = plan.routing.partition_key_encoding == KeyEncoding::PartitionId;
+        let dead_letter = router.dead_letter().filter(|_| by_id);
+        queues
+            .delivered_below(dest)
+            .min(dead_letter.map_or(u64::MAX, |it| queues.delivered_below(it)))
+    }
+
+    /// Whether the destination holds its messages, for a cause that the others do not share.
+    pub fn is_failing(&self, dest: DestId) -> bool {
+        let Producer { table, queues, .. } = &*self.producer;
+        let record = table.at(dest);
+        record.is_suspect()
+            || record.is_volatile
+            || !record.is_live()
+            || queues.stuck(table, dest).is_some()
+    }
+
     /// Whether the `new` row has another stream, topic or partition key than the `old` one, whose
     /// place admission lets messages reach.
     pub fn has_left<R: Columns + Copy>(&self, route: &BoundRoute, old: &R, new: &R) -> bool {
@@ -239,22 +296,29 @@ impl<'a> BatchWriter<'a> {
     /// failing.
     #[inline(never)]
     fn append_slow<M: Message>(&mut self, route: &BoundRoute, message: M) -> Result<(), M::Error> {
-        self.transformed(route, message, |writer, route, mut message| {
-            if let Some(size) = message.too_large {
-                writer.refuse_prepared(route, message, size);
-                return Ok(());
-            }
-            let place = match writer.producer.settled(route, &message) {
-                Some((dest, id)) => Some((dest, KeyChoice::Partition(id), None)),
-                None => writer.admit(route, &mut message),
-            };
-            let Some(place) = place else { return Ok(()) };
-            let is_doubtful = writer.watch_partition(route, &mut message, place);
-            if is_doubtful || place.2.is_some() {
-                message.keep_all_columns(&mut writer.producer.scratch)?;
-            }
-            writer.write_admitted(route, message, place)
-        })
+        self.transformed(route, message, Self::append_prepared)
+    }
+
+    #[inline(always)]
+    fn append_prepared<M: Message>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: &mut Prepared<'_, M>,
+    ) -> Result<(), M::Error> {
+        if let Some(size) = message.too_large {
+            self.refuse_prepared(route, message, size);
+            return Ok(());
+        }
+        let place = match self.producer.settled(route, &message) {
+            Some((dest, id)) => Some((dest, KeyChoice::Partition(id), None)),
+            None => self.admit(route, &mut message),
+        };
+        let Some(place) = place else { return Ok(()) };
+        let is_doubtful = self.watch_partition(route, &mut message, place);
+        if is_doubtful || place.2.is_some() {
+            message.keep_all_columns(&mut self.producer.scratch)?;
+        }
+        self.write_admitted(route, message, place)
     }
 
     /// Applies the source's transforms, if any, and passes the resulting route and message on.
@@ -405,6 +469,16 @@ impl<'a> BatchWriter<'a> {
             // A key and a few hundred bytes of headers fit any frame.
             let Ok(_) = self.producer.add(label, copy_of(&message.key(), &headers));
         }
+    }
+}
+
+fn destination(routed: Routed) -> Option<DestId> {
+    match routed {
+        Routed::Destination(dest, _)
+        | Routed::Held(dest, ..)
+        | Routed::Unmatched(dest)
+        | Routed::DeadLetter(dest, _) => Some(dest),
+        Routed::Dropped(_) => None,
     }
 }
 

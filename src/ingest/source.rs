@@ -43,8 +43,11 @@ pub(crate) trait Source: Any + Send {
     /// Every batch below this one is delivered.
     fn acked(&mut self, below: BatchId);
 
-    /// The state to restart from, which covers the acked batches and no others.
+    /// The state to restart from, which covers the acked batches and no message that is not acked.
     fn checkpoint(&mut self) -> Checkpoint;
+
+    /// The last checkpoint is on disk. A source needs this if it saves more than whole batches.
+    fn saved(&mut self) {}
 
     /// A checkpoint is on disk, so upstream may forget the batches that `durable` names. The source
     /// answers with [`Action::Committed`](super::io::Action::Committed), at once or when its I/O

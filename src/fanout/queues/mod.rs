@@ -346,7 +346,8 @@ impl PartitionQueues {
     pub fn delivered_below(&self, dest: DestId) -> u64 {
         let queued = self.scheduler.of(dest).filter_map(Queue::next_batch);
         let unplaced = self.placer.of(dest).next().map(|item| item.batch);
-        queued.chain(unplaced).fold(self.next_batch, u64::min)
+        let outside = self.placer.outside.iter().map(|message| message.batch);
+        queued.chain(unplaced).chain(outside).fold(self.next_batch, u64::min)
     }
 
     /// The number of batches submitted, which is also the number of the next batch.

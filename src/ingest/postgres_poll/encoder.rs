@@ -1,8 +1,11 @@
 //! Turns the rows of one table's pages into messages, with the envelope of a capture.
 
+use std::collections::BTreeSet;
+
 use super::catalog::Layout;
 use super::key::{RowIds, texts};
 use crate::config::{EnvelopePlan, PollPlan, Tables};
+use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
@@ -36,8 +39,8 @@ pub(super) struct PageRow<'a> {
 pub(super) struct RowEncoder {
     pub description: Vec<u8>,
     pub ids: RowIds,
+    pub route: BoundRoute,
     relation: Relation,
-    route: BoundRoute,
     /// `None` if no column becomes a header or the id.
     labels: Option<Labels>,
     envelope: Envelope,
@@ -104,12 +107,14 @@ impl RowEncoder {
         self.envelope.begin_select(&row(&self.relation, self.read_at));
     }
 
-    /// Appends a row. Returns false if it has no message, because its `payload_column` is empty.
+    /// Appends a row, unless its `payload_column` is empty or its destination is `deferred`.
+    /// Returns whether it did.
     #[inline]
     pub fn append(
         &mut self,
         batch: &mut BatchWriter<'_>,
         page_row: PageRow<'_>,
+        deferred: &BTreeSet<DestId>,
     ) -> Result<bool, SourceError> {
         let PageRow { id, key, values, unread } = page_row;
         match unread {
@@ -120,14 +125,11 @@ impl RowEncoder {
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
         let message = RowMessage { row: &row, envelope: &mut self.envelope, id, key };
         let appended = match &self.labels {
-            None => write(batch, &self.route, message, unread),
-            Some(labels) => write_labelled(batch, &self.route, (message, labels), unread),
+            None => write(batch, &self.route, message, unread, deferred),
+            Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
         };
         self.tuple.clear();
-        match appended {
-            Ok(()) => Ok(true),
-            Err(declined) => self.handle_declined(batch, key, declined).map(|()| false),
-        }
+        appended.or_else(|declined| self.handle_declined(batch, key, declined).map(|()| false))
     }
 
     /// Takes the values of a DataRow ahead of [`RowEncoder::append`], and returns the start of the
@@ -204,10 +206,14 @@ fn write<M: Message>(
     route: &BoundRoute,
     message: M,
     unread: Option<u32>,
-) -> Result<(), M::Error> {
-    let Some(size) = unread else { return batch.append(route, message) };
-    batch.refuse(route, message, size as usize);
-    Ok(())
+    deferred: &BTreeSet<DestId>,
+) -> Result<bool, M::Error> {
+    match unread {
+        None if deferred.is_empty() => batch.append(route, message)?,
+        None => return batch.append_unless(route, message, deferred),
+        Some(size) => batch.refuse(route, message, size as usize),
+    }
+    Ok(true)
 }
 
 #[cold]
@@ -217,8 +223,9 @@ fn write_labelled(
     route: &BoundRoute,
     (message, labels): (RowMessage<'_>, &Labels),
     unread: Option<u32>,
-) -> Result<(), Result<NoPayload, EnvelopeError>> {
-    let written = write(batch, route, labels.attach(message.row, message), unread);
+    deferred: &BTreeSet<DestId>,
+) -> Result<bool, Result<NoPayload, EnvelopeError>> {
+    let written = write(batch, route, labels.attach(message.row, message), unread, deferred);
     labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
     written
 }

@@ -2,7 +2,8 @@
 //!
 //! One session serves the tables in turn, one request at a time. A [`table`] decides its next
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
-//! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them.
+//! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them
+//! when they are no longer [`unacked`].
 
 pub(crate) mod catalog;
 pub(crate) mod check;
@@ -18,6 +19,7 @@ pub(crate) mod sql;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unacked;
 
 use std::sync::Arc;
 
@@ -263,6 +265,19 @@ impl PostgresPoll {
         self.session.is_up().then_some(*index)
     }
 
+    /// Follows the acks and the failures of each destination, which the barrier does not show.
+    fn follow_destinations(&mut self, cx: &mut SourceCtx<'_>) {
+        if !self.plan.is_destructive() || self.is_closed {
+            return;
+        }
+        for table in &mut self.tables {
+            if table.take_acked(|dest| cx.batch.delivered_below(dest)) {
+                cx.request(Action::Save);
+            }
+            table.unacked.defer_failing(|dest| cx.batch.is_failing(dest));
+        }
+    }
+
     /// Shows the worst condition of any table, once every table was described or has failed.
     fn report(&mut self, cx: &mut SourceCtx<'_>) {
         let is_known = |table: &Table| table.layout.is_some() || table.error.is_some();
@@ -353,11 +368,13 @@ impl Source for PostgresPoll {
             _ => return Ok(()),
         }
         self.committer.advance(cx, &self.plan, &self.tables, self.is_started);
+        self.follow_destinations(cx);
         self.send_request(cx);
         Ok(())
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        self.follow_destinations(cx);
         if self.is_started {
             self.session.dial(cx, &self.plan.postgres, false);
             let was_paging = self.paging().is_some();
@@ -395,18 +412,24 @@ impl Source for PostgresPoll {
     }
 
     fn acked(&mut self, below: BatchId) {
-        self.tables.iter_mut().for_each(|table| table.progress.ack(below));
+        for table in &mut self.tables {
+            table.progress.ack(below);
+            table.take_acked(|_| below);
+        }
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        let listed = self.tables.iter().map(|table| table.progress.save(table.name.to_string()));
+        let listed = self.tables.iter_mut().map(|it| it.progress.save(it.name.to_string()));
         let saved: Vec<SavedTable> = listed.chain(self.unlisted.iter().cloned()).collect();
         let [position, _] = self.positions();
         FORMAT.encode(&saved, position)
     }
 
-    fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        self.tables.iter_mut().for_each(|table| table.progress.handle_durable(durable.below()));
+    fn saved(&mut self) {
+        self.tables.iter_mut().for_each(|table| table.progress.handle_saved());
+    }
+
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
         if self.is_closed {
             return cx.request(Action::Committed(Err("the daemon is stopping".into())));
         }
@@ -414,8 +437,12 @@ impl Source for PostgresPoll {
         self.committer.advance(cx, &self.plan, &self.tables, self.is_started);
     }
 
-    fn rewind(&mut self, _: &mut SourceCtx<'_>) {
-        self.tables.iter_mut().for_each(|table| table.progress.rewind());
+    fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
+        self.follow_destinations(cx);
+        for table in &mut self.tables {
+            table.progress.rewind();
+            table.unacked.clear();
+        }
     }
 
     /// The source counts no unread rows, so only a lag of zero has a time.

@@ -2,7 +2,8 @@
 //!
 //! A position has two parts. Every row up to the *floor* is sent. The *journal* lists the rows
 //! above the floor that are sent too: by 8 bytes of their id, or in a destructive source by their
-//! key and `xmin`, until they are deleted or marked. It is a queue of bytes with absolute offsets.
+//! key and `xmin`, from their ack until they are deleted or marked. It is a queue of bytes with
+//! absolute offsets.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -61,11 +62,11 @@ pub(super) struct Progress {
     pub history: History,
     read: Position,
     acked: Position,
+    /// The position in the last checkpoint, which may not be on disk yet.
+    saving: Position,
     durable: Position,
-    /// Sealed batches that moved this table and are not durable, with the position at their end.
+    /// Sealed batches that moved this table and are not acked, with the position at their end.
     sealed: VecDeque<(BatchId, Position)>,
-    /// The batches below this one are acked.
-    acked_below: BatchId,
     /// The journal from offset `base` on.
     journal: Vec<u8>,
     base: u64,
@@ -76,15 +77,16 @@ pub(super) struct Progress {
 impl Progress {
     pub fn restore(SavedTable { identity, floor, journal, history, .. }: SavedTable) -> Progress {
         let acked = Position { floor, journal: 0..journal.len() as u64 };
-        let durable = acked.clone();
+        let (saving, durable) = (acked.clone(), acked.clone());
         let mut progress =
-            Progress { identity, history, acked, durable, journal, ..Progress::default() };
+            Progress { identity, history, acked, saving, durable, journal, ..Progress::default() };
         progress.rewind();
         progress
     }
 
     /// The acked position.
-    pub fn save(&self, name: String) -> SavedTable {
+    pub fn save(&mut self, name: String) -> SavedTable {
+        self.saving.clone_from(&self.acked);
         let (identity, floor) = (self.identity.clone(), self.acked.floor.clone());
         let (journal, history) = (self.slice(&self.acked.journal).to_vec(), self.history.clone());
         SavedTable { name, identity, floor, journal, history }
@@ -104,9 +106,9 @@ impl Progress {
     pub fn reset(&mut self, identity: Identity) {
         let base = self.journal_end();
         let read = Position { floor: None, journal: base..base };
-        let (acked, durable) = (read.clone(), read.clone());
-        let history = std::mem::take(&mut self.history);
-        *self = Progress { identity, history, read, acked, durable, base, ..Progress::default() };
+        let [acked, saving, durable] = [(); 3].map(|()| read.clone());
+        let (history, empty) = (std::mem::take(&mut self.history), Progress::default());
+        *self = Progress { identity, history, read, acked, saving, durable, base, ..empty };
     }
 
     pub fn floor(&self) -> Option<&Key> {
@@ -144,8 +146,13 @@ impl Progress {
         self.record(&(id as u64).to_le_bytes());
     }
 
-    /// Appends an entry to the journal.
-    pub fn record(&mut self, entry: &[u8]) {
+    /// Records row versions that their destination has acked.
+    pub fn record_acked(&mut self, versions: &[u8]) {
+        self.record(versions);
+        self.acked.journal.end = self.read.journal.end;
+    }
+
+    fn record(&mut self, entry: &[u8]) {
         self.journal.extend_from_slice(entry);
         self.read.journal.end += entry.len() as u64;
     }
@@ -176,17 +183,14 @@ impl Progress {
     }
 
     pub fn ack(&mut self, below: BatchId) {
-        self.acked_below = below;
-        if let Some((_, position)) = self.sealed.iter().take_while(|(id, _)| *id < below).last() {
-            self.acked = position.clone();
-            self.trim(self.acked.journal.start);
+        while let Some((_, position)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
+            self.acked = position;
         }
+        self.trim(self.acked.journal.start);
     }
 
-    pub fn handle_durable(&mut self, below: BatchId) {
-        while let Some((_, position)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
-            self.durable = position;
-        }
+    pub fn handle_saved(&mut self) {
+        self.durable.clone_from(&self.saving);
     }
 
     /// The row versions that may be deleted or marked, and the offset after them.
@@ -204,7 +208,7 @@ impl Progress {
 
     /// Goes back to the acked position.
     pub fn rewind(&mut self) {
-        self.sealed.retain(|(id, _)| *id < self.acked_below);
+        self.sealed.clear();
         self.read = self.acked.clone();
         self.journal.truncate((self.read.journal.end - self.base) as usize);
         if !self.identity.is_destructive() {

@@ -1,7 +1,7 @@
 //! Polls one table: describe and prepare it, then probe it and read pages up to the probe's key.
 //!
 //! A destructive source has no floor. Each of its passes begins at the start of the table, after
-//! the rows of the last pass are deleted or marked.
+//! the rows of the last pass are deleted or marked, apart from those of failing destinations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,13 @@ use super::key::{Key, MAX_KEY_BYTES, RowIds};
 use super::progress::{Identity, Progress, SavedTable};
 use super::scan::{Scan, Transaction};
 use super::sql;
+use super::unacked::Unacked;
 use crate::config::{PollPlan, TableName};
+use crate::fanout::destinations::DestId;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
-use crate::ingest::source::SourceError;
+use crate::ingest::source::{BatchId, SourceError};
 use crate::pg_wire::data_row::{self, Values};
 use crate::pg_wire::query::Rows;
 use crate::status::reason::{self, Reason};
@@ -57,6 +59,7 @@ pub(super) struct Table {
     plan: Arc<PollPlan>,
     pub name: TableName,
     pub progress: Progress,
+    pub unacked: Unacked,
     /// The last description, which a commit may use while a new one is requested.
     pub layout: Option<Layout>,
     /// Why the table cannot be read.
@@ -72,6 +75,7 @@ pub(super) struct Table {
     scan: Scan,
     /// The rows that were appended since the last probe, while its pages are read.
     pass: Option<u64>,
+    pass_began_at: Millis,
     /// The last probe sees the rows that were committed before this time.
     probed_at: Option<Millis>,
     /// `probed_at` of the last pass, if it brought no row and everything was acked at its end.
@@ -88,6 +92,7 @@ impl Table {
             plan,
             name,
             progress: Progress::restore(saved),
+            unacked: Unacked::default(),
             layout: None,
             error: None,
             due_at: Millis(0),
@@ -98,6 +103,7 @@ impl Table {
             encoder: None,
             scan: Scan::default(),
             pass: None,
+            pass_began_at: Millis(0),
             probed_at: None,
             caught_up_at: None,
             page: Page::default(),
@@ -128,9 +134,10 @@ impl Table {
             return Some(Request::Prepare(sql::encode(&statements)));
         }
         let floor = self.progress.low();
+        let journal_len = self.progress.journal_len() + self.unacked.awaited_bytes();
         if self.pass.is_some() {
             let moves_floor = self.scan.is_settled() && !is_destructive;
-            if moves_floor || self.progress.journal_len() < journal_limit {
+            if moves_floor || journal_len < journal_limit && !self.unacked.is_blocked() {
                 self.page = Page { moves_floor, journal_limit, ..Page::default() };
                 self.blocked_since = None;
                 let range = (self.scan.cursor.as_ref().or(floor), self.scan.target());
@@ -144,11 +151,26 @@ impl Table {
             }
             return None;
         }
-        if is_destructive && self.progress.journal_len() > 0 {
+        if is_destructive && journal_len > 0 {
             return None;
         }
+        self.unacked.begin_pass();
+        self.pass_began_at = now.mono;
         self.probed_at = now.mono.0.checked_sub(sql::probe_delay_ms(layout)).map(Millis);
         Some(Request::Probe(sql::encode(&sql::probe(plan, layout, self.scan.newest().or(floor)))))
+    }
+
+    /// Moves acked rows to the journal while that has room, and returns whether there were any. A
+    /// destination that recovers can ack more rows than fit.
+    pub fn take_acked(&mut self, delivered_below: impl Fn(DestId) -> BatchId) -> bool {
+        let Table { unacked, progress, page, .. } = self;
+        let before = progress.journal_end();
+        unacked.take_acked(delivered_below, |versions| {
+            let used = progress.journal_len();
+            let fits = used == 0 || used + versions.len() <= page.journal_limit;
+            fits.then(|| progress.record_acked(versions)).is_some()
+        });
+        progress.journal_end() != before
     }
 
     pub fn handle_finding(&mut self, cx: &mut SourceCtx<'_>, finding: &Finding) {
@@ -209,6 +231,7 @@ impl Table {
         history.reset();
         self.restart();
         self.progress.reset(identity);
+        self.unacked.clear();
         cx.request(Action::NewEpoch);
         cx.request(Action::SaveNow);
     }
@@ -303,6 +326,7 @@ impl Table {
             }
         };
         encoder.begin_page(cx.now.wall);
+        self.unacked.may_defer = cx.batch.can_overtake(&encoder.route);
         Ok(())
     }
 
@@ -314,8 +338,9 @@ impl Table {
         body: &[u8],
         unread: Option<u32>,
     ) -> Result<(), SourceError> {
-        let Table { page, progress, .. } = self;
-        page.is_cut |= !page.moves_floor && progress.journal_len() >= page.journal_limit;
+        let Table { page, progress, unacked, .. } = self;
+        page.is_cut |= !page.moves_floor
+            && progress.journal_len() + unacked.awaited_bytes() >= page.journal_limit;
         if page.is_cut {
             return Ok(());
         }
@@ -338,10 +363,13 @@ impl Table {
         }
         let version = &wire[..key.len() + xmin.len()];
         let id = encoder.ids.id(version);
-        if !progress.is_sent(id) && encoder.append(batch, PageRow { id, key, values, unread })? {
+        let (row, before) = (PageRow { id, key, values, unread }, batch.producer().open_messages());
+        let is_sent = if is_destructive { unacked.is_sent(id) } else { progress.is_sent(id) };
+        if !is_sent && encoder.append(batch, row, unacked.deferred())? {
             *self.pass.get_or_insert(0) += 1;
             if is_destructive {
-                progress.record(version);
+                let dest = batch.destination_since(before);
+                unacked.push(dest, batch.producer().batches(), id, version);
             } else if !page.moves_floor {
                 self.scan.handle_recorded(progress.journal_end());
                 progress.record_id(id);
@@ -394,9 +422,13 @@ impl Table {
     fn end_pass_if_done(&mut self, now: Millis) {
         let Some(rows) = self.pass.take_if(|_| self.scan.target().is_none()) else { return };
         (self.error, self.blocked_since) = (None, None);
-        self.caught_up_at = self.probed_at.filter(|_| rows == 0 && self.progress.is_acked());
+        let is_acked = self.progress.is_acked() && self.unacked.is_empty();
+        self.caught_up_at = self.probed_at.filter(|_| rows == 0 && is_acked);
         if rows < u64::from(self.plan.batch_size) {
-            self.due_at = now + self.plan.poll_interval;
+            // Each pass reads the deferred rows again, for at most half of the time.
+            let has_deferred = !self.unacked.deferred().is_empty();
+            let rest = if has_deferred { now.since(self.pass_began_at) } else { Duration::ZERO };
+            self.due_at = now + self.plan.poll_interval.max(rest);
         }
     }
 

@@ -250,6 +250,7 @@ impl RoutedFeed {
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
         if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
             self.runner.stages.save.add(took);
+            self.runner.source.saved();
         }
         self.commit(ctx);
     }

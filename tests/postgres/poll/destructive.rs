@@ -95,12 +95,13 @@ fn a_held_row_stays_and_a_dropped_row_goes() {
     stage.pg.sql("insert into orders (note) values ('other'), ('orders')");
     let mut daemon = stage.start();
     stage.reason(&mut daemon, "destination_refused");
+    until(&stage, LEFT, "1");
     daemon.stop();
-    assert_eq!(stage.pg.value(LEFT), "2");
+    assert_eq!(stage.pg.value("select note from orders"), "other");
     stage.source += "on_admission_failure = \"drop\"";
     let _daemon = stage.start();
     until(&stage, LEFT, "0");
-    assert!(ids(&stage.got("orders")).iter().all(|id| *id == 2) && stage.got("other").is_empty());
+    assert!(ids(&stage.got("orders")) == [2] && stage.got("other").is_empty());
 }
 
 #[test]
@@ -167,4 +168,67 @@ fn a_routing_column_that_no_table_has_keeps_the_rows() {
         stage.source = stage.source.replace("kind", if query.is_empty() { "note" } else { "x" });
         stage.wait_for(&mut stage.start(), "n", 1);
     }
+}
+
+/// Routes by `note`. Only the topic `orders` exists, and no other may be created.
+fn routed_by_note(mode: &str) -> Stage {
+    let keys = format!(
+        "tables = [\"orders\"]\nauto_create = false\n{mode}[sources.shop.routing]\n\
+         topic_column = \"note\"\ndefault_stream = \"$stream\"\ndefault_topic = \"orders\"\n\
+         [sources.shop.routing.circuit_breaker]\nfailure_threshold = 2\ncool_down = \"200ms\"\n"
+    );
+    let stage = stage_with(QUEUE, &keys);
+    stage.pg.sql("create index on orders (id) where not done");
+    stage.pair.down.create_topic(&stage.topic("orders"), 1);
+    stage
+}
+
+#[test]
+fn a_failing_topic_holds_only_its_own_rows_also_across_a_kill() {
+    for mode in MODES {
+        let stage = routed_by_note(mode);
+        let left = "select string_agg(id::text, ',' order by id) from orders where not done";
+        let three = "insert into orders (note) values ('orders'), ('late'), ('orders')";
+        stage.pg.sql("insert into orders (note) values ('late')");
+        let mut daemon = stage.start();
+        stage.reason(&mut daemon, "circuit_open");
+        stage.pg.sql(three);
+        until(&stage, left, "1,3");
+        daemon.kill();
+        stage.pg.sql(three);
+        let mut daemon = stage.start();
+        until(&stage, left, "1,3,6");
+        stage.reason(&mut daemon, "circuit_open");
+        stage.pg.sql(three);
+        until(&stage, left, "1,3,6,9");
+        expect(&stage, &mut daemon, [2, 4, 5, 7, 8, 10]);
+
+        stage.pair.down.create_topic(&stage.topic("late"), 1);
+        until(&stage, LEFT, "0");
+        assert_eq!(ids(&stage.got("late")), [1, 3, 6, 9]);
+        stage.reason(&mut daemon, "");
+    }
+}
+
+#[test]
+fn the_backlog_of_a_failing_topic_stays_in_the_table_and_out_of_the_buffers() {
+    // More rows than a checkpoint can list.
+    const BACKLOG: i64 = 40_000;
+    let stage = routed_by_note(MODES[0]);
+    stage.pg.sql(&format!(
+        "insert into orders (note) select 'late' from generate_series(1, {BACKLOG}); \
+         insert into orders (note) values ('orders')"
+    ));
+    let mut daemon = stage.start();
+    until(&stage, LEFT, &BACKLOG.to_string());
+    let buffered = |source: serde_json::Value| source["routed"]["pending"]["bytes"].as_u64();
+    let before = buffered(stage.reason(&mut daemon, "circuit_open")).expect("a figure");
+    stage.pg.sql("insert into orders (note) values ('late'), ('orders')");
+    expect(&stage, &mut daemon, [BACKLOG + 1, BACKLOG + 3]);
+    until(&stage, LEFT, &(BACKLOG + 1).to_string());
+    eventually(limit(), "no more buffers", || when(buffered(stage.source(&daemon)?)? <= before));
+
+    stage.pair.down.create_topic(&stage.topic("late"), 1);
+    until(&stage, LEFT, "0");
+    assert!(ids(&stage.got("late")).into_iter().eq((1..=BACKLOG).chain([BACKLOG + 2])));
 }
