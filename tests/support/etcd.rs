@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tidegate::cli::demo::process::Process;
 
 use super::{Authority, Port, eventually, when};
 
@@ -93,6 +94,14 @@ impl Etcd {
             assert!(!has_ended, "etcd has ended:\n{log}");
             when(log.contains("ready to serve client requests"))
         });
+    }
+
+    /// Starts `etcd grpc-proxy` in front of it, and returns without waiting.
+    pub fn grpc_proxy(&self, port: &Port) -> Process {
+        let (mut command, listen) = (self.command("etcd"), port.address().to_string());
+        command.args(["grpc-proxy", "start", "--endpoints", &self.address().to_string()]);
+        command.args(["--listen-addr", &listen, "--advertise-client-url", &listen]);
+        Process::spawn(command).expect("install the package etcd-server")
     }
 
     /// The output of `etcdctl`, which must succeed.

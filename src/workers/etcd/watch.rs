@@ -36,7 +36,10 @@ async fn follow(link: &Link, replies: &ChannelSender<Reply>) -> Result<Infallibl
     let next = etcdrs::Revision::new(update.revision + 1);
     let next = next.ok_or_else(|| link.fail("the revision is negative"))?;
     let watch = Watch::new(Prefix(prefix.clone())).start_revision(next);
-    let mut watcher = link.client().await?.watcher([watch]);
+    // etcd's gRPC proxy numbers the watches of a stream from 0, whatever the client asks for, and
+    // etcdrs panics at an event of watch 0. So that number goes to a watch without events.
+    let silent = Watch::new(prefix.clone()).puts(false).deletes(false);
+    let mut watcher = link.client().await?.watcher([silent, watch]);
     loop {
         deliver(replies, Reply::Watched(Ok(update))).await;
         update = changes(&mut watcher, &prefix).await.map_err(|cause| link.fail(&cause))?;

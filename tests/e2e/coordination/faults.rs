@@ -101,3 +101,28 @@ fn a_mirror_stays_exact_through_kills_and_a_pause_survives_a_takeover() {
     rig.shared_by(&[0, 2]);
     rig.assert_exact(writer);
 }
+
+#[test]
+fn members_behind_the_grpc_proxy_of_etcd_copy_their_shares_and_take_over() {
+    let (mut rig, port) = (Rig::new(SHORT_LEASE, 6), Port::hold());
+    let _proxy = rig.fleet.etcd.grpc_proxy(&port);
+    rig.create_topic();
+    rig.configure(&ALL, &Config::new(&rig.pair).topic(&rig.topic));
+    for member in [0, 1] {
+        let (file, direct) =
+            (rig.fleet.homes[member].config_file(), rig.fleet.proxies[member].address());
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(file, text.replace(&direct.to_string(), &port.address().to_string()))
+            .unwrap();
+    }
+    let writer = rig.write(6);
+    rig.start_all();
+    rig.shared_by(&ALL);
+    rig.fleet.kill(2);
+    rig.shared_by(&[0, 1]);
+    rig.assert_exact(writer);
+    for member in [0, 1] {
+        assert!(!rig.fleet.daemon(member).lines().concat().contains("panicked"));
+        rig.fleet.stop(member);
+    }
+}
