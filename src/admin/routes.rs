@@ -190,6 +190,11 @@ async fn route_mapping(State(shared): State<Arc<Shared>>, Path(key): Path<String
     if route.is_none() && info.sources.iter().any(|source| *source.key == key) {
         return refusal(StatusCode::NOT_FOUND, format!("source {key:?} has no route transform"));
     }
+    // Another daemon would take the entries of the file for the whole mapping.
+    if route.is_some_and(|route| route.url.is_some()) {
+        let why = format!("source {key:?} has not fetched its mapping yet; see its status");
+        return refusal(StatusCode::SERVICE_UNAVAILABLE, why);
+    }
     found(&key, route.map(RouteTransform::document))
 }
 

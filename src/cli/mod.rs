@@ -24,6 +24,7 @@ mod manual;
 mod notify;
 mod observer;
 mod outages;
+mod panics;
 mod plan;
 mod plugin;
 mod remote;
@@ -129,7 +130,11 @@ impl LaterCommand {
 
 /// Runs the process's command line.
 pub fn main() -> ExitCode {
-    main_with(std::env::args_os())
+    panics::supervise();
+    match main_with(std::env::args_os()) {
+        exit if exit == ExitCode::SUCCESS && panics::first().is_some() => Exit::Findings.into(),
+        exit => exit,
+    }
 }
 
 /// Runs a command line; the first item is the program's name.

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::announce::Announcer;
+use super::iggy_connectors;
 use super::notify::Notifier;
-use super::report::Finding;
-use super::{iggy_connectors, route_mapping};
 use crate::admin::Board;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError};
@@ -97,7 +96,7 @@ impl ReloadObserver for Observer {
     }
 }
 
-/// The configuration as `tidegate run` would start with it. Blocks.
+/// The configuration as `tidegate run` would read it. Blocks.
 #[allow(clippy::disallowed_methods, reason = "runs on a thread of its own")]
 fn load(file: &Path) -> Result<Config, String> {
     // Opening a pipe could block for ever.
@@ -107,10 +106,7 @@ fn load(file: &Path) -> Result<Config, String> {
             file.display()
         ));
     }
-    let mut config = Config::load(file).map_err(|errors| errors.to_string())?;
-    let failures: Vec<_> =
-        route_mapping::fetch_all(&mut config).iter().map(Finding::text).collect();
-    if failures.is_empty() { Ok(config) } else { Err(failures.join("\n")) }
+    Config::load(file).map_err(|errors| errors.to_string())
 }
 
 fn warn(warnings: &[ConfigError]) {

@@ -1,6 +1,7 @@
 //! `tidegate run`: the daemon.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -9,9 +10,8 @@ use std::sync::Arc;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, value_parser};
 
 use super::observer::Observer;
-use super::report::{self, Finding};
 use super::statedir::{self, StateDir, StateDirError};
-use super::{Exit, route_mapping};
+use super::{Exit, panics, report, route_mapping};
 use crate::admin::{self, AdminServer, Board, Daemon, Reloads};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
@@ -27,6 +27,7 @@ use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{limits, signals};
 use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::statefile::StateFiles;
+use crate::workers::{Workers, mapping};
 
 /// The most admin commands that may wait for the control thread.
 const MAX_PENDING_COMMANDS: usize = 64;
@@ -88,12 +89,8 @@ pub(crate) fn serve(mut plan: Config, args: &RunArgs, named: &[String]) -> Exit 
         Ok(keys) => keys,
         Err(why) => return report::fail(false, Exit::Usage, &why),
     };
-    let failures = route_mapping::fetch_all(&mut plan);
-    if !failures.is_empty() {
-        let texts: Vec<String> = failures.iter().map(Finding::text).collect();
-        return report::fail(false, Exit::Peer, &texts.join("\n"));
-    }
-    match perform(&plan, args, accept_gap) {
+    let unmapped = mapping::fetch_all(&mut plan);
+    match perform(&plan, args, accept_gap, unmapped) {
         Ok(outcome) => ended(&outcome),
         Err((exit, why)) => report::fail(false, exit, &why),
     }
@@ -103,6 +100,7 @@ fn perform(
     plan: &Config,
     args: &RunArgs,
     accept_gap: Vec<SourceKey>,
+    unmapped: Causes,
 ) -> Result<Ended, (Exit, String)> {
     prepare_memory(plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
@@ -112,11 +110,13 @@ fn perform(
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
+    let panicked = panics::supervise_daemon(plan.daemon.drain_timeout).map_err(usage)?;
     let (reloads, reload_signal) = reloads().map_err(|error| usage(format!("signals: {error}")))?;
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
     limit_memory(&sizing);
     let info = Daemon { reloads, ..Daemon::new(plan, sizing.shards()) };
-    let requests = info.requests.clone();
+    let mut workers = Workers::new(info.requests.clone(), &sizing.cpus);
+    let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
     let board = Board::of(info);
     let ((orders, commands), (requester, snapshots)) = (command_channel()?, command_channel()?);
     let admin = admin_of(plan, &board, orders, requester).map_err(usage)?;
@@ -138,7 +138,7 @@ fn perform(
         sizing,
         runtimes,
         faults,
-        stop: vec![stop],
+        stop: vec![stop, panicked],
         draining,
         reload: Some(ReloadOptions { signal: reload_signal, observer: observer.clone() }),
         publish: Box::new(move |snapshots, findings| {
@@ -151,7 +151,8 @@ fn perform(
         snapshots: Some(snapshots),
         accept_gap,
         in_process: null_sink.as_ref().map(NullSink::maker),
-        requests,
+        workers,
+        failed,
     };
     let outcome = control::run(plan, &found, options);
     drop(admin);
@@ -161,6 +162,28 @@ fn perform(
         sink.finish().map_err(|why| (Exit::Findings, why))?;
     }
     Ok(outcome)
+}
+
+/// The cause of each source that cannot start.
+type Causes = BTreeMap<SourceKey, String>;
+
+/// The sources without a mapping or a listener. They are retried, unless no other can start.
+fn failed_sources(
+    plan: &Config,
+    unmapped: Causes,
+    unbound: Causes,
+) -> Result<Causes, (Exit, String)> {
+    let mut failed = unbound;
+    failed.extend(unmapped.clone().into_iter().map(mapping::explain));
+    let has_others = plan.sources().any(|(source, _)| !failed.contains_key(source));
+    let Some((source, why)) = failed.first_key_value().filter(|_| !has_others) else {
+        return Ok(failed);
+    };
+    if unmapped.is_empty() {
+        return Err(usage(format!("cannot start: sources.{source}: {why}")));
+    }
+    let texts = unmapped.into_iter().map(|(it, cause)| route_mapping::finding(&it, cause).text());
+    Err((Exit::Peer, texts.collect::<Vec<_>>().join("\n")))
 }
 
 fn prepare_memory(plan: &Config) -> std::io::Result<()> {
@@ -225,6 +248,10 @@ fn admin_of(
 }
 
 fn ended(outcome: &Ended) -> Exit {
+    if let Some(why) = panics::first() {
+        tracing::error!(why, "stopped after a panic; start the daemon again, and report the log");
+        return Exit::Findings;
+    }
     match outcome {
         Ended::Drained => {
             tracing::info!("stopped in order: positions are saved");

@@ -113,7 +113,8 @@ pub fn run(
         snapshots: None,
         accept_gap,
         in_process,
-        requests: Default::default(),
+        workers: Default::default(),
+        failed: Default::default(),
         reload: None,
     };
     let (ended, shards) = control::run(&plan.into(), &found.into(), options)?;

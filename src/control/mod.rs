@@ -6,9 +6,10 @@
 //! admin commands ─┘   (epoll, never blocks) └─▶ published snapshots and findings
 //! ```
 //! Each mirror has a task that runs its provisioner ([`provisioning`]); a routed source is opened
-//! once and handed to its shard. [`reload`] replaces sources. A stop drains all shards for at most
-//! `drain_timeout`, then waits at most [`STOP_TIMEOUT`] for their threads. A failed shard stops the
-//! daemon in the same way, because it means that an invariant is broken.
+//! once and handed to its shard. [`reload`] replaces sources, and retries those that could not
+//! start. A stop drains all shards for at most `drain_timeout`, then waits at most [`STOP_TIMEOUT`]
+//! for their threads. A failed shard stops the daemon in the same way, because it means that an
+//! invariant is broken.
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
@@ -77,7 +78,6 @@ use crate::shard::pin::PinError;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
-use crate::status::requests::RequestCounts;
 use crate::workers::Workers;
 
 /// Capacity of the mailbox that all shards write to.
@@ -109,8 +109,10 @@ pub(crate) struct ControlOptions {
     pub accept_gap: Vec<SourceKey>,
     /// Replaces every cluster with a broker in the shard's thread, for benchmarks.
     pub in_process: Option<MakeBroker>,
-    /// Where the webhook listeners count their replies.
-    pub requests: RequestCounts,
+    /// With the webhook listeners that could be started.
+    pub workers: Workers,
+    /// The sources that lack their mapping or their listener, with the cause.
+    pub failed: BTreeMap<SourceKey, String>,
     pub reload: Option<ReloadOptions>,
 }
 
@@ -163,10 +165,9 @@ fn limit_hint(error: &io::Error) -> &'static str {
 pub(crate) fn run(
     config: &Config,
     files: &StateFiles,
-    options: ControlOptions,
+    mut options: ControlOptions,
 ) -> Result<(Ended, Vec<ShardStatus>), StartError> {
-    let workers = Workers::start(config, &options.requests, &options.sizing.cpus)?;
-    let workers = SharedWorkers::new(workers);
+    let workers = SharedWorkers::new(std::mem::take(&mut options.workers));
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build()?;
     runtime.block_on(async move {
         let (sender, inbox, signal) = mailbox(FROM_SHARDS)?;
@@ -212,7 +213,7 @@ pub(crate) fn run(
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
         let start =
-            Start { files, imports, accept_gap: options.accept_gap, failed: BTreeMap::new() };
+            Start { files, imports, accept_gap: options.accept_gap, failed: options.failed };
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
         if let Some(options) = options.reload {

@@ -6,13 +6,17 @@
 //! Nothing starts before everything has stopped. So two instances of a source never overlap, a
 //! topic, slot or port can pass from one source to another, and no connection sees its cluster
 //! change. Whatever blocks runs on a thread of its own. A stop of the daemon abandons the reload.
+//!
+//! Between reloads, the same task retries the sources that could not start. Once a source has its
+//! mapping and its listener, it takes the last three steps, with the configuration that runs.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::time::Duration;
 
 use super::Control;
 use super::import::{self, Imports};
@@ -20,8 +24,10 @@ use super::security::SecurityFindings;
 use super::sources::{self, Start};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
 use crate::batch::SourceKey;
-use crate::config::{Config, Difference};
+use crate::commit::policy::Backoff;
+use crate::config::{Config, Difference, RoutedPlan};
 use crate::shard::driver::files;
+use crate::shard::driver::notify::Notify;
 use crate::shard::driver::resolve::ResolverThread;
 use crate::shard::driver::wake::Listener;
 use crate::shard::mailbox::ShardCommand;
@@ -30,16 +36,23 @@ use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
 use crate::status::requests::RequestCounts;
-use crate::workers::Workers;
+use crate::workers::{Workers, mapping};
 
-/// Reads and validates the configuration, and fetches its mappings. Blocks.
+/// The first and the longest wait before the sources that could not start are tried again.
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+const LONGEST_RETRY: Duration = Duration::from_secs(5);
+
+/// The cause of each source that cannot start.
+type Causes = BTreeMap<SourceKey, String>;
+
+/// Reads and validates the configuration. Blocks.
 pub(crate) type Load = Box<dyn FnOnce() -> Result<Config, String> + Send>;
 
 /// Takes the steps of each reload, in this order.
 pub(crate) trait ReloadObserver {
     fn handle_begin(&mut self) -> Load;
     /// The old sources have stopped, and those of `config` are about to start. Returns where their
-    /// webhook listeners count. A refused reload skips this step.
+    /// webhook listeners count. A refused reload skips this step, and a retry takes no other.
     fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts;
     fn handle_end(&mut self, report: ReloadReport);
 }
@@ -87,8 +100,36 @@ pub(super) fn spawn(
     resolver: ResolverThread,
     ReloadOptions { signal, observer }: ReloadOptions,
 ) {
-    let config = Arc::new(config.clone());
-    monoio::spawn(Reloader { control, config, workers, resolver, observer }.run(signal));
+    let (config, waiting) = (Arc::new(config.clone()), sources::not_started(&control));
+    let requests = Rc::new(Requests::default());
+    monoio::spawn(requests.clone().listen(signal));
+    monoio::spawn(Reloader { control, config, workers, resolver, observer, waiting }.run(requests));
+}
+
+/// The requests for a reload. Their own task reads them, because a timeout must not drop a read.
+#[derive(Default)]
+struct Requests {
+    is_pending: Cell<bool>,
+    wake: Notify,
+}
+
+impl Requests {
+    async fn listen(self: Rc<Self>, signal: UnixStream) -> io::Result<()> {
+        let mut listener = Listener::new(signal)?;
+        while listener.heard().await {
+            self.is_pending.set(true);
+            self.wake.notify();
+        }
+        Ok(())
+    }
+}
+
+/// A configuration that can be applied.
+struct Change {
+    config: Arc<Config>,
+    difference: Difference,
+    /// The sources whose mapping could not be fetched. One that runs keeps the mapping that it has.
+    unmapped: Causes,
 }
 
 struct Reloader {
@@ -98,61 +139,118 @@ struct Reloader {
     workers: SharedWorkers,
     resolver: ResolverThread,
     observer: Rc<RefCell<dyn ReloadObserver>>,
+    /// The sources that could not start, for a cause that may pass by itself.
+    waiting: BTreeSet<SourceKey>,
 }
 
 impl Reloader {
-    async fn run(mut self, signal: UnixStream) -> io::Result<()> {
-        let mut listener = Listener::new(signal)?;
-        while listener.heard().await && !self.control.is_draining() {
-            let load = self.observer.borrow_mut().handle_begin();
-            let report = match self.check(load).await {
-                Ok((config, difference)) => self.apply(config, difference).await,
-                Err(refused) => Some(*refused),
+    async fn run(mut self, requests: Rc<Requests>) {
+        let (mut backoff, mut rng) =
+            (Backoff::new(FIRST_RETRY, LONGEST_RETRY), fastrand::Rng::new());
+        loop {
+            if self.waiting.is_empty() {
+                backoff.reset();
+                requests.wake.notified().await;
+            } else {
+                requests.wake.wait(backoff.failed(&mut rng)).await;
+            }
+            if self.control.is_draining() {
+                return;
+            }
+            match requests.is_pending.take() {
+                true => self.reload().await,
+                false => self.retry().await,
             };
-            let Some(report) = report else { break };
-            // A status request that follows the reply must show the change.
-            self.control.publish();
-            self.observer.borrow_mut().handle_end(report);
         }
-        Ok(())
+    }
+
+    /// `None` if the daemon stops first, here and below.
+    async fn reload(&mut self) -> Option<()> {
+        let load = self.observer.borrow_mut().handle_begin();
+        let report = match self.check(load).await {
+            Ok(change) => self.apply(change).await?,
+            Err(refused) => *refused,
+        };
+        // A status request that follows the reply must show the change.
+        self.control.publish();
+        self.observer.borrow_mut().handle_end(report);
+        Some(())
+    }
+
+    /// Starts the waiting sources that have their mapping and their listener by now.
+    async fn retry(&mut self) -> Option<()> {
+        let (running, workers) = (self.config.clone(), self.workers.clone());
+        let acquired = on_thread(move || {
+            let mut config = Config::clone(&running);
+            let unmapped = mapping::fetch_all(&mut config).into_iter().map(mapping::explain);
+            let failed: Causes =
+                workers.lock().listen(&config).into_iter().chain(unmapped).collect();
+            Ok((Arc::new(config), failed))
+        });
+        let (config, failed) = acquired.await.ok()?;
+        let ready: Vec<_> =
+            self.waiting.iter().filter(|it| !failed.contains_key(*it)).cloned().collect();
+        for (source, why) in failed.into_iter().filter(|(it, _)| self.waiting.contains(it)) {
+            sources::fail_again(&self.control, &source, why);
+        }
+        if !ready.is_empty() {
+            let started = ready.iter().cloned().collect();
+            self.replace(config, BTreeSet::new(), (ready, started), Causes::new()).await?;
+        }
+        Some(())
     }
 
     /// The new configuration and what it changes, unless it cannot be applied as a whole.
-    async fn check(&self, load: Load) -> Result<(Arc<Config>, Difference), Box<ReloadReport>> {
-        let old = self.config.clone();
-        let compared = on_thread(move || {
-            let new = load()?;
-            // A start leaves a bad connector out. Here a typing error would stop a source.
-            let is_known = |key: &SourceKey| old.refused.iter().any(|it| it.key == *key);
-            if !new.refused.iter().all(|it| is_known(&it.key)) {
-                return Err(new.refusals().map(|it| it.to_string()).unwrap_or_default());
-            }
-            let difference = Difference::between(&old, &new);
-            Ok((Arc::new(new), difference))
-        });
-        let (config, mut difference) = compared.await.map_err(ReloadReport::refused)?;
-        if !difference.fixed.is_empty() {
-            let error = format!(
-                "{} changed, and only a start applies [daemon], [admin] and [coordination]; \
-                 restart the daemon, or take that change back and reload",
-                difference.fixed.join(", ")
-            );
-            let needs_restart = difference.fixed;
-            return Err(Box::new(ReloadReport { needs_restart, ..ReloadReport::refused(error) }));
+    async fn check(&self, load: Load) -> Result<Change, Box<ReloadReport>> {
+        let (old, failed) = (self.config.clone(), sources::failures(&self.control));
+        let compared = on_thread(move || compare(&old, load()?, &failed));
+        let change = compared.await.map_err(ReloadReport::refused)?;
+        if change.difference.fixed.is_empty() {
+            return Ok(change);
         }
-        let failed = sources::failures(&self.control);
-        let retried = difference.unchanged.extract_if(.., |source| failed.contains_key(source));
-        difference.changed.extend(retried.map(|source| (source, Vec::new())));
-        Ok((config, difference))
+        let needs_restart = change.difference.fixed;
+        let error = format!(
+            "{} changed, and only a start applies [daemon], [admin] and [coordination]; restart \
+             the daemon, or take that change back and reload",
+            needs_restart.join(", ")
+        );
+        Err(Box::new(ReloadReport { needs_restart, ..ReloadReport::refused(error) }))
     }
 
-    /// `None` if the daemon stops first.
-    async fn apply(&mut self, config: Arc<Config>, difference: Difference) -> Option<ReloadReport> {
+    async fn apply(&mut self, change: Change) -> Option<ReloadReport> {
+        let Change { config, difference, unmapped } = change;
         let Difference { added, removed, changed, unchanged, clusters, .. } = difference;
-        let stopped: Vec<_> = removed.iter().chain(changed.keys()).cloned().collect();
+        let stopped = removed.iter().chain(changed.keys()).cloned().collect();
         let started: BTreeSet<_> = added.iter().chain(changed.keys()).cloned().collect();
+        let (unmapped, kept): (Causes, Causes) =
+            unmapped.into_iter().partition(|(source, _)| started.contains(source));
+        let timed_out = self.replace(config, clusters, (stopped, started), unmapped).await?;
+
+        let names = |sources: Vec<SourceKey>| sources.iter().map(|it| it.to_string()).collect();
+        let failed = sources::failures(&self.control).into_iter().chain(kept);
+        Some(ReloadReport {
+            added: names(added),
+            removed: names(removed),
+            restarted: changed.into_iter().map(|(it, keys)| (it.to_string(), keys)).collect(),
+            unchanged: names(unchanged),
+            failed: failed.map(|(source, why)| (source.to_string(), why)).collect(),
+            timed_out: names(timed_out),
+            ..ReloadReport::default()
+        })
+    }
+
+    /// Stops some sources, changes to `config`, in which these `clusters` differ, and starts some
+    /// sources. Returns those that did not drain in time.
+    async fn replace(
+        &mut self,
+        config: Arc<Config>,
+        clusters: BTreeSet<Arc<str>>,
+        (stopped, started): (Vec<SourceKey>, BTreeSet<SourceKey>),
+        unmapped: Causes,
+    ) -> Option<Vec<SourceKey>> {
         let control = self.control.clone();
         self.stop(&stopped).await?;
+        self.waiting.retain(|source| !stopped.contains(source));
 
         for key in &clusters {
             let plan = config.clusters.get(key);
@@ -165,27 +263,18 @@ impl Reloader {
             return None;
         }
         let timed_out = control.stopping_sources.take_timed_out();
-        start.failed.extend(control.destinations.borrow_mut().reload(
-            &config,
-            &start.files,
-            &started,
-        ));
+        let conflicts = control.destinations.borrow_mut().reload(&config, &start.files, &started);
+        start.failed.extend(unmapped.into_iter().chain(conflicts.clone()));
         control.advisor.replace(Advisor::new(&config));
         control.security.replace(SecurityFindings::new(&config, control.clock.now()));
         start.apply(&control, &config, &mut self.workers.lock());
         self.config = config;
 
-        let names = |sources: Vec<SourceKey>| sources.iter().map(|it| it.to_string()).collect();
-        let failed = sources::failures(&control).into_iter();
-        Some(ReloadReport {
-            added: names(added),
-            removed: names(removed),
-            restarted: changed.into_iter().map(|(it, keys)| (it.to_string(), keys)).collect(),
-            unchanged: names(unchanged),
-            failed: failed.map(|(source, why)| (source.to_string(), why)).collect(),
-            timed_out: names(timed_out),
-            ..ReloadReport::default()
-        })
+        // Only another configuration ends a conflict.
+        let may_pass =
+            |source: &SourceKey| started.contains(source) && !conflicts.contains_key(source);
+        self.waiting.extend(sources::not_started(&control).into_iter().filter(may_pass));
+        Some(timed_out)
     }
 
     /// Waits until the shards have removed these sources and their tasks have returned, and then
@@ -230,7 +319,7 @@ impl Reloader {
         let config = config.clone();
         let work = Arc::new(move || {
             resolver.reload(&config.access, &clusters);
-            let mut failed = workers.lock().reload(&config, &requests, &stopped);
+            let mut failed = workers.lock().reload(&config, requests.clone(), &stopped);
             let (files, imports) = read_state(&config, &started).unwrap_or_else(|why| {
                 failed.extend(started.iter().map(|source| (source.clone(), why.clone())));
                 Default::default()
@@ -241,6 +330,35 @@ impl Reloader {
         // The old sources have stopped, so without a thread this one has to block.
         on_thread(move || Ok(lent())).await.unwrap_or_else(|_| work())
     }
+}
+
+/// Fetches the mappings of `new`, and compares it with `old`, in which the `failed` sources do not
+/// run. A typing error must not stop a source that runs, so it refuses the change. Blocks.
+fn compare(old: &Config, mut new: Config, failed: &Causes) -> Result<Change, String> {
+    let is_known = |key: &SourceKey| old.refused.iter().any(|it| it.key == *key);
+    if !new.refused.iter().all(|it| is_known(&it.key)) {
+        return Err(new.refusals().map(|it| it.to_string()).unwrap_or_default());
+    }
+    let unmapped: Causes = mapping::fetch_all(&mut new).into_iter().map(mapping::explain).collect();
+    for RoutedPlan { delivery, .. } in &mut new.routed {
+        let key = delivery.key.clone();
+        let before = old.routed.iter().find(|it| it.delivery.key == key);
+        if let Some(route) = before.and_then(|it| it.delivery.route())
+            && let Some(cause) = unmapped.get(&key).filter(|_| !failed.contains_key(&key))
+        {
+            let kept =
+                Arc::make_mut(delivery).extend_mapping(route.document().to_string().as_bytes());
+            kept.map_err(|_| cause.clone())?;
+        }
+    }
+    let mut difference = Difference::between(old, &new);
+    let would_stop = |key| difference.changed.contains_key(key) && !failed.contains_key(key);
+    if let Some((_, cause)) = unmapped.iter().find(|(key, _)| would_stop(*key)) {
+        return Err(cause.clone());
+    }
+    let retried = difference.unchanged.extract_if(.., |source| failed.contains_key(source));
+    difference.changed.extend(retried.map(|source| (source, Vec::new())));
+    Ok(Change { config: Arc::new(new), difference, unmapped })
 }
 
 /// The durable state of these sources, after their imports. Blocks.

@@ -1,6 +1,6 @@
 //! Starts sources from their saved state, at the start of the daemon and at a reload.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::group::{SharedPlan, marker};
@@ -18,7 +18,7 @@ use crate::statefile::StateFiles;
 use crate::status::condition;
 use crate::status::reason::{self, Reason};
 use crate::time::UnixMicros;
-use crate::workers::Workers;
+use crate::workers::{Workers, mapping};
 
 /// What sources start from.
 #[derive(Default)]
@@ -159,6 +159,7 @@ pub(super) fn start_routed(
     workers: &mut Workers,
 ) -> Result<FeedId, Failure> {
     let (key, unreadable) = (&plan.delivery.key, |why| (reason::CHECKPOINT_UNREADABLE, why));
+    assert!(mapping::url_of(plan).is_none(), "source {key} would run without its mapping");
     let mut saved = routed_start(plan, files).map_err(unreadable)?;
     saved.generation = saved.generation.max(generation);
     set_all_aside(key, &saved.set_aside).map_err(unreadable)?;
@@ -182,6 +183,23 @@ pub(super) fn start_routed(
 pub(super) fn failures(control: &Control) -> BTreeMap<SourceKey, String> {
     let failed = control.source_findings().into_iter().filter(is_failure);
     failed.map(|finding| (finding.source, finding.condition.detail)).collect()
+}
+
+/// Those of them whose cause is not their state.
+pub(super) fn not_started(control: &Control) -> BTreeSet<SourceKey> {
+    let findings = control.source_findings().into_iter();
+    let failed = findings.filter(|it| it.condition.reason == reason::START_FAILED.code);
+    failed.map(|finding| finding.source).collect()
+}
+
+/// Shows the latest cause for which a routed source does not start.
+pub(super) fn fail_again(control: &Control, key: &SourceKey, why: String) {
+    if let Some(RoutedSource { feed: Err(finding), .. }) = control.routed.borrow_mut().get_mut(key)
+    {
+        finding.condition.detail = why;
+    } else if let Some(group) = &control.group {
+        group.fail_again(key, (reason::START_FAILED, why));
+    }
 }
 
 pub(super) fn is_failure(finding: &SourceFinding) -> bool {

@@ -263,8 +263,10 @@ reasons! {
     /// The file of one of Iggy's connectors has errors, or asks for what is not available.
     SOURCE_REFUSED = Error "source_refused",
         "correct what the detail names, then <reload>";
-    /// A reload could not get a source its address, its thread or the state directory.
-    START_FAILED = Error "start_failed", "correct what the detail names, then <reload>";
+    /// A source could not get its mapping, its listener, its thread or the state directory.
+    START_FAILED = Error "start_failed",
+        "correct what the detail names; a mapping_url and a listener are retried by themselves, \
+         and otherwise <reload>";
     /// A polled server gives no complete reply.
     SERVER_UNREACHABLE = Degraded "upstream_unreachable",
         "bring the server back, or correct url, ca_file or timeout; retried by itself";

@@ -20,6 +20,7 @@ pub(crate) struct ReloadReport {
     pub restarted: BTreeMap<String, Vec<String>>,
     pub unchanged: Vec<String>,
     /// The added or restarted sources that could not start, each with the cause.
+    /// An `unchanged` source is here if it keeps its earlier mapping.
     pub failed: BTreeMap<String, String>,
     /// The removed or restarted sources that were stopped at `drain_timeout`.
     pub timed_out: Vec<String>,

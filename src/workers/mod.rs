@@ -15,6 +15,7 @@ pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod http_client;
 mod link;
+pub(crate) mod mapping;
 pub(crate) mod plugin;
 pub(crate) mod poller;
 
@@ -34,6 +35,8 @@ use crate::status::requests::RequestCounts;
 #[derive(Default)]
 pub(crate) struct Workers {
     listeners: http::Listeners,
+    /// Where the listeners count their replies.
+    requests: RequestCounts,
     /// The CPUs of the shards.
     pinned: Vec<u16>,
     /// The threads that supervise a child process.
@@ -41,10 +44,15 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// Acquires what several sources share. An error refuses the start.
-    pub fn start(config: &Config, requests: &RequestCounts, cpus: &[u16]) -> io::Result<Workers> {
-        let listeners = http::Listeners::start(config, requests)?;
-        Ok(Workers { listeners, pinned: cpus.to_vec(), plugins: BTreeMap::new() })
+    /// No thread runs yet. `cpus` are those of the shards.
+    pub fn new(requests: RequestCounts, cpus: &[u16]) -> Workers {
+        Workers { requests, pinned: cpus.to_vec(), ..Workers::default() }
+    }
+
+    /// Starts the listeners of `config` that do not run yet. Returns the sources that have none,
+    /// with the cause. Blocks.
+    pub fn listen(&mut self, config: &Config) -> BTreeMap<SourceKey, String> {
+        self.listeners.start(config, &self.requests)
     }
 
     /// The source's shard has removed it. Its webhook paths answer 503 until [`Workers::reload`].
@@ -62,14 +70,16 @@ impl Workers {
     pub fn reload(
         &mut self,
         config: &Config,
-        requests: &RequestCounts,
+        requests: RequestCounts,
         stopped: &[SourceKey],
     ) -> BTreeMap<SourceKey, String> {
         for thread in stopped.iter().filter_map(|source| self.plugins.remove(source)) {
-            // The panic hook has reported a panic of that thread.
+            // After a panic of that thread the daemon is stopping.
             let _ = thread.join();
         }
-        self.listeners.reload(config, requests)
+        self.requests = requests;
+        self.listeners.reload(config, &self.requests);
+        self.listen(config)
     }
 
     /// Connects a source to its worker, if its kind has one.

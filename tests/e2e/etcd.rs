@@ -1,12 +1,15 @@
 //! How the daemon and its commands reach etcd: TLS, logins, permissions and dead endpoints.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 
 use serde_json::Value;
 
 use crate::support::stage::limit;
-use crate::support::{Authority, Daemon, Etcd, Home, Pair, Port, eventually, unique, when};
+use crate::support::{
+    Authority, Config, Daemon, Etcd, Home, Pair, Port, eventually, unique, unique_topic, when,
+};
 
 const ADMIN: &str = "--user=root:secret";
 
@@ -152,4 +155,51 @@ fn a_daemon_passes_over_dead_endpoints_logs_in_and_replaces_its_token() {
     let log = daemon.lines().join("\n");
     assert!(!log.contains("hunter2"), "{log}");
     daemon.stop();
+}
+
+/// Answers every gRPC call with an empty message. etcdrs panics at a reply without a header.
+fn answer_with_empty_messages(mut socket: TcpStream) -> io::Result<()> {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    let frame = |kind, flags, stream: &[u8], body: &[u8]| {
+        [&[0, 0, body.len() as u8, kind, flags][..], stream, body].concat()
+    };
+    socket.read_exact(&mut [0; 24])?;
+    socket.write_all(&frame(SETTINGS, 0, &[0; 4], b""))?;
+    loop {
+        let mut head = [0; 9];
+        socket.read_exact(&mut head)?;
+        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+        socket.read_exact(&mut vec![0; length as usize])?;
+        if head[3] == DATA && head[4] & END_STREAM != 0 {
+            let reply = [
+                frame(HEADERS, END_HEADERS, &head[5..], b"\x88"),
+                frame(DATA, 0, &head[5..], &[0; 5]),
+                frame(HEADERS, END_HEADERS | END_STREAM, &head[5..], b"\0\x0bgrpc-status\x010"),
+            ];
+            socket.write_all(&reply.concat())?;
+        }
+    }
+}
+
+#[test]
+fn a_panic_in_a_task_that_nobody_joins_ends_the_daemon_with_1() {
+    let (home, pair) = (Home::new(), Pair::start());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let etcd = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for socket in listener.incoming().flatten() {
+            std::thread::spawn(|| answer_with_empty_messages(socket));
+        }
+    });
+    let text = Config::new(&pair).topic(&unique_topic("panic")).text(&home);
+    let group = format!("[coordination]\netcd = ['http://{etcd}']\ngroup = 'test'\n");
+    fs::write(home.config_file(), text + &group).unwrap();
+    let mut daemon = Daemon::start_written(&home, &[]);
+    let ended = daemon.wait(limit()).expect("the daemon ends by itself");
+    assert_eq!(ended.status.code(), Some(1));
+    assert!(daemon.says("stopped after a panic").contains("thread tidegate-etcd panicked at"));
 }

@@ -1,5 +1,7 @@
 //! Reloads of a running daemon, by `tidegate reload` and by SIGHUP.
 
+mod retries;
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;

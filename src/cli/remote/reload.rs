@@ -64,7 +64,11 @@ fn text(outcome: &ReloadReport) -> String {
         true => format!("{label} -"),
         false => format!("{label} {}", sources.join(", ")),
     });
-    let failed = outcome.failed.iter().map(|(source, why)| format!("{source} cannot start: {why}"));
+    let failed =
+        outcome.failed.iter().map(|(source, why)| match outcome.unchanged.contains(source) {
+            true => format!("{source} keeps running as before: {why}"),
+            false => format!("{source} cannot start: {why}"),
+        });
     let timed_out = outcome.timed_out.iter().map(|source| {
         format!("{source} was stopped at drain_timeout; it starts again as it does after a kill")
     });

@@ -154,6 +154,11 @@ impl Group {
         self.sources.borrow_mut().insert(key.clone(), source);
     }
 
+    /// Shows the latest cause for which a source is not offered.
+    pub fn fail_again(&self, source: &str, failure: Failure) {
+        self.with_source(source, |source| source.failure = Some(failure));
+    }
+
     /// Stops the source and releases its units. Returns true once that is done.
     pub fn remove(&self, source: &str) -> bool {
         self.update(|member| member.withdraw(source));

@@ -58,33 +58,19 @@ struct Listener {
 }
 
 impl Listeners {
-    /// Binds every address and starts its thread. A source answers 503 until it is connected.
-    pub fn start(config: &Config, counts: &RequestCounts) -> io::Result<Listeners> {
-        let start = |sources: Vec<&Arc<HttpPlan>>| {
-            Listener::start(&sources, counts).map_err(|error| {
-                io::Error::new(error.kind(), format!("sources.{}: {error}", sources[0].key))
-            })
-        };
-        by_address(config).map(start).collect::<io::Result<_>>().map(Listeners)
-    }
-
-    /// Changes to the listeners of `config`, after the sources that differ have been disconnected.
-    /// Returns the sources whose listener cannot start, with the cause. Blocks.
-    pub fn reload(
+    /// Binds every address that has no listener yet, and starts its thread. A source answers 503
+    /// until it is connected. Returns the sources whose listener cannot start, with the cause.
+    pub fn start(
         &mut self,
         config: &Config,
         counts: &RequestCounts,
     ) -> BTreeMap<SourceKey, String> {
-        let groups: Vec<_> = by_address(config).collect();
-        // A new address may overlap with an old one, so the old ones are freed first.
-        self.0.retain(|listener| groups.iter().any(|sources| listener.suits(sources[0])));
         let mut failed = BTreeMap::new();
-        for sources in &groups {
-            if let Some(listener) = self.0.iter_mut().find(|it| it.suits(sources[0])) {
-                listener.reload(sources, counts);
+        for sources in by_address(config) {
+            if self.0.iter().any(|listener| listener.suits(sources[0])) {
                 continue;
             }
-            match Listener::start(sources, counts) {
+            match Listener::start(&sources, counts) {
                 Ok(listener) => self.0.push(listener),
                 Err(why) => {
                     failed.extend(sources.iter().map(|it| (it.key.clone(), why.to_string())))
@@ -92,6 +78,16 @@ impl Listeners {
             }
         }
         failed
+    }
+
+    /// Gives each listener its sources in `config`, after those that differ have been disconnected,
+    /// and ends a listener that has none. A new address may overlap with its address. Blocks.
+    pub fn reload(&mut self, config: &Config, counts: &RequestCounts) {
+        let groups: Vec<_> = by_address(config).collect();
+        self.0.retain_mut(|listener| {
+            let sources = groups.iter().find(|sources| listener.suits(sources[0]));
+            sources.map(|sources| listener.reload(sources, counts)).is_some()
+        });
     }
 
     /// Connects a source to its listener.
@@ -216,7 +212,7 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.send(Message::Stop);
-        // The panic hook has reported a panic of that thread.
+        // After a panic of that thread the daemon is stopping.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

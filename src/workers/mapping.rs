@@ -1,0 +1,78 @@
+//! Fetches the `mapping_url` of route transforms. Blocks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::thread;
+
+use ureq::{Agent, Error};
+
+use super::http_client;
+use crate::batch::SourceKey;
+use crate::config::{Config, MappingUrl, RoutedPlan, SystemSecrets};
+
+/// The largest mapping document, bytes.
+const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
+/// The most requests at a time.
+const MAX_REQUESTS: usize = 64;
+
+/// Completes every mapping that is not fetched yet, and returns the cause of each failure. The
+/// requests overlap, so silent servers cost one `mapping_timeout` together.
+pub(crate) fn fetch_all(config: &mut Config) -> BTreeMap<SourceKey, String> {
+    let mut waiting: Vec<_> = config.routed.iter_mut().filter(|it| url_of(it).is_some()).collect();
+    let keys: Vec<_> = waiting.iter().map(|it| it.delivery.key.clone()).collect();
+    let mut outcomes = Vec::new();
+    for sources in waiting.chunks_mut(MAX_REQUESTS) {
+        thread::scope(|scope| {
+            let threads: Vec<_> = sources
+                .iter_mut()
+                .map(|source| thread::Builder::new().spawn_scoped(scope, move || fetch(source)))
+                .collect();
+            outcomes.extend(threads.into_iter().map(|thread| {
+                let thread =
+                    thread.map_err(|error| format!("no thread for the request: {error}"))?;
+                thread.join().unwrap_or_else(|_| Err("the request has panicked".into()))
+            }));
+        });
+    }
+    keys.into_iter().zip(outcomes).filter_map(|(key, it)| Some((key, it.err()?))).collect()
+}
+
+/// Completes the mapping of one source, if it has a `mapping_url`.
+pub(crate) fn fetch(source: &mut RoutedPlan) -> Result<(), String> {
+    let Some(url) = url_of(source).cloned() else { return Ok(()) };
+    let plan = Arc::make_mut(&mut source.delivery);
+    let fetched = download(&url).and_then(|document| plan.extend_mapping(&document));
+    fetched.map_err(|cause| format!("GET {}: {cause}", url.shown))
+}
+
+/// The cause of a failure with the name of its key, for status.
+pub(crate) fn explain((source, cause): (SourceKey, String)) -> (SourceKey, String) {
+    let detail = format!("sources.{source}.transforms.route.mapping_url: {cause}");
+    (source, detail)
+}
+
+/// Where the source's mapping has yet to be fetched from.
+pub(crate) fn url_of(source: &RoutedPlan) -> Option<&MappingUrl> {
+    source.delivery.route()?.url.as_ref()
+}
+
+fn download(url: &MappingUrl) -> Result<Vec<u8>, String> {
+    let describe = |error| match error {
+        Error::Timeout(_) => format!("no complete reply within {:?}", url.timeout),
+        Error::BodyExceedsLimit(_) => format!("the body has more than {MAX_DOCUMENT_BYTES} bytes"),
+        // Its text would quote the URL.
+        Error::BadUri(_) => "the URL is not valid".to_owned(),
+        other => other.to_string(),
+    };
+    let agent = Agent::from(http_client::config(url.timeout, true));
+    let mut request = agent.get(url.url.expose());
+    if let Some(value) = url.authorization(&SystemSecrets)? {
+        request = request.header("authorization", value.expose());
+    }
+    let mut response = request.call().map_err(describe)?;
+    if response.status() != 200 {
+        return Err(format!("the server answered {}", response.status()));
+    }
+    // The reader fails on reaching its limit, before it sees whether the body ends there.
+    response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES + 1).read_to_vec().map_err(describe)
+}
