@@ -1,14 +1,17 @@
 //! The released [`Plan`], which holds mirrors and Postgres captures only, and the functions that
-//! read it. They report a source of any other kind as not available, and so they do with `tls`
-//! and `connection_string`: a [`Plan`] cannot hold TLS settings, and would connect in plain text.
+//! read it. They run the daemon's reader, and `limits` refuses what a [`Plan`] cannot hold.
+
+mod limits;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::config::budget::USUAL_BATCH;
+use crate::config::sources::has_auto_batches;
 use crate::config::{
-    AdminPlan, CapturePlan, ClusterPlan, Config, ConfigError, ConfigErrors, DaemonPlan,
-    DeliveryPlan, Document, MirrorPlan, RoutedPlan, Secrets, SourcePlan, read, read_file,
+    self, AdminPlan, CapturePlan, ClusterPlan, Config, ConfigError, ConfigErrors, DaemonPlan,
+    DeliveryPlan, Document, MirrorPlan, RoutedPlan, Secrets, SourcePlan, SystemSecrets,
 };
 
 /// The complete configuration of a daemon.
@@ -30,7 +33,7 @@ pub struct Plan {
 
 /// Reads a configuration. `file_name` appears in errors only.
 pub fn parse(text: &str, file_name: &str, secrets: &dyn Secrets) -> Result<Plan, ConfigErrors> {
-    read(&Document::new(text, file_name, secrets, true), is_released).map(plan)
+    read(&Document::new(text, file_name, secrets, true))
 }
 
 /// Like [`parse`], but leaves passwords and tokens unread.
@@ -39,27 +42,37 @@ pub fn parse_without_credentials(
     file_name: &str,
     secrets: &dyn Secrets,
 ) -> Result<Plan, ConfigErrors> {
-    read(&Document::new(text, file_name, secrets, false), is_released).map(plan)
+    read(&Document::new(text, file_name, secrets, false))
 }
 
 /// Reads and validates a file.
 pub fn load(path: &Path) -> Result<Plan, ConfigErrors> {
-    read_file(path, true, is_released).map(plan)
+    read_file(path, true)
 }
 
 /// Like [`load`], but leaves passwords and tokens unread.
 pub fn load_without_credentials(path: &Path) -> Result<Plan, ConfigErrors> {
-    read_file(path, false, is_released).map(plan)
+    read_file(path, false)
 }
 
-fn is_released(kind: &str) -> bool {
-    matches!(kind, "iggy" | "postgres_cdc")
+fn read_file(path: &Path, credentials: bool) -> Result<Plan, ConfigErrors> {
+    let (text, name) = (config::read_config(path)?, path.display().to_string());
+    read(&Document::new(text.expose(), &name, &SystemSecrets, credentials))
 }
 
-fn plan(config: Config) -> Plan {
+fn read(doc: &Document<'_>) -> Result<Plan, ConfigErrors> {
+    let table = config::parse_toml(doc)?;
+    let root = doc.root(&table);
+    let config = limits::apply(doc, &root, config::read(doc))?;
     let captures = config.captures().cloned().collect();
-    let Config { daemon, admin, clusters, mirrors, warnings, .. } = config;
-    Plan { daemon, admin, clusters, sources: mirrors, captures, warnings }
+    let Config { daemon, admin, clusters, mut mirrors, warnings, .. } = config;
+    // A `MirrorPlan` cannot say "auto", and keeps the size that it was released with.
+    for mirror in &mut mirrors {
+        if has_auto_batches(&root.table_or_empty("sources").table_or_empty(&mirror.key)) {
+            Arc::make_mut(mirror).max_batch_bytes = USUAL_BATCH;
+        }
+    }
+    Ok(Plan { daemon, admin, clusters, sources: mirrors, captures, warnings })
 }
 
 impl From<&Plan> for Config {

@@ -13,8 +13,6 @@ use super::reader::{Section, short, words};
 use super::secret::{self, Secrets, credential_problem};
 use crate::secret::Secret;
 
-pub(super) const TLS_KEYS: &[&str] = &["ca_file", "domain", "insecure_skip_verify"];
-
 /// Of one cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccessPlan {
@@ -165,7 +163,7 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
     let Some(table) = cluster.table("tls") else {
         return string.plan().map_err(|seen| conflict(seen.into(), "add tls=true")).ok()?;
     };
-    table.refuse_unknown(TLS_KEYS, &[]);
+    table.refuse_unknown("cluster_tls");
     if string.enabled == Some(false) {
         conflict("tls=false next to a tls table".into(), "remove one of the two");
     }
@@ -180,7 +178,7 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
     Some(TlsPlan { ca_file, domain, insecure_skip_verify: plan.insecure_skip_verify })
 }
 
-/// Reads the [`TLS_KEYS`] of a table.
+/// Reads the keys that say how a server's certificate is checked.
 pub(super) fn read_tls_table(table: &Section<'_>) -> TlsPlan {
     let plan = TlsPlan {
         ca_file: read_ca_file(table),

@@ -12,8 +12,6 @@ use super::plan::AdminPlan;
 use super::reader::{Document, Section, short, words};
 use crate::secret::Secret;
 
-pub(super) const ADMIN_KEYS: &[&str] = &["listen", "token", "iggy_api", "api_key"];
-
 const LISTEN_EXPECTED: &str =
     "a loopback address and port, such as \"127.0.0.1:8099\", or \"unix:/path\"";
 /// `sockaddr_un` holds a path of at most 108 bytes.
@@ -94,7 +92,7 @@ pub(super) fn read_access(doc: &Document<'_>) -> Result<Option<AdminAccess>, Con
 
 pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
     let section = root.table("admin")?;
-    section.refuse_unknown(ADMIN_KEYS, &[]);
+    section.refuse_unknown("admin");
     let listen = read_listen(&section);
     let token = section.credential("token");
     if section.has("token") && token.is_none() {

@@ -4,8 +4,6 @@ use super::postgres::{PostgresPlan, TargetSession};
 use super::reader::Section;
 use super::sources::policy;
 
-pub(super) const KEYS: &[&str] = &["snapshot", "failover", "message_prefixes"];
-
 /// The default is a capture that sends changed rows and nothing else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CaptureOptions {

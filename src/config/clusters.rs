@@ -12,21 +12,6 @@ use super::plan::{ClusterPlan, Credentials};
 use super::reader::{Section, short, words};
 use crate::secret::Secret;
 
-pub(super) const KEYS: &[&str] = &[
-    "address",
-    "addresses",
-    "username",
-    "password",
-    "token",
-    "connect_timeout",
-    "request_timeout",
-    "settle",
-    "allow_untested_server",
-];
-
-/// The keys that can ask for TLS. A reader that passes on only [`ClusterPlan`] must refuse them.
-pub(super) const TLS_CAPABLE: &[&str] = &["tls", "connection_string"];
-
 /// The clusters of a configuration file, valid or not.
 pub(super) struct Clusters {
     /// A cluster with errors has a key but no plan, so references to it are not reported as
@@ -54,13 +39,12 @@ impl Clusters {
     }
 }
 
-pub(super) fn read(root: &Section<'_>, has_tls: bool) -> Clusters {
+pub(super) fn read(root: &Section<'_>) -> Clusters {
     let (mut by_key, mut access) = (BTreeMap::new(), BTreeMap::new());
     if let Some(section) = root.table("clusters") {
         for (key, cluster) in section.tables() {
-            let known = if has_tls { &[KEYS, TLS_CAPABLE].concat() } else { KEYS };
-            cluster.refuse_unknown(known, TLS_CAPABLE);
-            let (plan, how) = read_cluster(key, &cluster, has_tls).unzip();
+            cluster.refuse_unknown("cluster");
+            let (plan, how) = read_cluster(key, &cluster).unzip();
             by_key.insert(Arc::from(key), plan.map(Arc::new));
             access.extend(how.map(|how| (Arc::from(key), how)));
         }
@@ -143,11 +127,7 @@ const ADDRESS_EXAMPLE: &str = "\"host:port\", such as \"10.0.0.1:8090\"";
 /// The most addresses of one cluster.
 const MOST_ADDRESSES: usize = 64;
 
-fn read_cluster(
-    key: &str,
-    section: &Section<'_>,
-    has_tls: bool,
-) -> Option<(ClusterPlan, AccessPlan)> {
+fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, AccessPlan)> {
     let named = is_cluster_key(key);
     if !named {
         section.fail_here(words(
@@ -164,7 +144,7 @@ fn read_cluster(
     } else {
         (read_addresses(section), read_credentials(section), TlsWishes::default())
     };
-    let tls = has_tls.then(|| access::read_tls(section, wishes.clone())).flatten();
+    let tls = access::read_tls(section, wishes.clone());
     let connect_timeout = section.interval_or("connect_timeout", Duration::from_secs(5));
     let request_timeout = section.interval_or("request_timeout", Duration::from_secs(10));
     let settle = section.interval("settle");

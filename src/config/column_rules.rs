@@ -10,7 +10,6 @@ const EXCLUDE: &str = "exclude_columns";
 const INCLUDE: &str = "include_columns";
 const HEADERS: &str = "header_columns";
 const ID: &str = "id_column";
-pub(super) const KEYS: &[&str] = &[EXCLUDE, INCLUDE, HEADERS, ID];
 
 /// The entries of `exclude_columns`, and those of `include_columns`.
 const MAX_LISTS: usize = 1024;

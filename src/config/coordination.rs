@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::access::{self, TLS_KEYS, TlsPlan};
+use super::access::{self, TlsPlan};
 use super::clusters::{address_problem, is_cluster_key};
 use super::reader::{Section, Text, short, words};
 use super::secret::{Secrets, credential_problem};
@@ -11,8 +11,6 @@ use super::value::show_duration;
 use super::{Config, SourcePlan};
 use crate::secret::Secret;
 
-pub(super) const TABLE: &str = "coordination";
-const KEYS: &[&str] = &["etcd", "group", "lease", "member", "username", "password", "tls"];
 const IDENTITY_KEYS: [&str; 2] = ["cert_file", "key_file"];
 
 const MAX_ENDPOINTS: usize = 16;
@@ -89,8 +87,8 @@ impl Config {
 }
 
 pub(super) fn read(root: &Section<'_>) -> Option<CoordinationPlan> {
-    let section = root.table(TABLE)?;
-    section.refuse_unknown(KEYS, &[]);
+    let section = root.table("coordination")?;
+    section.refuse_unknown("coordination");
     let endpoints = read_endpoints(&section);
     let group = section
         .require("group", "the name of the group", "add group = \"NAME\", the same on each daemon")
@@ -203,7 +201,7 @@ fn read_login(section: &Section<'_>) -> Option<EtcdLogin> {
 }
 
 fn read_tls(table: &Section<'_>) -> EtcdTls {
-    table.refuse_unknown(&[TLS_KEYS, &IDENTITY_KEYS[..]].concat(), &[]);
+    table.refuse_unknown("coordination_tls");
     let has_identity = IDENTITY_KEYS.iter().any(|key| table.has(key));
     let [certificate, key] = IDENTITY_KEYS.map(|key| {
         let expected = "the path of a PEM file";

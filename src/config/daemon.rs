@@ -7,18 +7,6 @@ use super::budget::SHARD_BUFFERS;
 use super::plan::{DaemonPlan, LogFormat, Shards};
 use super::reader::{Document, Section, Words, list, nearest, short, words};
 
-pub(super) const DAEMON_KEYS: &[&str] = &[
-    "state_dir",
-    "shards",
-    "max_buffered_bytes",
-    "drain_timeout",
-    "core_dumps",
-    "log_format",
-    "log_level",
-];
-
-const DAEMON_LATER: &[&str] = &["commit_stop_grace", "max_in_flight_batches"];
-
 /// A larger value exceeds any machine's cores and is taken for a typo.
 const MOST_SHARDS: u64 = 1024;
 
@@ -31,7 +19,7 @@ pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<(Dae
         return None;
     }
     let section = root.table("daemon")?;
-    section.refuse_unknown(DAEMON_KEYS, DAEMON_LATER);
+    section.refuse_unknown("daemon");
     let state_dir = read_state_dir(&section);
     let shards = read_shards(&section);
     let buffers = read_buffers(&section);
@@ -39,7 +27,7 @@ pub(super) fn read_daemon(doc: &Document<'_>, root: &Section<'_>) -> Option<(Dae
     let core_dumps = section.boolean_or("core_dumps", false);
     let formats =
         [("text", Some(LogFormat::Text)), ("json", Some(LogFormat::Json)), ("auto", None)];
-    let log_format = section.choice("log_format", &formats, &[]);
+    let log_format = section.choice("log_format", &formats);
     section.record_default("log_format", "auto");
     let log_level = section.or("log_level", read_log_level(&section), "info".to_owned());
     let plan = DaemonPlan {

@@ -63,7 +63,7 @@ pub struct ConfigErrors {
 
 impl ConfigErrors {
     /// Sorts the findings by file and position.
-    pub(super) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
+    pub(crate) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
         findings.sort_by(|a, b| (&a.file, a.at).cmp(&(&b.file, b.at)));
         ConfigErrors { findings }
     }

@@ -7,7 +7,6 @@ use super::AdminToken;
 use super::reader::{Section, short, words};
 use crate::batch::SourceKey;
 
-const CONNECTOR_KEYS: &[&str] = &["key", "name", "path", "version", "schema"];
 const MAX_TEXT_BYTES: usize = 4096;
 
 /// The settings of the runtime's routes and metrics.
@@ -33,14 +32,10 @@ pub(crate) struct IggyConnector {
 }
 
 /// `None` unless `iggy_api` is set. The tables `iggy_connector` are checked in any case.
-pub(super) fn read(root: &Section<'_>, is_available: bool) -> Option<IggyApi> {
+pub(super) fn read(root: &Section<'_>) -> Option<IggyApi> {
     let connectors = read_connectors(&root.table_or_empty("sources"));
     let admin = root.peek_table("admin")?;
     let (is_on, api_key) = (admin.boolean_or("iggy_api", false), admin.credential("api_key"));
-    if is_on && !is_available {
-        let said = words("not available through this interface", "false", "use `tidegate run`");
-        admin.fail("iggy_api", said);
-    }
     if !is_on && admin.has("api_key") {
         let advice = "add iggy_api = true, or remove api_key";
         admin.fail("api_key", words("iggy_api is not set", "iggy_api = true", advice));
@@ -56,7 +51,7 @@ fn read_connectors(sources: &Section<'_>) -> BTreeMap<SourceKey, IggyConnector> 
         let Some(section) = sources.peek_table(source) else { continue };
         let table = section.table("iggy_connector");
         let table = table.unwrap_or_else(|| section.empty_table("iggy_connector"));
-        table.refuse_unknown(CONNECTOR_KEYS, &[]);
+        table.refuse_unknown("iggy_connector");
         let key = read_key(&table).unwrap_or_else(|| source.to_owned());
         if let Some(other) = owners.insert(key.clone(), source) {
             let seen = format!("sources.{other} also has the key {:?}", short(&key));

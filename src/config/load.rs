@@ -35,22 +35,13 @@ impl Config {
     }
 
     fn read(path: &Path, credentials: bool) -> Result<Config, ConfigErrors> {
-        match unmarked(path) {
-            Some(file) => Ok(iggy_connectors::load(file, credentials)?.config),
-            None => read_file(path, credentials, |_| true),
+        if let Some(file) = unmarked(path) {
+            return Ok(iggy_connectors::load(file, credentials)?.config);
         }
+        let (text, name) = (read_config(path)?, path.display().to_string());
+        let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
+        Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document)? })
     }
-}
-
-/// Like [`super::read`], for the file at `path`.
-pub(crate) fn read_file(
-    path: &Path,
-    credentials: bool,
-    is_available: fn(&str) -> bool,
-) -> Result<Config, ConfigErrors> {
-    let (text, name) = (read_config(path)?, path.display().to_string());
-    let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
-    Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document, is_available)? })
 }
 
 /// The plan of the file at `path`, and its effective configuration with the secrets masked.
@@ -105,8 +96,8 @@ const SECRET_LIMIT: u64 = 64 << 10;
 /// Largest configuration file, bytes.
 const CONFIG_LIMIT: u64 = 4 << 20;
 
-// The text is a `Secret`, because the file may contain passwords.
-fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
+/// The text of a file. It is a `Secret`, because the file may contain passwords.
+pub(crate) fn read_config(path: &Path) -> Result<Secret, ConfigErrors> {
     let bytes = match read_bounded(path, CONFIG_LIMIT) {
         Ok(Some(bytes)) => bytes,
         Ok(None) => {

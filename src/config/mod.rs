@@ -34,7 +34,7 @@ mod load;
 mod mirror_options;
 pub mod plan;
 pub mod postgres;
-mod reader;
+pub(crate) mod reader;
 mod route_assertions;
 mod routed;
 mod routing;
@@ -42,7 +42,7 @@ pub mod routing_plan;
 mod row_condition;
 mod secret;
 pub(crate) mod selection;
-mod sources;
+pub(crate) mod sources;
 mod transforms;
 pub(crate) mod value;
 mod wording;
@@ -59,7 +59,7 @@ pub(crate) use coordination::{CoordinationPlan, EtcdTls};
 pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
-pub(crate) use load::{read_admin_access, read_effective, read_file};
+pub(crate) use load::{read_admin_access, read_config, read_effective};
 pub(crate) use mirror_options::{BadRecordPolicy, MirrorOptions};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
@@ -104,39 +104,26 @@ pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode}
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};
 
-/// Top-level tables, apart from `[coordination]`.
-const TABLES: &[&str] = &["daemon", "admin", "clusters", "sources"];
-
 impl Config {
     /// Reads a configuration. `file_name` appears in errors only.
     pub fn parse(text: &str, file_name: &str, secrets: &dyn Secrets) -> Result<Self, ConfigErrors> {
-        read(&Document::new(text, file_name, secrets, true), |_| true)
+        read(&Document::new(text, file_name, secrets, true))
     }
 }
 
-/// Reads a document whose sources may be of the kinds for which `is_available` is true. They may
-/// have transforms if it is true for `"transforms"`, and clusters TLS if it is for `"tls"`. The
-/// defaults of `max_buffered_bytes` and of a mirror's `max_batch_bytes` are `"auto"` if it is for
-/// `"auto_buffers"`. A mirror has [`MirrorOptions`] if it is for `"mirror_options"`. The
-/// table `[coordination]` is known if it is for `"coordination"`.
-pub(crate) fn read(
-    doc: &Document<'_>,
-    is_available: fn(&str) -> bool,
-) -> Result<Config, ConfigErrors> {
+/// Reads a document, and reports all of its errors together.
+pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let table = parse_toml(doc)?;
     let root = doc.root(&table);
-    let optional = &[coordination::TABLE][..];
-    let has_groups = is_available(coordination::TABLE);
-    let known = if has_groups { &[TABLES, optional].concat() } else { TABLES };
-    root.refuse_unknown(known, optional);
-    let coordination = has_groups.then(|| coordination::read(&root)).flatten().map(Arc::new);
+    root.refuse_unknown(describe::keys::ROOT);
+    let coordination = coordination::read(&root).map(Arc::new);
     let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
-    let has_auto_buffers = is_auto == Some(true) && is_available("auto_buffers");
+    let has_auto_buffers = is_auto == Some(true);
     let admin = admin::read_admin(&root);
-    let iggy_api = iggy_api::read(&root, is_available("iggy_api"));
-    let clusters = clusters::read(&root, is_available("tls"));
+    let iggy_api = iggy_api::read(&root);
+    let clusters = clusters::read(&root);
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
-    let mut sources = sources::read(&root, &clusters, drain_timeout, is_available);
+    let mut sources = sources::read(&root, &clusters, drain_timeout);
     crossing::check(doc, &clusters, &mut sources);
     http::listener::check_sharing(doc, &sources.routed, admin.as_ref());
     if let Some(daemon) = daemon.as_ref().filter(|_| !has_auto_buffers) {
@@ -170,7 +157,7 @@ pub(crate) fn read(
     })
 }
 
-fn parse_toml<'d>(doc: &Document<'d>) -> Result<DeTable<'d>, ConfigErrors> {
+pub(crate) fn parse_toml<'d>(doc: &Document<'d>) -> Result<DeTable<'d>, ConfigErrors> {
     // Only the message of a syntax error is used: its display form quotes the source line, which
     // may hold a password.
     let (root, syntax) = DeTable::parse_recoverable(doc.text());
@@ -184,7 +171,7 @@ fn parse_toml<'d>(doc: &Document<'d>) -> Result<DeTable<'d>, ConfigErrors> {
 }
 
 /// The least a plan needs; `auto` takes no more shards than fit.
-fn check_budget(root: &reader::Section<'_>, daemon: &DaemonPlan) {
+pub(crate) fn check_budget(root: &reader::Section<'_>, daemon: &DaemonPlan) {
     let shards = match daemon.shards {
         Shards::Auto => 1,
         Shards::Count(count) => count,

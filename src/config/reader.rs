@@ -15,11 +15,12 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use super::describe::{Node, Record, Used};
+use super::describe::{Node, Record, Used, keys};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
-pub(super) use super::wording::{Words, dotted, list, nearest, short, words};
+pub(super) use super::wording::dotted;
+pub(crate) use super::wording::{Words, list, nearest, short, words};
 use crate::secret::Secret;
 
 /// The file being read, and its findings so far.
@@ -37,7 +38,7 @@ pub(crate) struct Document<'d> {
 static NOTHING: LazyLock<DeTable<'static>> = LazyLock::new(DeTable::new);
 
 /// A string value with its references replaced.
-pub(super) struct Text {
+pub(crate) struct Text {
     /// The expanded value.
     pub value: String,
     /// The text as written, which a finding may show.
@@ -53,7 +54,7 @@ impl Text {
 
 /// One table of the file.
 #[derive(Clone)]
-pub(super) struct Section<'t> {
+pub(crate) struct Section<'t> {
     doc: &'t Document<'t>,
     table: &'t DeTable<'t>,
     /// Dotted path, empty for the root.
@@ -77,7 +78,7 @@ impl<'d> Document<'d> {
         self.text
     }
 
-    pub(super) fn root<'t>(&'t self, table: &'t DeTable<'t>) -> Section<'t> {
+    pub fn root<'t>(&'t self, table: &'t DeTable<'t>) -> Section<'t> {
         Section { doc: self, table, path: String::new(), at: 0 }
     }
 
@@ -157,7 +158,7 @@ impl<'t> Section<'t> {
     }
 
     /// Records how the plan uses `key`.
-    pub fn record(&self, key: &str, used: Used) {
+    pub(super) fn record(&self, key: &str, used: Used) {
         self.doc.record.set(&self.path, key, used);
     }
 
@@ -232,21 +233,26 @@ impl<'t> Section<'t> {
         self.has(key).then_some(())
     }
 
-    /// Refuses every key that is neither `known` nor announced for `later`.
-    pub fn refuse_unknown(&self, known: &[&str], later: &[&str]) {
+    /// Refuses every key that the table `described` of `keys.toml` does not have.
+    pub fn refuse_unknown(&self, described: &str) {
+        self.refuse_all_but(keys::names(described), keys::unavailable(described));
+    }
+
+    /// Refuses every key but the `known` ones, as unknown unless it is among the `unavailable`.
+    pub fn refuse_all_but(&self, known: &[&str], unavailable: &[&str]) {
         for (key, _) in self.table {
             let name = key.get_ref().as_ref();
             if known.contains(&name) {
                 continue;
             }
-            let said = if later.contains(&name) {
+            let said = if unavailable.contains(&name) {
                 words(
                     "not available in this version",
                     format!("one of {}", list(known)),
                     "remove the key",
                 )
             } else {
-                let is_admission_key = super::routing::admission::ADMISSION_KEYS.contains(&name);
+                let is_admission_key = keys::names("admission").contains(&name);
                 let advice = match nearest(name, known) {
                     _ if is_admission_key && known.contains(&"routing") => {
                         format!("move the key to [{}.routing.admission]", self.path)
@@ -483,8 +489,8 @@ impl<'t> Section<'t> {
         self.table.get(key).is_some_and(|value| value.get_ref().is_integer())
     }
 
-    /// One of the `allowed` words, in any case; `later` ones are known but not available yet.
-    pub fn choice<T: Copy>(&self, key: &str, allowed: &[(&str, T)], later: &[&str]) -> Option<T> {
+    /// One of the `allowed` words, in any case.
+    pub fn choice<T: Copy>(&self, key: &str, allowed: &[(&str, T)]) -> Option<T> {
         let names: Vec<&str> = allowed.iter().map(|(name, _)| *name).collect();
         let value = self.table.get(key)?;
         if !value.get_ref().is_str() {
@@ -495,25 +501,22 @@ impl<'t> Section<'t> {
         let text = self.text(key)?;
         let found = allowed.iter().find(|(name, _)| text.is(name));
         if found.is_none() {
-            self.refuse_word(key, &text, &names, later);
+            self.refuse_word(key, &text, &names);
         }
         found.map(|(_, value)| *value)
     }
 
     /// Records that `text` is none of the `allowed` words.
-    pub fn refuse_word(&self, key: &str, text: &Text, allowed: &[&str], later: &[&str]) {
+    pub fn refuse_word(&self, key: &str, text: &Text, allowed: &[&str]) {
         let expected = format!("one of {}", list(allowed));
-        let said = if later.iter().any(|word| text.is(word)) {
-            let seen = format!("{:?} is not available in this version", short(&text.shown));
-            words(seen, expected, "choose an available one")
-        } else {
-            let advice = match nearest(&text.value, allowed) {
-                Some(near) => format!("did you mean {near:?}?"),
-                None => "choose one of them".to_owned(),
-            };
-            words(format!("{:?} is unknown here", short(&text.shown)), expected, advice)
+        let advice = match nearest(&text.value, allowed) {
+            Some(near) => format!("did you mean {near:?}?"),
+            None => "choose one of them".to_owned(),
         };
-        self.fail(key, said);
+        self.fail(
+            key,
+            words(format!("{:?} is unknown here", short(&text.shown)), expected, advice),
+        );
     }
 
     pub fn wrong_type(&self, key: &str, value: &DeValue<'_>, expected: &str, advice: &str) {

@@ -1,13 +1,10 @@
 //! `[[sources.<key>.tests]]`: messages and what must become of them. `tidegate check` runs them.
 
 use super::capture_plan::{Expectation, RouteTest, TableName};
+use super::describe::keys;
 use super::reader::{Section, Words, words};
 use super::routed::DeliveryPlan;
 use super::sources::postgres_cdc::parse_table;
-
-pub(super) const TEST_KEYS: &[&str] = &["table", "row", "payload", "key", "expect"];
-pub(super) const EXPECT_KEYS: &[&str] =
-    &["stream", "topic", "partition", "verdict", "reason", "payload"];
 
 const EXAMPLE: &str = "write [[sources.<name>.tests]] with expect, and table and row or payload";
 const VERDICTS: &[(&str, &str)] =
@@ -94,7 +91,7 @@ pub(super) fn read_tests(section: &Section<'_>, plan: Option<&DeliveryPlan>) -> 
 }
 
 fn read_test(section: &Section<'_>, plan: Option<&DeliveryPlan>) -> Option<Assertion> {
-    section.refuse_unknown(TEST_KEYS, &[]);
+    section.refuse_unknown("test");
     section.require("expect", "a table with stream and topic, or verdict", "add expect");
     let expected = section.table("expect");
     let expect = expected.as_ref().and_then(read_expectation);
@@ -145,8 +142,8 @@ fn row_problem(row: &str) -> Option<Words> {
 }
 
 fn read_expectation(section: &Section<'_>) -> Option<Expectation> {
-    section.refuse_unknown(EXPECT_KEYS, &[]);
-    if !EXPECT_KEYS.iter().any(|key| section.has(key)) {
+    section.refuse_unknown("expectation");
+    if !keys::names("expectation").iter().any(|key| section.has(key)) {
         let expected = "stream and topic, or verdict";
         section.fail_here(words("an empty table", expected, "say what must come of the row"));
         return None;
@@ -157,7 +154,7 @@ fn read_expectation(section: &Section<'_>) -> Option<Expectation> {
         stream: text("stream"),
         topic: text("topic"),
         partition,
-        verdict: section.choice("verdict", VERDICTS, &[]).map(str::to_owned),
+        verdict: section.choice("verdict", VERDICTS).map(str::to_owned),
         reason: text("reason"),
     })
 }

@@ -3,14 +3,14 @@
 use super::secret;
 
 /// The text of a finding: seen, expected and advice.
-pub(super) struct Words {
+pub(crate) struct Words {
     pub seen: String,
     pub expected: String,
     pub advice: String,
 }
 
 /// Builds the text of a finding.
-pub(super) fn words(
+pub(crate) fn words(
     seen: impl Into<String>,
     expected: impl Into<String>,
     advice: impl Into<String>,
@@ -19,7 +19,7 @@ pub(super) fn words(
 }
 
 /// `"a", "b", "c"`.
-pub(super) fn list(names: &[&str]) -> String {
+pub(crate) fn list(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
     quoted.join(", ")
 }
@@ -45,7 +45,7 @@ pub(crate) fn nearest<'c>(word: &str, candidates: &[&'c str]) -> Option<&'c str>
 }
 
 /// Text for a finding, without the credentials of a URL, and cut where it is too long to help.
-pub(super) fn short(text: &str) -> String {
+pub(crate) fn short(text: &str) -> String {
     const LONGEST: usize = 64;
     let text = secret::redacted(text);
     if text.chars().count() <= LONGEST {

@@ -147,7 +147,7 @@ fn credentials_for_another_server_or_for_tls_are_not_taken_over() {
 #[test]
 fn state_commands_need_no_access_to_the_string() {
     let text = file("connection_string = '${file:/nonexistent/string}'");
-    config::read(&Document::new(&text, "t.toml", &config::SystemSecrets, false), |_| true).unwrap();
+    config::read(&Document::new(&text, "t.toml", &config::SystemSecrets, false)).unwrap();
 }
 
 #[test]

@@ -135,7 +135,7 @@ fn the_password_is_read_at_each_login_even_by_commands_that_load_no_credentials(
     assert_eq!(password(&daemon, Some("")).unwrap(), "first");
 
     let document = Document::new(&text, "t.toml", &Files(None), false);
-    let command = crate::config::read(&document, |_| true).unwrap();
+    let command = crate::config::read(&document).unwrap();
     assert_eq!(password(&command, Some("second")).unwrap(), "second");
     assert!(password(&command, None).unwrap_err().contains("\"/p\" does not exist"));
 }

@@ -27,7 +27,7 @@ pub(super) fn effective_with(
     doc: &Document<'_>,
     keys: &Keys,
 ) -> Result<(Config, Node), ConfigErrors> {
-    let config = crate::config::read(doc, |_| true)?;
+    let config = crate::config::read(doc)?;
     let (root, _) = DeTable::parse_recoverable(doc.text());
     Ok((config, Node::Table(described(&doc.record, &doc.root(root.get_ref()), keys))))
 }

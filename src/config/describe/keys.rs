@@ -1,4 +1,7 @@
 //! Reads `keys.toml`, the description of every key. The file explains its own notation.
+//!
+//! Every start needs the names of the keys, so the file is only split into lines for them. The
+//! descriptions are parsed as TOML when [`TABLES`] is first used.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -9,25 +12,67 @@ use serde::Deserialize;
 pub(super) type Keys = BTreeMap<String, Key>;
 
 /// The name of the top-level table.
-pub(super) const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
+
+/// The description that only reserves a key's place in the order.
+pub(super) const PLACEHOLDER: &str = "{}";
+
+/// A table whose descriptions are not parsed.
+#[derive(Default)]
+pub(super) struct Outline {
+    /// Its keys in the order of the file, the inherited ones first.
+    names: Vec<&'static str>,
+    unavailable: Vec<&'static str>,
+    /// For each key, the table in which it is written, and the text after its `=`.
+    pub lines: BTreeMap<&'static str, (&'static str, &'static str)>,
+}
+
+pub(super) static OUTLINES: LazyLock<BTreeMap<&str, Outline>> = LazyLock::new(|| {
+    let mut tables: BTreeMap<&str, Outline> = BTreeMap::new();
+    let blocks = include_str!("keys.toml").split("\n[").skip(1);
+    for (name, block) in blocks.filter_map(|block| block.split_once(']')) {
+        let mut table = Outline::default();
+        let lines = block.lines().filter(|line| !line.starts_with('#'));
+        for (key, text) in lines.filter_map(|line| line.split_once(" = ")) {
+            let quoted = text.split('"').skip(1).step_by(2);
+            match key {
+                "extends" => quoted.map(|base| &tables[base]).for_each(|base| {
+                    table.names.extend(&base.names);
+                    table.lines.extend(&base.lines);
+                }),
+                "unavailable" => table.unavailable.extend(quoted),
+                _ if table.lines.insert(key, (name, text)).is_none() => table.names.push(key),
+                _ => {}
+            }
+        }
+        tables.insert(name, table);
+    }
+    tables
+});
 
 /// Every described table with the keys that it inherits, by name.
 pub(super) static TABLES: LazyLock<BTreeMap<String, Keys>> = LazyLock::new(|| {
-    let tables: BTreeMap<String, Table> =
-        toml::from_str(include_str!("keys.toml")).expect("the tests read keys.toml");
-    let all_keys = |table: &Table| -> Keys {
-        let inherited = table.extends.iter().flat_map(|name| tables[name].keys.clone());
-        inherited.chain(table.keys.clone()).collect()
+    let describe = |key: &str, text: &str| {
+        let lender = OUTLINES.get(text.trim_matches('"'));
+        let text = lender.map_or(text, |table| table.lines[key].1);
+        let parsed = text.parse::<toml::Value>().and_then(toml::Value::try_into::<Key>);
+        (key.to_owned(), parsed.unwrap_or_else(|error| panic!("{key} in keys.toml: {error}")))
     };
-    tables.iter().map(|(name, table)| (name.clone(), all_keys(table))).collect()
+    let keys = |table: &Outline| -> Keys {
+        let lines = table.lines.iter().filter(|(_, (_, text))| *text != PLACEHOLDER);
+        lines.map(|(key, (_, text))| describe(key, text)).collect()
+    };
+    OUTLINES.iter().map(|(name, table)| ((*name).to_owned(), keys(table))).collect()
 });
 
-#[derive(Deserialize)]
-struct Table {
-    #[serde(default)]
-    extends: Vec<String>,
-    #[serde(flatten)]
-    keys: Keys,
+/// The keys of a table, in the order in which an error lists them.
+pub(crate) fn names(table: &str) -> &'static [&'static str] {
+    &OUTLINES[table].names
+}
+
+/// The keys that a table refuses as not available, instead of unknown.
+pub(crate) fn unavailable(table: &str) -> &'static [&'static str] {
+    &OUTLINES[table].unavailable
 }
 
 /// The description of one key.

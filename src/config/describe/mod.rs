@@ -1,11 +1,11 @@
 //! Describes configurations: the effective one, the JSON Schema, and a starter file for each kind.
 //!
-//! The readers own every value: they [`Record`] each default as they apply it. `keys.toml` adds
-//! what they do not know, a description of each key and whether its value may be shown. The tests
-//! hold its keys, types, words and defaults against the readers.
+//! The readers own every value: they [`Record`] each default as they apply it. `keys.toml` lists
+//! the keys that they accept, describes each, and says whether its value may be shown. The tests
+//! hold its types, words and defaults against the readers.
 
 mod effective;
-mod keys;
+pub(crate) mod keys;
 mod node;
 mod public_digest;
 mod schema;

@@ -56,7 +56,7 @@ struct Place {
 
 fn places() -> Vec<Place> {
     let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
-    crate::config::read(&doc, |_| true).unwrap_or_else(|errors| panic!("{errors}"));
+    crate::config::read(&doc).unwrap_or_else(|errors| panic!("{errors}"));
     let root = DeTable::parse(EVERY_TABLE).unwrap();
     let (types, mut places) = (Types(vec![Type::Table(ROOT.to_owned())]), Vec::new());
     collect(&doc.record, &doc.root(root.get_ref()), &types, &[], &mut places);

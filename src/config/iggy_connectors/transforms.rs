@@ -2,8 +2,8 @@
 
 use super::input::Input;
 use super::tree::{Item, Value};
+use crate::config::describe::keys;
 use crate::config::reader::words;
-use crate::config::transforms::TRANSFORMS;
 
 /// The transforms that are not disabled, in the order of the file. Iggy's order is arbitrary.
 pub(super) fn read(all: &Input<'_>) -> Vec<(String, Item)> {
@@ -19,34 +19,30 @@ pub(super) fn read(all: &Input<'_>) -> Vec<(String, Item)> {
             continue;
         }
         // The reader reports an unknown name, and unknown keys of `route`, which Iggy lacks.
-        let table = match TRANSFORMS.iter().find(|it| it.0 == name.as_str() && it.0 != "route") {
-            Some((_, keys, _)) => known(all, name, table.clone(), keys),
-            None => table.clone(),
-        };
+        let is_iggys = name != "route" && keys::names("transforms").contains(&name.as_str());
+        let table = if is_iggys { known(all, name, table.clone()) } else { table.clone() };
         enabled.push((name.clone(), table));
     }
     enabled
 }
 
-/// `table` with only these keys, and likewise the tables in its lists.
-fn known(all: &Input<'_>, transform: &str, table: Item, keys: &[&'static str]) -> Item {
+/// `table` with only the keys of `described` in `keys.toml`, and likewise the tables in its lists.
+fn known(all: &Input<'_>, described: &str, table: Item) -> Item {
     if !matches!(table.value, Value::Table(_)) {
         return table;
     }
     let mut kept = table.place.table();
     let mut input = all.nested(table);
-    for &key in keys {
+    for &key in keys::names(described) {
         let Some(mut item) = input.take(key) else { continue };
-        let entry_keys: &[&str] = match (transform, key) {
-            ("add_fields", "fields") => &["key", "value"],
-            ("update_fields", "fields") => &["key", "value", "condition"],
-            (_, "patterns") => &["key_pattern", "value_pattern"],
-            _ => &[],
+        let of_entries = match (described, key) {
+            ("add_fields", "fields") => Some("added_field"),
+            ("update_fields", "fields") => Some("updated_field"),
+            (_, "patterns") => Some("field_pattern"),
+            _ => None,
         };
-        if let Value::List(entries) = &mut item.value
-            && !entry_keys.is_empty()
-        {
-            *entries = entries.drain(..).map(|it| known(all, "", it, entry_keys)).collect();
+        if let (Value::List(entries), Some(described)) = (&mut item.value, of_entries) {
+            *entries = entries.drain(..).map(|it| known(all, described, it)).collect();
         }
         kept.put(key, item);
     }

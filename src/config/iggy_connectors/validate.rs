@@ -45,7 +45,7 @@ pub(super) fn validate(
         }
         let text = Secret::from(root.node().toml());
         let document = Document::new(text.expose(), "translation", secrets, credentials);
-        let errors = match crate::config::read(&document, |_| true) {
+        let errors = match crate::config::read(&document) {
             Ok(config) => {
                 warnings.extend(relocate(&root, &config.warnings));
                 let config = Config { warnings, refused, ..config };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{DESTINATION_KEYS, read_destination};
+use super::read_destination;
 use crate::config::capture_plan::SourceMode;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, short, words};
@@ -12,28 +12,6 @@ use crate::config::routing_plan::{
 };
 use crate::config::sources::policy;
 use crate::config::value;
-
-pub const ADMISSION_KEYS: &[&str] = &[
-    "mode",
-    "allowlist",
-    "denylist",
-    "max_destinations",
-    "max_concurrent_destinations",
-    "on_missing_destination",
-    "on_admission_failure",
-    "dead_letter",
-    "startup_prewarm_deadline",
-];
-pub const BREAKER_KEYS: &[&str] = &["failure_threshold", "cool_down"];
-pub const TOPIC_KEYS: &[&str] = &[
-    "partitions_count",
-    "compression_algorithm",
-    "replication_factor",
-    "message_expiry",
-    "max_topic_size",
-    "segment_size",
-    "durability",
-];
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
@@ -49,13 +27,13 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         None if routing.has("admission") => return None,
         None => routing.empty_table("admission"),
     };
-    section.refuse_unknown(ADMISSION_KEYS, &[]);
+    section.refuse_unknown("admission");
     let modes = [
         ("open", AdmissionMode::Open),
         ("allowlist", AdmissionMode::Allowlist),
         ("denylist", AdmissionMode::Denylist),
     ];
-    let mode = section.choice("mode", &modes, &[]);
+    let mode = section.choice("mode", &modes);
     section.record_default("mode", "open");
     let mode_is_bad = section.has("mode") && mode.is_none();
     let mode = mode.unwrap_or(AdmissionMode::Open);
@@ -66,7 +44,7 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         ("drop", OnAdmissionFailure::Drop),
         ("dead_letter", OnAdmissionFailure::DeadLetter),
     ];
-    let on_failure = section.choice("on_admission_failure", &failures, &[]);
+    let on_failure = section.choice("on_admission_failure", &failures);
     let on_failure = on_failure.unwrap_or(SourceMode::Cdc.usual_admission_failure());
     if let Some((word, _)) = failures.iter().find(|(_, it)| *it == on_failure)
         && !section.has("on_admission_failure")
@@ -134,7 +112,7 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
     let mut entries: Vec<DestinationPattern> = Vec::new();
     let mut good = true;
     for entry in &sections {
-        entry.refuse_unknown(DESTINATION_KEYS, &[]);
+        entry.refuse_unknown("destination");
         let (stream, topic) = (segment(entry, "stream"), segment(entry, "topic"));
         let (Some(stream), Some(topic)) = (stream, topic) else {
             good = false;
@@ -195,7 +173,7 @@ pub(super) fn read_prewarm(routing: &Section<'_>) -> Duration {
 pub(super) fn read_breaker(routing: &Section<'_>) -> BreakerPlan {
     let section = routing.table("circuit_breaker");
     let section = section.unwrap_or_else(|| routing.empty_table("circuit_breaker"));
-    section.refuse_unknown(BREAKER_KEYS, &[]);
+    section.refuse_unknown("circuit_breaker");
     BreakerPlan {
         failure_threshold: section.count_or("failure_threshold", u32::MAX, 5),
         cool_down: section.interval_or("cool_down", Duration::from_secs(30)),
@@ -205,7 +183,7 @@ pub(super) fn read_breaker(routing: &Section<'_>) -> BreakerPlan {
 pub fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     let section = routing.table("topic_defaults");
     let section = section.unwrap_or_else(|| routing.empty_table("topic_defaults"));
-    section.refuse_unknown(TOPIC_KEYS, &[]);
+    section.refuse_unknown("topic_defaults");
     let count = section.count_or("partitions_count", MAX_PARTITIONS, 1);
     for key in ["message_expiry", "max_topic_size", "segment_size"] {
         section.record_default(key, "server_default");
@@ -216,7 +194,7 @@ pub fn read_topic_defaults(routing: &Section<'_>) -> TopicDefaults {
     TopicDefaults {
         partitions_count: count,
         compression_algorithm: section
-            .choice("compression_algorithm", &compression, &[])
+            .choice("compression_algorithm", &compression)
             .map(str::to_owned),
         replication_factor: factor.and_then(|n| u8::try_from(n).ok()),
         message_expiry: quantity(&section, "message_expiry", "never", |text| {

@@ -21,22 +21,6 @@ use super::sources::{checked_name, read_topic};
 use super::transforms::route_table;
 use crate::batch::TopicName;
 
-pub(super) const ROUTING_KEYS: &[&str] = &[
-    "topic_column",
-    "stream_column",
-    "default_topic",
-    "default_stream",
-    "strip_routing_columns",
-    "partition_key_column",
-    "partition_key_encoding",
-    "partition_by",
-    "on_row_moved",
-    "by_table",
-    "by_prefix",
-    "topic_defaults",
-    "admission",
-    "circuit_breaker",
-];
 pub(super) const DESTINATION_KEYS: &[&str] = &["stream", "topic"];
 
 /// Keys that derive a destination from the row.
@@ -147,7 +131,7 @@ fn routing_table<'t>(section: &Section<'t>) -> Option<Section<'t>> {
         None if section.has("routing") => return None,
         None => section.empty_table("routing"),
     };
-    routing.refuse_unknown(ROUTING_KEYS, &[]);
+    routing.refuse_unknown("routing");
     Some(routing)
 }
 
@@ -321,8 +305,8 @@ fn read_partitioning(
         ("partition_id", KeyEncoding::PartitionId),
     ];
     let by = [("balanced", PartitionBy::Balanced), ("identity", PartitionBy::Identity)];
-    let encoding = routing.choice("partition_key_encoding", &encodings, &[]);
-    let by = routing.choice("partition_by", &by, &[]);
+    let encoding = routing.choice("partition_key_encoding", &encodings);
+    let by = routing.choice("partition_by", &by);
     let has_column = routing.has("partition_key_column");
     if routing.has("partition_key_encoding") && !has_column {
         let seen = "partition_key_encoding without partition_key_column";
@@ -381,7 +365,7 @@ fn read_by_table<'t>(routing: &Section<'t>) -> Option<Vec<TableEntry<'t>>> {
 
 /// `{ stream = …, topic = … }`, both literal.
 pub(super) fn read_destination(entry: &Section<'_>) -> Option<TopicName> {
-    entry.refuse_unknown(DESTINATION_KEYS, &[]);
+    entry.refuse_unknown("destination");
     read_topic(entry)
 }
 
@@ -400,7 +384,7 @@ fn read_missing(routing: &Section<'_>, defaults: &Section<'_>) -> Option<OnMissi
         admission.record_default("on_missing_destination", word);
         return Some(usual);
     }
-    admission.choice("on_missing_destination", &choices, &[])
+    admission.choice("on_missing_destination", &choices)
 }
 
 fn check_strip(routing: &Section<'_>, plan: &RoutingPlan) {

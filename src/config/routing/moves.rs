@@ -26,7 +26,7 @@ pub(in crate::config) fn read(
         routing.record_default(KEY, "update_only");
     }
     let choices = [("update_only", OnRowMoved::UpdateOnly), ("delete_old", OnRowMoved::DeleteOld)];
-    if routing.choice(KEY, &choices, &[]) != Some(OnRowMoved::DeleteOld) {
+    if routing.choice(KEY, &choices) != Some(OnRowMoved::DeleteOld) {
         return OnRowMoved::UpdateOnly;
     }
     let rules = &plan.routing;

@@ -9,33 +9,12 @@ use super::{
 };
 use crate::config::budget::LARGEST_ROUTED_SEND;
 use crate::config::column_rules;
+use crate::config::describe::keys;
 use crate::config::reader::words;
 use crate::config::route_assertions::read_tests;
 use crate::config::routed::Dialect;
 use crate::config::value::show_duration;
 use crate::config::{DeliveryPlan, OnRowMoved, RequireDurable, RoutingPlan, routing, transforms};
-
-pub const KEYS: &[&str] = &[
-    "kind",
-    "to",
-    "stream",
-    "topic",
-    "auto_create",
-    "iggy_connector",
-    "commit_failure_threshold",
-    "commit_stop_grace",
-    "degraded_after",
-    "retry_interval",
-    "max_retry_interval",
-    "max_in_flight_batches",
-    "max_batch_bytes",
-    "import_state",
-    "require_durable",
-    "on_corrupt_state",
-    "routing",
-    "transforms",
-    "tests",
-];
 
 /// More batches than any buffer budget holds would be a typing error.
 const MAX_IN_FLIGHT_BATCHES: u32 = 4096;
@@ -45,34 +24,24 @@ const REQUIRE_DURABLE: [(&str, RequireDurable); 3] = [
     ("off", RequireDurable::Off),
 ];
 
-/// Reads the shared keys, and refuses any key that is not among them or in `own_keys`.
-pub(super) fn read(
-    table: &SourceTable<'_>,
-    own_keys: &[&str],
-    later_keys: &[&str],
-    routing: Option<RoutingPlan>,
-) -> Option<DeliveryPlan> {
-    let SourceTable { section, allows_transforms, .. } = *table;
-    let mut known = KEYS.to_vec();
-    known.extend(own_keys.iter().filter(|key| !KEYS.contains(key)));
-    known.retain(|key| allows_transforms || *key != "transforms");
-    let has_tables = own_keys.contains(&"tables");
-    let column_keys: &[&str] = if has_tables { column_rules::KEYS } else { &[] };
-    known.extend(column_keys.iter().filter(|_| allows_transforms));
-    section.refuse_unknown(&known, &[later_keys, column_keys, &["transforms"]].concat());
-    let columns = match has_tables && allows_transforms {
+/// Reads the shared keys, and refuses any key that the source's kind does not have.
+pub(super) fn read(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Option<DeliveryPlan> {
+    let SourceTable { section, kind, .. } = *table;
+    section.refuse_unknown(kind);
+    let takes = |key| keys::names(kind).contains(&key);
+    let has_tables = takes("tables");
+    let columns = match has_tables {
         true => Arc::new(column_rules::read(section, routing.as_ref())),
         false => Arc::default(),
     };
-    let transforms = if allows_transforms { transforms::read(section) } else { Vec::new() };
+    let transforms = transforms::read(section);
     let plan = read_settings(table, routing).map(|plan| {
         let mut plan = DeliveryPlan { transforms, has_tables, columns, ..plan };
         routing::complete_with_route(section, &mut plan);
-        let sees_updates = own_keys.contains(&"capture_operations");
-        plan.on_row_moved = routing::moves::read(section, &plan, sees_updates);
+        plan.on_row_moved = routing::moves::read(section, &plan, takes("capture_operations"));
         plan
     });
-    routing::prefixes::refuse_unused(section, own_keys.contains(&"message_prefixes"));
+    routing::prefixes::refuse_unused(section, takes("message_prefixes"));
     let tests = read_tests(section, plan.as_ref());
     Some(DeliveryPlan { tests, ..plan? })
 }

@@ -12,9 +12,6 @@ use crate::config::reader::{Section, short, words};
 use crate::config::routing::read_payload_routing;
 use crate::config::value::show_size;
 
-pub const KEYS: &[&str] =
-    &["paths", "initial_offset", "max_line_bytes", "poll_interval", "rotate_wait"];
-
 const MAX_GLOBS: usize = 256;
 /// The highest `max_line_bytes`.
 pub const MAX_LINE_BYTES: u64 = MAX_BATCH_BYTES;
@@ -54,7 +51,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let max_line_bytes = read_line_bytes(section);
     let poll_interval = section.interval_or("poll_interval", Duration::from_millis(100));
     let rotate_wait = section.duration_or("rotate_wait", Duration::from_secs(60));
-    let delivery = delivery::read(table, KEYS, &[], read_payload_routing(section))?;
+    let delivery = delivery::read(table, read_payload_routing(section))?;
     let plan =
         FilePlan { paths: paths?, starts_at_end, max_line_bytes, poll_interval, rotate_wait };
     Some((delivery, SourcePlan::File(Arc::new(plan))))

@@ -21,28 +21,6 @@ use crate::config::reader::{Section, Text, short, words};
 use crate::config::routing::read_payload_routing;
 use crate::config::{AdminToken, DeliveryPlan};
 
-pub const KEYS: &[&str] = &[
-    "listen",
-    "tls",
-    "max_connections",
-    "max_header_bytes",
-    "header_timeout",
-    "idle_timeout",
-    "path",
-    "token",
-    "signature",
-    "allow_unauthenticated",
-    "max_body_bytes",
-    "body_timeout",
-    "ack_timeout",
-    "forward_headers",
-    "id_header",
-    "endpoints",
-    "iggy_api",
-    "include_http_metadata",
-    "instance_name",
-];
-
 /// The largest `max_body_bytes`, well below Iggy's frame limit.
 const MAX_BODY_BYTES: u64 = 32 << 20;
 const MAX_PATH_BYTES: usize = 1024;
@@ -86,7 +64,7 @@ impl HttpPlan {
 
 pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
-    let delivery = delivery::read(table, KEYS, &[], read_payload_routing(section));
+    let delivery = delivery::read(table, read_payload_routing(section));
     let listener = listener::read(section);
     let iggy_api = section.boolean_or("iggy_api", false);
     let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));

@@ -2,7 +2,7 @@
 
 #[cfg(test)]
 mod tests;
-pub(super) mod topics;
+pub(crate) mod topics;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use super::{
     check_retry_order, policy, read_batch_bytes, read_cluster_key, read_on_corrupt_state,
     read_topic,
 };
+use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::Clusters;
 use crate::config::mirror_options::{BadRecordPolicy, MirrorOptions};
 use crate::config::plan::{
@@ -22,47 +23,6 @@ use crate::config::reader::{Section, short, words};
 use crate::config::selection::Selection;
 use crate::time::Timestamp;
 
-const KEYS: &[&str] = &[
-    "kind",
-    "from",
-    "to",
-    "include",
-    "initial_offset",
-    "import_state",
-    "partitions",
-    "auto_create",
-    "retry_interval",
-    "max_retry_interval",
-    "reset_grace",
-    "state_interval",
-    "discovery_interval",
-    "degraded_after",
-    "commit_failure_threshold",
-    "iggy_connector",
-    "verify_checksums",
-    "max_batch_bytes",
-    "on_offset_expired",
-    "on_history_changed",
-    "on_destination_lost",
-    "on_nonempty_destination",
-    "on_missing_upstream",
-    "on_bad_record",
-    "on_corrupt_state",
-];
-/// The keys of [`MirrorOptions`].
-const OPTION_KEYS: &[&str] = &[
-    "exclude",
-    "stream_prefix",
-    "topic_prefix",
-    "max_topics",
-    "sync_topic_options",
-    "sync_consumer_offsets",
-    "consumer_offsets_interval",
-    "dead_letter",
-    "max_bytes_per_second",
-];
-
-const LATER: &[&str] = &["routing", "transforms"];
 const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 10..=1 << 40;
 
 // The first choice of each policy is its default.
@@ -96,20 +56,16 @@ pub struct Edge {
 }
 
 /// The plan of a mirror, unless it has errors. Its topics are added to `edges` in either case.
-/// `has_options` is false for the released `Plan`, which has no place for them.
 pub(super) fn read(
     key: &str,
     section: &Section<'_>,
     clusters: &Clusters,
-    auto_batch_bytes: u32,
-    has_options: bool,
     edges: &mut Vec<Edge>,
 ) -> Option<(MirrorPlan, MirrorOptions)> {
-    let (known, later) = if has_options { (OPTION_KEYS, &[][..]) } else { (&[][..], OPTION_KEYS) };
-    section.refuse_unknown(&[KEYS, known].concat(), &[LATER, later].concat());
+    section.refuse_unknown("iggy");
     let from = read_cluster_key(section, "from", clusters);
     let to = read_cluster_key(section, "to", clusters);
-    let topics = topics::read(section, has_options);
+    let topics = topics::read(section, true);
     if let (Some((from, _)), Some((to, _))) = (&from, &to) {
         edges.extend(topics.iter().flat_map(|it| &it.entries).map(|(at, path, topic)| Edge {
             path: path.clone(),
@@ -124,14 +80,9 @@ pub(super) fn read(
     let retry_interval = interval("retry_interval", 1);
     let max_retry_interval = interval("max_retry_interval", 60);
     check_retry_order(section, retry_interval, max_retry_interval);
-    let (initial_offset, start_time) = read_start(section, has_options).unzip();
+    let (initial_offset, start_time) = read_start(section).unzip();
     let (topics, selection) = topics.map(|it| (it.listed, it.selection)).unzip();
-    let options = if has_options {
-        read_options(section, selection.unwrap_or_default(), start_time.flatten())
-    } else {
-        section.choice("on_bad_record", &[("fail", ())], &["skip", "dead_letter"]);
-        MirrorOptions::default()
-    };
+    let options = read_options(section, selection.unwrap_or_default(), start_time.flatten());
     let partitions = policy(section, "partitions", &partitions);
     if partitions == Partitions::Balanced && options.sync_consumer_offsets.is_some() {
         let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
@@ -151,7 +102,7 @@ pub(super) fn read(
         degraded_after: interval("degraded_after", 60),
         commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
         verify_checksums: section.boolean_or("verify_checksums", true),
-        max_batch_bytes: read_batch_bytes(section).unwrap_or(auto_batch_bytes),
+        max_batch_bytes: read_batch_bytes(section).unwrap_or(LARGEST_BATCH),
         on_offset_expired: policy(section, "on_offset_expired", &OFFSET_EXPIRED),
         on_history_changed: policy(section, "on_history_changed", &HISTORY_CHANGED),
         on_destination_lost: policy(section, "on_destination_lost", &DESTINATION_LOST),
@@ -188,7 +139,7 @@ fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
     let word =
         policy(section, "on_bad_record", &["fail", "skip", "dead_letter"].map(|it| (it, it)));
     let topic = section.table("dead_letter").and_then(|entry| {
-        entry.refuse_unknown(&["stream", "topic"], &[]);
+        entry.refuse_unknown("dead_letter_topic");
         read_topic(&entry)
     });
     if word == "dead_letter" {
@@ -207,10 +158,7 @@ fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
 }
 
 /// `initial_offset`. A time comes with `InitialOffset::Earliest`.
-pub(super) fn read_start(
-    section: &Section<'_>,
-    allows_time: bool,
-) -> Option<(InitialOffset, Option<Timestamp>)> {
+pub(super) fn read_start(section: &Section<'_>) -> Option<(InitialOffset, Option<Timestamp>)> {
     const KEY: &str = "initial_offset";
     section.record_default(KEY, "earliest");
     if section.is_integer(KEY) {
@@ -224,7 +172,7 @@ pub(super) fn read_start(
         _ if value.trim().parse::<u64>().is_ok() => {
             ("\"earliest\", \"latest\" or a number", "write the number without quotes")
         }
-        _ if allows_time && value.starts_with(|c: char| c.is_ascii_digit()) => {
+        _ if value.starts_with(|c: char| c.is_ascii_digit()) => {
             // The zone is required, because a wrong guess would skip hours of messages.
             let has_zone = value.ends_with('z') || value.contains('+') || is_west(&value);
             match Timestamp::parse(&value) {
@@ -234,7 +182,7 @@ pub(super) fn read_start(
             }
         }
         _ => {
-            section.refuse_word(KEY, &text, &["earliest", "latest"], &[]);
+            section.refuse_word(KEY, &text, &["earliest", "latest"]);
             return None;
         }
     };

@@ -20,21 +20,6 @@ use crate::config::{
 /// The kind that status and the state files show, which tells it from an exactly-once mirror.
 pub(crate) const KIND: &str = "iggy_routed";
 
-const KEYS: &[&str] = &[
-    "from",
-    "include",
-    "stream_prefix",
-    "topic_prefix",
-    "initial_offset",
-    "poll_interval",
-    "discovery_interval",
-    "reset_grace",
-    "verify_checksums",
-    "on_offset_expired",
-    "on_history_changed",
-    "on_missing_upstream",
-];
-
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
 const MIRROR_KEYS: [(&[&str], &str); 8] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
@@ -87,8 +72,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let keeps_topics =
         route_table(section).is_none() && !DESTINATION_KEYS.iter().any(|key| section.has(key));
     let topics = read_topics(section, keeps_topics);
-    let (initial_offset, time) =
-        read_start(section, true).unwrap_or((InitialOffset::Earliest, None));
+    let (initial_offset, time) = read_start(section).unwrap_or((InitialOffset::Earliest, None));
     let poll_interval = section.interval_or("poll_interval", Duration::from_millis(50));
     let discovery_interval = section.interval_or("discovery_interval", Duration::from_secs(5));
     let reset_grace = section.interval_or("reset_grace", Duration::from_secs(60));
@@ -97,7 +81,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED);
     let requires_upstream =
         policy(section, "on_missing_upstream", &[("wait", false), ("fail", true)]);
-    let mut delivery = delivery::read(table, KEYS, &[], read_plugin_routing(section))?;
+    let mut delivery = delivery::read(table, read_plugin_routing(section))?;
     let (from, topics) = (from?.1?, topics?);
     delivery.is_keyed = true;
     if keeps_topics {

@@ -8,18 +8,14 @@ use crate::config::reader::{Section, words};
 
 const KEY: &str = "import_state";
 
-/// `is_available` is false for the released `Plan`, which has no place for the key.
-pub(super) fn read(section: &Section<'_>, is_available: bool) -> Option<PathBuf> {
+pub(super) fn read(section: &Section<'_>) -> Option<PathBuf> {
     let path = section.text(KEY)?.value;
-    let said = if !is_available {
-        words("not available through this interface", "no such key", "use the tidegate program")
-    } else if path.trim().is_empty() || path.contains('\0') {
-        words("not a path", "a file such as \"local_state/source_orders.state\"", "name the file")
-    } else {
-        return Some(path.into());
-    };
-    section.fail(KEY, said);
-    None
+    if path.trim().is_empty() || path.contains('\0') {
+        let expected = "a file such as \"local_state/source_orders.state\"";
+        section.fail(KEY, words("not a path", expected, "name the file"));
+        return None;
+    }
+    Some(path.into())
 }
 
 /// Iggy's connector copies one topic and mixes its partitions, and an import continues that copy.

@@ -6,12 +6,12 @@
 pub(super) mod delivery;
 pub(crate) mod file;
 pub(crate) mod http;
-pub(super) mod iggy;
+pub(crate) mod iggy;
 pub(crate) mod iggy_routed;
 mod import;
 pub(crate) mod plugin;
 pub(crate) mod poller;
-pub(super) mod postgres_cdc;
+pub(crate) mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
 
@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::poller::{elasticsearch, influxdb};
-use super::budget::{LARGEST_BATCH, USUAL_BATCH};
 use super::capture_options::CaptureOptions;
 use super::capture_plan::CapturePlan;
 use super::clusters::Clusters;
@@ -68,11 +67,11 @@ type Kind = (&'static str, Option<ReadRouted>);
 /// One `[sources.<key>]` table, and the settings from elsewhere in the file that its keys refer to.
 struct SourceTable<'a> {
     key: &'a str,
+    /// The kind, which is also the name of its table in `keys.toml`.
+    kind: &'static str,
     section: &'a Section<'a>,
     clusters: &'a Clusters,
     drain_timeout: Option<Duration>,
-    /// False for the released `Plan`, which has no place for transforms.
-    allows_transforms: bool,
 }
 
 /// The sources of a file. A source with errors of its own is left out.
@@ -108,19 +107,14 @@ pub(super) fn templates() -> impl Iterator<Item = (&'static str, &'static str)> 
     KINDS.iter().map(|&(kind, _, template)| (kind, template))
 }
 
-/// Reads `[sources]`. A kind for which `is_available` is false is an error.
+/// Reads `[sources]`.
 pub(super) fn read(
     root: &Section<'_>,
     clusters: &Clusters,
     drain_timeout: Option<Duration>,
-    is_available: fn(&str) -> bool,
 ) -> Sources {
     let mut sources = Sources::default();
-    let (kinds, withheld): (Vec<_>, Vec<_>) = KINDS
-        .iter()
-        .map(|kind| (kind.0, (kind.0, kind.1)))
-        .partition(|(name, _)| is_available(name));
-    let later: Vec<&str> = withheld.iter().map(|kind| kind.0).collect();
+    let kinds: Vec<_> = KINDS.iter().map(|&(name, read, _)| (name, (name, read))).collect();
     let tables = match root.table("sources") {
         Some(section) => section.tables(),
         None if root.has("sources") => return sources,
@@ -139,24 +133,11 @@ pub(super) fn read(
             section.fail(key, background_refused());
             continue;
         }
-        // With an unknown kind the other keys are not read: their errors would only be noise.
-        let names: Vec<String> = kinds.iter().map(|(name, _)| format!("{name:?}")).collect();
-        let expected = &format!("kind = {}", names.join(" or "));
-        let advice = "add kind = \"iggy\" for a mirror, or \"postgres_cdc\" for a capture";
-        section.require("kind", expected, advice);
-        let import = import::read(&section, is_available("import_state"));
-        sources.imports.extend(import.map(|path| (key.into(), path)));
-        let allows_transforms = is_available("transforms");
-        let kind = section.choice("kind", &kinds, &later);
-        match kind.map(|kind| variant(kind, &section, allows_transforms)) {
+        require_kind(&section, KINDS.iter().map(|kind| kind.0));
+        sources.imports.extend(import::read(&section).map(|path| (key.into(), path)));
+        match section.choice("kind", &kinds).map(|kind| variant(kind, &section)) {
             Some((kind, Some(read))) => {
-                let table = SourceTable {
-                    key,
-                    section: &section,
-                    clusters,
-                    drain_timeout,
-                    allows_transforms,
-                };
+                let table = SourceTable { key, kind, section: &section, clusters, drain_timeout };
                 if let Some((delivery, source)) = read(&table).filter(|_| named) {
                     let plan = RoutedPlan { kind, delivery: Arc::new(delivery), source };
                     super::transforms::lint::warn(&section, &plan);
@@ -164,12 +145,10 @@ pub(super) fn read(
                     sources.routed.push(Routed { plan, path, at });
                 }
             }
+            // With an unknown kind the other keys are not read: their errors would only be noise.
             None if section.has("kind") => {}
             Some((_, None)) | None => {
-                // The released `Plan` cannot say "auto", and keeps its default.
-                let auto = if is_available("auto_buffers") { LARGEST_BATCH } else { USUAL_BATCH };
-                let (has_options, edges) = (is_available("mirror_options"), &mut sources.edges);
-                let read = iggy::read(key, &section, clusters, auto, has_options, edges);
+                let read = iggy::read(key, &section, clusters, &mut sources.edges);
                 let Some((plan, options)) = read.filter(|_| named) else { continue };
                 import::check_mirror(&section, &plan, &options);
                 sources.add_mirror(&section, plan, options);
@@ -179,14 +158,20 @@ pub(super) fn read(
     sources
 }
 
+pub(crate) fn require_kind<'k>(section: &Section<'_>, kinds: impl Iterator<Item = &'k str>) {
+    let names: Vec<String> = kinds.map(|name| format!("{name:?}")).collect();
+    let advice = "add kind = \"iggy\" for a mirror, or \"postgres_cdc\" for a capture";
+    section.require("kind", &format!("kind = {}", names.join(" or ")), advice);
+}
+
 /// A mirror with transforms or routing has a kind and a reader of its own.
-fn variant(kind: Kind, section: &Section<'_>, allows_transforms: bool) -> Kind {
-    let is_routed = kind.1.is_none() && allows_transforms && iggy_routed::is_routed(section);
+fn variant(kind: Kind, section: &Section<'_>) -> Kind {
+    let is_routed = kind.1.is_none() && iggy_routed::is_routed(section);
     if is_routed { (iggy_routed::KIND, Some(iggy_routed::read as ReadRouted)) } else { kind }
 }
 
 /// The key by which a source asks for the background mode of Iggy's producer.
-fn background_key(section: &Section<'_>) -> Option<&'static str> {
+pub(crate) fn background_key(section: &Section<'_>) -> Option<&'static str> {
     let mode = section.value("send_mode").and_then(|it| it.get_ref().as_str());
     let by_mode = mode.filter(|it| it.eq_ignore_ascii_case("background")).map(|_| "send_mode");
     by_mode.or(section.has("background").then_some("background"))
@@ -254,7 +239,7 @@ pub(super) fn read_topic(section: &Section<'_>) -> Option<TopicName> {
 }
 
 /// The literal stream or topic name under `key`.
-pub(super) fn checked_name(entry: &Section<'_>, key: &str) -> Option<String> {
+pub(crate) fn checked_name(entry: &Section<'_>, key: &str) -> Option<String> {
     let text = entry.text(key)?;
     let Some((problem, advice)) = name_problem(&text.value) else { return Some(text.value) };
     let seen = format!("{:?} is {problem}", short(&text.shown));
@@ -296,10 +281,15 @@ const MIN_BATCH_BYTES: u64 = 4 << 10;
 /// Iggy's frame limit of 64 MiB, less the headers around a batch.
 const MAX_BATCH_BYTES: u64 = 60 << 20;
 
+/// Whether `max_batch_bytes` is absent or `"auto"`.
+pub(crate) fn has_auto_batches(section: &Section<'_>) -> bool {
+    let written = section.value("max_batch_bytes").map(|it| it.get_ref().as_str());
+    written.is_none_or(|text| text.is_some_and(|text| text.eq_ignore_ascii_case("auto")))
+}
+
 /// `max_batch_bytes`, in its range. `None` stands for `"auto"`.
 fn read_batch_bytes(section: &Section<'_>) -> Option<u32> {
-    let written = section.value("max_batch_bytes").map(|it| it.get_ref().as_str());
-    if written.is_none_or(|text| text.is_some_and(|text| text.eq_ignore_ascii_case("auto"))) {
+    if has_auto_batches(section) {
         section.or("max_batch_bytes", None, "auto".to_owned());
         return None;
     }
@@ -326,7 +316,7 @@ pub(super) fn policy<T: Copy, const N: usize>(
     choices: &[(&str, T); N],
 ) -> T {
     section.record_default(key, choices[0].0);
-    section.choice(key, choices, &[]).unwrap_or(choices[0].1)
+    section.choice(key, choices).unwrap_or(choices[0].1)
 }
 
 #[cfg(test)]

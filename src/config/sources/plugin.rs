@@ -11,16 +11,6 @@ use crate::config::value::show_size;
 use crate::config::{DeliveryPlan, OnAdmissionFailure, transforms};
 use crate::secret::Secret;
 
-pub const KEYS: &[&str] = &[
-    "path",
-    "abi",
-    "plugin_config",
-    "poll_interval",
-    "call_timeout",
-    "idle_timeout",
-    "max_poll_bytes",
-    "on_state_mismatch",
-];
 /// The limit on `plugin_config`, as JSON.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
 
@@ -63,7 +53,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let bytes = section.size_in("max_poll_bytes", MIN_BATCH_BYTES..=MAX_BATCH_BYTES);
     let max_poll_bytes = section.bytes_or("max_poll_bytes", bytes, 16 << 20) as usize;
     let resets_state = policy(section, "on_state_mismatch", &[("fail", false), ("reset", true)]);
-    let delivery = delivery::read(table, KEYS, &[], read_plugin_routing(section))?;
+    let delivery = delivery::read(table, read_plugin_routing(section))?;
     let refuse = |section: &Section<'_>, key: &str, seen: &str| {
         section.fail(key, words(seen, "no such key", "remove the key"));
     };

@@ -17,8 +17,6 @@ use crate::config::reader::{Section, words};
 use crate::config::routing::read_payload_routing;
 use crate::secret::Secret;
 
-pub const KEYS: &[&str] = &["url", "ca_file", "timeout", "batch_size", "lag", "max_reply_bytes"];
-
 /// The most hits that Elasticsearch returns by default.
 const MAX_BATCH_SIZE: u32 = 10_000;
 const MIN_REPLY_BYTES: u64 = 4 << 10;
@@ -62,7 +60,6 @@ pub(crate) enum Upstream {
 
 /// What the reader of one kind has found.
 struct Kind {
-    keys: &'static [&'static str],
     interval: Duration,
     default_batch_size: u32,
     login: Option<Login>,
@@ -83,8 +80,7 @@ fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan
     let lag = section.duration_or("lag", Duration::from_secs(5));
     let bytes = section.size_in("max_reply_bytes", MIN_REPLY_BYTES..=MAX_BATCH_BYTES);
     let max_reply_bytes = section.bytes_or("max_reply_bytes", bytes, 8 << 20);
-    let keys = [KEYS, kind.keys].concat();
-    let delivery = delivery::read(table, &keys, &[], read_payload_routing(section))?;
+    let delivery = delivery::read(table, read_payload_routing(section))?;
     let plan = PollerPlan {
         url: url?,
         ca_file,

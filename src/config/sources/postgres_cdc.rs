@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
-use crate::config::capture_options::{self, CaptureOptions};
+use crate::config::capture_options;
 use crate::config::column_rules::{column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
@@ -16,26 +16,6 @@ use crate::config::{
 };
 use crate::secret::Secret;
 
-pub const KEYS: &[&str] = &[
-    "connection",
-    "password",
-    "allow_cleartext_password",
-    "slot",
-    "publication",
-    "tables",
-    "decoder",
-    "streaming",
-    "binary",
-    "envelope",
-    "payload_column",
-    "payload_format",
-    "include_metadata",
-    "snake_case_columns",
-    "numeric_as",
-    "capture_operations",
-];
-
-const LATER: &[&str] = &["wal_spill"];
 const TABLES_EXAMPLE: &str = "write tables = [\"public.orders\"], or \"*\" for a publication made \
                               by hand";
 
@@ -43,22 +23,16 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let SourceTable { key, section, .. } = *table;
     let postgres = read_connection(section);
     let names = read_names(key, section);
-    let tables = read_tables(section, table.allows_transforms);
-    let (envelope, dialect) = read_envelope(table, true).unzip();
+    let tables = read_tables(section);
+    let (envelope, dialect) = read_envelope(section, true).unzip();
     let dialect = dialect.unwrap_or_default();
     let operations = read_operations(section, dialect != Dialect::Own);
     let routing = read_routing(section, tables.as_ref());
     let (decoder, streaming, binary) = read_decoding(section, dialect);
     let binary = binary && !reads_text(section, routing.as_ref(), envelope.as_ref(), dialect);
     section.record("binary", Used::Value(binary.into()));
-    // The released `Plan` has no place for the options.
-    let (known, later, options) = match table.allows_transforms {
-        true => (capture_options::KEYS, &[][..], capture_options::read(section)),
-        false => (&[][..], capture_options::KEYS, CaptureOptions::default()),
-    };
-    let delivery =
-        delivery::read(table, &[KEYS, known].concat(), &[LATER, later].concat(), routing);
-    let mut delivery = DeliveryPlan { dialect, ..delivery? };
+    let options = capture_options::read(section);
+    let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
     prefixes::route(section, &mut delivery, &options.message_prefixes);
     moves::check_operations(section, &delivery, operations?);
     let (slot, publication) = names?;
@@ -228,7 +202,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     Some((slot, publication))
 }
 
-fn read_tables(section: &Section<'_>, allows_schemas: bool) -> Option<Tables> {
+fn read_tables(section: &Section<'_>) -> Option<Tables> {
     let list = section.value("tables").map(|value| value.get_ref().as_array());
     let is_empty = list.is_none_or(|list| list.is_some_and(|list| list.is_empty()));
     if is_empty && prefixes::is_listed(section) {
@@ -236,21 +210,20 @@ fn read_tables(section: &Section<'_>, allows_schemas: bool) -> Option<Tables> {
     }
     let expected = "the tables to capture, as \"schema.table\", or \"*\"";
     section.require("tables", expected, TABLES_EXAMPLE)?;
-    let parse = if allows_schemas { parse_entry } else { parse_table };
     if section.is_text("tables") {
         let text = section.text("tables")?;
         if text.value == "*" {
             return Some(Tables::All);
         }
         let seen = format!("{:?} alone", short(&text.shown));
-        let advice = match parse(&text) {
+        let advice = match parse_entry(&text) {
             Ok(_) => TABLES_EXAMPLE.replace("\"public.orders\"", &format!("{:?}", text.shown)),
             Err(_) => TABLES_EXAMPLE.to_owned(),
         };
         section.fail("tables", words(seen, expected, advice));
         return None;
     }
-    read_table_list(section, expected, TABLES_EXAMPLE, parse).map(Tables::List)
+    read_table_list(section, expected, TABLES_EXAMPLE, parse_entry).map(Tables::List)
 }
 
 /// `tables` as a list of distinct names.
@@ -329,22 +302,16 @@ pub fn parse_table(text: &Text) -> Result<TableName, Words> {
 
 /// The envelope, and whose layout its record has.
 pub(super) fn read_envelope(
-    table: &SourceTable<'_>,
+    section: &Section<'_>,
     is_capture: bool,
 ) -> Option<(EnvelopePlan, Dialect)> {
-    let section = table.section;
     let envelopes = [
         ("record", EnvelopeWord::Record(Dialect::Own)),
         ("flat", EnvelopeWord::Flat),
         ("iggy", EnvelopeWord::Record(Dialect::Iggy)),
         ("debezium", EnvelopeWord::Record(Dialect::Debezium)),
     ];
-    // The released `Plan` has no place for the last two either.
-    let (known, later) = match table.allows_transforms {
-        true => (3 + usize::from(is_capture), &[][..]),
-        false => (2, &["debezium", "iggy"][..]),
-    };
-    let envelope = section.choice("envelope", &envelopes[..known], later);
+    let envelope = section.choice("envelope", &envelopes[..3 + usize::from(is_capture)]);
     let format = [
         ("text", PayloadFormat::Text),
         ("bytea", PayloadFormat::Bytea),
@@ -352,7 +319,7 @@ pub(super) fn read_envelope(
         ("json_direct", PayloadFormat::JsonDirect),
         ("jsonb", PayloadFormat::Jsonb),
     ];
-    let format = section.choice("payload_format", &format, &[]);
+    let format = section.choice("payload_format", &format);
     if section.has("payload_column") {
         let column = column(section, "payload_column");
         if section.has("envelope") {

@@ -19,27 +19,6 @@ use crate::config::routed::Dialect;
 use crate::config::routing::read_routing;
 use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, Tables};
 
-pub const KEYS: &[&str] = &[
-    "connection",
-    "password",
-    "allow_cleartext_password",
-    "tables",
-    "tracking_column",
-    "primary_key_column",
-    "poll_interval",
-    "batch_size",
-    "initial_offset",
-    "custom_query",
-    "delete_after_read",
-    "processed_column",
-    "envelope",
-    "payload_column",
-    "payload_format",
-    "include_metadata",
-    "snake_case_columns",
-    "numeric_as",
-];
-
 /// Tables of one source. Their positions share one checkpoint.
 pub(crate) const MAX_POLLED_TABLES: usize = 100;
 const MAX_BATCH_SIZE: u32 = 1_000_000;
@@ -91,7 +70,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let section = table.section;
     let postgres = read_connection(section);
     let tables = read_tables(section);
-    let envelope = read_envelope(table, false);
+    let envelope = read_envelope(section, false);
     let routing = read_routing(section, tables.clone().map(Tables::List).as_ref());
     let tracking_column = column(section, "tracking_column");
     let tracking_column = section.or("tracking_column", tracking_column, "id".to_owned());
@@ -107,7 +86,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let include_metadata = section.boolean_or("include_metadata", true);
     let snake_case_columns = section.boolean_or("snake_case_columns", false);
     let numeric_as_string = read_numeric_as_string(section);
-    let delivery = delivery::read(table, KEYS, &[], routing)?;
+    let delivery = delivery::read(table, routing)?;
     let ((envelope, dialect), tables) = (envelope?, tables?);
     let delivery = DeliveryPlan { dialect, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;

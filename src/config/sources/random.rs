@@ -10,9 +10,6 @@ use crate::config::routing::admission::read_topic_defaults;
 use crate::config::routing::read_payload_routing;
 use crate::config::{DeliveryPlan, RoutingPlan};
 
-pub const KEYS: &[&str] =
-    &["interval", "messages_range", "payload_size", "max_count", "topic_defaults"];
-
 const USUAL_MESSAGES: Range<u32> = 10..50;
 /// The largest number in `messages_range`. For more load, shorten `interval`.
 const MAX_MESSAGES: u32 = 1_000_000;
@@ -47,7 +44,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         payload_size: section.or("payload_size", payload_size, 100),
         max_count: section.number("max_count", 1..=u64::MAX),
     };
-    let delivery = delivery::read(table, KEYS, &[], read_routing(section))?;
+    let delivery = delivery::read(table, read_routing(section))?;
     Some((delivery, SourcePlan::Random(plan)))
 }
 

@@ -4,9 +4,8 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::{Transform, json, read_all};
+use crate::config::describe::keys;
 use crate::config::reader::{Section, list, short, words};
-
-pub const FILTER_KEYS: &[&str] = &["enabled", "keep_fields", "patterns", "include_matching"];
 
 /// One entry of `fields` in `add_fields` or `update_fields`.
 #[derive(Clone, Debug)]
@@ -117,16 +116,13 @@ const TYPE_TESTS: &[(&str, Option<JsonType>)] = &[
     ("is_object", Some(JsonType::Object)),
     ("is_array", Some(JsonType::Array)),
 ];
-const KEY_TESTS: &[&str] = &["exact", "starts_with", "ends_with", "contains", "regex"];
-const VALUE_TESTS: &[&str] =
-    &["equals", "contains", "regex", "greater_than", "less_than", "between"];
 
 pub(super) fn read_add(table: &Section<'_>) -> Option<Transform> {
-    read_assignments(table, &["key", "value"]).map(Transform::AddFields)
+    read_assignments(table, "added_field").map(Transform::AddFields)
 }
 
 pub(super) fn read_update(table: &Section<'_>) -> Option<Transform> {
-    read_assignments(table, &["key", "value", "condition"]).map(Transform::UpdateFields)
+    read_assignments(table, "updated_field").map(Transform::UpdateFields)
 }
 
 pub(super) fn read_delete(table: &Section<'_>) -> Option<Transform> {
@@ -160,17 +156,18 @@ fn read_names(table: &Section<'_>, key: &str) -> Option<Vec<String>> {
     Some(names.into_iter().map(|(_, name)| name.value).collect())
 }
 
-fn read_assignments(table: &Section<'_>, keys: &[&str]) -> Option<Vec<Assignment>> {
+/// `described` is the table of `keys.toml` for each entry.
+fn read_assignments(table: &Section<'_>, described: &str) -> Option<Vec<Assignment>> {
     let example = "write fields = [{ key = \"region\", value.static = \"eu\" }]";
     table.require("fields", "the fields to set", example)?;
     read_all(table.table_array("fields", example)?, |entry| {
-        entry.refuse_unknown(keys, &[]);
+        entry.refuse_unknown(described);
         entry.require("key", "the name of the field", example);
         entry.require("value", "value.static or value.computed", example);
-        if keys.contains(&"condition") {
+        if described == "updated_field" {
             entry.record_default("condition", "always");
         }
-        let condition = entry.choice("condition", CONDITIONS, &[]);
+        let condition = entry.choice("condition", CONDITIONS);
         let (key, value) = (entry.text("key"), read_value(&entry));
         let key = key?.value;
         Some(Assignment {
@@ -183,33 +180,35 @@ fn read_assignments(table: &Section<'_>, keys: &[&str]) -> Option<Vec<Assignment
 }
 
 fn read_value(entry: &Section<'_>) -> Option<FieldValue> {
-    match read_variant(entry, "value", &["static", "computed"])? {
+    match read_variant(entry, "value", "field_value")? {
         (value, "static") => json::read(&value, "static").map(FieldValue::Static),
-        (value, key) => value.choice(key, COMPUTED, &[]).map(FieldValue::Computed),
+        (value, key) => value.choice(key, COMPUTED).map(FieldValue::Computed),
     }
 }
 
-/// The table under `key`, which must have exactly one of `variants`, and which one that is.
+/// The table under `key`, which must have exactly one key of the table `described` in
+/// `keys.toml`, and which one that is.
 fn read_variant<'t>(
     entry: &Section<'t>,
     key: &str,
-    variants: &[&'static str],
+    described: &str,
 ) -> Option<(Section<'t>, &'static str)> {
     entry.value(key)?;
+    let variants = keys::names(described);
     let Some(table) = entry.peek_table(key).filter(|table| table.keys() == 1) else {
         let expected = format!("a table with one of {}", list(variants));
         let advice = format!("write {key} = {{ {} = … }}", variants[0]);
         entry.fail(key, words("not a table with one key", expected, advice));
         return None;
     };
-    table.refuse_unknown(variants, &[]);
+    table.refuse_unknown(described);
     let variant = variants.iter().find(|variant| table.has(variant))?;
     Some((table, variant))
 }
 
 fn read_pattern(entry: &Section<'_>) -> Option<FieldPattern> {
-    entry.refuse_unknown(&["key_pattern", "value_pattern"], &[]);
-    let key = read_variant(entry, "key_pattern", KEY_TESTS);
+    entry.refuse_unknown("field_pattern");
+    let key = read_variant(entry, "key_pattern", "key_pattern");
     let key = key.and_then(|(table, test)| read_text_pattern(&table, test));
     Some(FieldPattern { key, value: read_value_pattern(entry) })
 }
@@ -238,10 +237,10 @@ fn read_text_pattern(table: &Section<'_>, test: &str) -> Option<TextPattern> {
 
 fn read_value_pattern(entry: &Section<'_>) -> Option<ValuePattern> {
     if entry.is_text("value_pattern") {
-        let wanted = entry.choice("value_pattern", TYPE_TESTS, &[])?;
+        let wanted = entry.choice("value_pattern", TYPE_TESTS)?;
         return Some(wanted.map_or(ValuePattern::IsNotNull, ValuePattern::Is));
     }
-    let (table, test) = read_variant(entry, "value_pattern", VALUE_TESTS)?;
+    let (table, test) = read_variant(entry, "value_pattern", "value_pattern")?;
     if matches!(test, "contains" | "regex") {
         return read_text_pattern(&table, test).map(ValuePattern::Text);
     }

@@ -45,30 +45,28 @@ impl Transform {
 /// Reads one transform; `None` if it has errors.
 type Read = fn(&Section<'_>) -> Option<Transform>;
 
-/// Every transform with its keys and its reader.
-pub(super) const TRANSFORMS: [(&str, &[&str], Read); 6] = [
-    ("route", route::KEYS, route::read),
-    ("add_fields", &["enabled", "fields"], fields::read_add),
-    ("update_fields", &["enabled", "fields"], fields::read_update),
-    ("delete_fields", &["enabled", "fields"], fields::read_delete),
-    ("filter_fields", fields::FILTER_KEYS, fields::read_filter),
-    ("unwrap_envelope", &["enabled", "field"], fields::read_unwrap),
+/// Every transform with its reader.
+const TRANSFORMS: [(&str, Read); 6] = [
+    ("route", route::read),
+    ("add_fields", fields::read_add),
+    ("update_fields", fields::read_update),
+    ("delete_fields", fields::read_delete),
+    ("filter_fields", fields::read_filter),
+    ("unwrap_envelope", fields::read_unwrap),
 ];
-/// Transforms of Iggy's connectors that are reported as not available, instead of unknown.
-const LATER: &[&str] = &["avro_convert", "proto_convert", "flat_buffer_convert"];
 
 /// The enabled transforms of the source `section` that have no errors, in the order of the file.
 pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
     let Some(all) = section.table("transforms") else { return Vec::new() };
-    all.refuse_unknown(&TRANSFORMS.map(|(name, ..)| name), LATER);
+    all.refuse_unknown("transforms");
     let mut tables: Vec<_> = TRANSFORMS
         .iter()
-        .filter_map(|(name, keys, read)| Some((all.table(name)?, keys, read)))
+        .filter_map(|(name, read)| Some((all.table(name)?, name, read)))
         .filter(|(table, ..)| table.boolean_or("enabled", true))
         .collect();
     tables.sort_by_key(|(table, ..)| table.at());
-    let transforms = tables.iter().filter_map(|(table, keys, read)| {
-        table.refuse_unknown(keys, &[]);
+    let transforms = tables.iter().filter_map(|(table, name, read)| {
+        table.refuse_unknown(name);
         read(table)
     });
     transforms.collect()

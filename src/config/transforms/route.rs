@@ -6,19 +6,7 @@ use super::mapping::MappingUrl;
 use super::{Transform, read_all};
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
-use crate::config::routing::DESTINATION_KEYS;
 use crate::config::sources::checked_name;
-
-pub const KEYS: &[&str] = &[
-    "enabled",
-    "topic_field",
-    "mapping",
-    "mapping_url",
-    "mapping_auth_header",
-    "mapping_timeout",
-    "default_stream",
-    "default_topic",
-];
 
 /// The most keys in `topic_field`. The scanner recurses once for each.
 const MAX_PATH_KEYS: usize = 32;
@@ -116,7 +104,7 @@ fn read_target(mapping: &Section<'_>, value: &str) -> Option<(Option<String>, St
         entry.fail_here(words("a table without a topic", expected, advice));
         return None;
     }
-    entry.refuse_unknown(DESTINATION_KEYS, &[]);
+    entry.refuse_unknown("route_target");
     let [stream, topic] = ["stream", "topic"].map(|key| checked_name(&entry, key));
     (stream.is_some() || !entry.has("stream")).then_some((stream, topic?))
 }

@@ -12,15 +12,6 @@ use crate::config::reader::{Section, words};
 use crate::config::sources::policy;
 use crate::secret::{Secret, wiped};
 
-const KEYS: &[&str] = &[
-    "endpoint_id",
-    "auth_type",
-    "auth_secret",
-    "hmac_header",
-    "hmac_prefix",
-    "expires_at",
-    "revoked",
-];
 const AUTH_TYPES: [&str; 4] = ["none", "bearer", "hmac-sha256", "hmac-sha1"];
 const MAX_ENDPOINTS: usize = 4096;
 
@@ -95,7 +86,7 @@ pub(super) fn read(section: &Section<'_>) -> Endpoints {
     }
     let (mut endpoints, mut ids) = (Endpoints::default(), BTreeSet::new());
     for table in &tables {
-        table.refuse_unknown(KEYS, &[]);
+        table.refuse_unknown("endpoint");
         let is_revoked = table.boolean_or("revoked", false);
         let Some(plan) = read_one(table) else { continue };
         if !ids.insert(plan.id.expose().to_owned()) {

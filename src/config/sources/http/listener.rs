@@ -10,8 +10,6 @@ use crate::config::reader::{Document, Section, short, words};
 use crate::config::sources::Routed;
 use crate::config::{AdminPlan, Listen};
 
-pub const TLS_KEYS: &[&str] = &["cert_file", "key_file"];
-
 const LISTEN_EXPECTED: &str = "an address and a port, such as \"127.0.0.1:8100\" or \"[::]:8100\"";
 const MAX_CONNECTIONS: u32 = 65_536;
 const MIN_HEADER_BYTES: u64 = 1 << 10;
@@ -127,7 +125,7 @@ fn read_address(section: &Section<'_>) -> Option<Address> {
 }
 
 fn read_tls(table: &Section<'_>) -> Option<TlsFiles> {
-    table.refuse_unknown(TLS_KEYS, &[]);
+    table.refuse_unknown("listener_tls");
     let [cert_file, key_file] = ["cert_file", "key_file"].map(|key| {
         let expected = "the path of a PEM file";
         table.require(key, expected, &format!("add {key} = \"/path\""))?;

@@ -13,10 +13,6 @@ use crate::config::reader::{Section, list, words};
 use crate::config::sources::policy;
 use crate::secret::wiped;
 
-/// The keys of every scheme, of those with a timestamp, and of "hmac-sha256".
-pub const KEYS: [&[&str]; 3] =
-    [&["scheme", "secret"], &["replay_window"], &["header", "prefix", "encoding"]];
-
 pub(super) const GITHUB_HEADER: HeaderName = HeaderName::from_static("x-hub-signature-256");
 pub(crate) const GITHUB_PREFIX: &str = "sha256=";
 
@@ -66,12 +62,12 @@ impl fmt::Debug for SignaturePlan {
 /// Reads the keys of one scheme.
 type ReadScheme = fn(&Section<'_>) -> Scheme;
 
-/// Each scheme with its own keys and their reader.
-const SCHEMES: [(&str, (&[&str], ReadScheme)); 4] = [
-    ("github", (&[], github)),
-    ("stripe", (KEYS[1], |table| Scheme::Stripe { replay_window: replay_window(table) })),
-    ("standard-webhooks", (KEYS[1], standard_webhooks)),
-    ("hmac-sha256", (KEYS[2], hmac_sha256)),
+/// Each scheme with its table in `keys.toml` and its reader.
+const SCHEMES: [(&str, (&str, ReadScheme)); 4] = [
+    ("github", ("github_signature", github)),
+    ("stripe", ("timed_signature", |table| Scheme::Stripe { replay_window: replay_window(table) })),
+    ("standard-webhooks", ("timed_signature", standard_webhooks)),
+    ("hmac-sha256", ("hmac_signature", hmac_sha256)),
 ];
 
 pub(super) fn read(table: &Section<'_>) -> Option<SignaturePlan> {
@@ -79,8 +75,8 @@ pub(super) fn read(table: &Section<'_>) -> Option<SignaturePlan> {
     table.require("scheme", &expected, "name the scheme of the sender");
     table.require("secret", "the secret that the sender signs with", "add secret");
     let secret = table.credential("secret");
-    let (keys, read_scheme) = table.choice("scheme", &SCHEMES, &[])?;
-    table.refuse_unknown(&[KEYS[0], keys].concat(), &[]);
+    let (described, read_scheme) = table.choice("scheme", &SCHEMES)?;
+    table.refuse_unknown(described);
     let (scheme, secret) = (read_scheme(table), secret?);
     // A document that was opened without credentials has a placeholder for the secret.
     if !matches!(scheme, Scheme::StandardWebhooks { .. }) || table.credentials().is_none() {

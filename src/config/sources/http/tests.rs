@@ -114,7 +114,7 @@ fn a_standard_webhooks_secret_is_decoded_and_hidden() {
     assert!(!format!("{plan:?}").contains("hunter2"));
     let text = text(&[&keys]);
     let without_credentials = Document::new(&text, "t.toml", &SystemSecrets, false);
-    crate::config::read(&without_credentials, |_| true).unwrap();
+    crate::config::read(&without_credentials).unwrap();
 }
 
 #[test]

@@ -9,9 +9,7 @@ use crate::config::selection::{
 };
 use crate::config::sources::{checked_name, name_problem};
 
-const INCLUDE_KEYS: &[&str] = &["stream", "topic", "to_stream", "to_topic"];
-const EXCLUDE_KEYS: &[&str] = &["stream", "topic"];
-const INCLUDE_EXAMPLE: &str = "write include = [{ stream = \"orders\", topic = \"events\" }]";
+pub const INCLUDE_EXAMPLE: &str = "write include = [{ stream = \"orders\", topic = \"events\" }]";
 const EXCLUDE_EXAMPLE: &str = "write exclude = [{ stream = \"*\", topic = \"tmp-*\" }]";
 const MOST_TOPICS: u32 = 100_000;
 
@@ -29,7 +27,7 @@ pub(in crate::config) fn read(section: &Section<'_>, allows_patterns: bool) -> O
     let prefixes = ["stream_prefix", "topic_prefix"].map(|key| checked_name(section, key));
     let exclude = section.table_array("exclude", EXCLUDE_EXAMPLE).unwrap_or_default();
     let exclude = exclude.iter().filter_map(|entry| {
-        entry.refuse_unknown(EXCLUDE_KEYS, &[]);
+        entry.refuse_unknown("excluded_topic");
         read_pattern(entry, true)
     });
     let max_topics = section.count_or("max_topics", MOST_TOPICS, DEFAULT_MAX_TOPICS);
@@ -80,7 +78,7 @@ fn read_include(
     prefixes: &[Option<String>; 2],
     allows_patterns: bool,
 ) -> Option<Include> {
-    entry.refuse_unknown(INCLUDE_KEYS, &[]);
+    entry.refuse_unknown("mirrored_topic");
     let pattern = read_pattern(entry, allows_patterns);
     let [to_stream, to_topic] = ["to_stream", "to_topic"].map(|key| checked_name(entry, key));
     let pattern = pattern?;

@@ -12,16 +12,6 @@ use crate::config::sources::{SourcePlan, SourceTable};
 use crate::config::transforms::json;
 use crate::secret::Secret;
 
-pub const KEYS: &[&str] = &[
-    "index",
-    "query",
-    "timestamp_field",
-    "tiebreaker_field",
-    "polling_interval",
-    "username",
-    "password",
-];
-
 /// Which documents are read, and in which order.
 #[derive(Clone, Debug)]
 pub(crate) struct SearchPlan {
@@ -50,7 +40,6 @@ pub(in crate::config::sources) fn read(
     let query = query.unwrap_or_else(|| r#"{"match_all":{}}"#.to_owned());
     let plan = |index| SearchPlan { index, query, timestamp_field, tiebreaker_field };
     let kind = Kind {
-        keys: KEYS,
         interval: section.interval_or("polling_interval", Duration::from_secs(10)),
         default_batch_size: 100,
         login: read_login(section),

@@ -11,20 +11,6 @@ use crate::config::reader::{Section, short, words};
 use crate::config::sources::{SourcePlan, SourceTable, policy};
 use crate::time::Timestamp;
 
-pub const KEYS: &[&str] = &[
-    "version",
-    "token",
-    "org",
-    "db",
-    "query",
-    "poll_interval",
-    "cursor_field",
-    "initial_offset",
-    "include_metadata",
-    "payload_column",
-    "payload_format",
-];
-
 const MAX_QUERY_BYTES: usize = 64 << 10;
 const FORMATS: [(&str, CellFormat); 5] = [
     ("json", CellFormat::Json),
@@ -91,7 +77,6 @@ pub(in crate::config::sources) fn read(
     section.require("token", "an API token that may read", "add token = \"${env:INFLUX_TOKEN}\"");
     let token = section.credential("token");
     let kind = Kind {
-        keys: KEYS,
         interval: section.interval_or("poll_interval", Duration::from_secs(5)),
         default_batch_size: 500,
         login: token.map(|secret| Login { scheme, credentials: secret.clone(), secret }),
