@@ -256,43 +256,6 @@ fn every_dependency_has_its_reason() {
 }
 
 #[test]
-fn the_documents_name_every_config_key() {
-    // Fields of the plan whose key in the file has another name.
-    let renamed: BTreeMap<&str, &[&str]> = BTreeMap::from([
-        ("key", &["sources", "clusters"][..]),
-        ("credentials", &["username", "password", "token"][..]),
-        ("topics", &["include"][..]),
-        ("has_auto_buffers", &["max_buffered_bytes"][..]),
-        ("imports", &["import_state"][..]),
-        ("mirror_options", &["exclude"][..]),
-        ("captures", &["sources"][..]),
-        ("warnings", &[][..]),
-        ("settings", &[][..]),
-        ("upstream", &["stream", "topic"][..]),
-        ("downstream", &["stream", "topic"][..]),
-    ]);
-    let path = Path::new("docs/config.md");
-    if !root().join(path).exists() {
-        eprintln!("skipped: {} is not written yet", path.display());
-        return;
-    }
-    let document = words(&read(path));
-    let plan = Source::read(Path::new("src/config/plan.rs"));
-    let fields = plan.shipped.lines().filter_map(|line| line.strip_prefix("    pub "));
-    let fields = fields.filter(|rest| !rest.starts_with("fn "));
-    let fields: BTreeSet<&str> =
-        fields.filter_map(|rest| rest.split_once(':')).map(|f| f.0).collect();
-    assert!(fields.len() > 20, "only {} fields found: the scan is broken", fields.len());
-    let keys = fields.iter().flat_map(|field| match renamed.get(field) {
-        Some(keys) => keys.to_vec(),
-        None => vec![*field],
-    });
-    let missing = keys.filter(|key| !document.contains(*key));
-    let missing: Vec<String> = missing.map(|key| format!("docs/config.md: no `{key}`")).collect();
-    assert_none(&missing);
-}
-
-#[test]
 fn the_documents_name_every_reason_and_every_metric() {
     let mut wrong = Vec::new();
     let findings = words(&read(Path::new("docs/postgres-setup.md")));

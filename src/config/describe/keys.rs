@@ -80,9 +80,12 @@ pub(crate) fn unavailable(table: &str) -> &'static [&'static str] {
 #[serde(deny_unknown_fields)]
 pub(super) struct Key {
     pub is: Types,
+    /// Markdown.
     pub about: String,
     /// `None` also for a default that depends on other keys.
     pub default: Option<serde_json::Value>,
+    /// What applies without the key, in Markdown, if that is no fixed value.
+    pub otherwise: Option<String>,
     #[serde(default)]
     pub required: bool,
 }

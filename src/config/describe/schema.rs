@@ -1,5 +1,8 @@
 //! The JSON Schema of a configuration file, in draft-07, which editors of TOML read.
 
+use std::sync::LazyLock;
+
+use regex::Regex;
 use serde_json::{Map, Value, json};
 
 use super::keys::{Key, Keys, ROOT, TABLES, Type, Types};
@@ -33,11 +36,19 @@ fn property(key: &Key, definitions: &mut Map<String, Value>) -> Value {
     if schema.get("$ref").is_some() {
         schema = json!({ "type": "object", "allOf": [schema] });
     }
-    schema["description"] = key.about.as_str().into();
+    schema["description"] = description(key).into();
     if let Some(default) = &key.default {
         schema["default"] = default.clone();
     }
     schema
+}
+
+/// The text of the manual without its links and backticks, because editors may show it as it is.
+fn description(key: &Key) -> String {
+    static LINK: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"\[([^\[\]]*)\]\([^)]*\)").expect("a valid expression"));
+    let default = key.otherwise.as_ref().map(|it| format!(" Default: {it}.")).unwrap_or_default();
+    (LINK.replace_all(&key.about, "$1").into_owned() + &default).replace('`', "")
 }
 
 fn alternatives(types: &Types, definitions: &mut Map<String, Value>) -> Value {

@@ -1,5 +1,7 @@
 //! Holds `keys.toml` against the readers, and the effective configuration against the plan.
 
+mod manual;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use regex::Regex;
@@ -7,7 +9,7 @@ use toml::de::DeTable;
 use toml::{Table, Value};
 
 use super::effective::{effective_with, keys_of};
-use super::keys::{Keys, ROOT, Shown, TABLES, Type, Types};
+use super::keys::{Keys, OUTLINES, ROOT, Shown, TABLES, Type, Types};
 use super::*;
 use crate::config::reader::{Document, Section};
 use crate::config::{Config, ConfigError, SecretError, Secrets, value};
@@ -131,7 +133,7 @@ fn expected_words(findings: &[ConfigError], key: &str, seen: &str) -> Option<BTr
 }
 
 #[test]
-fn the_schema_has_exactly_the_keys_that_the_readers_know() {
+fn each_table_refuses_the_keys_that_the_schema_does_not_give_it() {
     let (samples, schema) = (samples(), schema());
     let definitions = schema["definitions"].as_object().unwrap();
     for (name, table) in definitions.iter().chain([(&ROOT.to_owned(), &schema)]) {
@@ -147,16 +149,18 @@ fn the_schema_has_exactly_the_keys_that_the_readers_know() {
 }
 
 #[test]
-fn every_key_is_documented() {
-    let pages =
-        [include_str!("../../../docs/config.md"), include_str!("../../../docs/transforms.md")];
-    let code: Vec<&str> =
-        pages.iter().flat_map(|page| page.split('`').skip(1).step_by(2)).collect();
-    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_';
-    let named: BTreeSet<&str> = code.iter().flat_map(|it| it.split(is_separator)).collect();
-    for (key, _) in TABLES.values().flatten() {
-        assert!(named.contains(key.as_str()), "docs/config.md does not explain `{key}`");
+fn the_lines_of_keys_toml_are_read_as_a_toml_parser_reads_them() {
+    let mut parsed = include_str!("keys.toml").parse::<Table>().unwrap();
+    for (name, outline) in OUTLINES.iter() {
+        let Some(Value::Table(mut table)) = parsed.remove(*name) else { panic!("no [{name}]") };
+        table.remove("extends");
+        let unavailable = table.remove("unavailable").unwrap_or(Value::Array(Vec::new()));
+        assert_eq!(unavailable, Value::from(keys::unavailable(name).to_vec()), "[{name}]");
+        let own = outline.lines.iter().filter(|(_, (table, _))| table == name);
+        let own = own.map(|(key, (_, text))| ((*key).to_owned(), text.parse().unwrap()));
+        assert_eq!(table, own.collect::<Table>(), "[{name}]");
     }
+    assert!(parsed.is_empty(), "{parsed}");
 }
 
 #[test]
@@ -206,7 +210,7 @@ fn the_described_defaults_are_those_that_the_readers_apply() {
         for (name, value) in &place.defaults {
             let (key, at) = (&place.keys[name], format!("[{}] {name}", place.name));
             let Some(described) = &key.default else {
-                assert!(key.about.contains("Default: "), "{at} has the default {value:?}");
+                assert!(key.otherwise.is_some(), "{at} has the default {value:?}");
                 continue;
             };
             let duration = described.as_str().and_then(|text| value::duration(text).ok());
