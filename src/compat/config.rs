@@ -10,8 +10,9 @@ use std::sync::Arc;
 use crate::config::budget::USUAL_BATCH;
 use crate::config::sources::has_auto_batches;
 use crate::config::{
-    self, AdminPlan, CapturePlan, ClusterPlan, Config, ConfigError, ConfigErrors, DaemonPlan,
-    DeliveryPlan, Document, MirrorPlan, RoutedPlan, Secrets, SourcePlan, SystemSecrets,
+    self, AdminPlan, Assertion, CapturePlan, ClusterPlan, Config, ConfigError, ConfigErrors,
+    DaemonPlan, DeliveryPlan, Dialect, Document, MirrorPlan, OnRowMoved, RouteTest, RoutedPlan,
+    Sample, Secrets, SourcePlan, SystemSecrets,
 };
 
 /// The complete configuration of a daemon.
@@ -64,7 +65,7 @@ fn read(doc: &Document<'_>) -> Result<Plan, ConfigErrors> {
     let table = config::parse_toml(doc)?;
     let root = doc.root(&table);
     let config = limits::apply(doc, &root, config::read(doc))?;
-    let captures = config.captures().cloned().collect();
+    let captures = config.routed.iter().filter_map(capture).collect();
     let Config { daemon, admin, clusters, mut mirrors, warnings, .. } = config;
     // A `MirrorPlan` cannot say "auto", and keeps the size that it was released with.
     for mirror in &mut mirrors {
@@ -105,4 +106,53 @@ pub(super) fn routed(capture: Arc<CapturePlan>) -> RoutedPlan {
     let delivery = DeliveryPlan::of(&capture);
     let source = SourcePlan::PostgresCdc(capture, Arc::default());
     RoutedPlan { kind: "postgres_cdc", delivery, source }
+}
+
+impl DeliveryPlan {
+    /// The delivery settings of a released plan, which has no transforms.
+    pub(crate) fn of(capture: &CapturePlan) -> Arc<DeliveryPlan> {
+        Arc::new(DeliveryPlan {
+            key: capture.key.clone(),
+            to: capture.to.clone(),
+            routing: capture.routing.clone(),
+            segment_size: None,
+            on_row_moved: OnRowMoved::UpdateOnly,
+            columns: Arc::default(),
+            transforms: Vec::new(),
+            has_tables: true,
+            is_keyed: false,
+            copies: Vec::new(),
+            by_prefix: Vec::new(),
+            dialect: Dialect::Own,
+            has_imported_slot: false,
+            tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
+            auto_create: capture.auto_create,
+            require_durable: capture.require_durable,
+            max_batch_bytes: capture.max_batch_bytes,
+            max_send_bytes: capture.max_batch_bytes,
+            max_in_flight_batches: capture.max_in_flight_batches,
+            retry_interval: capture.retry_interval,
+            max_retry_interval: capture.max_retry_interval,
+            commit_failure_threshold: capture.commit_failure_threshold,
+            degraded_after: capture.degraded_after,
+            commit_stop_grace: capture.commit_stop_grace,
+            on_corrupt_state: capture.on_corrupt_state,
+        })
+    }
+}
+
+/// The capture of a routed source, with those of its tests that a [`RouteTest`] can hold.
+fn capture(source: &RoutedPlan) -> Option<Arc<CapturePlan>> {
+    let tests = source.delivery.tests.iter().cloned().filter_map(|test| {
+        let Assertion { path, line, sample: Sample { table, row, key, .. }, expect, .. } = test;
+        Some(RouteTest { path, line, table: table?, row: row?, key, expect })
+    });
+    Some(Arc::new(CapturePlan { tests: tests.collect(), ..CapturePlan::clone(source.capture()?) }))
+}
+
+impl From<RouteTest> for Assertion {
+    fn from(RouteTest { path, line, table, row, key, expect }: RouteTest) -> Assertion {
+        let sample = Sample { table: Some(table), row: Some(row), key, payload: None };
+        Assertion { path, line, sample, expect, expect_payload: None }
+    }
 }

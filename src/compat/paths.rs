@@ -20,6 +20,7 @@ pub mod config { pub use crate::compat::config::{load, load_without_credentials,
     parse_without_credentials}; }
 pub mod config_plan { pub use crate::compat::config::Plan; }
 pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
+pub mod fanout_explain { pub use crate::compat::routed::explain; }
 pub mod fanout {
     pub mod lanes { pub use crate::fanout::queues::{Acked, QueueId as LaneId, QueueOptions as
         LaneSettings, PartitionQueues as Lanes, Outside, Send}; }

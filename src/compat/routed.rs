@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::config::{CapturePlan, DeliveryPlan};
+use crate::config::{CapturePlan, DeliveryPlan, RowFormat, Sample, TableName};
 use crate::fanout::admission::{Reason, dead_letter_headers};
 use crate::fanout::destinations::Destinations;
+use crate::fanout::explain::{Explanation, explain_sample};
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Router;
 use crate::fanout::route::{BoundRoute, Columns};
@@ -17,6 +18,20 @@ use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SlotStatus, Source
 use crate::statefile::CaptureCounters;
 use crate::statefile::routed::{DeliveryCounters, RoutedState};
 use crate::time::Now;
+
+/// Explains a row of `table`, given as a JSON object; `key` names its key columns in the table's
+/// order. The error says what is wrong with the row.
+pub fn explain(
+    plan: &Arc<CapturePlan>,
+    table: &TableName,
+    row: &str,
+    key: &[String],
+) -> Result<Explanation, String> {
+    let (table, row) = (Some(table.clone()), Some(row.to_owned()));
+    let sample = Sample { table, row, key: key.to_vec(), payload: None };
+    explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(plan)), &sample)
+        .map(|(explanation, _)| explanation)
+}
 
 impl Producer {
     /// A producer for the destinations of a Postgres capture.

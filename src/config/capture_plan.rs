@@ -63,7 +63,7 @@ pub struct CapturePlan {
     pub require_durable: RequireDurable,
     /// The policy for an unreadable state file.
     pub on_corrupt_state: OnCorruptState,
-    /// `[[sources.<key>.tests]]`.
+    /// `[[sources.<key>.tests]]`, in the plans that `parse` and `load` return.
     pub tests: Vec<RouteTest>,
 }
 

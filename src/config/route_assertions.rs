@@ -1,6 +1,6 @@
 //! `[[sources.<key>.tests]]`: messages and what must become of them. `tidegate check` runs them.
 
-use super::capture_plan::{Expectation, RouteTest, TableName};
+use super::capture_plan::{Expectation, TableName};
 use super::describe::keys;
 use super::reader::{Section, Words, words};
 use super::routed::DeliveryPlan;
@@ -65,22 +65,6 @@ impl Sample {
             (_, None) if is_row => Err(SampleError::Missing("row")),
             _ => Ok(self),
         }
-    }
-}
-
-impl Assertion {
-    /// The form in which a [`super::CapturePlan`] holds the test of a row.
-    pub(super) fn of_row(&self) -> Option<RouteTest> {
-        let Assertion { path, line, sample, expect, .. } = self.clone();
-        let Sample { table, row, key, .. } = sample;
-        Some(RouteTest { path, line, table: table?, row: row?, key, expect })
-    }
-}
-
-impl From<RouteTest> for Assertion {
-    fn from(RouteTest { path, line, table, row, key, expect }: RouteTest) -> Assertion {
-        let sample = Sample { table: Some(table), row: Some(row), key, payload: None };
-        Assertion { path, line, sample, expect, expect_payload: None }
     }
 }
 

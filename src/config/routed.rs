@@ -196,35 +196,4 @@ impl DeliveryPlan {
         literals.extend(targets.into_iter().cloned());
         literals
     }
-
-    /// The delivery settings of a released plan, which has no transforms.
-    pub fn of(capture: &CapturePlan) -> Arc<DeliveryPlan> {
-        Arc::new(DeliveryPlan {
-            key: capture.key.clone(),
-            to: capture.to.clone(),
-            routing: capture.routing.clone(),
-            segment_size: None,
-            on_row_moved: OnRowMoved::UpdateOnly,
-            columns: Arc::default(),
-            transforms: Vec::new(),
-            has_tables: true,
-            is_keyed: false,
-            copies: Vec::new(),
-            by_prefix: Vec::new(),
-            dialect: Dialect::Own,
-            has_imported_slot: false,
-            tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
-            auto_create: capture.auto_create,
-            require_durable: capture.require_durable,
-            max_batch_bytes: capture.max_batch_bytes,
-            max_send_bytes: capture.max_batch_bytes,
-            max_in_flight_batches: capture.max_in_flight_batches,
-            retry_interval: capture.retry_interval,
-            max_retry_interval: capture.max_retry_interval,
-            commit_failure_threshold: capture.commit_failure_threshold,
-            degraded_after: capture.degraded_after,
-            commit_stop_grace: capture.commit_stop_grace,
-            on_corrupt_state: capture.on_corrupt_state,
-        })
-    }
 }

@@ -16,9 +16,10 @@ use super::route::{BoundRoute, Columns, Routed, Router};
 use super::transform::{Prepared, Scratch, field_text};
 use super::writer::Message as _;
 use crate::batch::TopicName;
+pub use crate::compat::paths::fanout_explain::*;
 use crate::config::{
-    CapturePlan, DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy,
-    RoutingPlan, RowFormat, Sample, TableName,
+    DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,
+    RowFormat, Sample, TableName,
 };
 
 /// The routing decision for a row, with its reasons.
@@ -40,20 +41,6 @@ pub struct Explanation {
     pub stripped: Vec<String>,
     /// The steps of the decision.
     pub why: Vec<String>,
-}
-
-/// Explains a row of `table`, given as a JSON object; `key` names its key columns in the table's
-/// order. The error says what is wrong with the row.
-pub fn explain(
-    plan: &Arc<CapturePlan>,
-    table: &TableName,
-    row: &str,
-    key: &[String],
-) -> Result<Explanation, String> {
-    let (table, row) = (Some(table.clone()), Some(row.to_owned()));
-    let sample = Sample { table, row, key: key.to_vec(), payload: None };
-    explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(plan)), &sample)
-        .map(|(explanation, _)| explanation)
 }
 
 /// Explains a message of any routed source, and returns its payload after the transforms if that is
@@ -345,6 +332,7 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::CapturePlan;
     use crate::fanout::fixture::{plan, routed};
 
     fn explained(plan: &Arc<CapturePlan>, table: &str, row: &str, key: &[&str]) -> Explanation {

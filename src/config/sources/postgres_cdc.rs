@@ -11,8 +11,8 @@ use crate::config::reader::{Section, Text, Words, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{moves, prefixes, read_routing};
 use crate::config::{
-    Assertion, CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy,
-    PayloadFormat, RoutingPlan, TableName, Tables,
+    CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
+    RoutingPlan, TableName, Tables,
 };
 use crate::secret::Secret;
 
@@ -62,7 +62,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         require_durable: delivery.require_durable,
         on_corrupt_state: delivery.on_corrupt_state,
         routing: delivery.routing.clone(),
-        tests: delivery.tests.iter().filter_map(Assertion::of_row).collect(),
+        tests: Vec::new(),
     };
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
 }
