@@ -10,6 +10,7 @@ mod control;
 pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;
+mod pipeline;
 mod routed;
 mod shard;
 mod state;

@@ -62,7 +62,7 @@ pub mod shard_driver {
     pub mod inside { pub use crate::shard::driver::in_process::{Broker, MakeBroker}; }
 }
 pub mod shard_driver_files { pub use crate::compat::state::read_all; }
-pub mod shard_driver_shard { pub use crate::compat::shard::spawn; }
+pub mod shard_driver_shard { pub use crate::compat::shard::{Decide, spawn}; }
 pub mod shard_driver_signals { pub use crate::shard::driver::signals::StopWaker as StopBell; }
 pub mod shard_mailbox { pub use crate::{compat::shard::{FromShard, Signed, ToShard},
     shard::mailbox::{Waker as Bell, ChannelSender as Post}}; }

@@ -1,13 +1,87 @@
-//! The released messages between the control thread and a shard, which know only mirrors and
-//! Postgres captures.
+//! The released interface of a shard's thread, which knows only mirrors and Postgres captures.
 
 use std::io;
 use std::thread::JoinHandle;
+use std::vec::Drain;
 
-use crate::shard::driver::shard::{Decide, ShardStart, start_thread};
-use crate::shard::event::{FromControl, ToControl};
+use crate::shard::driver::decide::Decider;
+use crate::shard::driver::shard::{ShardStart, start_thread};
+use crate::shard::event::{Command, Event, FromControl, Input, Output, ToControl, Wake};
 use crate::shard::mailbox::{ShardCommand, ShardMessage};
-use crate::shard::snapshot::{RoutedSnapshot, ShardSnapshot, ShardStatus};
+use crate::shard::pipeline::Pipeline;
+use crate::shard::snapshot::{
+    CaptureSnapshot, FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus,
+};
+use crate::time::Now;
+
+/// The decision logic of a shard: the pipeline, or a test double.
+pub trait Decide {
+    /// See [`Pipeline::step`].
+    fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake;
+    /// Every feed as status shows it.
+    fn snapshot(&self, now: Now) -> Vec<FeedSnapshot>;
+    /// Bytes reserved or buffered, and the bound.
+    fn buffered(&self) -> (u64, u64);
+    /// State saves that succeeded and failed.
+    fn saves(&self) -> (u64, u64);
+    /// Every Postgres capture as status shows it.
+    fn captures(&self, _now: Now) -> Vec<CaptureSnapshot> {
+        Vec::new()
+    }
+    /// The pipeline gets more than events: on server 0.10 it needs what its connections report.
+    #[doc(hidden)]
+    fn as_pipeline(&mut self) -> Option<&mut Pipeline> {
+        None
+    }
+}
+
+impl Decide for Pipeline {
+    fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake {
+        Pipeline::step(self, now, events, out)
+    }
+    fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
+        Pipeline::snapshot(self, now)
+    }
+    fn buffered(&self) -> (u64, u64) {
+        Pipeline::buffered(self)
+    }
+    fn saves(&self) -> (u64, u64) {
+        Pipeline::saves(self)
+    }
+    fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
+        Pipeline::captures(self, now)
+    }
+    fn as_pipeline(&mut self) -> Option<&mut Pipeline> {
+        Some(self)
+    }
+}
+
+/// Runs a [`Decide`], and keeps the events that its last step has left.
+struct Adapter<D>(D, Vec<Event>);
+
+impl<D: Decide> Decider for Adapter<D> {
+    fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake {
+        let (Adapter(decide, events), mut commands) = (self, Vec::new());
+        if let Some(pipeline) = decide.as_pipeline() {
+            return pipeline.advance(now, inputs, out);
+        }
+        for input in inputs {
+            if let Input::Event(event) = input {
+                events.push(event);
+            }
+        }
+        let wake = decide.step(now, events, &mut commands);
+        out.extend(commands.into_iter().map(Output::Command));
+        wake
+    }
+
+    fn report(&mut self, now: Now, ShardStatus { shard, routed, .. }: &mut ShardStatus) {
+        (shard.buffered, shard.buffer_limit) = self.0.buffered();
+        (shard.saves, shard.save_failures) = self.0.saves();
+        shard.feeds = self.0.snapshot(now);
+        routed.extend(self.0.captures(now).into_iter().map(RoutedSnapshot::from));
+    }
+}
 
 /// What the control thread sends to a shard.
 #[derive(Debug)]
@@ -37,13 +111,13 @@ pub fn spawn<D: Decide>(
     start: ShardStart,
     make: impl FnOnce() -> D + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    start_thread(start, make)
+    start_thread(start, || Adapter(make(), Vec::new()))
 }
 
 impl From<ToShard> for ShardCommand {
     fn from(command: ToShard) -> ShardCommand {
         match command {
-            ToShard::Control(message) => ShardCommand::Pipeline(message),
+            ToShard::Control(message) => ShardCommand::Input(Input::control(message)),
             ToShard::Stop => ShardCommand::Stop,
         }
     }
@@ -70,7 +144,6 @@ pub(super) fn snapshot(ShardStatus { shard, routed, .. }: ShardStatus) -> ShardS
 impl From<ShardSnapshot> for ShardStatus {
     fn from(mut shard: ShardSnapshot) -> ShardStatus {
         let routed = shard.captures.drain(..).map(RoutedSnapshot::from).collect();
-        let (offsets, lag_times, lags) = Default::default();
-        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted: Default::default() }
+        ShardStatus { routed, ..ShardStatus::new(shard) }
     }
 }

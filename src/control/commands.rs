@@ -19,8 +19,8 @@ use crate::shard::admin_command::{
     Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
 };
 use crate::shard::driver::wake::listen;
-use crate::shard::event::FromControl;
-use crate::shard::mailbox::{Inbox, ShardCommand};
+use crate::shard::event::{FromControl, Input};
+use crate::shard::mailbox::Inbox;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;
@@ -87,7 +87,7 @@ impl AdminCommands {
                 let (table, is_partial) = (request.table.to_string(), request.condition.is_some());
                 tracing::info!(source = %key, action = "snapshot", table, is_partial, "ordered");
                 let order = SnapshotOrder { feed, number: self.await_answer(reply), request };
-                control.shards.send(shard, ShardCommand::Snapshot(order));
+                control.shards.send(shard, Input::Snapshot(order));
             }
             Err(refused) => reply(Err(refused)),
         }

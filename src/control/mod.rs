@@ -72,7 +72,7 @@ use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::driver::signals::StopWaker;
 use crate::shard::driver::spills;
 use crate::shard::driver::wake::{Listener, listen};
-use crate::shard::event::{FromControl, ToControl};
+use crate::shard::event::{FromControl, Input, ToControl};
 use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
 use crate::shard::pin::PinError;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
@@ -476,12 +476,12 @@ impl Control {
     }
 
     fn send(&self, shard: u16, message: FromControl) {
-        self.shards.send(shard, ShardCommand::Pipeline(message));
+        self.shards.send(shard, Input::control(message));
         self.wake.notify();
     }
 
     fn broadcast(&self, message: impl Fn() -> FromControl) {
-        self.shards.broadcast(|| ShardCommand::Pipeline(message()));
+        self.shards.broadcast(|| Input::control(message()));
         self.wake.notify();
     }
 }

@@ -6,7 +6,7 @@ use super::Control;
 use super::bandwidth::{Bandwidth, Usage};
 use crate::batch::FeedId;
 use crate::config::{BadRecordPolicy, MirrorOptions};
-use crate::shard::mailbox::ShardCommand;
+use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::ShardSnapshot;
 
@@ -27,7 +27,7 @@ impl Policies {
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
         if is_throttled || on_bad_record != BadRecordPolicy::Fail {
             let event = MirrorEvent::Policies { on_bad_record, is_throttled };
-            control.shards.send(shard, ShardCommand::Mirror(feed, event));
+            control.shards.send(shard, Input::Mirror(feed, event));
         }
     }
 
@@ -43,6 +43,6 @@ impl Policies {
         let Some(feed) = feeds.clone().next() else { return bandwidth.remove(status.shard) };
         let now = control.clock.now().mono;
         let rate = bandwidth.handle_report(limit, now, status.shard, Usage::of(feeds));
-        control.shards.send(status.shard, ShardCommand::Mirror(feed.id, MirrorEvent::Rate(rate)));
+        control.shards.send(status.shard, Input::Mirror(feed.id, MirrorEvent::Rate(rate)));
     }
 }

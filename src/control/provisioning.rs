@@ -26,8 +26,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
-use crate::shard::event::{FromControl, RequestError};
-use crate::shard::mailbox::ShardCommand;
+use crate::shard::event::{FromControl, Input, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
@@ -215,8 +214,7 @@ impl Source {
         });
         let topic = self.shared.as_ref().and_then(|(it, _)| it.borrow_mut().release(partition));
         let feed = topic.and_then(|topic| self.feeds.borrow().get((topic, *number)));
-        feed.inspect(|(shard, id)| control.shards.send(*shard, ShardCommand::Release(*id)))
-            .is_some()
+        feed.inspect(|(shard, id)| control.shards.send(*shard, Input::Release(*id))).is_some()
     }
 
     /// The shard has dropped the feed of [`Source::release`]. Returns its unit.
@@ -257,7 +255,7 @@ impl Source {
         let standing = machine.standing_events(feed.topic).filter(|_| self.shared.is_some());
         let spec = machine.spec(feed, id, generation);
         for event in recalled.into_iter().chain(standing) {
-            control.shards.send(shard, ShardCommand::Mirror(id, event));
+            control.shards.send(shard, Input::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);
         control.send(shard, FromControl::AddFeed(Box::new(spec)));
@@ -428,7 +426,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     }
     for (key, event) in machine.take_events() {
         if let Some((shard, id)) = source.feeds.borrow().get(key) {
-            control.shards.send(shard, ShardCommand::Mirror(id, event));
+            control.shards.send(shard, Input::Mirror(id, event));
         }
     }
     let outputs = machine.take_outputs();
@@ -458,7 +456,7 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     for (topic, is_deleted) in deleted.into_iter().flatten() {
         for (shard, id) in source.feeds.borrow().of_topic(topic) {
             let event = MirrorEvent::UpstreamDeleted(is_deleted);
-            control.shards.send(shard, ShardCommand::Mirror(id, event));
+            control.shards.send(shard, Input::Mirror(id, event));
         }
     }
     next

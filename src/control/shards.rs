@@ -71,9 +71,9 @@ impl ShardSet {
         u16::try_from(self.0.len()).unwrap_or(u16::MAX)
     }
 
-    pub fn send(&self, shard: u16, command: ShardCommand) {
+    pub fn send(&self, shard: u16, command: impl Into<ShardCommand>) {
         let mut shard = self.0[usize::from(shard)].borrow_mut();
-        shard.backlog.push_back(command);
+        shard.backlog.push_back(command.into());
         shard.flush();
     }
 
@@ -82,7 +82,7 @@ impl ShardSet {
         Port::new(feed, self.0[usize::from(shard)].borrow().sender.clone())
     }
 
-    pub fn broadcast(&self, command: impl Fn() -> ShardCommand) {
+    pub fn broadcast<C: Into<ShardCommand>>(&self, command: impl Fn() -> C) {
         (0..self.count()).for_each(|shard| self.send(shard, command()));
     }
 

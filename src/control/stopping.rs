@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Control;
 use crate::batch::SourceKey;
-use crate::shard::mailbox::ShardCommand;
+use crate::shard::event::Input;
 use crate::shard::pipeline::leaving::Removed;
 
 /// How often a task checks what it waits for.
@@ -34,7 +34,7 @@ impl Stopping {
         if let Some(mirror) = control.mirror(source) {
             mirror.end();
         }
-        control.shards.broadcast(|| ShardCommand::Remove(source.clone(), timeout));
+        control.shards.broadcast(|| Input::Remove(source.clone(), timeout));
         control.changed();
     }
 

@@ -1,9 +1,11 @@
-//! The commands and events between the pure pipeline and the driver, and the messages between a
-//! shard and the control thread.
+//! What goes into and out of a shard's pipeline, and the messages between a shard and the control
+//! thread.
 //!
 //! The driver performs each [`Command`] and reports its result as exactly one [`Event`]. It makes
-//! no decisions. Each step of the pipeline receives the time as [`crate::time::Now`].
+//! no decisions. Each step of the pipeline receives the time as [`crate::time::Now`]. The private
+//! `Input` and `Output` wrap these two, and take every new variant.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +15,66 @@ use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres_cdc::Spill;
-use crate::shard::admin_command::{Abandon, Answer};
+use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::admin_command::{Abandon, Answer, SnapshotOrder};
+use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::pipeline::leaving::Removed;
+use crate::shard::routed::RoutedSpec;
+use crate::shard::wait::{ConnEvent, WaitCommand};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
+
+/// Everything that reaches the pipeline, in the order of arrival.
+pub(crate) enum Input {
+    Event(Event),
+    Conn(ConnEvent),
+    /// Run this routed source. After a removal, the spec must come from the latest state file.
+    AddRouted(Box<RoutedSpec>),
+    /// It may precede its feed, because the worker starts first.
+    Worker(FeedId, WorkerEvent),
+    Mirror(FeedId, MirrorEvent),
+    Snapshot(SnapshotOrder),
+    /// Drain this source for at most this long, then forget it. Nothing for it may follow until
+    /// [`Output::Removed`].
+    Remove(SourceKey, Duration),
+    /// Drain this feed, then drop it → [`Output::Released`]. Its entry stays in the state file, and
+    /// a new feed of its partition or slot continues from that.
+    Release(FeedId),
+    /// Close the connections of these sources to Iggy, and keep them closed until the next fence.
+    /// It comes first in its step.
+    Fence(BTreeSet<SourceKey>),
+}
+
+/// Everything that leaves the pipeline, in the order in which it is to be performed.
+pub(crate) enum Output {
+    Command(Command),
+    Wait(ConnId, WaitCommand),
+    Worker(FeedId, WorkerRequest),
+    /// The source may now start again from its files.
+    Removed(Removed),
+    /// The feed is gone, and its last save has ended.
+    Released(FeedId),
+}
+
+impl Input {
+    pub fn control(message: FromControl) -> Input {
+        Input::Event(Event::Control(message))
+    }
+}
+
+impl From<Command> for Output {
+    fn from(command: Command) -> Output {
+        Output::Command(command)
+    }
+}
+
+impl Output {
+    pub fn control(message: ToControl) -> Output {
+        Output::Command(Command::Control(message))
+    }
+}
 
 /// A connection slot of one shard, numbered by the pipeline. A slot is dialled again after it goes
 /// down, and never has two sockets at once.

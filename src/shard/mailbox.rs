@@ -10,46 +10,42 @@ use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
-use super::admin_command::SnapshotOrder;
-use super::event::{FromControl, ToControl};
-use super::mirror::event::MirrorEvent;
+use super::event::{Input, ToControl};
 use super::pipeline::leaving::Removed;
 use super::routed::RoutedSpec;
 use super::snapshot::ShardStatus;
 use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_mailbox::*;
 use crate::config::ClusterPlan;
-use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::ingest::worker_io::WorkerRequest;
 use crate::statefile::store::SaveError;
 
 /// Hands a source's request to its worker thread, and neither blocks nor locks.
 pub(crate) type WorkerHandle = Box<dyn Fn(WorkerRequest) + Send>;
 
-/// What the control thread or a worker sends to a shard.
+/// What the control thread or a worker sends to a shard. All but `Input` concern the driver.
 pub(crate) enum ShardCommand {
-    Pipeline(FromControl),
-    /// Run this routed source from now on.
+    Input(Input),
+    /// [`Input::AddRouted`], with the way to the source's worker.
     AddRouted(Box<RoutedSpec>, Option<WorkerHandle>),
-    Worker(FeedId, WorkerEvent),
-    Mirror(FeedId, MirrorEvent),
-    Snapshot(SnapshotOrder),
-    /// Drain this source for at most this long, then forget it. Nothing for it may follow until
-    /// [`ShardMessage::Removed`].
-    Remove(SourceKey, Duration),
     /// Replace or forget a cluster that no source of the shard uses.
     Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
     /// The sources whose state is in etcd, and the time until which they may send.
     Lease(Arc<BTreeSet<SourceKey>>, Instant),
     /// Whether etcd has what it needs of a [`ShardMessage::Save`]. If so, write the file.
     Shared(SharedSave, Result<(), SaveError>),
-    /// Drain this mirror feed, then drop it. [`ShardMessage::Released`] follows.
-    Release(FeedId),
     /// Close every connection and end the thread.
     Stop,
+}
+
+impl From<Input> for ShardCommand {
+    fn from(input: Input) -> ShardCommand {
+        ShardCommand::Input(input)
+    }
 }
 
 /// What a shard sends to the control thread.

@@ -39,6 +39,13 @@ pub(crate) struct ShardStatus {
     pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
 }
 
+impl ShardStatus {
+    pub fn new(shard: ShardSnapshot) -> ShardStatus {
+        let (offsets, routed, lag_times, lags, unstarted) = Default::default();
+        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted }
+    }
+}
+
 /// What a report carries for and about the sync of consumer offsets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OffsetStatus {

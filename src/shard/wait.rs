@@ -1,5 +1,4 @@
-//! Waiting at the server for new messages: the commands and events that the released
-//! [`Command`](super::event::Command) and [`Event`](super::event::Event) cannot carry.
+//! Waiting at the server for new messages, and what else a connection reports about its server.
 
 use std::time::Duration;
 
@@ -54,7 +53,6 @@ pub(crate) enum Finding {
 /// The findings by partition. Any partition may be left out, also one with messages.
 pub(crate) type Waited = Result<Vec<(u32, Finding)>, Failure>;
 
-/// The pipeline takes these before the events that were reported with them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConnEvent {
     /// Precedes the connection's `ConnUp`.

@@ -28,6 +28,7 @@ use std::thread::JoinHandle;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::event::Input;
 use crate::shard::mailbox::{ChannelSender, ShardCommand, WorkerHandle};
 use crate::status::requests::RequestCounts;
 
@@ -123,8 +124,8 @@ impl Port {
 
     /// Returns the event if the shard's mailbox is full, or if the shard has ended.
     pub fn send(&self, event: WorkerEvent) -> Result<(), WorkerEvent> {
-        match self.shard.send(ShardCommand::Worker(self.feed, event)) {
-            Err(ShardCommand::Worker(_, event)) => Err(event),
+        match self.shard.send(Input::Worker(self.feed, event).into()) {
+            Err(ShardCommand::Input(Input::Worker(_, event))) => Err(event),
             _ => Ok(()),
         }
     }

@@ -8,7 +8,8 @@ use crate::config::Config;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres_cdc::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::event::{Command, Event, Failure, FromControl, ToControl};
+use crate::shard::driver::queue::EventQueue;
+use crate::shard::event::{Command, Event, Failure, FromControl, Input, Output, ToControl};
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::snapshot::FeedSnapshot;
 
@@ -23,18 +24,18 @@ use crate::sim::removal::{Again, Remover};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
-/// Commands of one turn at most: what a shard does at once has a bound (I5).
-const MOST_COMMANDS: usize = 4096;
+/// Outputs of one turn at most: what a shard does at once has a bound (I5).
+const MOST_OUTPUTS: usize = 4096;
 
 pub struct Shard {
     pub pipeline: Pipeline,
     /// Whether the shard took a turn in this step.
     pub has_turned: bool,
     pub memory: Memory,
-    events: Vec<Event>,
+    /// The driver's own queue, and the only way into the pipeline.
+    queue: EventQueue,
     /// The current feed of each routed source.
     routed: BTreeMap<SourceKey, FeedId>,
-    worker_events: Vec<(FeedId, WorkerEvent)>,
     remover: Remover,
     wake: u64,
     /// When the control thread gets its next snapshot.
@@ -60,18 +61,16 @@ impl Daemon {
             let seed = world.rng.u64(..);
             let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
             let config = PipelineConfig { shard: number, buffer_limit, seed };
-            let (events, spills) = (Vec::new(), BTreeMap::new());
             Shard {
                 pipeline: Pipeline::new(config),
                 has_turned: false,
                 memory: Memory::default(),
-                events,
+                queue: EventQueue::default(),
                 routed: BTreeMap::new(),
-                worker_events: Vec::new(),
                 remover: Remover::default(),
                 wake: 0,
                 report_at: 0,
-                spills,
+                spills: BTreeMap::new(),
             }
         };
         let all = (0..shards).map(shard).collect();
@@ -105,19 +104,18 @@ impl Daemon {
 
     /// Gives a worker's event to a source at its next turn. False if the source is not added yet.
     pub fn send_from_worker(&mut self, source: &str, event: WorkerEvent) -> bool {
-        let Some(shard) = self.shards.iter_mut().find(|it| it.routed.contains_key(source)) else {
+        let Some(shard) = self.shards.iter().find(|it| it.routed.contains_key(source)) else {
             return false;
         };
-        shard.worker_events.push((shard.routed[source], event));
-        shard.wake = 0;
+        shard.queue.push_input(Input::Worker(shard.routed[source], event));
         true
     }
 
     /// The time of the next timer.
     pub fn wake(&self) -> u64 {
-        let shards = self.shards.iter().map(|shard| match shard.events.is_empty() {
-            true => shard.wake,
-            false => 0,
+        let shards = self.shards.iter().map(|shard| match shard.queue.has_inputs() {
+            true => 0,
+            false => shard.wake,
         });
         shards.chain([self.control.wake()]).min().unwrap_or(u64::MAX)
     }
@@ -129,7 +127,7 @@ impl Daemon {
                 if let Event::Replied { ticket, result } = &event {
                     world.blame.answered((shard, *ticket), result);
                 }
-                self.shards[usize::from(shard)].events.push(event);
+                self.shards[usize::from(shard)].push(world, Input::Event(event));
             }
             Due::News(Owner::Control(source), event) => {
                 let (shards, clock) = (&self.shards, world.agenda.clock());
@@ -137,18 +135,12 @@ impl Daemon {
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
             Due::News(Owner::Offsets, event) => self.offset_events.push(event),
-            Due::AddRouted(shard, source) => {
-                self.shards[usize::from(shard)].add_routed(world, source);
-            }
+            Due::AddRouted(shard, source) => self.shards[usize::from(shard)].add_routed(source),
             Due::Conn(shard, event) => {
-                let shard = &mut self.shards[usize::from(shard)];
-                shard.pipeline.handle_conn(world.agenda.clock(), event);
-                shard.wake = 0;
+                self.shards[usize::from(shard)].push(world, Input::Conn(event))
             }
             Due::Mirror(shard, feed, event) => {
-                let shard = &mut self.shards[usize::from(shard)];
-                shard.pipeline.handle_mirror(feed, event);
-                shard.wake = 0;
+                self.shards[usize::from(shard)].push(world, Input::Mirror(feed, event));
             }
             Due::Wire(due) => self.wires.happen(world, due),
             Due::Disk(save) => match world.disk.happen(&mut world.agenda, &mut world.rng, save) {
@@ -167,44 +159,24 @@ impl Daemon {
         let mut turns = 0;
         for number in 0..self.shards.len() {
             let shard = &mut self.shards[number];
-            shard.has_turned = !shard.events.is_empty() || shard.wake <= clock.mono.0;
+            shard.has_turned = shard.queue.has_inputs() || shard.wake <= clock.mono.0;
             if !shard.has_turned {
                 continue;
             }
             turns += 1;
-            let mut out = Vec::new();
-            shard.remover.now = clock.mono;
-            shard.events.iter().for_each(|event| shard.memory.event(event));
-            shard.remover.before_step(&mut shard.pipeline, &shard.events, &mut world.rng);
-            world.policies.iter().for_each(|it| it.introduce(&mut shard.pipeline, &shard.events));
-            for (feed, event) in shard.worker_events.drain(..) {
-                shard.pipeline.handle_worker(clock, feed, event, &mut out);
-            }
-            let wake = shard.pipeline.step(clock, &mut shard.events, &mut out);
-            let requests = shard.pipeline.take_worker_requests();
-            self.worker_requests.extend(requests.into_iter().map(|(_, request)| request));
+            let (mut inputs, mut out) = (Vec::new(), Vec::new());
+            shard.queue.take_inputs(&mut inputs);
+            inputs.iter().for_each(|input| shard.memory.input(input));
+            shard.remover.before_step(&mut inputs, &mut world.rng);
+            let wake = shard.pipeline.advance(clock, inputs.into_iter(), &mut out);
             if clock.mono.0 >= shard.report_at {
                 shard.report_at = clock.mono.0 + 250;
                 self.control.handle_feeds(world, &shard.pipeline.snapshot(clock));
             }
-            let again = shard.remover.after_step(&shard.pipeline, clock);
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
-            match again.filter(|_| !self.control.is_draining) {
-                Some(Again::Mirror(message)) => shard.events.push(Event::Control(message)),
-                Some(Again::Routed(source)) => shard.add_routed(world, source),
-                None => {}
-            }
-            let own = u16::try_from(number).expect("few shards");
-            let reloaded = shard.remover.reload(&mut shard.pipeline, own, world);
-            shard.events.extend(reloaded.into_iter().filter(|_| !self.control.is_draining));
-            assert!(out.len() <= MOST_COMMANDS, "I5: {} commands in one turn", out.len());
-            out.iter().for_each(|command| shard.memory.command(command));
-            let (waits, number) = (shard.pipeline.take_wait_commands(), own);
-            for command in out {
-                self.perform(world, number, command);
-            }
-            for (conn, command) in waits {
-                self.wires.wait(world, (number, conn), command);
+            assert!(out.len() <= MOST_OUTPUTS, "I5: {} outputs in one turn", out.len());
+            for output in out {
+                self.perform(world, u16::try_from(number).expect("few shards"), output);
             }
         }
         turns
@@ -216,7 +188,31 @@ impl Daemon {
         self.shards.iter().flat_map(|shard| shard.pipeline.snapshot(clock)).collect()
     }
 
-    fn perform(&mut self, world: &mut World, shard: u16, command: Command) {
+    fn perform(&mut self, world: &mut World, number: u16, output: Output) {
+        let shard = &mut self.shards[usize::from(number)];
+        match output {
+            Output::Command(command) => {
+                shard.memory.command(&command);
+                self.execute(world, number, command);
+            }
+            Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
+            Output::Worker(_, request) => self.worker_requests.push(request),
+            Output::Removed(removed) => {
+                let again = shard.remover.reload(removed, number, world).into_iter();
+                again.filter(|_| !self.control.is_draining).for_each(|it| shard.push(world, it));
+            }
+            Output::Released(feed) => {
+                let again = shard.remover.released(feed, &shard.pipeline, world.agenda.clock());
+                match again.filter(|_| !self.control.is_draining) {
+                    Some(Again::Mirror(message)) => shard.push(world, Input::control(message)),
+                    Some(Again::Routed(source)) => shard.add_routed(source),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    fn execute(&mut self, world: &mut World, shard: u16, command: Command) {
         let owner = Owner::Shard(shard);
         match &command {
             Command::Request { request: Request::Topics { .. }, .. } => world.lists += 1,
@@ -284,11 +280,15 @@ impl Daemon {
 }
 
 impl Shard {
-    fn add_routed(&mut self, world: &World, source: NewSource) {
+    fn push(&self, world: &World, input: Input) {
+        let before = world.policies.as_ref().map(|it| it.introduce(&input)).unwrap_or_default();
+        before.into_iter().chain([input]).for_each(|input| self.queue.push_input(input));
+    }
+
+    fn add_routed(&mut self, source: NewSource) {
         self.remover.note_routed(&source);
         self.routed.insert(source.plan.delivery.key.clone(), source.spec.id);
-        self.pipeline.add_routed(world.agenda.clock(), *source.spec);
-        self.wake = 0;
+        self.queue.push_input(Input::AddRouted(source.spec));
     }
 
     fn spill(&mut self, feed: FeedId, op: Spill) -> Vec<u8> {

@@ -2,7 +2,7 @@
 
 use crate::batch::FeedId;
 use crate::iggy_wire::Request;
-use crate::shard::event::{Command, ConnId, Event, FromControl, Ticket, ToControl};
+use crate::shard::event::{Command, ConnId, Event, FromControl, Input, Ticket, ToControl};
 
 use crate::sim::scenario::STREAM;
 
@@ -40,7 +40,8 @@ impl Memory {
         }
     }
 
-    pub fn event(&mut self, event: &Event) {
+    pub fn input(&mut self, input: &Input) {
+        let Input::Event(event) = input else { return };
         match event {
             Event::Replied { ticket, .. } => self.asked.retain(|(_, asked, _)| asked != ticket),
             Event::ConnDown { conn, .. } => self.asked.retain(|(over, ..)| over != conn),

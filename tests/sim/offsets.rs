@@ -8,7 +8,6 @@ use crate::control::offsets::{Copies, Next, Rounds};
 use crate::control::provision::Side;
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
-use crate::shard::driver::shard::Decide;
 use crate::shard::event::{ConnId, Event, Failure, RequestError};
 use crate::shard::snapshot::FeedSnapshot;
 
@@ -58,7 +57,7 @@ impl Task {
         if now.mono.0 >= self.report_at {
             self.report_at = now.mono.0 + REPORT_MS;
             for shard in &daemon.shards {
-                let mut maps = Decide::offset_maps(&shard.pipeline);
+                let mut maps = shard.pipeline.feeds.offset_maps();
                 for feed in shard.pipeline.snapshot(now) {
                     self.copies.handle_feed(&feed, maps.remove(&feed.id));
                 }

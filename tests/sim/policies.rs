@@ -7,9 +7,8 @@ use crate::batch::TopicName;
 use crate::config::BadRecordPolicy;
 use crate::iggy_wire::record::encode_header;
 use crate::iggy_wire::{Record, Request, Verify, record};
-use crate::shard::event::{Event, FromControl};
+use crate::shard::event::{Event, FromControl, Input};
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::pipeline::Pipeline;
 
 use crate::sim::REGRESSIONS;
 use crate::sim::scenario::{STREAM, WEST};
@@ -43,16 +42,15 @@ impl Policies {
         (seed % 11 == 7 && !REGRESSIONS.contains(&seed)).then_some(Policies { on_bad_record, rate })
     }
 
-    /// Plays the control thread for the feeds that these events add.
-    pub fn introduce(&self, pipeline: &mut Pipeline, events: &[Event]) {
-        for event in events {
-            let Event::Control(FromControl::AddFeed(spec)) = event else { continue };
-            let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
-            pipeline.handle_mirror(spec.id, MirrorEvent::Policies { on_bad_record, is_throttled });
-            if let Some(rate) = self.rate {
-                pipeline.handle_mirror(spec.id, MirrorEvent::Rate(rate));
-            }
-        }
+    /// What the control thread sends before this input, if it adds a mirror feed.
+    pub fn introduce(&self, input: &Input) -> Vec<Input> {
+        let Input::Event(Event::Control(FromControl::AddFeed(spec))) = input else {
+            return Vec::new();
+        };
+        let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
+        let policies = MirrorEvent::Policies { on_bad_record, is_throttled };
+        let events = [policies].into_iter().chain(self.rate.map(MirrorEvent::Rate));
+        events.map(|event| Input::Mirror(spec.id, event)).collect()
     }
 
     /// Whether the request is a copy that holds a bad message.

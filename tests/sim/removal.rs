@@ -15,9 +15,10 @@ use std::time::Duration;
 use crate::batch::FeedId;
 use crate::config::{MirrorPlan, RoutedPlan};
 use crate::control::saved::SavedRouted;
-use crate::shard::event::{Event, FeedSpec, FromControl};
+use crate::shard::event::{Event, FeedSpec, FromControl, Input};
 use crate::shard::pipeline::Pipeline;
-use crate::time::{Millis, Now};
+use crate::shard::pipeline::leaving::Removed;
+use crate::time::Now;
 
 use crate::sim::agenda::NewSource;
 use crate::sim::world::World;
@@ -35,8 +36,6 @@ const MOST: u32 = 4;
 
 #[derive(Default)]
 pub struct Remover {
-    /// The time of the shard's step.
-    pub now: Millis,
     feeds: Vec<FeedSpec>,
     /// Each with its `accept_gap`.
     routed: Vec<(FeedId, RoutedPlan, bool)>,
@@ -55,34 +54,35 @@ impl Remover {
         self.routed.push((source.spec.id, source.plan.clone(), source.accept_gap));
     }
 
-    pub fn before_step(&mut self, shard: &mut Pipeline, events: &[Event], rng: &mut fastrand::Rng) {
+    /// May add a removal to the inputs of a step.
+    pub fn before_step(&mut self, inputs: &mut Vec<Input>, rng: &mut fastrand::Rng) {
         if REMOVED.get().is_none() && RELOADED.get().is_none() {
             return;
         }
-        let is_adding = events.iter().any(|event| matches!(event, Event::Control(_)));
+        let is_adding = inputs.iter().any(|it| matches!(it, Input::Event(Event::Control(_))));
         let is_idle = !is_adding && self.leaving.is_none() && self.reloading.is_none();
         let is_due = is_idle && self.removals < MOST && rng.u8(0..40) == 0;
         if is_due && RELOADED.get().is_some() {
             self.reloading = rng.choice(&self.feeds).map(|spec| spec.plan.clone());
-            let deadline = self.now + Duration::from_secs(if rng.bool() { 0 } else { 30 });
-            self.reloading.iter().for_each(|plan| shard.remove_source(plan.key.clone(), deadline));
+            let timeout = Duration::from_secs(if rng.bool() { 0 } else { 30 });
+            inputs.extend(self.reloading.iter().map(|it| Input::Remove(it.key.clone(), timeout)));
             self.removals += 1;
         } else if is_due {
             let feeds = self.feeds.iter().map(|spec| spec.id);
             let ids: Vec<_> = feeds.chain(self.routed.iter().map(|it| it.0)).collect();
-            self.leaving = rng.choice(ids).inspect(|id| shard.remove_feed(*id));
+            self.leaving = rng.choice(ids);
+            inputs.extend(self.leaving.map(Input::Release));
             self.removals += 1;
         }
-        for event in events {
-            if let Event::Control(FromControl::AddFeed(spec)) = event {
+        for input in inputs {
+            if let Input::Event(Event::Control(FromControl::AddFeed(spec))) = input {
                 self.feeds.push((**spec).clone());
             }
         }
     }
 
     /// What adds the mirror again, once it is gone from the shard with this number.
-    pub fn reload(&mut self, shard: &mut Pipeline, number: u16, world: &mut World) -> Vec<Event> {
-        let Some(removed) = shard.take_removed().pop() else { return Vec::new() };
+    pub fn reload(&mut self, removed: Removed, number: u16, world: &mut World) -> Vec<Input> {
         let (plan, source) = (self.reloading.take().expect("a removal"), removed.source);
         let mut counts = RELOADED.get().expect("it was set");
         counts[usize::from(!removed.is_drained)] += 1;
@@ -98,15 +98,14 @@ impl Remover {
             FromControl::Pause { source, paused },
             FromControl::Carry { plan, generation, entries },
         ];
-        first.into_iter().chain(feeds).map(Event::Control).collect()
+        first.into_iter().chain(feeds).map(Input::control).collect()
     }
 
     /// What adds the feed again, once it is gone.
-    pub fn after_step(&mut self, shard: &Pipeline, now: Now) -> Option<Again> {
-        let id = self.leaving.take_if(|id| {
-            shard.snapshot(now).iter().all(|feed| feed.id != *id)
-                && shard.routed(now).iter().all(|feed| feed.id != *id)
-        })?;
+    pub fn released(&mut self, id: FeedId, shard: &Pipeline, now: Now) -> Option<Again> {
+        assert_eq!(self.leaving.take(), Some(id));
+        assert!(shard.snapshot(now).iter().all(|feed| feed.id != id));
+        assert!(shard.routed(now).iter().all(|feed| feed.id != id));
         let [feeds, captures] = REMOVED.get()?;
         if let Some(spec) = self.feeds.extract_if(.., |spec| spec.id == id).next() {
             REMOVED.set(Some([feeds + 1, captures]));

@@ -184,12 +184,12 @@ impl LeaderCache {
     fn release_unused(&mut self, ctx: &mut Ctx<'_>) {
         let leads = |node: &_| self.leaders.values().any(|it| it.node.as_ref() == Some(node));
         for conn in self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|(_, conns)| conns) {
-            ctx.conns.release(self.dialer.feed, conn, ctx.out);
+            ctx.conns.release_slot(self.dialer.feed, conn, ctx.out);
         }
     }
 
     fn request(&self, ctx: &mut Ctx<'_>, conn: ConnId, request: Request, purpose: Purpose) {
         let waiter = Waiter { feed: self.dialer.feed, round: 0, purpose };
-        ctx.conns.request(conn, request, TOPIC_REPLY, waiter, ctx.out);
+        ctx.conns.send_request(conn, request, TOPIC_REPLY, waiter, ctx.out);
     }
 }

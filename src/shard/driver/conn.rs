@@ -28,7 +28,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
-use crate::shard::event::{ConnError, ConnId, Ticket};
+use crate::shard::event::{ConnError, ConnId, Input, Ticket};
 use crate::shard::wait::WaitCommand;
 use crate::time::Millis;
 
@@ -194,7 +194,7 @@ impl Shared {
                 }
             }
             Output::Event(event) => self.dial.events.push(event),
-            Output::ConnEvent(event) => self.dial.events.push_conn_event(event),
+            Output::ConnEvent(event) => self.dial.events.push_input(Input::Conn(event)),
             Output::Stray { size } => {
                 let total = self.strays.get() + 1;
                 self.strays.set(total);

@@ -1,41 +1,54 @@
 //! The queue in which a thread's I/O tasks leave events for its main loop. It has no locks and is
 //! never shared between threads. Its length is bounded by the outstanding work: one event per
-//! request, connection, save and mailbox message.
+//! request, connection, save and mailbox message. A shard reads every input, and any other reader
+//! only the events.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use crate::shard::event::Event;
-use crate::shard::wait::ConnEvent;
+use crate::shard::event::{Event, Input};
+
+/// The most inputs that one step of a shard takes from its queue.
+pub(crate) const STEP_INPUTS: usize = 1024;
 
 /// Events of one thread, in the order they happened.
 #[derive(Default)]
 pub struct EventQueue {
-    events: RefCell<VecDeque<Event>>,
-    /// Present once a reader has asked for them.
-    conn_events: RefCell<Option<Vec<ConnEvent>>>,
+    inputs: RefCell<VecDeque<Input>>,
     reader: Cell<Option<Waker>>,
 }
 
 impl EventQueue {
     /// Adds an event and wakes the reader.
     pub fn push(&self, event: Event) {
-        self.events.borrow_mut().push_back(event);
+        self.push_input(Input::Event(event));
+    }
+
+    pub(crate) fn push_input(&self, input: Input) {
+        self.inputs.borrow_mut().push_back(input);
         self.wake();
     }
 
-    pub(super) fn push_conn_event(&self, event: ConnEvent) {
-        if let Some(events) = &mut *self.conn_events.borrow_mut() {
-            events.push(event);
-            self.wake();
-        }
+    /// Moves the inputs of one step to the end of `into`.
+    pub(crate) fn take_inputs(&self, into: &mut Vec<Input>) {
+        let mut inputs = self.inputs.borrow_mut();
+        let count = STEP_INPUTS.min(inputs.len());
+        into.extend(inputs.drain(..count));
     }
 
-    /// Until the first call, such events are dropped.
-    pub(super) fn take_conn_events(&self) -> Vec<ConnEvent> {
-        self.conn_events.replace(Some(Vec::new())).unwrap_or_default()
+    pub(crate) fn has_inputs(&self) -> bool {
+        !self.inputs.borrow().is_empty()
+    }
+
+    /// The next event. Other inputs before it are dropped.
+    fn pop(&self) -> Option<Event> {
+        loop {
+            if let Input::Event(event) = self.inputs.borrow_mut().pop_front()? {
+                return Some(event);
+            }
+        }
     }
 
     /// Adds several.
@@ -52,14 +65,12 @@ impl EventQueue {
 
     /// Moves up to `limit` events to the end of `into`.
     pub fn take_into(&self, into: &mut Vec<Event>, limit: usize) {
-        let mut events = self.events.borrow_mut();
-        let count = limit.min(events.len());
-        into.extend(events.drain(..count));
+        into.extend(std::iter::from_fn(|| self.pop()).take(limit));
     }
 
     /// True when no event waits.
     pub fn is_empty(&self) -> bool {
-        self.events.borrow().is_empty() && self.conn_events.borrow().iter().all(Vec::is_empty)
+        !self.inputs.borrow().iter().any(|input| matches!(input, Input::Event(_)))
     }
 
     /// Registers the waker of the single reader.
@@ -69,7 +80,7 @@ impl EventQueue {
 
     /// Waits for the next event.
     pub async fn next(&self) -> Event {
-        poll_fn(|cx| match self.events.borrow_mut().pop_front() {
+        poll_fn(|cx| match self.pop() {
             Some(event) => Poll::Ready(event),
             None => {
                 self.register(cx.waker());
@@ -77,5 +88,38 @@ impl EventQueue {
             }
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::FeedId;
+    use crate::shard::event::{Command, FromControl, Output};
+
+    #[test]
+    fn a_step_takes_a_limited_number_of_inputs_in_the_order_of_arrival() {
+        let (queue, mut step) = (EventQueue::default(), Vec::new());
+        queue.push(Event::Control(FromControl::Drain));
+        (0..STEP_INPUTS).for_each(|_| queue.push_input(Input::Release(FeedId(0))));
+        queue.take_inputs(&mut step);
+        assert!(matches!(step[..], [Input::Event(_), Input::Release(_), ..]));
+        assert_eq!((step.len(), queue.has_inputs()), (STEP_INPUTS, true));
+    }
+
+    #[test]
+    fn a_reader_of_events_sees_no_other_input() {
+        let (queue, mut events) = (EventQueue::default(), Vec::new());
+        queue.push_input(Input::Release(FeedId(0)));
+        assert!(queue.is_empty());
+        queue.extend([FromControl::Drain, FromControl::Drain].map(Event::Control));
+        queue.take_into(&mut events, 1);
+        assert_eq!((events.len(), queue.is_empty()), (1, false));
+    }
+
+    #[test]
+    fn no_private_variant_makes_the_queues_wider() {
+        let sizes = (size_of::<Input>(), size_of::<Output>());
+        assert_eq!(sizes, (size_of::<Event>(), size_of::<Command>()), "box a rare variant");
     }
 }

@@ -1,8 +1,8 @@
-//! The loop of one shard thread: events in, one step, commands out, sleep.
+//! The loop of one shard thread: inputs in, one step, outputs out, sleep.
 //!
-//! A turn takes at most [`EVENTS`] events, steps the pipeline once and starts its commands, without
+//! A turn takes a limited number of inputs, steps the pipeline once and starts its outputs, without
 //! blocking. Connections and saves run as tasks on the same thread and put their completions into
-//! the event queue. The loop counts its turns and tracks the longest one; a shard whose count stops
+//! the input queue. The loop counts its turns and tracks the longest one; a shard whose count stops
 //! is stuck. Messages that do not fit the control thread's mailbox are kept for the next turn,
 //! except snapshots, which the next one replaces.
 
@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -21,33 +22,31 @@ use std::time::{Duration, Instant};
 use super::alarm::Alarm;
 use super::clock::Clock;
 use super::conn::{Conn, Dial};
-pub use super::decide::Decide;
+use super::decide::Decider;
+use super::fence::Fence;
 use super::files::{self, FileFaults, StateDir};
 use super::in_process::{self, InProcessConn, MakeBroker, Peer};
 use super::pg::conn::{PgConn, PgDial};
-use super::queue::EventQueue;
+use super::queue::{EventQueue, STEP_INPUTS};
 use super::resolve::{Resolver, ResolverThread};
-use super::routed_inbox::RoutedInbox;
 use super::runtime::{IoDriver, Runtimes};
 use super::spills::Spills;
-use super::wake::{listen, yield_once};
-use crate::batch::SourceKey;
+use super::wake::{Listener, yield_once};
+use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::shard::client::Memory;
 use crate::shard::event::{
-    Command, ConnError, ConnId, Event, Failure, PgCommand, PgConnId, PgEvent, Wake,
+    Command, ConnError, ConnId, Event, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Wake,
 };
 use crate::shard::mailbox::{
-    ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard,
+    ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
 };
 use crate::shard::pin;
 use crate::shard::pipeline::leaving::Removed;
-use crate::shard::snapshot::{OffsetStatus, ShardSnapshot, ShardStatus};
+use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
 use crate::time::{Millis, Now};
 
-/// Events of one turn at most.
-const EVENTS: usize = 1024;
 /// Turns without a sleep at most: timers only move while the thread sleeps.
 const BUSY_TURNS: u32 = 64;
 /// Time between two snapshots.
@@ -82,7 +81,7 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
 }
 
 /// Starts the thread. Its last message is [`ShardMessage::Ended`], also after a panic.
-pub(crate) fn start_thread<D: Decide>(
+pub(crate) fn start_thread<D: Decider>(
     start: ShardStart<
         impl Into<ShardCommand> + Send + 'static,
         impl From<ShardMessage> + Send + 'static,
@@ -114,7 +113,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     format!("panicked: {}", text.unwrap_or_else(|| "no message".into()))
 }
 
-fn run<D: Decide>(
+fn run<D: Decider>(
     start: ShardStart<impl Into<ShardCommand> + 'static, impl From<ShardMessage>>,
     make: impl FnOnce() -> D,
 ) -> io::Result<()> {
@@ -129,7 +128,8 @@ fn run<D: Decide>(
     runtime.block_on(async move {
         // Construct the shard on its own thread, so that its memory is first touched by the CPU
         // that uses it.
-        Shard::new(start, cpu, driver, make())?.run().await;
+        let (shard, inbox) = Shard::new(start, cpu, driver, make())?;
+        shard.run(inbox).await;
         Ok(())
     })
 }
@@ -159,57 +159,38 @@ struct Shard<D, Out> {
     /// The latest save of a shared source has failed. That stops nothing, because etcd has it.
     is_cache_failing: Rc<Cell<bool>>,
     spills: Spills,
-    stopped: Rc<Cell<bool>>,
-    routed: Rc<RefCell<RoutedInbox>>,
+    workers: HashMap<FeedId, WorkerHandle>,
+    fence: Fence,
+    /// The mailbox may hold commands.
+    has_mail: Rc<Cell<bool>>,
     sender: ChannelSender<(u16, Out)>,
     outbox: VecDeque<Out>,
-    batch: Vec<Event>,
-    commands: Vec<Command>,
+    /// The inputs of the current step.
+    batch: Vec<Input>,
     turns: u64,
     busy_turns: u32,
     longest: Duration,
     snapshot_at: Millis,
 }
 
-impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
-    fn new(
-        start: ShardStart<impl Into<ShardCommand> + 'static, Out>,
+impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
+    fn new<In>(
+        start: ShardStart<In, Out>,
         cpu: Option<u16>,
         driver: IoDriver,
         decide: D,
-    ) -> io::Result<Self> {
-        let events = Rc::new(EventQueue::default());
-        let stopped = Rc::new(Cell::new(false));
-        let routed = Rc::new(RefCell::new(RoutedInbox::default()));
-        let (inbox, signal) = start.inbox;
-        let (queue, stop, arrived) = (events.clone(), stopped.clone(), routed.clone());
-        monoio::spawn(listen(signal, inbox, move |command| {
-            match command.into() {
-                ShardCommand::Pipeline(message) => queue.push(Event::Control(message)),
-                ShardCommand::AddRouted(spec, worker) => arrived.borrow_mut().add(*spec, worker),
-                ShardCommand::Worker(feed, event) => arrived.borrow_mut().push(feed, event),
-                ShardCommand::Mirror(feed, event) => {
-                    arrived.borrow_mut().mirror.push((feed, event))
-                }
-                ShardCommand::Snapshot(order) => arrived.borrow_mut().snapshots.push(order),
-                ShardCommand::Remove(key, limit) => {
-                    arrived.borrow_mut().removals.push((key, limit))
-                }
-                ShardCommand::Cluster(key, plan) => arrived.borrow_mut().clusters.push((key, plan)),
-                ShardCommand::Lease(sources, until) => {
-                    arrived.borrow_mut().fence.renew(sources, until)
-                }
-                ShardCommand::Shared(save, result) => {
-                    arrived.borrow_mut().shared.push((save, result))
-                }
-                ShardCommand::Release(feed) => arrived.borrow_mut().releases.push(feed),
-                ShardCommand::Stop => stop.set(true),
+    ) -> io::Result<(Self, Inbox<In>)> {
+        let (events, has_mail) = (Rc::new(EventQueue::default()), Rc::new(Cell::new(false)));
+        let (inbox, mut listener) = (start.inbox.0, Listener::new(start.inbox.1)?);
+        let (queue, heard) = (events.clone(), has_mail.clone());
+        monoio::spawn(async move {
+            while listener.heard().await {
+                heard.set(true);
+                queue.wake();
             }
-            queue.wake();
-            !stop.get()
-        }));
+        });
         let spills = Spills::start(start.state_dir.path().to_owned(), events.clone());
-        Ok(Shard {
+        let shard = Shard {
             number: start.shard,
             cpu,
             driver,
@@ -230,56 +211,83 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             saving: Rc::default(),
             is_cache_failing: Rc::default(),
             spills,
-            stopped,
-            routed,
+            workers: HashMap::new(),
+            fence: Fence::default(),
+            has_mail,
             sender: start.post,
             outbox: VecDeque::new(),
             batch: Vec::new(),
-            commands: Vec::new(),
             turns: 0,
             busy_turns: 0,
             longest: Duration::ZERO,
             snapshot_at: Millis(0),
-        })
+        };
+        Ok((shard, inbox))
     }
 
-    async fn run(mut self) {
-        while !self.stopped.get() {
+    async fn run(mut self, inbox: Inbox<impl Into<ShardCommand>>) {
+        loop {
             let began = Instant::now();
+            if self.has_mail.take() && self.read_mail(&inbox).is_break() {
+                break;
+            }
             let wake = self.turn();
             self.turns += 1;
             self.longest = self.longest.max(began.elapsed());
             self.sleep(wake).await;
         }
+        // From now on a worker learns at once that its event has no reader.
+        drop(inbox);
         self.end().await;
     }
 
-    /// Performs all due work without waiting.
-    fn turn(&mut self) -> Wake {
-        let now = self.clock.now();
-        // A new source must see a pause that was sent before it, and a removal every new feed, so
-        // such a turn takes every event.
-        let max = if self.routed.borrow().adds_or_removes() { usize::MAX } else { EVENTS };
-        self.begin_changes(now);
-        self.follow_group(now);
-        self.events.take_into(&mut self.batch, max);
-        self.routed.borrow_mut().deliver(now, &mut self.decide, &mut self.commands);
-        self.forget_ended();
-        for event in self.events.take_conn_events() {
-            self.decide.handle_conn(now, event);
-        }
-        let wake = self.decide.step(now, &mut self.batch, &mut self.commands);
-        for command in std::mem::take(&mut self.commands) {
-            self.execute(command);
-        }
-        for (conn, command) in self.decide.take_wait_commands() {
-            // A wait starts only on a slot that is up, and only a socket can wait.
-            if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
-                conn.wait(command);
+    /// Queues the mailbox's inputs. The driver's own commands, such as the lease, apply at once.
+    fn read_mail(&mut self, inbox: &Inbox<impl Into<ShardCommand>>) -> ControlFlow<()> {
+        inbox.clear_bell();
+        for _ in 0..STEP_INPUTS {
+            let Some(command) = inbox.take() else { return ControlFlow::Continue(()) };
+            match command.into() {
+                ShardCommand::Input(input) => self.events.push_input(input),
+                ShardCommand::AddRouted(spec, worker) => {
+                    self.workers.extend(worker.map(|worker| (spec.id, worker)));
+                    self.events.push_input(Input::AddRouted(spec));
+                }
+                ShardCommand::Cluster(key, plan) => {
+                    self.memories.remove(&key);
+                    self.clusters.remove(&key);
+                    self.clusters.extend(plan.map(|plan| (key, plan)));
+                }
+                ShardCommand::Lease(sources, to) => {
+                    self.fence.renew(sources, self.clock.millis(to))
+                }
+                ShardCommand::Shared(SharedSave { source, generation, image }, result) => {
+                    match result {
+                        Ok(()) => self.save(source, generation, image),
+                        result => self.events.push(Event::Persisted { source, generation, result }),
+                    }
+                }
+                ShardCommand::Stop => return ControlFlow::Break(()),
             }
         }
-        self.routed.borrow().flush(&mut self.decide);
-        self.finish_removals();
+        self.has_mail.set(true);
+        ControlFlow::Continue(())
+    }
+
+    /// Performs one step without waiting.
+    fn turn(&mut self) -> Wake {
+        let now = self.clock.now();
+        self.batch.extend(self.fence.poll(now.mono).map(Input::Fence));
+        // A feed that leaves reports once more, so that its stops are saved.
+        if self.take_inputs() {
+            self.publish(now);
+        }
+        let mut outputs = Vec::new();
+        let wake = self.decide.advance(now, self.batch.drain(..), &mut outputs);
+        outputs.into_iter().for_each(|output| self.perform(output));
+        let is_closed =
+            |it: &mut Removed| self.pg_conns.keys().all(|id| !it.feeds.contains(&id.feed()));
+        let closed = self.removed.extract_if(.., is_closed);
+        self.outbox.extend(closed.map(ShardMessage::Removed).map(Out::from));
         self.flush_outbox();
         if now.mono >= self.snapshot_at {
             self.publish(now);
@@ -287,57 +295,42 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         wake
     }
 
-    /// Takes the new clusters. A source that leaves reports once more, so that its stops are saved.
-    fn begin_changes(&mut self, now: Now) {
-        for (key, plan) in self.routed.borrow_mut().clusters.drain(..) {
-            self.memories.remove(&key);
-            self.clusters.remove(&key);
-            self.clusters.extend(plan.map(|plan| (key, plan)));
-        }
-        let is_removing = self.routed.borrow().removes();
-        if is_removing {
-            self.publish(now);
-        }
-    }
-
-    /// Applies the lease, and writes the files of the saves that etcd has taken.
-    fn follow_group(&mut self, now: Now) {
-        if let Some(sources) = self.routed.borrow_mut().fence.poll(&self.clock, now.mono) {
-            self.decide.fence(sources, &mut self.commands);
-        }
-        let shared = std::mem::take(&mut self.routed.borrow_mut().shared);
-        for (SharedSave { source, generation, image }, result) in shared {
-            match result {
-                Ok(()) => self.save(source, generation, image),
-                result => self.events.push(Event::Persisted { source, generation, result }),
-            }
-        }
-    }
-
-    /// Ends the workers and the connections to Postgres of removed sources, and then reports them.
-    fn finish_removals(&mut self) {
-        let released = self.decide.take_released().into_iter();
-        self.outbox.extend(released.map(ShardMessage::Released).map(Out::from));
-        for removed in self.decide.take_removed() {
-            self.routed.borrow_mut().remove_workers(&removed.feeds);
-            let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));
-            own.for_each(|(_, conn)| conn.close());
-            self.removed.push(removed);
-        }
-        let is_closed =
-            |it: &mut Removed| self.pg_conns.keys().all(|id| !it.feeds.contains(&id.feed()));
-        let closed = self.removed.extract_if(.., is_closed);
-        self.outbox.extend(closed.map(ShardMessage::Removed).map(Out::from));
-    }
-
-    /// Drops the connections whose end is among the events.
-    fn forget_ended(&mut self) {
-        for event in &self.batch {
-            match event {
-                Event::ConnDown { conn, .. } => drop(self.conns.remove(conn)),
-                Event::Pg { conn, event: PgEvent::Down(_) } => drop(self.pg_conns.remove(conn)),
+    /// Fills the batch, and drops the connections whose end is in it. True if it removes feeds.
+    fn take_inputs(&mut self) -> bool {
+        self.events.take_inputs(&mut self.batch);
+        let mut removes = false;
+        for input in &self.batch {
+            match input {
+                Input::Event(Event::ConnDown { conn, .. }) => drop(self.conns.remove(conn)),
+                Input::Event(Event::Pg { conn, event: PgEvent::Down(_) }) => {
+                    self.pg_conns.remove(conn);
+                }
+                Input::Remove(..) | Input::Release(_) => removes = true,
                 _ => {}
             }
+        }
+        removes
+    }
+
+    fn perform(&mut self, output: Output) {
+        match output {
+            Output::Command(command) => self.execute(command),
+            Output::Wait(conn, command) => {
+                // A wait starts only on a slot that is up, and only a socket can wait.
+                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+                    conn.wait(command);
+                }
+            }
+            Output::Worker(feed, request) => {
+                self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
+            }
+            Output::Removed(removed) => {
+                self.workers.retain(|feed, _| !removed.feeds.contains(feed));
+                let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));
+                own.for_each(|(_, conn)| conn.close());
+                self.removed.push(removed);
+            }
+            Output::Released(feed) => self.outbox.push_back(ShardMessage::Released(feed).into()),
         }
     }
 
@@ -357,7 +350,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
                 }
             }
             Command::Persist { source, generation, image } => {
-                if self.routed.borrow().fence.is_shared(&source) {
+                if self.fence.is_shared(&source) {
                     let save = ShardMessage::Save(SharedSave { source, generation, image });
                     return self.outbox.push_back(save.into());
                 }
@@ -411,8 +404,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         let (dir, faults) = (self.state_dir.clone(), self.faults.clone());
         let (events, saving) = (self.events.clone(), self.saving.clone());
         saving.set(saving.get() + 1);
-        let cache =
-            self.routed.borrow().fence.is_shared(&source).then(|| self.is_cache_failing.clone());
+        let cache = self.fence.is_shared(&source).then(|| self.is_cache_failing.clone());
         monoio::spawn(async move {
             let mut result = files::save(&dir, save, &faults).await;
             if let Some(was_failing) = cache {
@@ -437,8 +429,6 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
 
     fn publish(&mut self, now: Now) {
         self.snapshot_at = now.mono + SNAPSHOT_INTERVAL;
-        let (buffered, buffer_limit) = self.decide.buffered();
-        let (saves, save_failures) = self.decide.saves();
         let snapshot = ShardSnapshot {
             shard: self.number,
             taken_at: now.wall.0,
@@ -446,36 +436,32 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
             loop_max_us: u64::try_from(self.longest.as_micros()).unwrap_or(u64::MAX),
             io_driver: self.driver.as_str(),
             cpu: self.cpu,
-            buffered,
-            buffer_limit,
-            saves,
-            save_failures,
-            feeds: self.decide.snapshot(now),
+            buffered: 0,
+            buffer_limit: 0,
+            saves: 0,
+            save_failures: 0,
+            feeds: Vec::new(),
             captures: Vec::new(),
         };
         self.longest = Duration::ZERO;
-        let (routed, lag_times) = (self.decide.routed(now), self.decide.lag_times(now));
-        let offsets = OffsetStatus { maps: self.decide.offset_maps(), figures: Vec::new() };
-        let status = ShardStatus {
-            shard: snapshot,
-            offsets,
-            routed,
-            lag_times,
-            lags: Default::default(),
-            unstarted: Default::default(),
-        };
-        let _ = self.sender.send((self.number, ShardMessage::Status(Box::new(status)).into()));
+        let mut status = Box::new(ShardStatus::new(snapshot));
+        self.decide.report(now, &mut status);
+        let _ = self.sender.send((self.number, ShardMessage::Status(status).into()));
     }
 
-    /// Sleeps until an event arrives or a deadline is due. If work is due now, it only yields to
+    fn has_work(&self) -> bool {
+        self.events.has_inputs() || self.has_mail.get()
+    }
+
+    /// Sleeps until an input arrives or a deadline is due. If work is due now, it only yields to
     /// other tasks, and periodically to the timers.
     async fn sleep(&mut self, wake: Wake) {
         let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
-        at = at.min(self.routed.borrow().fence.poll_timeout());
+        at = at.min(self.fence.poll_timeout());
         if !self.outbox.is_empty() {
             at = at.min(self.clock.now().mono + RETRY_SEND);
         }
-        if !self.events.is_empty() || self.clock.until(at).is_zero() {
+        if self.has_work() || self.clock.until(at).is_zero() {
             self.busy_turns += 1;
             if self.busy_turns < BUSY_TURNS {
                 return yield_once().await;
@@ -486,8 +472,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         self.busy_turns = 0;
         self.alarm.set(&self.clock, at);
         poll_fn(|cx| {
-            let has_work = !self.events.is_empty() || !self.routed.borrow().is_empty();
-            if has_work || self.stopped.get() || self.alarm.has_rung() {
+            if self.has_work() || self.alarm.has_rung() {
                 return Poll::Ready(());
             }
             self.events.register(cx.waker());
@@ -510,8 +495,7 @@ impl<D: Decide, Out: From<ShardMessage>> Shard<D, Out> {
         let deadline = Instant::now() + STOP_GRACE;
         let is_open = |shard: &Self| !shard.conns.is_empty() || !shard.pg_conns.is_empty();
         while Instant::now() < deadline && (is_open(&self) || self.saving.get() > 0) {
-            self.events.take_into(&mut self.batch, EVENTS);
-            self.forget_ended();
+            self.take_inputs();
             self.batch.clear();
             monoio::time::sleep(Duration::from_millis(1)).await;
         }

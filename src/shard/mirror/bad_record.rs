@@ -15,7 +15,7 @@ use super::dead_letter::{DeadLetters, Progress};
 use super::parts::{Flow, Parts, Transition, fail};
 use crate::config::BadRecordPolicy;
 use crate::iggy_wire::Reply;
-use crate::shard::event::{Command, Failure, ToControl};
+use crate::shard::event::{Failure, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
@@ -282,5 +282,5 @@ fn note(parts: &mut Parts, ctx: &mut Ctx<'_>, text: &str) {
     parts.ledger.error(text);
     let text = format!("{} partition {}: {text}", parts.topic.upstream, parts.partition);
     let source = parts.plan.key.clone();
-    ctx.out.push(Command::Control(ToControl::Note { source, unusual: true, text }));
+    ctx.out.push(Output::control(ToControl::Note { source, unusual: true, text }));
 }

@@ -144,7 +144,7 @@ impl DeadLetters {
         };
         let next = match (self.step, reply, refusal) {
             (_, _, Some(error)) if error.is_unauthenticated() => {
-                ctx.conns.close(conn, ctx.out);
+                ctx.conns.close_slot(conn, ctx.out);
                 return self.failed(&error.to_string());
             }
             (_, _, Some(error)) if error.is_not_accepted() => {
@@ -173,7 +173,7 @@ impl DeadLetters {
             (Step::Send, _, Some(error)) => return self.handle_refusal(parts, error),
             (step, ..) => {
                 self.letter.silent += u32::from(step == Step::Send);
-                ctx.conns.close(conn, ctx.out);
+                ctx.conns.close_slot(conn, ctx.out);
                 return self.failed("no answer");
             }
         };

@@ -1,4 +1,4 @@
-//! What the control thread tells a mirror feed beyond the released `FromControl`.
+//! What the control thread has found or decided for a mirror feed.
 
 use crate::config::BadRecordPolicy;
 use crate::statefile::control::Doubt;

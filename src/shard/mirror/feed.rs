@@ -19,7 +19,7 @@ use super::watch::Watched;
 use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
 use crate::iggy_wire::Reply;
-use crate::shard::event::{Command, ConnError, ConnId, Failure, FeedSpec, ToControl};
+use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, ToControl};
 use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::{Conns, Purpose, Waiter};
 use crate::shard::pipeline::context::Ctx;
@@ -270,7 +270,7 @@ impl Feed {
             }
             Transition::Relogin(conn, reason, detail) => {
                 self.apply(ctx, hold(reason, detail));
-                ctx.conns.close(conn, ctx.out);
+                ctx.conns.close_slot(conn, ctx.out);
             }
             Transition::Yield => {
                 let until = parts.poison.back_off(ctx);
@@ -280,7 +280,7 @@ impl Feed {
                 parts.leader.restart_at_configured();
                 self.leave(ctx, Stage::Recreating);
                 let feed = self.parts.id;
-                ctx.out.push(Command::Control(ToControl::EnsureDestination { feed }));
+                ctx.out.push(Output::control(ToControl::EnsureDestination { feed }));
             }
             Transition::Fail(reason, detail) => {
                 if let Some(doubt) = doubt_of(reason.code, reason.advice) {
@@ -517,7 +517,7 @@ impl Feed {
     pub fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
         self.identify_destination(ctx);
         let (feed, began_in) = (self.parts.id, self.entry().map(|it| it.downstream_created_at));
-        ctx.out.push(Command::Control(ToControl::DestinationReleased { feed, began_in }));
+        ctx.out.push(Output::control(ToControl::DestinationReleased { feed, began_in }));
     }
 
     /// The control thread has seen a destination topic with this creation time, or none.

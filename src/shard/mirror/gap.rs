@@ -179,7 +179,7 @@ impl GapDetector {
     fn expired(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
         let cursor = parts.reader.cursor();
         if self.seen_at.replace(cursor) != Some(cursor) {
-            ctx.conns.close(parts.up, ctx.out);
+            ctx.conns.close_slot(parts.up, ctx.out);
             return Ok(());
         }
         self.seen_at = None;

@@ -111,7 +111,7 @@ impl Leader {
     }
 
     pub fn use_node(&mut self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) {
-        ctx.conns.release(self.dialer.feed, self.conn, ctx.out);
+        ctx.conns.release_slot(self.dialer.feed, self.conn, ctx.out);
         self.conn = self.dialer.assign(ctx, node);
     }
 
@@ -156,7 +156,7 @@ impl Leader {
 
     pub fn end_visits(&mut self, ctx: &mut Ctx<'_>) {
         if std::mem::take(&mut self.is_visiting) {
-            ctx.conns.leave(self.dialer.feed, ctx.out);
+            ctx.conns.end_visits(self.dialer.feed, ctx.out);
         }
     }
 }

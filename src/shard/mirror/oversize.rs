@@ -5,7 +5,7 @@
 use super::parts::Parts;
 use crate::batch::SourceKey;
 use crate::fanout::send_limit::{Resets, SMALL_SEND};
-use crate::shard::event::{Command, ConnError, ToControl};
+use crate::shard::event::{ConnError, Output, ToControl};
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::{Condition, Status, reason};
@@ -23,7 +23,7 @@ impl Oversize {
     pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>, source: &SourceKey) {
         self.resets.handle_ack(self.sent.0);
         if let Some((unusual, text)) = ctx.send_limit.handle_ack(self.sent.0) {
-            ctx.out.push(Command::Control(ToControl::Note {
+            ctx.out.push(Output::control(ToControl::Note {
                 source: source.clone(),
                 unusual,
                 text,

@@ -197,7 +197,7 @@ impl Parts {
         }
         self.rtt.handle_request(purpose, ctx.now);
         let waiter = Waiter { feed: self.id, round: self.round, purpose };
-        ctx.conns.request(conn, request, limit, waiter, ctx.out);
+        ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
     }
 
     /// Polls the partition on the side that `purpose` belongs to.

@@ -318,7 +318,7 @@ impl Poller {
         let cursor = parts.reader.cursor();
         if self.mismatch_at.replace(cursor) != Some(cursor) {
             parts.ledger.error(detail);
-            ctx.conns.close(parts.up, ctx.out);
+            ctx.conns.close_slot(parts.up, ctx.out);
             return Ok(());
         }
         parts.history.lost(&mut parts.ledger, detail)?;
@@ -377,7 +377,7 @@ impl Poller {
         self.bad = Some(BadRecord { offset: cursor, why, seen, cursor, is_alone: false });
         if seen == 1 {
             // A second connection tells damage in transit from damage on disk.
-            ctx.conns.close(parts.up, ctx.out);
+            ctx.conns.close_slot(parts.up, ctx.out);
         }
     }
 
@@ -431,7 +431,7 @@ impl Poller {
             parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.history.is_verified = false;
             if (ServerError { code }).is_unauthenticated() {
-                ctx.conns.close(parts.up, ctx.out);
+                ctx.conns.close_slot(parts.up, ctx.out);
             }
         }
         Ok(())
@@ -492,5 +492,5 @@ pub(super) fn distrust(parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) {
     parts.report(ctx, reason::WAITING_UPSTREAM, detail);
     parts.reader.unanswered();
     parts.reader.punish_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-    ctx.conns.close(parts.up, ctx.out);
+    ctx.conns.close_slot(parts.up, ctx.out);
 }

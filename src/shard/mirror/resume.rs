@@ -542,8 +542,8 @@ impl Resume {
             return Ok(());
         }
         parts.ledger.error(detail);
-        ctx.conns.close(parts.up, ctx.out);
-        ctx.conns.close(parts.down(), ctx.out);
+        ctx.conns.close_slot(parts.up, ctx.out);
+        ctx.conns.close_slot(parts.down(), ctx.out);
         Err(Transition::Restart)
     }
 

@@ -101,7 +101,7 @@ pub(super) fn abandon(parts: &mut Parts, ctx: &mut Ctx<'_>, is_unanswered: bool)
     parts.health.count_failure();
     parts.writer.lost();
     parts.ledger.unsettle(ctx.now.mono);
-    ctx.conns.close(parts.down(), ctx.out);
+    ctx.conns.close_slot(parts.down(), ctx.out);
 }
 
 fn unanswered(parts: &mut Parts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
@@ -193,7 +193,7 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     match code {
         _ if error.is_unauthenticated() => {
             parts.ledger.error(format!("the session is gone ({code})"));
-            ctx.conns.close(parts.down(), ctx.out);
+            ctx.conns.close_slot(parts.down(), ctx.out);
             Ok(())
         }
         ServerError::UNAUTHORIZED => {

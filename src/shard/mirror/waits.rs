@@ -15,7 +15,7 @@ use super::watch::{IDLE_LOOKUP, IDLE_POLL, WatchCtx, Watched};
 use crate::batch::{FeedId, TopicName};
 use crate::iggy_wire::ServerError;
 use crate::ingest::iggy::Reader;
-use crate::shard::event::{ConnId, Failure, Wake};
+use crate::shard::event::{ConnId, Failure, Output, Wake};
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, Waited};
 use crate::time::Millis;
 
@@ -42,7 +42,6 @@ pub(super) struct Waits {
     /// How many active groups use each connection.
     load: BTreeMap<ConnId, usize>,
     last_id: u64,
-    commands: Vec<(ConnId, WaitCommand)>,
 }
 
 #[derive(Debug, Default)]
@@ -93,10 +92,6 @@ impl Waits {
         });
     }
 
-    pub fn take_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
-        std::mem::take(&mut self.commands)
-    }
-
     /// Starts the waits that are due. Returns when the next one is.
     pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
         while self.due.first().is_some_and(|(at, _)| *at <= cx.now) {
@@ -111,7 +106,7 @@ impl Waits {
         let conn = key.0;
         if let Some(id) = group.wait.take() {
             self.in_flight.remove(&id);
-            self.commands.push((conn, WaitCommand::Cancel(id)));
+            cx.out.push(Output::Wait(conn, WaitCommand::Cancel(id)));
         }
         let is_usable = cx.conns.is_up(conn) && !cx.draining;
         group.wake_unless(cx, |_, feed| is_usable && feed.is_quiet());
@@ -127,7 +122,7 @@ impl Waits {
         (group.wait, group.started_at) = (Some(id), cx.now);
         group.started += 1;
         let wait = Wait { id, topic: key.1.clone(), targets, duration: IDLE_POLL };
-        self.commands.push((conn, WaitCommand::Start(wait)));
+        cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
         self.in_flight.insert(id, key);
     }
 

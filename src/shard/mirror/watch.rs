@@ -15,11 +15,11 @@ use super::waits::Waits;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
-use crate::shard::event::{Command, ConnId, Failure, Wake};
+use crate::shard::event::{Failure, Output, Wake};
 use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::feeds::Feeds;
 use crate::shard::pipeline::reserve::{Reserve, Use};
-use crate::shard::wait::{WaitCommand, WaitId, Waited};
+use crate::shard::wait::{WaitId, Waited};
 use crate::time::Millis;
 
 /// How often an idle topic is looked up.
@@ -89,7 +89,7 @@ pub(crate) struct WatchCtx<'a> {
     pub reserve: &'a mut Reserve,
     /// The feeds that get a turn.
     pub ready: &'a mut VecDeque<FeedId>,
-    pub out: &'a mut Vec<Command>,
+    pub out: &'a mut Vec<Output>,
     pub draining: bool,
 }
 
@@ -103,7 +103,8 @@ impl WatchCtx<'_> {
         let Some(conn) = self.feed(feed).map(|feed| feed.parts.up) else { return false };
         let has_room = self.reserve.borrow_now(feed, loan_for(purpose), limit);
         if has_room {
-            self.conns.request(conn, request, limit, Waiter { feed, round: 0, purpose }, self.out);
+            let waiter = Waiter { feed, round: 0, purpose };
+            self.conns.send_request(conn, request, limit, waiter, self.out);
         }
         has_room
     }
@@ -193,10 +194,6 @@ impl Watches {
             let is_of_stream = |key: &TopicKey| (&key.0, &key.1.stream) == (source, stream);
             list.is_in_flight || self.topics.keys().any(is_of_stream)
         });
-    }
-
-    pub fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
-        self.waits.take_commands()
     }
 
     pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {

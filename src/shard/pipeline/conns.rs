@@ -15,7 +15,7 @@ use crate::config::{ClusterPlan, same_address};
 use crate::fanout::producer::Token;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::event::{Command, ConnError, ConnId, Failure, Place, Ticket};
+use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
 use crate::time::Millis;
 
@@ -235,9 +235,9 @@ impl Conns {
     }
 
     /// Ends a feed's use of a slot.
-    pub fn release(&mut self, feed: FeedId, conn: ConnId, out: &mut Vec<Command>) {
+    pub(crate) fn release_slot(&mut self, feed: FeedId, conn: ConnId, out: &mut Vec<Output>) {
         self.slots[conn.0 as usize].feeds.retain(|user| *user != feed);
-        self.close_unwanted(conn, out);
+        self.close_if_unwanted(conn, out);
     }
 
     /// Whether a request of this feed is in flight.
@@ -246,18 +246,18 @@ impl Conns {
     }
 
     /// Releases every slot that a feed uses or visits.
-    pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Command>) {
-        (0..self.slots.len()).for_each(|index| self.release(feed, conn_of(index), out));
-        self.leave(feed, out);
+    pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Output>) {
+        (0..self.slots.len()).for_each(|index| self.release_slot(feed, conn_of(index), out));
+        self.end_visits(feed, out);
     }
 
     /// Closes every slot of a source, even one that is being dialled. True if all are down.
-    pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Command>) -> bool {
+    pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Output>) -> bool {
         let mut are_down = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|it| it.1.source == *source) {
             if matches!(slot.state, State::Dialling | State::Up { .. }) {
                 slot.state = State::Closing { proven: false };
-                out.push(Command::Close { conn: conn_of(index) });
+                out.push(Output::Command(Command::Close { conn: conn_of(index) }));
             }
             are_down &= matches!(slot.state, State::Down { .. });
         }
@@ -265,7 +265,7 @@ impl Conns {
     }
 
     /// Closes the slots of these sources, and dials none of them until the next call.
-    pub(crate) fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Command>) {
+    pub(super) fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Output>) {
         sources.iter().for_each(|source| _ = self.close_source(source, out));
         self.fenced = sources;
     }
@@ -278,20 +278,20 @@ impl Conns {
     }
 
     /// Ends all of a feed's visits.
-    pub fn leave(&mut self, feed: FeedId, out: &mut Vec<Command>) {
+    pub(crate) fn end_visits(&mut self, feed: FeedId, out: &mut Vec<Output>) {
         for index in 0..self.slots.len() {
             let visitors = &mut self.slots[index].visitors;
             if visitors.contains(&feed) {
                 visitors.retain(|visitor| *visitor != feed);
-                self.close_unwanted(conn_of(index), out);
+                self.close_if_unwanted(conn_of(index), out);
             }
         }
     }
 
     /// Closes the slot if no feed uses or visits it.
-    pub fn close_unwanted(&mut self, conn: ConnId, out: &mut Vec<Command>) {
+    pub(crate) fn close_if_unwanted(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         if !self.slot(conn).is_wanted() {
-            self.close(conn, out);
+            self.close_slot(conn, out);
         }
     }
 
@@ -409,7 +409,7 @@ impl Conns {
     }
 
     /// Dials the slots that are due, and returns the time of the next dial.
-    pub fn dial(&mut self, now: Millis, out: &mut Vec<Command>) -> Option<Millis> {
+    pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         let mut next = None;
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let State::Down { dial_at } = slot.state else { continue };
@@ -422,7 +422,7 @@ impl Conns {
             }
             slot.state = State::Dialling;
             let (cluster, node) = (slot.cluster.key.clone(), slot.node.clone());
-            out.push(Command::Connect { conn: conn_of(index), cluster, node });
+            out.push(Output::Command(Command::Connect { conn: conn_of(index), cluster, node }));
         }
         next
     }
@@ -467,33 +467,33 @@ impl Conns {
     }
 
     /// Closes a slot that is up.
-    pub fn close(&mut self, conn: ConnId, out: &mut Vec<Command>) {
+    pub(crate) fn close_slot(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         let slot = &mut self.slots[conn.0 as usize];
         if let State::Up { proven } = slot.state {
             slot.state = State::Closing { proven };
-            out.push(Command::Close { conn });
+            out.push(Output::Command(Command::Close { conn }));
         }
     }
 
     /// Sends a request on behalf of a feed.
-    pub fn request(
+    pub(crate) fn send_request(
         &mut self,
         conn: ConnId,
         request: Request,
         reply_limit: u64,
         waiter: Waiter,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
     ) {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.waiting.insert(ticket, (conn, waiter));
-        out.push(Command::Request {
+        out.push(Output::Command(Command::Request {
             conn,
             ticket,
             request,
             reply_limit: u32::try_from(reply_limit).unwrap_or(u32::MAX),
             timeout: self.slot(conn).cluster.request_timeout,
-        });
+        }));
     }
 
     /// The slot and the recipient of this reply.

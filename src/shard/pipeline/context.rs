@@ -4,14 +4,14 @@ use super::budget::Budget;
 use super::conns::Conns;
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
-use crate::shard::event::Command;
+use crate::shard::event::Output;
 use crate::shard::mirror::throttle::Bucket;
 use crate::time::{Millis, Now};
 
 /// The shard's resources that a feed may use.
 pub(crate) struct Ctx<'a> {
     pub now: Now,
-    pub out: &'a mut Vec<Command>,
+    pub out: &'a mut Vec<Output>,
     pub conns: &'a mut Conns,
     pub budget: &'a mut Budget,
     pub lane: &'a mut Lane,

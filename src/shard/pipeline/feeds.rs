@@ -5,6 +5,7 @@ use std::mem::discriminant;
 
 use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
+use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::event::{ConnError, ConnId};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
@@ -116,12 +117,17 @@ pub(crate) struct Feeds {
     routed: BTreeSet<FeedId>,
     /// The first event of each kind for the mirror feeds that are yet to be added.
     early: BTreeMap<FeedId, Vec<MirrorEvent>>,
+    /// Routed feeds are added in the order of their ids.
+    pub(super) last_routed: Option<FeedId>,
+    /// The events of workers whose feeds are yet to be added. Each worker bounds its open events.
+    pub(super) early_workers: Vec<(FeedId, WorkerEvent)>,
 }
 
 impl Feeds {
     pub(super) fn insert(&mut self, id: FeedId, source: SourceKey, feed: AnyFeed) {
         if matches!(feed, AnyFeed::Routed(_)) {
             self.routed.insert(id);
+            self.last_routed = self.last_routed.max(Some(id));
         }
         self.all
             .insert(id, Scheduled { feed, source, timer: None, draining: false, paused: false });

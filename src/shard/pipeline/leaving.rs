@@ -12,7 +12,7 @@ use super::conns::Conns;
 use super::feeds::{Feeds, Scheduled};
 use super::source::Source;
 use crate::batch::{FeedId, SourceKey};
-use crate::shard::event::{Command, Wake};
+use crate::shard::event::{Output, Wake};
 use crate::time::Millis;
 
 type Sources = BTreeMap<SourceKey, Source>;
@@ -31,10 +31,8 @@ pub(crate) struct Leaving {
     /// The feeds that drain, each with its last save once it has stopped.
     feeds: BTreeMap<FeedId, Option<u64>>,
     sources: BTreeMap<SourceKey, Departure>,
-    removed: Vec<Removed>,
-    /// The feeds that leave by themselves, and those of them that have been dropped.
+    /// The feeds that leave by themselves, and not with their source.
     single: BTreeSet<FeedId>,
-    pub released: Vec<FeedId>,
     /// The saves of removed sources that succeeded and failed.
     pub saves: (u64, u64),
 }
@@ -66,10 +64,9 @@ impl Leaving {
         self.feeds.contains_key(&id)
     }
 
-    /// The sources that were dropped. The next start of each says anew whether it is `paused`.
-    pub fn take_removed(&mut self, paused: &mut BTreeSet<SourceKey>) -> Vec<Removed> {
-        self.removed.iter().for_each(|removed| _ = paused.remove(&removed.source));
-        std::mem::take(&mut self.removed)
+    /// Reports a dropped feed, if it left by itself.
+    pub(super) fn handle_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
+        out.extend(self.single.take(&id).map(Output::Released));
     }
 
     /// Starts the drain of the leaving sources' feeds, and cuts it short at the deadline.
@@ -79,7 +76,7 @@ impl Leaving {
         sources: &mut Sources,
         conns: &mut Conns,
         ready: &mut VecDeque<FeedId>,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
     ) {
         for (key, departure) in &mut self.sources {
             let Some(source) = sources.get_mut(key) else { continue };
@@ -121,7 +118,6 @@ impl Leaving {
             is_saved.then_some(id)
         })?;
         self.feeds.remove(&id);
-        self.released.extend(self.single.take(&id));
         Some(id)
     }
 
@@ -130,7 +126,8 @@ impl Leaving {
         &mut self,
         sources: &mut Sources,
         conns: &mut Conns,
-        out: &mut Vec<Command>,
+        paused: &mut BTreeSet<SourceKey>,
+        out: &mut Vec<Output>,
     ) -> Wake {
         if self.sources.is_empty() {
             return None;
@@ -145,7 +142,9 @@ impl Leaving {
             let (saves, failures) = sources.remove(&key).map_or((0, 0), |it| it.lane.totals());
             self.saves = (self.saves.0 + saves, self.saves.1 + failures);
             conns.forget_source(&key);
-            self.removed.push(Removed { source: key, feeds, is_drained: !is_overdue });
+            // The next start says anew whether the source is paused.
+            paused.remove(&key);
+            out.push(Output::Removed(Removed { source: key, feeds, is_drained: !is_overdue }));
         }
         self.sources.values().filter(|it| !it.is_overdue).map(|it| it.deadline).min()
     }

@@ -1,10 +1,10 @@
-//! A shard's scheduler: events go in and commands come out, with no clock, socket or file.
+//! A shard's scheduler: inputs go in and outputs come out, with no clock, socket or file.
 //!
 //! ```text
-//! events ─▶ connections, replies, saves ─▶ feeds take turns ─▶ lanes save ─▶ commands
+//! inputs ─▶ connections, replies, saves ─▶ feeds take turns ─▶ lanes save ─▶ outputs
 //! ```
 //!
-//! Start with [`Pipeline::step`]. A feed takes a turn after each event that concerns it, and when
+//! Start with `Pipeline::advance`. A feed takes a turn after each event that concerns it, and when
 //! its timer is due.
 
 pub mod budget;
@@ -25,22 +25,21 @@ use std::time::Duration;
 use self::budget::Budget;
 use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
-use self::leaving::{Leaving, Removed};
+use self::leaving::Leaving;
 use self::source::Source;
 use self::timers::Timers;
 use super::event::{
-    Command, ConnId, Event, Failure, FeedSpec, FromControl, SaveError, Ticket, ToControl, Wake,
+    Event, Failure, FeedSpec, FromControl, Input, Output, SaveError, Ticket, ToControl, Wake,
 };
 use super::snapshot::{FeedSnapshot, RoutedSnapshot};
-use super::wait::{ConnEvent, WaitCommand};
+use super::wait::ConnEvent;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
-use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::mirror::event::MirrorEvent;
+use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
@@ -63,7 +62,7 @@ pub struct Pipeline {
     shard: u16,
     rng: fastrand::Rng,
     budget: Budget,
-    pub(super) conns: Conns,
+    conns: Conns,
     pub(crate) feeds: Feeds,
     sources: BTreeMap<SourceKey, Source>,
     /// The feeds that get a turn in this step.
@@ -72,8 +71,7 @@ pub struct Pipeline {
     watches: Watches,
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
-    pub(super) leaving: Leaving,
-    worker_requests: Vec<(FeedId, WorkerRequest)>,
+    leaving: Leaving,
     draining: bool,
     drained: bool,
 }
@@ -93,18 +91,20 @@ impl Pipeline {
             watches: Watches::default(),
             paused: BTreeSet::new(),
             leaving: Leaving::default(),
-            worker_requests: Vec::new(),
             draining: false,
             drained: false,
         }
     }
 
-    /// Takes every event, runs the feeds concerned and starts the saves that are due.
-    /// Returns when the next step is needed if no event comes first.
-    pub fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake {
-        for event in events.drain(..) {
-            self.handle_event(now, event, out);
-        }
+    /// One step: takes every input, runs the feeds concerned and starts the saves that are due.
+    /// Returns when the next step is needed if no input comes first.
+    pub(crate) fn advance(
+        &mut self,
+        now: Now,
+        inputs: impl Iterator<Item = Input>,
+        out: &mut Vec<Output>,
+    ) -> Wake {
+        inputs.for_each(|input| self.handle_input(now, input, out));
         self.timers.handle_timeout(now.mono, &mut self.feeds, &mut self.ready);
         self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready);
         self.leaving.begin_step(now.mono, &mut self.sources, &mut self.conns, &mut self.ready, out);
@@ -116,54 +116,13 @@ impl Pipeline {
         }
         let starved = self.budget.fair_queue.poll_timeout(now.mono);
         let watch = self.with_watches(now, out, Watches::turn);
-        let leaving = self.leaving.end_step(&mut self.sources, &mut self.conns, out);
+        let leaving =
+            self.leaving.end_step(&mut self.sources, &mut self.conns, &mut self.paused, out);
         let saves = self.save(now, out);
         self.finish_drain(out);
-        let dials = if self.draining { None } else { self.conns.dial(now.mono, out) };
+        let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
         let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
         [watch, leaving, saves, dials, timer, starved, queued].into_iter().flatten().min()
-    }
-
-    /// Takes a worker's event before a step. The released [`Event`] cannot carry it.
-    pub(crate) fn handle_worker(
-        &mut self,
-        now: Now,
-        id: FeedId,
-        event: WorkerEvent,
-        out: &mut Vec<Command>,
-    ) {
-        // A burst of events leads to one turn.
-        self.ready.pop_back_if(|last| *last == id);
-        self.with_routed(now, id, out, |feed, ctx| {
-            feed.handle_event(ctx, SourceEvent::Worker(event));
-        });
-    }
-
-    /// The same for a mirror feed, which may be added only in a later step.
-    pub(crate) fn handle_mirror(&mut self, id: FeedId, event: MirrorEvent) {
-        self.feeds.handle_mirror(id, event);
-        self.ready.push_back(id);
-    }
-
-    /// The same for an event of a connection.
-    pub(crate) fn handle_conn(&mut self, now: Now, event: ConnEvent) {
-        match event {
-            ConnEvent::Capable(conn, it) => self.conns.set_capabilities(conn, it),
-            ConnEvent::NoPrimary(ticket, cause) => self.conns.handle_no_primary(ticket, cause),
-            ConnEvent::Waited(id, waited) => {
-                self.with_watches(now, &mut Vec::new(), |it, cx| it.handle_waited(cx, id, waited));
-            }
-        }
-    }
-
-    /// The commands for waits that the last step has produced, in order.
-    pub(crate) fn take_wait_commands(&mut self) -> Vec<(ConnId, WaitCommand)> {
-        self.watches.take_wait_commands()
-    }
-
-    /// The messages for workers that the last step has produced, in order.
-    pub(crate) fn take_worker_requests(&mut self) -> Vec<(FeedId, WorkerRequest)> {
-        std::mem::take(&mut self.worker_requests)
     }
 
     /// Every feed as status shows it.
@@ -207,11 +166,47 @@ impl Pipeline {
         lanes.fold(self.leaving.saves, |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
     }
 
-    fn handle_event(&mut self, now: Now, event: Event, out: &mut Vec<Command>) {
+    fn handle_input(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
+        match input {
+            Input::Event(event) => self.handle_event(now, event, out),
+            Input::Conn(ConnEvent::Capable(conn, it)) => self.conns.set_capabilities(conn, it),
+            Input::Conn(ConnEvent::NoPrimary(to, cause)) => self.conns.handle_no_primary(to, cause),
+            Input::Conn(ConnEvent::Waited(id, waited)) => {
+                self.with_watches(now, out, |it, cx| it.handle_waited(cx, id, waited));
+            }
+            Input::AddRouted(spec) => self.add_routed(now, *spec, out),
+            Input::Worker(id, event) => self.handle_worker(now, id, event, out),
+            Input::Mirror(id, event) => {
+                self.feeds.handle_mirror(id, event);
+                self.ready.push_back(id);
+            }
+            Input::Snapshot(order) => {
+                self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
+            }
+            Input::Remove(source, timeout) => self.leaving.add_source(source, now.mono + timeout),
+            Input::Release(id) => {
+                self.leaving.add_feed(id);
+                self.ready.push_back(id);
+            }
+            Input::Fence(sources) => self.conns.fence(sources, out),
+        }
+    }
+
+    fn handle_worker(&mut self, now: Now, id: FeedId, event: WorkerEvent, out: &mut Vec<Output>) {
+        if Some(id) > self.feeds.last_routed {
+            return self.feeds.early_workers.push((id, event));
+        }
+        // A burst of events leads to one turn.
+        self.ready.pop_back_if(|last| *last == id);
+        let event = SourceEvent::Worker(event);
+        self.with_routed(now, id, out, |feed, ctx| feed.handle_event(ctx, event));
+    }
+
+    fn handle_event(&mut self, now: Now, event: Event, out: &mut Vec<Output>) {
         match event {
             Event::ConnUp { conn, place, .. } => {
                 self.conns.up(conn, place);
-                self.conns.close_unwanted(conn, out);
+                self.conns.close_if_unwanted(conn, out);
                 let slot = self.conns.slot(conn);
                 self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
             }
@@ -238,13 +233,13 @@ impl Pipeline {
         }
     }
 
-    fn control(&mut self, now: Now, message: FromControl, out: &mut Vec<Command>) {
+    fn control(&mut self, now: Now, message: FromControl, out: &mut Vec<Output>) {
         match message {
             FromControl::Carry { plan, generation, entries } => {
                 self.source(&plan, generation).carry_entries(entries);
             }
-            FromControl::AddFeed(spec) => self.add_feed(now, *spec),
-            FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec)),
+            FromControl::AddFeed(spec) => self.add_feed(now, *spec, out),
+            FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec), out),
             FromControl::Abandon { feed, order, range } => {
                 self.with_routed(now, feed, out, |feed, ctx| {
                     feed.handle_abandon(ctx, order, range)
@@ -265,7 +260,7 @@ impl Pipeline {
             }
             FromControl::LargeSlotGranted { feed } => {
                 if self.feeds.get(feed).is_none() {
-                    out.push(Command::Control(ToControl::LargeSlotReleased { feed }));
+                    out.push(Output::control(ToControl::LargeSlotReleased { feed }));
                 }
                 self.deliver(now, feed, out, AnyFeed::handle_large_slot);
             }
@@ -293,21 +288,22 @@ impl Pipeline {
         self.sources.get(source).map(|source| source.feeds.clone()).unwrap_or_default()
     }
 
-    fn add_feed(&mut self, now: Now, mut spec: FeedSpec) {
+    fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Output>) {
         let (id, key) = (spec.id, spec.plan.key.clone());
         self.source(&spec.plan, spec.generation).reclaim(&mut spec);
-        self.insert(now, id, key, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
+        self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
-    /// Runs a routed source from now on. After [`Pipeline::remove_feed`], `spec` must be built from
-    /// the state file as it is then.
-    pub(crate) fn add_routed(&mut self, now: Now, mut spec: RoutedSpec) {
+    fn add_routed(&mut self, now: Now, mut spec: RoutedSpec, out: &mut Vec<Output>) {
         let (id, key) = (spec.id, spec.plan.key.clone());
         // No interval beyond the lane's own pace, because upstream waits for each save.
         let new = || Source::new(Duration::ZERO, spec.generation);
         let source = self.sources.entry(key.clone()).or_insert_with(new);
         source.carried_routed = std::mem::take(&mut spec.carried);
-        self.insert(now, id, key, |ctx| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx))));
+        self.insert(now, id, key, out, |ctx| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx))));
+        for (id, event) in std::mem::take(&mut self.feeds.early_workers) {
+            self.handle_worker(now, id, event, out);
+        }
     }
 
     fn insert(
@@ -315,43 +311,26 @@ impl Pipeline {
         now: Now,
         id: FeedId,
         key: SourceKey,
+        out: &mut Vec<Output>,
         create: impl FnOnce(&mut Ctx<'_>) -> AnyFeed,
     ) {
         let Some(source) = self.sources.get_mut(&key) else { return };
         source.feeds.push(id);
         self.budget.add_feed();
-        // A new feed issues no command before its first turn.
-        let out = &mut Vec::new();
         let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
         self.feeds.insert(id, key, create(&mut ctx));
         self.ready.push_back(id);
     }
 
-    /// Drains one feed, which the next step may add first, and then drops it. Its entry stays in
-    /// the state file. Its partition or slot may then get a new feed, which continues from that.
-    pub(crate) fn remove_feed(&mut self, id: FeedId) {
-        self.leaving.add_feed(id);
-        self.ready.push_back(id);
-    }
-
-    /// Drains a source and then forgets it, with any feed that the next step adds. See [`leaving`].
-    pub(crate) fn remove_source(&mut self, source: SourceKey, deadline: Millis) {
-        self.leaving.add_source(source, deadline);
-    }
-
-    /// The sources that the last step has dropped. Each may now start again from its files.
-    pub(crate) fn take_removed(&mut self) -> Vec<Removed> {
-        self.leaving.take_removed(&mut self.paused)
-    }
-
     /// Timers and wait queues skip a feed that is gone, so they need no update.
-    fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
+    fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
         self.budget.remove_feed();
         self.act(now, id, out, AnyFeed::release);
         self.conns.remove_feed(id, out);
         self.watches.remove_feed(id);
         // This also withdraws a request for the slot.
-        out.push(Command::Control(ToControl::LargeSlotReleased { feed: id }));
+        out.push(Output::control(ToControl::LargeSlotReleased { feed: id }));
+        self.leaving.handle_dropped(id, out);
         let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
         self.sources.entry(source).and_modify(|source| source.carry(id, feed));
     }
@@ -367,7 +346,7 @@ impl Pipeline {
         now: Now,
         ticket: Ticket,
         result: Result<Reply, Failure>,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
     ) {
         let Some(to @ (conn, waiter)) = self.conns.answered(ticket) else { return };
         match waiter.purpose {
@@ -406,7 +385,7 @@ impl Pipeline {
     fn with_watches<T>(
         &mut self,
         now: Now,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
         act: impl FnOnce(&mut Watches, &mut WatchCtx<'_>) -> T,
     ) -> T {
         let Pipeline { watches, feeds, conns, budget: Budget { reserve, .. }, ready, .. } = self;
@@ -420,7 +399,7 @@ impl Pipeline {
         key: &SourceKey,
         generation: u64,
         result: Result<(), SaveError>,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
     ) {
         let Some(source) = self.sources.get_mut(key) else { return };
         let good = result.is_ok();
@@ -444,7 +423,7 @@ impl Pipeline {
         &mut self,
         now: Now,
         id: FeedId,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
         act: impl FnOnce(&mut Feed, &mut Ctx<'_>),
     ) {
         self.deliver(now, id, out, |feed, ctx| {
@@ -455,11 +434,11 @@ impl Pipeline {
     }
 
     /// [`Pipeline::deliver`] for an event that only a routed feed takes.
-    pub(super) fn with_routed(
+    fn with_routed(
         &mut self,
         now: Now,
         id: FeedId,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
         act: impl FnOnce(&mut RoutedFeed, &mut Ctx<'_>),
     ) {
         self.deliver(now, id, out, |feed, ctx| {
@@ -474,7 +453,7 @@ impl Pipeline {
         &mut self,
         now: Now,
         id: FeedId,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
         act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) {
         self.act(now, id, out, act);
@@ -486,7 +465,7 @@ impl Pipeline {
         &mut self,
         now: Now,
         id: FeedId,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
         act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) -> Wake {
         let scheduled = self.feeds.scheduled(id)?;
@@ -495,9 +474,6 @@ impl Pipeline {
         (ctx.draining, ctx.paused) = (scheduled.draining, scheduled.paused);
         act(&mut scheduled.feed, &mut ctx);
         let wake_at = ctx.wake_at;
-        if let AnyFeed::Routed(feed) = &mut scheduled.feed {
-            self.worker_requests.extend(feed.take_worker_requests().map(|request| (id, request)));
-        }
         self.wake_waiting();
         wake_at
     }
@@ -512,7 +488,7 @@ impl Pipeline {
     }
 
     /// Runs the ready feeds. Buffer memory goes to waiting feeds first, also what a turn frees.
-    fn take_turns(&mut self, now: Now, out: &mut Vec<Command>) {
+    fn take_turns(&mut self, now: Now, out: &mut Vec<Output>) {
         self.serve_wait_queue(now, out);
         while let Some(feed) = self.ready.pop_front() {
             self.turn(now, feed, out);
@@ -523,7 +499,7 @@ impl Pipeline {
     }
 
     /// Runs the feeds that cannot read at all, then those that wait for a large poll.
-    fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Command>) {
+    fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Output>) {
         while let Some(id) = self.budget.fair_queue.poll_offer() {
             self.turn(now, id, out);
         }
@@ -536,7 +512,7 @@ impl Pipeline {
         }
     }
 
-    fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Command>) {
+    fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
         let Some(scheduled) = self.feeds.scheduled(id) else { return };
         scheduled.draining = self.draining || self.leaving.contains(id);
         scheduled.paused = self.paused.contains(&scheduled.source);
@@ -553,7 +529,7 @@ impl Pipeline {
         self.timers.set(now.mono, id, scheduled, wake_at);
     }
 
-    fn save(&mut self, now: Now, out: &mut Vec<Command>) -> Wake {
+    fn save(&mut self, now: Now, out: &mut Vec<Output>) -> Wake {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
             source.save_if_due(now, key, self.shard, &mut self.feeds, out);
@@ -562,11 +538,11 @@ impl Pipeline {
         next
     }
 
-    fn finish_drain(&mut self, out: &mut Vec<Command>) {
+    fn finish_drain(&mut self, out: &mut Vec<Output>) {
         let quiet = || self.sources.values().all(|source| source.lane.is_quiet());
         if self.draining && !self.drained && self.feeds.all_ended() && quiet() {
             self.drained = true;
-            out.push(Command::Control(ToControl::Drained));
+            out.push(Output::control(ToControl::Drained));
         }
     }
 }

@@ -10,7 +10,7 @@ use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
-use crate::shard::event::{Command, FeedSpec, SaveError};
+use crate::shard::event::{Command, FeedSpec, Output, SaveError};
 use crate::shard::mirror::throttle::Bucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
@@ -51,7 +51,7 @@ impl Source {
     pub fn ctx<'a>(
         &'a mut self,
         now: Now,
-        out: &'a mut Vec<Command>,
+        out: &'a mut Vec<Output>,
         conns: &'a mut Conns,
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
@@ -81,7 +81,7 @@ impl Source {
         key: &SourceKey,
         shard: u16,
         feeds: &mut Feeds,
-        out: &mut Vec<Command>,
+        out: &mut Vec<Output>,
     ) {
         let position = |id: &FeedId| Some((*id, feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
         let positions = || self.feeds.iter().filter_map(position).collect();
@@ -97,7 +97,7 @@ impl Source {
         let (source, saved_at, captures) = (key.clone(), now.wall.0, Vec::new());
         let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
         let image = StateFile::new(state, routed).encode();
-        out.push(Command::Persist { source: key.clone(), generation, image });
+        out.push(Output::Command(Command::Persist { source: key.clone(), generation, image }));
     }
 
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.

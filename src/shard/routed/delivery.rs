@@ -9,7 +9,7 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::{Notice, Producer, Token};
 use crate::iggy_wire::Reply;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{Command, ConnError, ConnId, Failure, ToControl};
+use crate::shard::event::{ConnError, ConnId, Failure, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::routed::{DeliveryState, record_destination};
 
@@ -151,7 +151,7 @@ impl Delivery {
 
     pub fn log(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
         let source = self.plan.key.clone();
-        ctx.out.push(Command::Control(ToControl::Note { source, unusual, text }));
+        ctx.out.push(Output::control(ToControl::Note { source, unusual, text }));
     }
 
     fn log_notices(&mut self, ctx: &mut Ctx<'_>) {

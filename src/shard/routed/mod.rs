@@ -35,7 +35,6 @@ use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::source::{Source, SourceError, Stop};
-use crate::ingest::worker_io::WorkerRequest;
 use crate::statefile::routed::{DeliveryState, RoutedState};
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
@@ -158,11 +157,6 @@ impl RoutedFeed {
 
     pub fn handle_event(&mut self, ctx: &mut Ctx<'_>, event: SourceEvent) {
         self.run(ctx, |runner, ctx| runner.handle_event(ctx, event));
-    }
-
-    /// The messages for the source's worker since the last call.
-    pub fn take_worker_requests(&mut self) -> impl Iterator<Item = WorkerRequest> {
-        self.runner.worker_requests.drain(..)
     }
 
     pub fn handle_reply(

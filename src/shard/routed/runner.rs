@@ -11,9 +11,8 @@ use crate::fanout::linger::{Linger, Open};
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::source::{Polled, Source, SourceError, Stop};
-use crate::ingest::worker_io::WorkerRequest;
 use crate::shard::admin_command::{Abandon, Answer, Refused};
-use crate::shard::event::{Command, ToControl};
+use crate::shard::event::{Command, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
 use crate::status::reason::{self, Reason};
@@ -44,7 +43,6 @@ pub(super) struct Runner {
     /// The source's answer to a commit, for the feed's policy.
     pub committed: Option<Result<(), String>>,
     /// Messages to the source's worker, which the pipeline takes after each call.
-    pub worker_requests: Vec<WorkerRequest>,
     linger: Linger,
     /// The size of the batch under construction when the budget was last checked.
     checked_at: usize,
@@ -76,7 +74,6 @@ impl Runner {
             stages: Stages::default(),
             is_idle: false,
             committed: None,
-            worker_requests: Vec::new(),
             linger: Linger::default(),
             checked_at: 0,
             is_blocked: false,
@@ -327,9 +324,9 @@ impl Runner {
     fn perform(&mut self, ctx: &mut Ctx<'_>, action: Action) {
         let delivery = &mut self.delivery;
         match action {
-            Action::Pg(conn, command) => ctx.out.push(Command::Pg { conn, command }),
-            Action::Spill(op) => ctx.out.push(Command::Spill { feed: self.id, op }),
-            Action::Worker(request) => self.worker_requests.push(request),
+            Action::Pg(conn, command) => ctx.out.push(Command::Pg { conn, command }.into()),
+            Action::Spill(op) => ctx.out.push(Command::Spill { feed: self.id, op }.into()),
+            Action::Worker(request) => ctx.out.push(Output::Worker(self.id, request)),
             Action::Wake(at) => ctx.wake(Some(at)),
             Action::Report(reason, detail) => self.report(reason, detail, ctx.now),
             Action::Log { is_warning, text } => delivery.log(ctx, is_warning, text),
@@ -370,7 +367,7 @@ impl Runner {
 
 /// Answers an operator's command.
 pub(super) fn answer(ctx: &mut Ctx<'_>, order: u64, answer: Answer) {
-    ctx.out.push(Command::Control(ToControl::Abandoned { order, answer }));
+    ctx.out.push(Output::control(ToControl::Abandoned { order, answer }));
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ impl Sender {
                 self.leader(ctx, producer, &next).and_then(pick).or_else(|| pick(&self.conns));
             let waiter =
                 Waiter { feed: self.feed, round: 0, purpose: Purpose::Capture(next.token) };
-            ctx.conns.request(conn.unwrap_or(fallback), next.request, limit, waiter, ctx.out);
+            ctx.conns.send_request(conn.unwrap_or(fallback), next.request, limit, waiter, ctx.out);
         }
     }
 

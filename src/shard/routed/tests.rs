@@ -6,9 +6,11 @@ use std::time::Duration;
 use super::*;
 use crate::config::{self, SourceMode, SystemSecrets};
 use crate::fanout::producer::Producer;
+use crate::ingest::http::HttpEvent;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, SourceStatus, Unsealed};
-use crate::shard::event::{Command, Event, FromControl};
+use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::event::{Command, Event, FromControl, Input, Output};
 use crate::shard::pipeline::budget::Reservation;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::routed::Checkpoint;
@@ -72,6 +74,8 @@ struct Scripted {
     is_slow: bool,
     /// The time of each commit.
     commits: Vec<u64>,
+    /// The requests that its worker has cancelled.
+    cancelled: Vec<u64>,
 }
 
 impl Scripted {
@@ -119,7 +123,10 @@ impl Source for Scripted {
         if let SourceEvent::Spilled(Err(why)) = event {
             return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, why));
         }
-        self.end_commit(cx);
+        match event {
+            SourceEvent::Worker(WorkerEvent::Http(id, _)) => self.cancelled.push(id),
+            _ => self.end_commit(cx),
+        }
         Ok(())
     }
 
@@ -139,7 +146,7 @@ const MODES: [SourceMode; 3] =
 struct Shard {
     pipeline: Pipeline,
     now: Now,
-    events: Vec<Event>,
+    inputs: Vec<Input>,
     is_disk_full: bool,
 }
 
@@ -152,27 +159,27 @@ impl Shard {
                     commit_failure_threshold = 3\n";
         let plan = config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
         let (id, plan) = (FeedId(0), DeliveryPlan::of(&plan.captures[0]));
-        let source = Box::new(Scripted { mode, fails, is_slow: false, commits: Vec::new() });
+        let (commits, cancelled) = Default::default();
+        let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
         let spec = RoutedSpec { id, plan, source, saved: None, carried: Vec::new(), generation: 0 };
-        let mut pipeline =
-            Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
-        pipeline.add_routed(Now::default(), spec);
-        Shard { pipeline, now: Now::default(), events: Vec::new(), is_disk_full: false }
+        let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
+        let inputs = vec![Input::AddRouted(Box::new(spec))];
+        Shard { pipeline, now: Now::default(), inputs, is_disk_full: false }
     }
 
     fn run_until(&mut self, seconds: u64) {
         let until = Millis(seconds * 1_000);
         loop {
             let mut out = Vec::new();
-            let wake = self.pipeline.step(self.now, &mut self.events, &mut out);
-            for command in out {
-                if let Command::Persist { source, generation, .. } = command {
+            let wake = self.pipeline.advance(self.now, self.inputs.drain(..), &mut out);
+            for output in out {
+                if let Output::Command(Command::Persist { source, generation, .. }) = output {
                     let full = SaveError::DiskFull { step: "write", path: "s".into() };
                     let result = if self.is_disk_full { Err(full) } else { Ok(()) };
-                    self.events.push(Event::Persisted { source, generation, result });
+                    self.inputs.push(Input::Event(Event::Persisted { source, generation, result }));
                 }
             }
-            if self.events.is_empty() {
+            if self.inputs.is_empty() {
                 let next = wake.map_or(until, |at| at.max(Millis(self.now.mono.0 + 1)));
                 self.now.mono = next.min(until);
                 if next >= until {
@@ -183,6 +190,9 @@ impl Shard {
     }
 
     fn source(&mut self) -> &mut Scripted {
+        if let [Input::AddRouted(spec)] = &mut self.inputs[..] {
+            return (&mut *spec.source as &mut dyn Any).downcast_mut().expect("the script");
+        }
         self.pipeline.routed_feed_mut(FeedId(0)).expect("the feed").source_mut()
     }
 
@@ -190,6 +200,18 @@ impl Shard {
         let Condition { status, reason, .. } = self.pipeline.routed(self.now).remove(0).condition;
         (status, reason)
     }
+}
+
+#[test]
+fn the_events_of_a_worker_wait_for_its_feed_and_keep_their_order() {
+    let event = |feed, id| Input::Worker(FeedId(feed), WorkerEvent::Http(id, HttpEvent::Cancel));
+    let mut shard = Shard::new(SourceMode::Cdc, false);
+    let add = shard.inputs.remove(0);
+    shard.inputs.extend([event(0, 1), event(1, 9)]);
+    shard.run_until(1);
+    shard.inputs.extend([event(0, 2), add, event(0, 3)]);
+    shard.run_until(2);
+    assert_eq!(shard.source().cancelled, [1, 2, 3]);
 }
 
 #[test]
@@ -226,7 +248,7 @@ fn an_opaque_source_stops_at_its_first_failed_commit_until_it_is_restarted() {
     assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
     assert_eq!(shard.pipeline.routed(shard.now)[0].condition.detail, "upstream refuses");
     shard.source().fails = false;
-    shard.events.push(Event::Control(FromControl::Restart { source: "test".into() }));
+    shard.inputs.push(Input::control(FromControl::Restart { source: "test".into() }));
     shard.run_until(601);
     assert_eq!(shard.condition(), (Status::Running, ""));
     assert!(shard.source().commits.len() > 1);
@@ -253,7 +275,7 @@ fn a_commit_that_fails_later_meets_the_policy_and_a_late_error_revives_nothing()
     shard.run_until(10);
     assert_eq!((shard.source().commits.len(), shard.condition().0), (1, Status::Running));
     for (result, seconds) in [(Ok(Vec::new()), 11), (Err("late".to_owned()), 600)] {
-        shard.events.push(Event::Spilled { feed: FeedId(0), result });
+        shard.inputs.push(Input::Event(Event::Spilled { feed: FeedId(0), result }));
         shard.run_until(seconds);
         assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
     }
@@ -265,11 +287,11 @@ fn a_stop_waits_for_the_last_commit_until_the_grace_has_passed() {
         let mut shard = Shard::new(SourceMode::Cdc, false);
         shard.run_until(1);
         shard.source().is_slow = true;
-        shard.events.push(Event::Control(FromControl::Drain));
+        shard.inputs.push(Input::control(FromControl::Drain));
         shard.run_until(20);
         assert_eq!((shard.source().commits.len(), shard.condition().1), (2, "draining"));
         let answer = Event::Spilled { feed: FeedId(0), result: Ok(Vec::new()) };
-        shard.events.extend(answers.then_some(answer));
+        shard.inputs.extend(answers.then_some(Input::Event(answer)));
         shard.run_until(if answers { 21 } else { 32 });
         assert_eq!(shard.condition(), (Status::Stopped, "drained"));
     }

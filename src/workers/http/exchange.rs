@@ -161,6 +161,7 @@ mod tests {
 
     use super::*;
     use crate::config::http::listener::{Address, ListenerPlan};
+    use crate::shard::event::Input;
     use crate::shard::mailbox::{ShardCommand, mailbox};
 
     #[test]
@@ -177,7 +178,9 @@ mod tests {
         let (shard, inbox, _signal) = mailbox(1).unwrap();
         let port = Arc::new(OnceLock::from(Port::new(FeedId(0), shard)));
         let take = || match inbox.take()? {
-            ShardCommand::Worker(_, WorkerEvent::Http(id, event)) => Some((id, event)),
+            ShardCommand::Input(Input::Worker(_, WorkerEvent::Http(id, event))) => {
+                Some((id, event))
+            }
             _ => panic!("another command"),
         };
         let runtime =

@@ -3,11 +3,12 @@
 use super::*;
 use crate::config::{Config, SystemSecrets};
 use crate::control::saved::routed_start;
-use crate::shard::event::{ConnError, Event, FromControl, SaveError};
+use crate::shard::event::{Command, ConnError, Event, FromControl, Input, SaveError};
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::StateFiles;
 use crate::time::Now;
 
+const TIMEOUT: Duration = Duration::from_secs(5);
 const DEADLINE: Millis = Millis(5_000);
 
 /// A shard whose dials and saves end only when the test says so.
@@ -16,7 +17,7 @@ struct Shard {
     config: Config,
     files: StateFiles,
     now: Now,
-    events: Vec<Event>,
+    inputs: Vec<Input>,
     /// The generation and the image of the save in flight.
     saving: Option<(u64, Vec<u8>)>,
     /// The highest slot that was dialled.
@@ -30,36 +31,42 @@ impl Shard {
                     [sources.r]\nkind = \"random\"\nto = \"a\"\nstream = \"s\"\ntopic = \"t\"\n";
         let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
         let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
-        let (files, now, events, saving, slots, wake) = Default::default();
-        Shard { pipeline, config, files, now, events, saving, slots, wake }
+        let (files, now, inputs, saving, slots, wake) = Default::default();
+        Shard { pipeline, config, files, now, inputs, saving, slots, wake }
     }
 
     /// Starts the source from its file, which begins its first save.
     fn add(&mut self, id: u32) {
         let plan = &self.config.routed[0];
         let saved = routed_start(plan, &self.files).unwrap();
-        self.pipeline.add_routed(self.now, saved.open(FeedId(id), plan, false).unwrap().0);
+        let (spec, _) = saved.open(FeedId(id), plan, false).unwrap();
+        self.inputs.push(Input::AddRouted(Box::new(spec)));
         assert_eq!(self.run(), []);
     }
 
     fn run(&mut self) -> Vec<Removed> {
+        let mut removed = Vec::new();
         loop {
             let mut out = Vec::new();
-            self.wake = self.pipeline.step(self.now, &mut self.events, &mut out);
-            for command in out {
-                match command {
-                    Command::Persist { generation, image, .. } => {
+            self.wake = self.pipeline.advance(self.now, self.inputs.drain(..), &mut out);
+            for output in out {
+                match output {
+                    Output::Removed(it) => removed.push(it),
+                    Output::Command(Command::Persist { generation, image, .. }) => {
                         assert!(self.saving.replace((generation, image)).is_none(), "two saves");
                     }
-                    Command::Connect { conn, .. } => self.slots = self.slots.max(conn.0),
-                    Command::Close { conn } => {
-                        self.events.push(Event::ConnDown { conn, cause: ConnError::Closed });
+                    Output::Command(Command::Connect { conn, .. }) => {
+                        self.slots = self.slots.max(conn.0)
+                    }
+                    Output::Command(Command::Close { conn }) => {
+                        self.inputs
+                            .push(Input::Event(Event::ConnDown { conn, cause: ConnError::Closed }));
                     }
                     _ => {}
                 }
             }
-            if self.events.is_empty() {
-                return self.pipeline.take_removed();
+            if self.inputs.is_empty() {
+                return removed;
             }
         }
     }
@@ -71,13 +78,13 @@ impl Shard {
             (result, self.files) = (Ok(()), StateFiles::default());
             self.files.add("r", 0, "r.0.state".into(), Ok(&image));
         }
-        self.events.push(Event::Persisted { source: "r".into(), generation, result });
+        self.inputs.push(Input::Event(Event::Persisted { source: "r".into(), generation, result }));
         self.run()
     }
 
     /// Removes the source, and lets every save succeed.
     fn remove(&mut self) -> Removed {
-        self.pipeline.remove_source("r".into(), self.now.mono + Duration::from_secs(5));
+        self.inputs.push(Input::Remove("r".into(), TIMEOUT));
         let mut removed = self.run();
         while removed.is_empty() {
             removed = self.end_save(true);
@@ -96,7 +103,7 @@ fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
     let (mut shard, mut generation, mut slots) = (Shard::new(), 0, None);
     for id in 0..50 {
         shard.add(id);
-        shard.events.push(Event::Control(FromControl::Pause { source: "r".into(), paused: true }));
+        shard.inputs.push(Input::control(FromControl::Pause { source: "r".into(), paused: true }));
         let expected = Removed { source: "r".into(), feeds: vec![FeedId(id)], is_drained: true };
         assert_eq!(shard.remove(), expected);
         assert!(shard.is_empty() && shard.pipeline.paused.is_empty());
@@ -111,7 +118,7 @@ fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
 fn a_save_in_flight_is_awaited_beyond_the_deadline() {
     let mut shard = Shard::new();
     shard.add(0);
-    shard.pipeline.remove_source("r".into(), DEADLINE);
+    shard.inputs.push(Input::Remove("r".into(), TIMEOUT));
     assert_eq!(shard.run(), []);
     shard.now.mono = Millis(3_600_000);
     assert_eq!(shard.run(), []);
@@ -123,7 +130,7 @@ fn a_save_in_flight_is_awaited_beyond_the_deadline() {
 fn a_failing_save_is_retried_until_the_deadline() {
     let mut shard = Shard::new();
     shard.add(0);
-    shard.pipeline.remove_source("r".into(), DEADLINE);
+    shard.inputs.push(Input::Remove("r".into(), TIMEOUT));
     let (mut removed, mut failures) = (shard.run(), 0);
     while removed.is_empty() {
         if shard.saving.is_some() {
