@@ -282,7 +282,7 @@ impl TopicInfo {
     /// The row of a partition.
     pub fn partition(&self, id: u32) -> Option<&PartitionInfo> {
         let row = usize::try_from(id).ok().and_then(|at| self.partitions.get(at));
-        row.filter(|row| row.id == id)
+        row.filter(|row| row.id == id).or_else(|| self.partitions.iter().find(|row| row.id == id))
     }
 }
 

@@ -114,7 +114,5 @@ impl UnstartedBacklogs {
 }
 
 fn end_of(info: &TopicInfo, partition: u32) -> u64 {
-    let at_its_place = info.partitions.get(partition as usize).filter(|row| row.id == partition);
-    let row = at_its_place.or_else(|| info.partitions.iter().find(|row| row.id == partition));
-    row.map_or(0, PartitionInfo::end)
+    info.partition(partition).map_or(0, PartitionInfo::end)
 }

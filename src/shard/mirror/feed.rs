@@ -38,6 +38,8 @@ enum Stage {
     Waiting,
     /// Waits for the daemon-wide slot, to compare a large message.
     WaitingForSlot,
+    /// Has waited for nothing but the shard's reserve since this time.
+    Queued(Millis),
     Resuming,
     /// Waits for the control thread to create the destination topic again.
     Recreating,
@@ -143,7 +145,8 @@ impl Feed {
             _ if ctx.draining => self.drain(ctx),
             _ if ctx.paused => self.pause(ctx),
             Stage::Held(until) if ctx.now.mono < until => ctx.wake(Some(until)),
-            Stage::Waiting | Stage::Held(_) | Stage::Paused => self.begin_resume(ctx),
+            Stage::Waiting | Stage::Held(_) | Stage::Paused => self.begin_resume(ctx, ctx.now.mono),
+            Stage::Queued(since) => self.begin_resume(ctx, since),
             Stage::Resuming => self.resume.turn(&mut self.parts, ctx)?,
             Stage::Saving(generation) if ctx.lane.reached(generation) => {
                 self.stage = Stage::Copying;
@@ -166,7 +169,7 @@ impl Feed {
 
     /// Resume needs earlier requests to have ended, both connections, no send that may still be
     /// appended, and memory for its replies.
-    fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
+    fn begin_resume(&mut self, ctx: &mut Ctx<'_>, asked_at: Millis) {
         self.stage = Stage::Waiting;
         let parts = &mut self.parts;
         if parts.buffers.is_abandoned {
@@ -186,10 +189,13 @@ impl Feed {
         } else if !parts.buffers.borrow_for_query(ctx) {
             let detail = "waits for its turn: other partitions of this shard are being compared";
             parts.report(ctx, reason::RESUMING, detail);
+            self.stage = Stage::Queued(asked_at);
         } else {
             parts.report(ctx, reason::RESUMING, "");
             self.stage = Stage::Resuming;
-            self.resume.begin(parts, ctx);
+            let flow = self.resume.begin(parts, ctx, asked_at);
+            ctx.wake(flow.is_err().then_some(ctx.now.mono));
+            self.apply(ctx, flow);
         }
     }
 
@@ -388,8 +394,13 @@ impl Feed {
             (Purpose::Send, reply) => send::handle_reply(parts, ctx, reply),
             (Purpose::Poll, Ok(Reply::Polled(polled))) => poller.handle_poll(parts, ctx, polled),
             (Purpose::Earliest, Ok(Reply::Polled(it))) => poller.handle_earliest(parts, ctx, &it),
-            (Purpose::Identity, Ok(Reply::Topic(it))) => {
-                poller.handle_topic(parts, ctx, it.as_ref())
+            (Purpose::Identity, Ok(Reply::Topic(info))) => {
+                let lookup = parts.share_lookup(ctx, purpose, info);
+                poller.handle_topic(parts, ctx, lookup.info.as_ref())
+            }
+            (Purpose::UpstreamTopic | Purpose::DownstreamTopic, Ok(Reply::Topic(info))) => {
+                let lookup = parts.share_lookup(ctx, purpose, info);
+                resume.handle_lookup(parts, ctx, purpose, lookup)
             }
             (Purpose::Poll | Purpose::Earliest | Purpose::Identity, Err(failure)) => {
                 poller.handle_failure(parts, ctx, purpose, &failure)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::event::Start;
 use super::ledger::Ledger;
-use super::parts::{Flow, fail, hold};
+use super::parts::{Flow, Parts, fail, hold};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::TopicInfo;
@@ -138,7 +138,7 @@ impl History {
 
     /// Takes the message count from a lookup. Holds the feed if the partition does not exist.
     pub fn check_partition(&mut self, info: Option<&TopicInfo>, partition: u32) -> Flow {
-        let row = info.and_then(|info| info.partitions.iter().find(|row| row.id == partition));
+        let row = info.and_then(|info| info.partition(partition));
         let Some(row) = row else {
             let detail = format!("upstream {} has no partition {partition}", self.topic);
             let is_removed = info.is_some_and(|info| info.partitions_count <= partition);
@@ -186,6 +186,22 @@ impl History {
         ledger.error(detail);
         Ok(())
     }
+}
+
+/// Checks the upstream topic before a resume.
+pub(super) fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
+    let other = parts.history.check_age(ctx, &parts.ledger, info)?;
+    if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
+        let detail = format!(
+            "upstream topic {} was created at {}, the saved position belongs to the one \
+             created at {}",
+            parts.topic.upstream,
+            UnixMicros(seen),
+            UnixMicros(parts.ledger.entry().upstream_created_at)
+        );
+        parts.history.changed(&mut parts.ledger, detail)?;
+    }
+    parts.history.check_partition(info, parts.partition)
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

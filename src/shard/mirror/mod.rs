@@ -3,7 +3,7 @@
 //! Start with [`feed`], the coordinator. A feed alternates between two phases:
 //!
 //! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`tail`], [`locate`]
-//!   and [`compare`] as its steps.
+//!   and [`compare`] as its steps. Feeds that resume together share their [`lookups`].
 //! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`]. [`throttle`] paces the
 //!   polls, and [`bad_record`] leaves out a message that cannot be copied.
 //!
@@ -23,6 +23,7 @@ mod leader;
 mod leader_discovery;
 pub(crate) mod ledger;
 mod locate;
+pub(crate) mod lookups;
 mod oversize;
 mod parts;
 mod poison;

@@ -10,22 +10,23 @@ use super::health::Health;
 use super::history::History;
 use super::leader::Leader;
 use super::ledger::Ledger;
+use super::lookups::Lookup;
 use super::oversize::Oversize;
 use super::poison::PoisonDetector;
 use super::rtt::RttEstimator;
 use super::throttle::Throttle;
-use crate::batch::{FeedId, Fingerprint};
+use crate::batch::{FeedId, Fingerprint, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::dispatch::Writer;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::{PollFrom, Polled, Record, Request, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
 use crate::ingest::iggy::Reader;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnError, ConnId, FeedSpec};
-use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, Waiter};
+use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
@@ -109,6 +110,8 @@ pub(super) struct Parts {
     is_sending: bool,
     /// How many messages the latest [`Parts::poll`] asked for.
     queried: u32,
+    /// When the latest [`Parts::look_up`] sent its request.
+    looked_up_at: Millis,
     /// The side whose primary cannot be reached, and the reason that says so.
     no_primary: Option<(Side, Reason)>,
 }
@@ -145,6 +148,7 @@ impl Parts {
             outstanding: 0,
             is_sending: false,
             queried: 0,
+            looked_up_at: Millis(0),
             no_primary: None,
             id,
             plan,
@@ -167,6 +171,15 @@ impl Parts {
     /// The connection that requests with this purpose use.
     pub fn conn_for(&self, purpose: Purpose) -> ConnId {
         if is_upstream(purpose) { self.up } else { self.down() }
+    }
+
+    fn topic_for(&self, purpose: Purpose) -> &TopicName {
+        if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream }
+    }
+
+    /// Whether the next resume starts a copy, and does not continue from a position.
+    pub fn is_new_copy(&self) -> bool {
+        self.ledger.started().is_none() || self.history.reset.is_some()
     }
 
     /// The status detail for a read on `conn` that the user may not make.
@@ -200,6 +213,40 @@ impl Parts {
         ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
     }
 
+    /// Returns another feed's answer that was requested after `asked_at`, or else sends a lookup.
+    pub fn look_up(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        purpose: Purpose,
+        asked_at: Millis,
+    ) -> Option<Arc<Lookup>> {
+        if ctx.budget.reserve.waiting() == 0 {
+            ctx.lookups.clear();
+        }
+        let (topic, now) = (self.topic_for(purpose), ctx.now.mono);
+        let shared = ctx.lookups.get(self.conn_for(purpose), topic, asked_at..now);
+        if shared.is_none() {
+            self.request(ctx, look_up(topic), purpose, TOPIC_REPLY);
+            self.looked_up_at = now;
+        }
+        shared
+    }
+
+    /// Takes the reply to [`Parts::look_up`], and keeps it for the feeds that are queued.
+    pub fn share_lookup(
+        &self,
+        ctx: &mut Ctx<'_>,
+        purpose: Purpose,
+        info: Option<TopicInfo>,
+    ) -> Arc<Lookup> {
+        let topic = self.topic_for(purpose).clone();
+        let lookup = Arc::new(Lookup::new(topic, self.looked_up_at, info));
+        if ctx.budget.reserve.waiting() > 0 {
+            ctx.lookups.insert(self.conn_for(purpose), lookup.clone());
+        }
+        lookup
+    }
+
     /// Polls the partition on the side that `purpose` belongs to.
     pub fn poll(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, from: PollFrom, count: u32) {
         self.queried = count;
@@ -222,7 +269,7 @@ impl Parts {
         count: u32,
         limit: u64,
     ) {
-        let name = if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream };
+        let name = self.topic_for(purpose);
         let (stream, topic, partition) = (name.stream.clone(), name.topic.clone(), self.partition);
         self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
     }

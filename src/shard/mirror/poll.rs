@@ -15,10 +15,10 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::shard::pipeline::buffer_wait::BufferWait;
-use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
-use crate::time::UnixMicros;
+use crate::time::{Millis, UnixMicros};
 
 /// The pause between polls of a log that returns less than it held.
 const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
@@ -43,6 +43,8 @@ pub(super) struct Poller {
     gaps: GapDetector,
     /// A lookup of the topic or of the nodes is in flight.
     pub is_looking_up: bool,
+    /// Since when the feed has waited to look the topic up.
+    asked_at: Option<Millis>,
     bad: Option<BadRecord>,
     /// The next message is larger than the shard's budget allows.
     needs_slot: bool,
@@ -53,7 +55,7 @@ pub(super) struct Poller {
 impl Poller {
     /// No reply to an earlier lookup or query will be used.
     pub fn forget_queries(&mut self) {
-        self.is_looking_up = false;
+        (self.is_looking_up, self.asked_at) = (false, None);
         self.gaps.set_jump(None);
     }
 
@@ -90,7 +92,7 @@ impl Poller {
         if self.gaps.has_jump() {
             self.explain_jump(parts, ctx);
         } else if !parts.history.is_verified {
-            self.look_up_topic(parts, ctx);
+            return self.look_up_topic(parts, ctx);
         } else if let Some(bad) = self.bad.as_ref().filter(|bad| bad.seen > 1) {
             if parts.writer.is_empty() {
                 let detail = format!("upstream offset {}: {}", bad.offset, bad.why);
@@ -117,14 +119,21 @@ impl Poller {
     }
 
     /// Each new connection looks up the nodes and then the topic before its first poll.
-    fn look_up_topic(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    fn look_up_topic(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+        let asked_at = *self.asked_at.get_or_insert(ctx.now.mono);
         if self.is_looking_up || !parts.buffers.borrow_for_lookup(ctx) {
-            return;
+            return Ok(());
         }
         self.is_looking_up = true;
-        if !parts.request_roster(ctx, Purpose::UpstreamRoster) {
-            parts.request(ctx, look_up(&parts.topic.upstream), Purpose::Identity, TOPIC_REPLY);
+        if parts.request_roster(ctx, Purpose::UpstreamRoster) {
+            return Ok(());
         }
+        let Some(lookup) = parts.look_up(ctx, Purpose::Identity, asked_at) else { return Ok(()) };
+        parts.buffers.return_loan(ctx);
+        // No reply will bring the next turn.
+        ctx.wake(Some(ctx.now.mono));
+        self.handle_topic(parts, ctx, lookup.info.as_ref())?;
+        self.turn(parts, ctx)
     }
 
     fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
@@ -212,7 +221,7 @@ impl Poller {
         ctx: &Ctx<'_>,
         info: Option<&TopicInfo>,
     ) -> Flow {
-        self.is_looking_up = false;
+        (self.is_looking_up, self.asked_at) = (false, None);
         if let Some(seen) = parts.history.check_age(ctx, &parts.ledger, info)? {
             let detail = format!(
                 "upstream topic {} was created at {}, it was the one created at {}",
@@ -347,7 +356,7 @@ impl Poller {
         }
         parts.report(ctx, reason, detail);
         parts.reader.sleep_until(now + NOT_READY_PAUSE);
-        parts.history.is_verified = false;
+        (parts.history.is_verified, self.asked_at) = (false, None);
         Ok(())
     }
 
@@ -429,7 +438,7 @@ impl Poller {
             };
             parts.report(ctx, reason, detail);
             parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-            parts.history.is_verified = false;
+            (parts.history.is_verified, self.asked_at) = (false, None);
             if (ServerError { code }).is_unauthenticated() {
                 ctx.conns.close_slot(parts.up, ctx.out);
             }

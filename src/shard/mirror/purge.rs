@@ -4,8 +4,6 @@
 //! connection. A crash breaks every connection. If the daemon was not there to see that, the loss
 //! counts as a crash only if some partition kept messages.
 
-use crate::iggy_wire::TopicInfo;
-
 /// What has become of the connection of the latest resume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Connection {
@@ -37,9 +35,10 @@ impl PurgeDetector {
         }
     }
 
-    pub fn handle_lookup(&mut self, info: &TopicInfo) {
-        if info.is_unwritten() && self.connection != Connection::Broken {
-            self.empty_partitions = Some(info.partitions_count);
+    /// A lookup has shown a topic in which all of these partitions end at offset 0.
+    pub fn handle_unwritten(&mut self, partitions: u32) {
+        if self.connection != Connection::Broken {
+            self.empty_partitions = Some(partitions);
         }
     }
 

@@ -9,22 +9,25 @@
 //! the upstream position. An end below the known one is accepted only if it persists, because a
 //! starting server answers as if it were empty.
 
+use std::sync::Arc;
+
 use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
-use super::history::{Reset, older_topic};
+use super::history::{Reset, check_upstream, older_topic};
 use super::leader_discovery::{self, Search};
 use super::locate::StartSearch;
+use super::lookups::Lookup;
 use super::parts::{Flow, Parts, Transition, fail, hold};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::stop::{OpenStop, divergence_reason, with_loss};
 use super::tail::{Expected, Tail, TailSearch};
 use crate::config::OnDestinationLost;
-use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
+use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{MAX_PARTITIONS, Purpose, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{MAX_PARTITIONS, Purpose, TOPIC_REPLY};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::Doubt;
 use crate::status::reason;
@@ -36,7 +39,7 @@ enum Step {
     Idle,
     /// Both topics are being looked up. Upstream is judged first, because a destination looks lost
     /// when `from` and `to` were swapped. This holds the destination's reply if that came earlier.
-    Identifying(Option<Box<Reply>>),
+    Identifying(Option<Arc<Lookup>>),
     IdentifyingDestination,
     Searching(Search),
     ReadingTail(TailSearch),
@@ -104,12 +107,37 @@ impl Resume {
         (self.short_end, self.absent_since) = (None, None);
     }
 
-    pub fn begin(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// The feed has been ready to resume since `asked_at`.
+    pub fn begin(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, asked_at: Millis) -> Flow {
         self.step = Step::Identifying(None);
         parts.request_roster(ctx, Purpose::UpstreamRoster);
         parts.request_roster(ctx, Purpose::Roster);
-        parts.request(ctx, look_up(&parts.topic.upstream), Purpose::UpstreamTopic, TOPIC_REPLY);
-        parts.request(ctx, look_up(&parts.topic.downstream), Purpose::DownstreamTopic, TOPIC_REPLY);
+        for purpose in [Purpose::UpstreamTopic, Purpose::DownstreamTopic] {
+            if let Some(lookup) = parts.look_up(ctx, purpose, asked_at) {
+                self.handle_lookup(parts, ctx, purpose, lookup)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn handle_lookup(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        purpose: Purpose,
+        lookup: Arc<Lookup>,
+    ) -> Flow {
+        if purpose == Purpose::UpstreamTopic {
+            check_upstream(parts, ctx, lookup.info.as_ref())?;
+            let step = std::mem::replace(&mut self.step, Step::IdentifyingDestination);
+            let Step::Identifying(Some(early)) = step else { return Ok(()) };
+            return self.handle_destination(parts, ctx, &early);
+        }
+        let Step::Identifying(early) = &mut self.step else {
+            return self.handle_destination(parts, ctx, &lookup);
+        };
+        *early = Some(lookup);
+        Ok(())
     }
 
     /// Continues a search that waits for a roster or for connections.
@@ -135,19 +163,6 @@ impl Resume {
         reply: Result<Reply, Failure>,
     ) -> Flow {
         match (purpose, &reply, &mut self.step) {
-            (Purpose::UpstreamTopic, Ok(Reply::Topic(info)), _) => {
-                check_upstream(parts, ctx, info.as_ref())?;
-                let step = std::mem::replace(&mut self.step, Step::IdentifyingDestination);
-                let Step::Identifying(Some(early)) = step else { return Ok(()) };
-                self.handle_reply(parts, ctx, (conn, Purpose::DownstreamTopic), Ok(*early))
-            }
-            (Purpose::DownstreamTopic, Ok(Reply::Topic(info)), Step::Identifying(early)) => {
-                *early = Some(Box::new(Reply::Topic(info.clone())));
-                Ok(())
-            }
-            (Purpose::DownstreamTopic, Ok(Reply::Topic(info)), _) => {
-                self.handle_destination(parts, ctx, info.as_ref())
-            }
             (Purpose::Primary, Ok(Reply::Primary(node)), _) => {
                 let search = leader_discovery::handle_primary(parts, ctx, node)?;
                 self.search(parts, ctx, search)
@@ -233,9 +248,9 @@ impl Resume {
         &mut self,
         parts: &mut Parts,
         ctx: &mut Ctx<'_>,
-        info: Option<&TopicInfo>,
+        lookup: &Lookup,
     ) -> Flow {
-        let name = parts.topic.downstream.clone();
+        let (name, info) = (parts.topic.downstream.clone(), lookup.info.as_ref());
         parts.leader.check_node(ctx, &mut parts.ledger, &name, info)?;
         let saved = parts.ledger.entry().downstream_created_at;
         let newest = saved.max(self.created_at);
@@ -272,11 +287,10 @@ impl Resume {
             );
             return hold(reason::WAITING_DESTINATION, detail);
         }
-        let row = info.partitions.iter().find(|row| row.id == parts.partition);
-        if !ctx.conns.counters_lag(parts.down()) {
-            self.purge.handle_lookup(info);
+        if lookup.is_unwritten && !ctx.conns.counters_lag(parts.down()) {
+            self.purge.handle_unwritten(info.partitions_count);
         }
-        self.messages = row.map_or(0, |row| row.messages_count);
+        self.messages = info.partition(parts.partition).map_or(0, |row| row.messages_count);
         self.has_retention = info.may_have_removed_any(ctx.now.wall);
         self.identified(parts, ctx)
     }
@@ -310,7 +324,7 @@ impl Resume {
         }
         // The feed has no destination partition of its own, so there is no end to read.
         parts.poison.set_lost(None, false);
-        if is_new_copy(parts) {
+        if parts.is_new_copy() {
             return self.locate(parts, ctx, 0);
         }
         let copied = parts.ledger.known_end().unwrap_or(0);
@@ -346,7 +360,7 @@ impl Resume {
         polled: &Polled,
         highest: Option<Shown>,
     ) -> Flow {
-        let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts));
+        let known = parts.ledger.known_end().filter(|_| !parts.is_new_copy());
         let Resume { has_finished: is_current, messages, has_retention, .. } = *self;
         let expected = Expected { end: known, is_current, messages, has_retention };
         let mut search = TailSearch::new(polled, expected)?;
@@ -362,7 +376,7 @@ impl Resume {
 
     fn handle_tail(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
         let end = tail.end;
-        let known = parts.ledger.known_end().filter(|_| !is_new_copy(parts)).unwrap_or(0);
+        let known = parts.ledger.known_end().filter(|_| !parts.is_new_copy()).unwrap_or(0);
         let is_foreign =
             end > known && tail.hole.is_none() && parts.history.reset != Some(Reset::Refill);
         if let Some(detail) = self.skipped.take_if(|_| is_foreign) {
@@ -370,7 +384,7 @@ impl Resume {
         }
         self.await_stable_end(parts, ctx, end, known)?;
         self.short_end = None;
-        if is_new_copy(parts) {
+        if parts.is_new_copy() {
             return self.locate(parts, ctx, end);
         }
         let was_lost = self.stop_with(Doubt::DestinationLost).is_some() && known > 1;
@@ -563,25 +577,6 @@ fn fail_diverged(parts: &Parts, detail: String, end: u64) -> Flow {
 
 fn is_single(parts: &Parts, ctx: &Ctx<'_>) -> bool {
     ctx.conns.nodes(parts.down()).is_some_and(|nodes| !nodes.are_several())
-}
-
-fn is_new_copy(parts: &Parts) -> bool {
-    parts.ledger.started().is_none() || parts.history.reset.is_some()
-}
-
-fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
-    let other = parts.history.check_age(ctx, &parts.ledger, info)?;
-    if let Some(seen) = other.filter(|_| !is_new_copy(parts)) {
-        let detail = format!(
-            "upstream topic {} was created at {}, the saved position belongs to the one \
-             created at {}",
-            parts.topic.upstream,
-            UnixMicros(seen),
-            UnixMicros(parts.ledger.entry().upstream_created_at)
-        );
-        parts.history.changed(&mut parts.ledger, detail)?;
-    }
-    parts.history.check_partition(info, parts.partition)
 }
 
 /// Fails the feed or schedules a refill, as configured.

@@ -5,6 +5,7 @@ use super::conns::Conns;
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::Output;
+use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::throttle::Bucket;
 use crate::time::{Millis, Now};
 
@@ -22,6 +23,8 @@ pub(crate) struct Ctx<'a> {
     pub send_limit: &'a mut SendLimit,
     /// The allowance of this source's polls, if it has `max_bytes_per_second`.
     pub bucket: &'a mut Bucket,
+    /// The topic lookups that this source's feeds share.
+    pub lookups: &'a mut Lookups,
     /// The feed is to stop in order. Changes only at the start of a turn.
     pub draining: bool,
     /// The operator has paused the feed's source. Changes only at the start of a turn.

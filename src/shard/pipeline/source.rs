@@ -11,6 +11,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{Command, FeedSpec, Output, SaveError};
+use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::throttle::Bucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
@@ -27,6 +28,7 @@ pub(crate) struct Source {
     pub acked_at: Option<Millis>,
     send_limit: SendLimit,
     bucket: Bucket,
+    lookups: Lookups,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
     carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// The same for routed entries, such as a replication slot that the source used before.
@@ -43,6 +45,7 @@ impl Source {
             send_limit: SendLimit::default(),
             carried: BTreeMap::new(),
             bucket: Bucket::default(),
+            lookups: Lookups::default(),
             carried_routed: Vec::new(),
         }
     }
@@ -56,7 +59,7 @@ impl Source {
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
-        let Source { lane, acked_at, send_limit, bucket, .. } = self;
+        let Source { lane, acked_at, send_limit, bucket, lookups, .. } = self;
         let (draining, paused, wake_at) = (false, false, None);
         Ctx {
             now,
@@ -68,6 +71,7 @@ impl Source {
             acked_at,
             send_limit,
             bucket,
+            lookups,
             draining,
             paused,
             wake_at,

@@ -342,15 +342,7 @@ fn the_default_buffers_carry_4096_partitions_on_one_shard_at_every_start() {
     for start in 0..2 {
         rig.write_all(start..start + 1);
         let mut daemon = rig.start();
-        // Every partition looks up both topics of 4,096 rows, which takes a busy machine minutes.
-        let mut copied = 0;
-        eventually(5 * limit(), "every partition", || {
-            daemon.assert_running();
-            while copied < 4096 && rig.down_end(copied) > start {
-                copied += 1;
-            }
-            when(copied == 4096)
-        });
+        (0..4096).for_each(|partition| rig.ends_at(&mut daemon, partition, start + 1));
         daemon.stop();
     }
     rig.assert_exact();

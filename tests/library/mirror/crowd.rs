@@ -188,3 +188,37 @@ fn a_feed_that_is_refused_keeps_its_share_says_why_and_goes_on_at_once() {
     assert!(w.now - begun < 2000, "{} ms", w.now - begun);
     assert!(w.feeds().iter().all(|feed| feed.condition.status == Status::Running));
 }
+
+/// A lookup lists every partition, so one lookup for each would cost their number squared.
+#[test]
+fn the_lookups_of_a_topic_do_not_grow_with_its_partitions() {
+    let [few, many] = [250, 1000].map(|feeds| {
+        let mut w = world(feeds);
+        let mut written = 0;
+        let mut lookups = |w: &mut World, cause: &dyn Fn(&mut World)| {
+            w.write(true, feeds - 1, written, 1);
+            written += 1;
+            let before = w.asked().topics;
+            cause(w);
+            for _ in 0..200 {
+                w.run(SECOND / 20);
+                let feeds = w.feeds();
+                let is_copied = feeds.last().is_some_and(|feed| feed.position == written);
+                if is_copied && feeds.iter().all(|it| it.condition.status == Status::Running) {
+                    return w.asked().topics - before;
+                }
+            }
+            panic!("never copied: {:#?}", w.feeds());
+        };
+        let start = lookups(&mut w, &|w| w.start(feeds));
+        let upstream_cut = lookups(&mut w, &|w| w.cut(true, true));
+        let destination_cut = lookups(&mut w, &|w| w.cut(false, true));
+        w.drain();
+        w.until("drained", |w| w.is_drained());
+        w.kill();
+        let restart = lookups(&mut w, &|w| w.start(feeds));
+        [start, upstream_cut, destination_cut, restart]
+    });
+    let is_flat = few.iter().zip(many).all(|(few, many)| many < 2 * few && many < 500);
+    assert!(is_flat, "{few:?} lookups for 250 partitions, {many:?} for 1,000");
+}
