@@ -24,8 +24,8 @@ pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 pub const PACE: u32 = 32;
 /// The longest wait that [`PACE`] may cause, because a crash repeats what was acked meanwhile.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
-/// Barriers are 1 ms apart per this many entries, up to [`PACE_LONGEST`]. Every save writes all
-/// entries, and feeds that start one after another would otherwise each cause a save.
+/// Barriers are 1 ms apart per this many entries, but no further than other saves. Every save
+/// writes all entries, so the number of saves must not grow with the feeds that start.
 pub const ENTRIES_PER_MS: usize = 8;
 
 /// Schedules the saves of one state file.
@@ -154,8 +154,7 @@ impl Lane {
         self.retry_at = None;
         self.last_start = Some(now);
         let positions = positions();
-        let gap = Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
-        self.barrier_gap = gap.min(PACE_LONGEST);
+        self.barrier_gap = Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
         self.in_flight = Some(positions);
         Some(self.generation)
     }
@@ -208,7 +207,7 @@ mod tests {
 
     #[test]
     fn barriers_of_many_feeds_gather_for_a_moment() {
-        for (feeds, due) in [(7, 0), (80, 110), (10_000, 150)] {
+        for (feeds, due) in [(7, 0), (80, 110), (4_000, 600), (10_000, 1_100)] {
             let (mut lane, mut rng) = lane();
             lane.barrier();
             lane.start(Millis(100), || vec![(FeedId(0), 0); feeds]);
