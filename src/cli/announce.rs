@@ -3,13 +3,14 @@
 #![allow(clippy::disallowed_methods, reason = "the length of an outage is read from the clock")]
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::iter::repeat;
 use std::time::Instant;
 
 use super::outages::{Outages, Part, Place};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{
-    FeedSnapshot, RoutedSnapshot, ShardStatus, SlotStatus, SourceFinding,
+    FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SlotStatus, SourceFinding,
 };
 use crate::status::advice::{Advisor, split_detail};
 use crate::status::{Condition, Status};
@@ -63,7 +64,7 @@ impl Announcer {
 
     /// Logs the changes since the last call.
     pub(crate) fn log_changes(&mut self, shards: &[ShardStatus], findings: &[SourceFinding]) {
-        for feed in shards.iter().flat_map(|status| &status.shard.feeds) {
+        for (status, feed) in shards.iter().flat_map(|it| repeat(it).zip(&it.shard.feeds)) {
             let now = (feed.condition.status, feed.condition.reason);
             if self.feeds.insert(feed.id, now) != Some(now) {
                 let topic = feed.upstream.to_string();
@@ -77,7 +78,7 @@ impl Announcer {
                 self.log_condition(Part::Feed(feed.id), at, &feed.condition);
             }
             self.announce_gaps(feed);
-            self.announce_epoch(feed);
+            self.announce_epoch(feed, &status.offsets.maps);
         }
         for feed in shards.iter().flat_map(|status| &status.routed) {
             self.announce_routed(feed);
@@ -131,12 +132,14 @@ impl Announcer {
     }
 
     /// Logs a new epoch: after a lost tail, a refill or a new history, messages repeat or differ.
-    fn announce_epoch(&mut self, feed: &FeedSnapshot) {
+    fn announce_epoch(&mut self, feed: &FeedSnapshot, maps: &FeedMaps) {
         let known = self.epochs.insert(feed.id, feed.epoch);
         if known.is_some_and(|known| known < feed.epoch) {
+            let cause = maps.get(&feed.id).and_then(|it| it.epoch_cause.as_deref());
             tracing::warn!(
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
-                epoch = feed.epoch, position_now = feed.position, why = %feed.last_error,
+                epoch = feed.epoch, position_now = feed.position,
+                why = %cause.unwrap_or(&feed.last_error),
                 "new epoch: the copy went on from another position"
             );
         }

@@ -14,7 +14,6 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::history::end_of_last_poll;
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::cluster::quorum::describe_failure;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -189,7 +188,7 @@ impl ReadError {
                 return ReadError::Unreachable(format!("cluster {cluster}: {why}"));
             }
         };
-        let text = format!("cluster {cluster}: {}", describe_failure(&failure));
+        let text = format!("cluster {cluster}: {failure}");
         match failure {
             Failure::TooLarge { .. } => ReadError::TooLarge(text),
             Failure::Refused(code) => match (ServerError { code }) {

@@ -279,6 +279,13 @@ impl TopicInfo {
         self.may_have_removed(age + Duration::from_secs(60))
     }
 
+    /// The same for one partition. An empty one that still reports an end was trimmed, whatever
+    /// the options are.
+    pub(crate) fn may_have_trimmed(&self, partition: u32, now: UnixMicros) -> bool {
+        let is_trimmed = |row: &PartitionInfo| row.messages_count == 0 && row.current_offset > 0;
+        self.partition(partition).is_some_and(is_trimmed) || self.may_have_removed_any(now)
+    }
+
     /// The row of a partition.
     pub fn partition(&self, id: u32) -> Option<&PartitionInfo> {
         let row = usize::try_from(id).ok().and_then(|at| self.partitions.get(at));

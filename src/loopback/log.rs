@@ -69,6 +69,8 @@ struct Record {
 struct Segment {
     records: usize,
     bytes: u64,
+    /// The append that fills a segment seals it, so retention can leave a log without messages.
+    is_sealed: bool,
 }
 
 /// What a poll found.
@@ -342,9 +344,14 @@ impl Log {
         self.bytes
     }
 
-    /// Segments, at least 1.
+    /// The sealed segments and the active one, which may be empty.
     pub fn segments(&self) -> u32 {
-        u32::try_from(self.segments.len()).unwrap_or(u32::MAX).max(1)
+        let sealed = self.segments.len() - usize::from(self.has_open_segment());
+        u32::try_from(sealed + 1).unwrap_or(u32::MAX)
+    }
+
+    fn has_open_segment(&self) -> bool {
+        self.segments.back().is_some_and(|segment| !segment.is_sealed)
     }
 
     /// Append time of the oldest record.
@@ -372,7 +379,7 @@ impl Log {
             segment.bytes -= record.len();
             self.bytes -= record.len();
             self.messages -= u64::from(record.count);
-            if segment.records == 0 && self.segments.len() > 1 {
+            if segment.records == 0 {
                 self.segments.pop_front();
             }
         }
@@ -384,6 +391,7 @@ impl Log {
         let (mut left, mut end) = (count, self.end);
         while let Some(record) = self.records.pop_back_if(|_| left > 0) {
             let segment = self.segments.back_mut().expect("a record lies in a segment");
+            segment.is_sealed = false;
             segment.records -= 1;
             segment.bytes -= record.len();
             self.bytes -= record.len();
@@ -427,12 +435,13 @@ impl Log {
     }
 
     fn push(&mut self, bytes: Bytes, shared: Bytes, header: &BatchHeader, segment_bytes: u64) {
-        if self.segments.back().is_none_or(|segment| segment.bytes >= segment_bytes) {
+        if !self.has_open_segment() {
             self.segments.push_back(Segment::default());
         }
         let segment = self.segments.back_mut().expect("pushed above when missing");
         segment.records += 1;
         segment.bytes += header.batch_length;
+        segment.is_sealed = segment.bytes >= segment_bytes;
         self.bytes += header.batch_length;
         self.next = header.base_offset + u64::from(header.message_count);
         self.end = self.next;

@@ -211,20 +211,25 @@ pub enum Event {
 }
 
 /// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// The server refused with this code (`status`, result section).
+    #[error("{}", crate::iggy_wire::ServerError { code: *.0 })]
     Refused(u32),
     /// No reply in time. For a send: outcome unknown.
+    #[error("no answer in time")]
     TimedOut,
     /// The connection ended first. For a send: outcome unknown.
+    #[error("the connection was lost")]
     Lost,
     /// The reply is larger than `reply_limit`; the connection is being closed.
+    #[error("a reply of {size} bytes is too large")]
     TooLarge {
         /// Frame size announced, bytes.
         size: u32,
     },
     /// The reply does not decode; the connection is being closed.
+    #[error("{0}")]
     Malformed(String),
 }
 

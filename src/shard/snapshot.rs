@@ -63,6 +63,8 @@ pub(crate) struct FeedMap {
     pub map: OffsetMap,
     /// The creation times of the upstream and the destination topic.
     pub created_at: (u64, u64),
+    /// Why the map's epoch began, if that was in this run.
+    pub epoch_cause: Option<Arc<str>>,
 }
 
 /// For each source, the time up to which the lag of all its feeds counts everything that upstream

@@ -91,10 +91,8 @@ impl Sim {
         // What is old enough for retention is on disk, and so is the message behind it.
         let kept = u64::from(!self.lines[line].expired.is_empty());
         let mut crash = self.any_crash(messages.saturating_sub(kept));
-        // A topic with retention explains an empty partition that reports its old end.
-        let number = self.lines[line].topic;
-        let has_retention = self.lines.iter().any(|it| it.topic == number && it.has_expiry);
-        crash.keeps_current &= crash.lose_tail < messages || !has_retention;
+        // An empty partition that reports its old end counts as trimmed.
+        crash.keeps_current &= crash.lose_tail < messages;
         self.forget_late(WEST);
         self.cut(WEST);
         let of_captures = self.any_crash(u64::MAX);

@@ -175,6 +175,13 @@ impl Disk {
         state.feeds.iter().find(|feed| feed.upstream == *upstream && feed.partition == partition)
     }
 
+    /// Where the newest entry of a partition says that its destination ends.
+    pub fn saved_end(&self, upstream: &TopicName, partition: u32) -> Option<u64> {
+        let entries = self.known.values().flat_map(|state| &state.feeds);
+        let own = entries.filter(|it| it.upstream == *upstream && it.partition == partition);
+        own.max_by_key(|it| it.version()).and_then(|it| it.map().downstream(it.position))
+    }
+
     /// What a start finds. It is made durable before anything relies on it.
     pub fn settle(&mut self) -> StateFiles {
         self.settle_where(|_, _| true)

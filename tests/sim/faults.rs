@@ -346,22 +346,25 @@ impl Sim {
         let (line, topic) = self.any_line();
         let partition = self.lines[line].partition;
         let place = (&*topic.name.stream, &*topic.name.topic);
-        // Retention would hide the loss in a partition that is empty and reports its old end.
-        let west = &mut self.world.clusters[WEST];
-        let is_emptied = |id| west.log(place, id).map(|log| log.messages() == 0 && log.end() > 0);
-        if (0..).map_while(is_emptied).any(|it| it) {
-            return None;
-        }
         let mut gone = self.world.clusters[WEST].read(place, partition);
+        let saved_end = self.world.disk.saved_end(&topic.name, partition);
         let log = self.world.clusters[WEST].log(place, partition)?;
-        let before = log.earliest();
-        // A server keeps the segment that it writes to.
-        log.retain_from(self.rng.choice(&gone)?.offset);
+        let (before, end) = (log.earliest(), log.end());
+        // Nothing shows a hole before messages that are gone, or a sole message that is gone.
+        let may_empty = end > 1 && (!self.crashes_often || saved_end == Some(end));
+        let is_emptied = may_empty && end == log.stored_end() && self.rng.bool();
+        log.retain_from(if is_emptied { end } else { self.rng.choice(&gone)?.offset });
         let first = log.earliest();
         gone.retain(|found| found.offset < first);
         self.lines[line].expired.extend(gone);
         self.lines[line].has_expiry = true;
-        self.world.clusters[WEST].core.set_message_expiry(place.0, place.1, 1);
+        self.lines[line].hides_changes |= is_emptied && saved_end != Some(end);
+        // A crash would make segments that were deleted by hand look like a loss.
+        if self.crashes_often || self.rng.bool() {
+            self.world.clusters[WEST].core.set_message_expiry(place.0, place.1, 1);
+        } else {
+            self.lines[line].trimmed_by_hand();
+        }
         self.world.story.tell(|| format!("{}/{partition} begins at {first} there", topic.name));
         (first > before).then_some(Reach::Partition(topic.name, partition))
     }

@@ -76,8 +76,7 @@ pub fn check_send(
     first: u64,
 ) {
     let Some(log) = world.clusters[WEST].log((stream, topic), partition) else { return };
-    // Retention never empties a destination here.
-    let end = if log.messages() == 0 { 0 } else { log.stored_end() };
+    let end = log.stored_end();
     let name = TopicName::new(stream, topic);
     let entry = world.disk.entry(source, shard, &name, partition);
     let replaced_at = world.replaced.get(&name).copied().unwrap_or_default();

@@ -26,7 +26,7 @@ pub fn is_at_rest(
         let place = (&*name.stream, &*name.topic);
         let [up, down] = [EAST, WEST].map(|side| {
             let log = world.clusters[side].log(place, line.partition)?;
-            Some(if side == WEST && log.messages() == 0 { 0 } else { log.stored_end() })
+            Some(log.stored_end())
         });
         let end = up.unwrap_or(0);
         find(feeds, topics, line).is_some_and(|feed| {
@@ -70,7 +70,7 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
         "{which} holds messages twice or out of order: {runs:?}, upstream {up:?}"
     );
     let feed = find(feeds, topics, line).expect("it is at rest");
-    if is_beyond_help(feed) {
+    if is_beyond_help(feed) || line.is_unverifiable() {
         return;
     }
     let last: BTreeSet<u64> = runs.last().copied().unwrap_or_default().iter().copied().collect();

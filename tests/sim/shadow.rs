@@ -27,12 +27,17 @@ pub struct Line {
     pub excuses: BTreeSet<&'static str>,
     /// What the destination's retention took.
     pub expired: Vec<Found>,
-    /// The destination topic was given a `message_expiry`.
+    /// The destination had retention.
     pub has_expiry: bool,
+    /// Retention has emptied the destination above its saved end, so no message shows whether the
+    /// offsets in between held copies of what upstream has now.
+    pub hides_changes: bool,
     /// Somebody else wrote to the destination.
     is_shared: bool,
     /// Upstream may show later messages than those that a resume wants to compare.
     is_blurred: bool,
+    /// The destination lacks older messages, and its topic has no retention.
+    is_trimmed_by_hand: bool,
 }
 
 /// The lines of these topics.
@@ -53,8 +58,10 @@ impl Line {
             excuses: BTreeSet::new(),
             expired: Vec::new(),
             has_expiry: false,
+            hides_changes: false,
             is_shared: false,
             is_blurred: false,
+            is_trimmed_by_hand: false,
         }
     }
 
@@ -96,12 +103,29 @@ impl Line {
         self.may_be_mistaken();
     }
 
+    /// Somebody deleted segments of the destination.
+    pub fn trimmed_by_hand(&mut self) {
+        self.is_trimmed_by_hand = true;
+        self.may_be_mistaken();
+    }
+
     /// Exactly-once delivery assumes one writer per partition. If no message can be compared, the
     /// mirror resumes by offset delta alone and mistakes foreign messages for copies.
     fn may_be_mistaken(&mut self) {
         if self.is_shared && self.is_blurred {
             self.upstream_changed();
         }
+        if self.is_shared && self.is_trimmed_by_hand {
+            // A foreign message that was deleted looks like offsets that a crash has skipped.
+            self.repeats += 1;
+            self.excuses.insert(reason::DESTINATION_LOST.code);
+        }
+    }
+
+    /// Whether the mirror may take other messages for copies, without a way to notice.
+    pub fn is_unverifiable(&self) -> bool {
+        self.hides_changes
+            && (self.is_shared || self.excuses.contains(reason::HISTORY_CHANGED.code))
     }
 
     /// The destination's log is empty again, which `on_destination_lost` may decide.

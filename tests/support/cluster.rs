@@ -3,20 +3,24 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use iggy_binary_protocol::requests::segments::DeleteSegmentsRequest;
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
 use iggy_binary_protocol::requests::topics::{DeleteTopicRequest, PurgeTopicRequest};
 use iggy_binary_protocol::{WireEncode, WireIdentifier};
 use tidegate::batch::TopicName;
 use tidegate::iggy_wire::record::{self, build_record};
-use tidegate::iggy_wire::{PollFrom, Reply, Request, SendTo, ServerError, TopicInfo, Verify};
+use tidegate::iggy_wire::{
+    PollFrom, Reply, Request, SendTo, ServerError, TopicInfo, TopicOption, Verify,
+};
 use tidegate::loopback::{Control, Message, Server, ServerOptions, ServerVersion, StoredMessage};
 
 use super::client::{Client, PATIENCE};
-use super::{Seen, eventually, skipped};
+use super::{Seen, eventually, skipped, when};
 
 const DELETE_STREAM: u8 = 130;
 const DELETE_TOPIC: u8 = 134;
 const PURGE_TOPIC: u8 = 135;
+const DELETE_SEGMENTS: u8 = 138;
 /// Messages of one poll.
 const POLL_COUNT: u32 = 1_000;
 /// How long a server may take to empty partitions after it said that they are.
@@ -48,6 +52,23 @@ pub trait Cluster: Send + Sync {
     fn dump(&self, topic: &TopicName, partition: u32, from: u64) -> Vec<StoredMessage>;
     /// Offset of the next append; 0 as long as there is no such topic.
     fn end(&self, topic: &TopicName, partition: u32) -> u64;
+
+    /// [`Cluster::create_topic`] with options as text.
+    fn create_topic_with(&self, topic: &TopicName, partitions: u32, options: &[(&str, &str)]) {
+        Real(self.address(), None).create(topic, partitions, options);
+    }
+
+    /// Deletes the sealed segments, as retention does, and waits until `left` messages remain.
+    fn trim(&self, topic: &TopicName, partition_id: u32, left: u64) {
+        let (stream_id, topic_id) = (named(&topic.stream), named(&topic.topic));
+        let body = DeleteSegmentsRequest { stream_id, topic_id, partition_id, segments_count: 100 };
+        // A server seals a segment after it has acked the append that filled it.
+        eventually(PATIENCE, "the deletion of the segments", || {
+            let delete = || operate(connect(&self.address()), DELETE_SEGMENTS, &body);
+            insist(|_| false, delete).expect("a partition");
+            when(self.topic(topic)?.partition(partition_id)?.messages_count == left)
+        });
+    }
 
     /// Everything from this offset on, as the oracle sees it.
     fn seen(&self, topic: &TopicName, partition: u32, from: u64) -> Vec<Seen> {
@@ -275,6 +296,19 @@ impl Real {
 }
 
 impl Real {
+    fn create(&self, topic: &TopicName, partitions: u32, options: &[(&str, &str)]) {
+        let stream = topic.stream.clone();
+        let create = Request::CreateStream { stream: stream.clone() };
+        let created = insist(ServerError::is_exists, || self.change(&create));
+        assert!(created.map_or_else(|error| error.is_exists(), |()| true), "{created:?}");
+        let option =
+            |&(key, value): &(&str, &str)| TopicOption { key: key.into(), value: value.into() };
+        let options = options.iter().map(option).collect();
+        let create =
+            Request::CreateTopic { stream, topic: topic.topic.clone(), partitions, options };
+        insist(ServerError::is_exists, || self.change(&create)).expect("a new topic");
+    }
+
     fn change(&self, request: &Request) -> Result<(), ServerError> {
         self.with_client(|client| client.ask(request)).expect("an answer").map(drop)
     }
@@ -290,14 +324,7 @@ impl Cluster for Real {
     }
 
     fn create_topic(&self, topic: &TopicName, partitions: u32) {
-        let stream = topic.stream.clone();
-        let create = Request::CreateStream { stream: stream.clone() };
-        let created = insist(ServerError::is_exists, || self.change(&create));
-        assert!(created.map_or_else(|error| error.is_exists(), |()| true), "{created:?}");
-        let options = Vec::new();
-        let create =
-            Request::CreateTopic { stream, topic: topic.topic.clone(), partitions, options };
-        insist(ServerError::is_exists, || self.change(&create)).expect("a new topic");
+        self.create(topic, partitions, &[]);
     }
 
     fn add_partitions(&self, topic: &TopicName, add: u32) {

@@ -85,7 +85,8 @@ async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, Rea
     let differ = |field, why: &str| {
         Verdict::Different(Difference::at(last.offset, at, field, format!("the destination {why}")))
     };
-    let is_passed = end_of_empty_reply(&polled).max(1) > at && info.may_have_removed_any(wall());
+    let is_passed =
+        end_of_empty_reply(&polled).max(1) > at && info.may_have_trimmed(*partition, wall());
     let copy = records.iter().flat_map(Record::messages).find(|copy| copy.offset == at);
     Ok(match copy {
         Some(copy) if fingerprint(&copy) == last.fingerprint => Verdict::LastCopyIntact,

@@ -113,8 +113,8 @@ impl Reader<'_> {
             share: self.scope.share,
             seed: fastrand::u64(..),
             message_bytes: original.size.checked_div(original.messages_count).unwrap_or(u64::MAX),
-            upstream_expires: original.may_have_removed_any(wall()),
-            destination_expires: copy.may_have_removed_any(wall()),
+            upstream_expires: original.may_have_trimmed(*partition, wall()),
+            destination_expires: copy.may_have_trimmed(*partition, wall()),
             destination_has_expiry: copy.may_have_removed(Duration::MAX),
         };
         let Some(mut comparison) = Comparison::new(entry, options) else {

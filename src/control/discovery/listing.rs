@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
-use crate::control::provision::describe_failure;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
 use crate::shard::event::{Failure, RequestError};
@@ -145,7 +144,7 @@ impl Listing {
             None => ("upstream's streams".to_owned(), Right::ListStreams),
         };
         let problem = |reason, why: String| (reason, format!("listing {what}: {why}"));
-        let why = describe_failure(failure);
+        let why = failure.to_string();
         let error = match failure {
             Failure::TimedOut | Failure::Lost => {
                 return Err(problem(reason::UPSTREAM_UNREACHABLE, why));

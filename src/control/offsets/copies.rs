@@ -72,7 +72,7 @@ impl Copies {
         let (epoch, position) = (feed.epoch, feed.position);
         let copied = map
             .filter(|_| feed.condition.status == Status::Running)
-            .map(|FeedMap { map, created_at }| Copied { epoch, position, map, created_at });
+            .map(|FeedMap { map, created_at, .. }| Copied { epoch, position, map, created_at });
         let (upstream, downstream) = (feed.upstream.clone(), feed.downstream.clone());
         self.set(TopicPlan { upstream, downstream }, feed.partition, copied);
     }

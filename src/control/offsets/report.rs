@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::Ending;
 use crate::batch::TopicName;
-use crate::control::provision::{Side, describe_failure};
+use crate::control::provision::Side;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::shard::event::{Failure, RequestError};
@@ -115,7 +115,7 @@ pub(super) fn describe(ending: &Ending, side: Side, topic: &TopicName, right: Ri
             right.lacking(&topic.stream, &topic.topic)
         }
         Err(RequestError::Unreachable(error)) => error.to_string(),
-        Err(RequestError::Failed(failure)) => describe_failure(failure),
+        Err(RequestError::Failed(failure)) => failure.to_string(),
         Ok(_) => "a reply of another kind".to_owned(),
     };
     match side {

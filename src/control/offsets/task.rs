@@ -30,11 +30,11 @@ impl OffsetSync {
         OffsetSync { copies: RefCell::default(), rounds, needs_logout: Cell::new(false) }
     }
 
-    /// Takes the source's offset maps out of a shard's report, and adds its figures.
+    /// Takes the source's offset maps from a shard's report, and adds its figures.
     pub fn handle_status(&self, source: &SourceKey, status: &mut ShardStatus) {
         let mut copies = self.copies.borrow_mut();
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == *source) {
-            copies.handle_feed(feed, status.offsets.maps.remove(&feed.id));
+            copies.handle_feed(feed, status.offsets.maps.get(&feed.id).cloned());
         }
         status.offsets.figures.push((source.clone(), self.rounds.borrow().figures()));
     }

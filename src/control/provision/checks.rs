@@ -12,7 +12,6 @@ use super::notes::Notes;
 use super::option_sync::OptionSync;
 use super::options::{accepts_other_messages, differences};
 use super::records::Records;
-use super::round::describe_failure;
 use super::start_time::{Progress, StartQuery};
 use super::topic::{CLOCK_SLACK, Step, Topic};
 use crate::config::{MirrorOptions, MirrorPlan, OnHistoryChanged, TopicPlan};
@@ -345,7 +344,7 @@ fn refusal(failure: &Failure) -> Option<ServerError> {
 /// The failure of the topic's step, with the grant that it lacks.
 fn explain(topic: &Topic, failure: &Failure) -> String {
     if !refusal(failure).is_some_and(ServerError::is_unauthorized) {
-        return describe_failure(failure);
+        return failure.to_string();
     }
     let (right, name) = match topic.step {
         Step::Echo(step) => (Right::ReadTopic, topic.checks.echo.target(step, &topic.name)),

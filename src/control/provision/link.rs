@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Side;
-use super::round::describe_failure;
 use crate::commit::policy::Backoff;
 use crate::config::{ClusterPlan, MirrorPlan};
 use crate::iggy_wire::{Reply, ServerError};
@@ -61,7 +60,7 @@ impl Link {
             Ok(_) => configured,
             Err(Failure::Refused(code)) if !ServerError { code }.is_passing() => configured,
             Err(failure) => {
-                let (cluster, why) = (&self.cluster.key, describe_failure(&failure));
+                let (cluster, why) = (&self.cluster.key, failure.to_string());
                 return Err(format!("asking which nodes cluster {cluster} has: {why}"));
             }
         };

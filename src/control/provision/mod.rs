@@ -39,7 +39,6 @@ use self::checks::Checks;
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
 pub(crate) use self::records::Records;
-pub(crate) use self::round::describe_failure;
 use self::round::{Rounds, into_reply};
 pub(crate) use self::sharing::Sharing;
 #[cfg(test)]

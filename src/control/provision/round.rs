@@ -101,7 +101,7 @@ impl Rounds {
             Ok(answer) => self.replied(now, topic, into_reply(answer)),
             Err(Failure::Refused(code)) => self.refused(now, topic, ServerError { code }),
             Err(failure) => {
-                let detail = topic.describe(describe_failure(&failure));
+                let detail = topic.describe(failure.to_string());
                 self.unknown(now, topic, silent, detail);
             }
         }
@@ -459,14 +459,4 @@ impl Rounds {
 /// The reply to a plain request. Any other answer counts as a reply of another kind.
 pub(super) fn into_reply(answer: Answer) -> Reply {
     if let Answer::Plain(reply) = answer { reply } else { Reply::Done }
-}
-
-pub(crate) fn describe_failure(failure: &Failure) -> String {
-    match failure {
-        Failure::Refused(code) => ServerError { code: *code }.to_string(),
-        Failure::TimedOut => "no answer in time".into(),
-        Failure::Lost => "the connection was lost".into(),
-        Failure::TooLarge { size } => format!("a reply of {size} bytes is too large"),
-        Failure::Malformed(why) => why.clone(),
-    }
 }

@@ -119,6 +119,14 @@ fn retention_drops_sealed_segments_only() {
 }
 
 #[test]
+fn a_full_segment_is_sealed_at_once_so_retention_can_empty_the_log() {
+    let mut log = log(&[3, 1, 6]);
+    assert_eq!((log.segments(), log.drop_segments(9)), (3, 2));
+    assert_eq!((log.messages(), log.current(), log.segments()), (0, 9, 1));
+    assert_eq!(log.append(batch(11, 1), 3, 2000, 500), 10);
+}
+
+#[test]
 fn retention_by_offset_keeps_the_record_it_lies_in() {
     let mut log = log(&[3, 1, 6, 2]);
     log.retain_from(5);

@@ -13,7 +13,7 @@
 
 use super::nodes::{Heard, Nodes};
 use crate::batch::TopicName;
-use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Reply, Request, TopicInfo, Verify, record};
 use crate::ingest::history::end_of_last_poll;
 use crate::shard::event::{Failure, Place};
 use crate::time::UnixMicros;
@@ -96,7 +96,7 @@ impl EndOffsetQuery {
             (Question::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
             // A message exists, and the previous poll reported offset 0 as the last one.
             (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
-            (_, Err(failure)) => Some(Err(Silence::Mute(describe_failure(failure)))),
+            (_, Err(failure)) => Some(Err(Silence::Mute(failure.to_string()))),
             (_, Ok(_)) => Some(Err(Silence::Mute("another kind of reply".into()))),
         }
     }
@@ -124,14 +124,6 @@ pub fn stranger(info: Option<&TopicInfo>, name: &TopicName, created_at: u64) -> 
         "{seen}, the one at the configured address was created at {}",
         UnixMicros(created_at)
     ))
-}
-
-/// The server's error text for a refusal, and the variant for any other failure.
-pub(crate) fn describe_failure(failure: &Failure) -> String {
-    match failure {
-        Failure::Refused(code) => ServerError { code: *code }.to_string(),
-        other => format!("{other:?}"),
-    }
 }
 
 /// Counts the nodes that answered, each once. `home` is the current node if it is a voter.

@@ -80,7 +80,9 @@ impl Comparison {
                 Verdict::Diverged(with_loss(format!("{detail}, after a hole"), from, known))
             }
             Some(Hole::Between { from, .. }) => it.start(parts, ctx, from),
-            Some(Hole::First { to } | Hole::Possible { to }) => it.cross(parts, ctx, to),
+            Some(Hole::First { to } | Hole::Lost { to } | Hole::Possible { to }) => {
+                it.cross(parts, ctx, to)
+            }
         };
         let verdict = it.proceed(parts, ctx, verdict);
         (it, verdict)

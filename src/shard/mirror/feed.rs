@@ -553,9 +553,7 @@ impl Feed {
     }
 
     pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {
-        let (map, entry) = (self.parts.ledger.map().clone(), self.parts.ledger.started()?);
-        let created_at = (entry.upstream_created_at, entry.downstream_created_at);
-        Some((self.parts.id, FeedMap { map, created_at }))
+        Some((self.parts.id, self.parts.ledger.report()?))
     }
 
     pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {

@@ -8,7 +8,7 @@
 //!
 //! The poll of the oldest message by its offset shows that the server heeds offsets at all.
 
-use super::parts::{Flow, Parts, Transition, fail};
+use super::parts::{Flow, Parts, Transition, describe_offset, fail};
 use super::poll::distrust;
 use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
@@ -132,7 +132,8 @@ impl GapDetector {
             _ => {
                 let why = format!(
                     "asked for offset {cursor}, got {found}, but another poll does not confirm a \
-                     hole: it got {first:?} (end {end})"
+                     hole: it got {} (end {end})",
+                    describe_offset(first)
                 );
                 distrust(parts, ctx, why);
             }
@@ -168,8 +169,9 @@ impl GapDetector {
                 return Ok(());
             }
             earliest => format!(
-                "asked for offset {cursor}, got {found}, but the log begins at {earliest:?} (end \
-                 {end})"
+                "asked for offset {cursor}, got {found}, but a poll of the first message got {} \
+                 (end {end})",
+                describe_offset(earliest)
             ),
         };
         distrust(parts, ctx, why);

@@ -183,7 +183,7 @@ impl History {
             OnHistoryChanged::Fail => return fail(reason, detail),
             OnHistoryChanged::Restart => self.reset = Some(Reset::History),
         }
-        ledger.error(detail);
+        ledger.explain_epoch(detail);
         Ok(())
     }
 }

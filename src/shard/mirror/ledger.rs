@@ -14,6 +14,7 @@
 //! that maps to offset 0. The record is removed if nothing was repeated.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
@@ -21,6 +22,7 @@ use crate::iggy_wire::Batch;
 use crate::ingest::history::fingerprint;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::snapshot::FeedMap;
 use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::time::Millis;
 
@@ -48,6 +50,8 @@ pub(super) struct Ledger {
     /// Acked messages that the destination later lacked. Status keeps counting them.
     missed: u64,
     last_error: String,
+    /// Why the latest epoch began. Later errors replace `last_error` before that is logged.
+    epoch_cause: Option<Arc<str>>,
 }
 
 impl Ledger {
@@ -70,6 +74,7 @@ impl Ledger {
             unsettled_since: (is_started && !is_clean && is_exact).then_some(now),
             missed: 0,
             last_error: String::new(),
+            epoch_cause: None,
         }
     }
 
@@ -139,6 +144,19 @@ impl Ledger {
     pub fn error(&mut self, detail: impl Into<String>) {
         self.entry.counters.errors += 1;
         self.last_error = detail.into();
+    }
+
+    /// Counts the error that leads to a new epoch.
+    pub fn explain_epoch(&mut self, detail: String) {
+        self.epoch_cause = Some(detail.as_str().into());
+        self.error(detail);
+    }
+
+    /// The map for the control thread, once the entry has a position.
+    pub fn report(&self) -> Option<FeedMap> {
+        let entry = self.started()?;
+        let created_at = (entry.upstream_created_at, entry.downstream_created_at);
+        Some(FeedMap { map: self.map.clone(), created_at, epoch_cause: self.epoch_cause.clone() })
     }
 
     /// Has the next save carry the entry.
@@ -233,7 +251,7 @@ impl Ledger {
             self.entry.record_repeat(Repeat { first: position, last: position, found_at });
         }
         if position < self.entry.position {
-            self.error(format!(
+            self.explain_epoch(format!(
                 "the destination lost its tail: messages from upstream offset {position} to {} \
                  are sent again",
                 self.entry.position - 1
@@ -313,6 +331,7 @@ impl Ledger {
             stays
         });
         self.continue_at(first, end);
+        self.epoch_cause = Some("messages that were skipped are sent again".into());
         self.new_epoch();
         self.save_first(ctx);
     }

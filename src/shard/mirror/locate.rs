@@ -10,7 +10,7 @@
 
 use super::event::Start;
 use super::history::Reset;
-use super::parts::{Flow, Parts, fail, hold, records_of};
+use super::parts::{Flow, Parts, describe_offset, fail, hold, records_of};
 use crate::config::{InitialOffset, OnNonemptyDestination};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::end_of_empty_reply;
@@ -99,9 +99,9 @@ impl StartSearch {
             if first == Some(start) || (is_latest && ends_there) {
                 return Ok(Some(start));
             }
-            let detail = format!(
-                "the upstream log begins at {start} by one poll and at {first:?} by another"
-            );
+            let first = describe_offset(first);
+            let detail =
+                format!("the upstream log begins at {start} by one poll, and another got {first}");
             return hold(reason::WAITING_UPSTREAM, detail);
         }
         let start = if is_latest { records.last().map(Record::next_offset) } else { first };

@@ -25,7 +25,7 @@ use crate::ingest::iggy::Reader;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, FeedSpec};
+use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
@@ -374,6 +374,22 @@ impl Parts {
         self.report(ctx, reason, detail);
         Err(Transition::Recheck)
     }
+}
+
+/// Names a failed request and the cause, for the operator.
+pub(super) fn describe_failure(purpose: Purpose, failure: &Failure) -> String {
+    let request = match purpose {
+        Purpose::UpstreamTopic | Purpose::DownstreamTopic | Purpose::Identity => "topic lookup",
+        Purpose::Roster | Purpose::UpstreamRoster | Purpose::Primary => "lookup of the nodes",
+        _ => "poll",
+    };
+    let side = if is_upstream(purpose) { "upstream" } else { "at the destination" };
+    format!("a {request} {side} failed: {failure}")
+}
+
+/// Names the first offset of a poll's reply, for the operator.
+pub(super) fn describe_offset(first: Option<u64>) -> String {
+    first.map_or_else(|| "no message".to_owned(), |offset| format!("offset {offset}"))
 }
 
 fn is_upstream(purpose: Purpose) -> bool {

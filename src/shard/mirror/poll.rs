@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::bad_record::{self, Cause};
 use super::gap::GapDetector;
-use super::parts::{Flow, Parts, Transition, fail};
+use super::parts::{Flow, Parts, Transition, describe_failure, fail};
 use super::send::is_moving;
 use super::throttle::Demand;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
@@ -398,7 +398,7 @@ impl Poller {
         purpose: Purpose,
         failure: &Failure,
     ) -> Flow {
-        parts.ledger.error(format!("{purpose:?}: {failure:?}"));
+        parts.ledger.error(describe_failure(purpose, failure));
         let is_poll = purpose == Purpose::Poll;
         if is_poll {
             ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);

@@ -16,11 +16,11 @@ use super::history::{Reset, check_upstream, older_topic};
 use super::leader_discovery::{self, Search};
 use super::locate::StartSearch;
 use super::lookups::Lookup;
-use super::parts::{Flow, Parts, Transition, fail, hold};
+use super::parts::{Flow, Parts, Transition, describe_failure, fail, hold};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::stop::{OpenStop, divergence_reason, with_loss};
-use super::tail::{Expected, Tail, TailSearch};
+use super::tail::{Expected, Hole, Tail, TailSearch};
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError};
 use crate::sabotage::{self, Sabotage};
@@ -57,6 +57,8 @@ pub(super) struct Resume {
     messages: u64,
     /// By the same lookup, retention can have removed messages of the destination.
     has_retention: bool,
+    /// How many messages a lost destination has received since the loss.
+    strays: u64,
     absent_since: Option<Millis>,
     /// Since when the destination ends below what it acked, and at which offset.
     short_end: Option<(Millis, u64)>,
@@ -214,8 +216,7 @@ impl Resume {
 
     /// A request has failed. If that ends the connection, the loss restarts resume.
     pub fn handle_failure(&mut self, parts: &mut Parts, purpose: Purpose, why: &Failure) -> Flow {
-        let detail = format!("{purpose:?}: {why:?}");
-        let conn = parts.conn_for(purpose);
+        let (conn, detail) = (parts.conn_for(purpose), describe_failure(purpose, why));
         let waiting =
             if conn == parts.up { reason::WAITING_UPSTREAM } else { reason::WAITING_DESTINATION };
         match why {
@@ -330,7 +331,7 @@ impl Resume {
         let copied = parts.ledger.known_end().unwrap_or(0);
         if self.purge.explains_balanced(copied) {
             self.await_stable_end(parts, ctx, 0, copied)?;
-            return self.purged(parts, ctx, copied);
+            return self.stop_again(parts, ctx, OpenStop::purged(parts, copied), 0);
         }
         // Nothing is compared either, so only the operator can end a stop for lost messages.
         match self.stop.clone().filter(|it| it.doubt != Doubt::Diverged && !it.is_restarted) {
@@ -361,8 +362,8 @@ impl Resume {
         highest: Option<Shown>,
     ) -> Flow {
         let known = parts.ledger.known_end().filter(|_| !parts.is_new_copy());
-        let Resume { has_finished: is_current, messages, has_retention, .. } = *self;
-        let expected = Expected { end: known, is_current, messages, has_retention };
+        let Resume { has_finished: is_current, has_retention, .. } = *self;
+        let expected = Expected { end: known, is_current, has_retention };
         let mut search = TailSearch::new(polled, expected)?;
         let end = search.end();
         if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
@@ -383,13 +384,18 @@ impl Resume {
             return fail(reason::DIVERGED, detail);
         }
         self.await_stable_end(parts, ctx, end, known)?;
-        self.short_end = None;
+        let first = tail.hole.and_then(Hole::first_message);
+        (self.short_end, self.strays) = (None, end - first.unwrap_or(0));
         if parts.is_new_copy() {
             return self.locate(parts, ctx, end);
         }
         let was_lost = self.stop_with(Doubt::DestinationLost).is_some() && known > 1;
         if end == 0 && (was_lost || self.purge.explains(known, is_single(parts, ctx))) {
-            return self.purged(parts, ctx, known);
+            return self.stop_again(parts, ctx, OpenStop::purged(parts, known), 0);
+        }
+        let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
+        if let Some(first) = first.filter(|_| is_lost || was_lost) {
+            return self.stop_again(parts, ctx, OpenStop::crashed(parts, known, first), end);
         }
         if let Some(stop) = self.stop_with(Doubt::Diverged).filter(|it| !it.is_restarted)
             && end > known
@@ -408,15 +414,6 @@ impl Resume {
 
     fn stop_with(&self, doubt: Doubt) -> Option<OpenStop> {
         self.stop.clone().filter(|stop| stop.doubt == doubt)
-    }
-
-    fn purged(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, known: u64) -> Flow {
-        let (name, partition) = (&parts.topic.downstream, parts.partition);
-        let detail = format!(
-            "destination {name} was purged or lost everything: the copy of partition {partition} \
-             ended at offset {known} and is empty now"
-        );
-        self.stop_again(parts, ctx, OpenStop::new(Doubt::DestinationLost, detail), 0)
     }
 
     /// Applies the policy of a stop that is not over. The destination ends at `end`.
@@ -480,7 +477,7 @@ impl Resume {
         if parts.history.reset.take() == Some(Reset::Refill)
             && parts.ledger.entry().upstream_created_at == upstream
         {
-            let strays = if self.is_same_topic(parts) { end } else { 0 };
+            let strays = if self.is_same_topic(parts) { self.strays } else { 0 };
             parts.ledger.refill(ctx, start, strays);
         }
         parts.ledger.start(start, end, (upstream, self.created_at));
@@ -585,6 +582,6 @@ fn destination_lost(parts: &mut Parts, detail: String) -> Flow {
         OnDestinationLost::Fail => return fail(reason::DESTINATION_LOST, detail),
         OnDestinationLost::Refill => parts.history.reset = Some(Reset::Refill),
     }
-    parts.ledger.error(detail);
+    parts.ledger.explain_epoch(detail);
     Ok(())
 }

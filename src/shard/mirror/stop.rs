@@ -3,6 +3,7 @@
 //! An ordinary resume lets the saved delta decide when nothing is left to compare. After one of
 //! these stops it needs proof, and without proof the stop and its policy apply again.
 
+use super::parts::Parts;
 use crate::statefile::control::Doubt;
 use crate::status::reason::{self, Reason};
 
@@ -45,6 +46,26 @@ pub(crate) fn divergence_reason(detail: &str) -> Reason {
 impl OpenStop {
     pub fn new(doubt: Doubt, detail: String) -> OpenStop {
         OpenStop { doubt, detail, is_restarted: false }
+    }
+
+    /// The destination is empty and ends at 0, although the copy ended at `known`.
+    pub fn purged(parts: &Parts, known: u64) -> OpenStop {
+        let (name, partition) = (&parts.topic.downstream, parts.partition);
+        let detail = format!(
+            "destination {name} was purged or lost everything: the copy of partition {partition} \
+             ended at offset {known} and is empty now"
+        );
+        OpenStop::new(Doubt::DestinationLost, detail)
+    }
+
+    /// The destination has skipped to offset `first`, and has no older message.
+    pub fn crashed(parts: &Parts, known: u64, first: u64) -> OpenStop {
+        let (name, partition) = (&parts.topic.downstream, parts.partition);
+        let detail = format!(
+            "destination {name} crashed and may have lost everything{ACKED_LOST}the copy of \
+             partition {partition} ended at offset {known}, and no message is below offset {first}"
+        );
+        OpenStop::new(Doubt::DestinationLost, detail)
     }
 
     /// Whether a comparison without a difference ends the stop. `has_match`: it found the

@@ -4,7 +4,9 @@
 //! stored decides. Its next append then skips offsets. A feed saves each hole before it sends
 //! again, so only the last record can follow a hole that is not in the map.
 //!
-//! A partition without older messages has lost them, unless its topic's retention explains that.
+//! A partition without any message was trimmed, and continues at the end that it reports. If its
+//! next append skips offsets instead, a crash may have emptied it. The copies then count as lost,
+//! unless the topic's retention explains their absence.
 
 use super::parts::{Flow, Parts, hold, records_of};
 use crate::iggy_wire::{PollFrom, Polled, Record};
@@ -28,8 +30,20 @@ pub(super) enum Hole {
     Between { from: u64, to: u64 },
     /// There is no older message, and the feed has sent none since the known end.
     First { to: u64 },
+    /// There is no older message, although copies were acked and the topic has no retention.
+    Lost { to: u64 },
     /// There is no older message, but retention may have removed copies that no save has counted.
     Possible { to: u64 },
+}
+
+impl Hole {
+    /// Where the partition's messages begin, if none is before the hole.
+    pub fn first_message(self) -> Option<u64> {
+        match self {
+            Hole::Between { .. } => None,
+            Hole::First { to } | Hole::Lost { to } | Hole::Possible { to } => Some(to),
+        }
+    }
 }
 
 /// What the feed knows before it reads the tail.
@@ -39,8 +53,6 @@ pub(super) struct Expected {
     pub end: Option<u64>,
     /// Every ack is counted in `end`, which a loaded position cannot promise.
     pub is_current: bool,
-    /// The partition's message count.
-    pub messages: u64,
     /// Retention can have removed messages.
     pub has_retention: bool,
 }
@@ -98,20 +110,16 @@ impl TailSearch {
             parts.poll(ctx, Purpose::Tail, PollFrom::Offset(offset), 1);
             return None;
         }
-        let has_retention = self.expected.has_retention;
-        let is_empty = self.found.is_none() && self.expected.messages == 0;
-        if is_empty && !has_retention && parts.ledger.first_copy().is_some_and(|it| it != self.end)
-        {
-            return Some(Tail { end: 0, hole: None });
-        }
+        let Expected { is_current, has_retention, .. } = self.expected;
+        let lacks_copies = !has_retention && parts.ledger.has_copies();
         let hole = self.base.and_then(|to| match self.search.end() {
             Some(from) => (from < to).then_some(Hole::Between { from, to }),
-            None if self.expected.is_current && !has_retention && parts.ledger.has_copies() => {
-                Some(Hole::Between { from: 0, to })
+            None if lacks_copies && (is_current || is_first_after_crash(to)) => {
+                Some(Hole::Lost { to })
             }
             // Retention has removed the sole message.
             None if to == 1 && parts.ledger.sole_message().is_some() => None,
-            None if self.expected.is_current || (known == 0 && is_first_after_crash(to)) => {
+            None if is_current || (known == 0 && is_first_after_crash(to)) => {
                 Some(Hole::First { to })
             }
             None => Some(Hole::Possible { to }),

@@ -221,6 +221,10 @@ impl Search {
         if records.is_empty() && self.counted.destination > 0 {
             return self.search_below(Side::Destination, self.end);
         }
+        if records.is_empty() && self.end > 0 {
+            // Retention has left no tail to read.
+            return self.enter(Stage::UpstreamEnd);
+        }
         self.read_tail()
     }
 
@@ -290,6 +294,9 @@ impl Search {
         if records.is_empty() && self.counted.upstream > 0 {
             return self.search_below(Side::Upstream, self.upstream_end);
         }
+        if records.is_empty() && self.upstream_end > 0 && self.accept.is_none() {
+            return Step::Done(Verdict::Refused(self.nowhere()));
+        }
         self.read_upstream()
     }
 
@@ -300,6 +307,7 @@ impl Search {
                 Step::Done(Verdict::Refused(Refusal::BehindEnd { position, upstream_end }))
             }
             Some(_) => self.find_fork(),
+            None if self.tail.messages().is_empty() => Step::Done(Verdict::Refused(self.nowhere())),
             None => {
                 let tail = self.tail.messages().iter().map(|(_, fingerprint)| *fingerprint);
                 self.matcher = Matcher::new(tail.collect());

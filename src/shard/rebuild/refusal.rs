@@ -7,11 +7,7 @@ use super::{COMPARE_LEAST, Side};
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
     /// The tail occurs nowhere upstream.
-    #[error(
-        "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
-         in the upstream log, which begins at {first} and ends at {upstream_end}{}",
-        near(.nearest, *.end, *.tail)
-    )]
+    #[error("{}{}", nowhere(*.end, *.tail, *.first, *.upstream_end), near(.nearest, *.end, *.tail))]
     Nowhere {
         /// Where the destination ends.
         end: u64,
@@ -108,6 +104,10 @@ impl Refusal {
                 near.offset,
                 near.offset + 1
             ),
+            Refusal::Nowhere { tail: 0, end, .. } => format!(
+                "name the next upstream offset to copy with --accept-tail; it is {end} if the copy \
+                 began at offset 0 on both sides and has no gap"
+            ),
             Refusal::Nowhere { nearest: None, .. } => {
                 "compare both sides and name the next upstream offset to copy with --accept-tail; \
                  after a failover, that is the first message that clients wrote to the new \
@@ -149,6 +149,19 @@ fn side_name(side: Side) -> &'static str {
         Side::Upstream => "upstream",
         Side::Destination => "the destination",
     }
+}
+
+fn nowhere(end: u64, tail: u64, first: u64, upstream_end: u64) -> String {
+    if tail == 0 {
+        return format!(
+            "retention has emptied the destination, which ends at offset {end}, so no message can \
+             be compared; the upstream log ends at {upstream_end}"
+        );
+    }
+    format!(
+        "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
+         in the upstream log, which begins at {first} and ends at {upstream_end}"
+    )
 }
 
 /// Describes the closest partial match for an error message.

@@ -23,6 +23,7 @@ mod patterns;
 mod policies;
 mod refusals;
 mod remote;
+mod retention;
 mod saved_stops;
 mod secrets;
 mod start;

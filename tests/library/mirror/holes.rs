@@ -1,6 +1,6 @@
 //! Crashes that leave no message before the hole, which retention can leave too.
 
-use tidegate::config::{MirrorPlan, OnHistoryChanged};
+use tidegate::config::{MirrorPlan, OnDestinationLost, OnHistoryChanged};
 use tidegate::loopback::Crash;
 use tidegate::loopback::core::Core;
 use tidegate::shard::snapshot::Status;
@@ -32,20 +32,30 @@ fn assert_running(w: &mut World) {
     assert_eq!((feed.condition.status, feed.counters.gaps), (Status::Running, 0), "{feed:?}");
 }
 
+/// Such a partition looks trimmed until its next append skips offsets.
 #[test]
-fn a_destination_that_lost_everything_and_reports_its_old_end_gets_it_again() {
+fn on_destination_lost_decides_about_a_total_loss_behind_the_old_end() {
     for (killed, expiry) in [(false, u64::MAX), (true, u64::MAX), (false, YEAR)] {
         let mut w = copied_with_expiry(expiry);
         meanwhile(&mut w, killed, |w| {
             lose_everything(&mut w.down.core, true);
             w.cut(false, true);
         });
-        w.until("sent again", |w| w.read(false, 0).len() == 30);
+        w.run(30 * SECOND);
         w.write(true, 0, 30, 10);
-        w.until("copied", |w| copied(w, 0, 40));
+        w.until("stopped", |w| w.feed(0).condition.reason == "destination_lost");
+        w.kill();
+        w.start(1);
+        w.until("stopped again", |w| w.feed(0).condition.reason == "destination_lost");
+        w.kill();
+        w.plan = MirrorPlan { on_destination_lost: OnDestinationLost::Refill, ..plan() }.into();
+        w.start(1);
+        w.until("sent again", |w| w.read(false, 0).len() == 50);
         assert_running(&mut w);
-        w.assert_equal(1);
-        assert_eq!(w.feed(0).counters.messages, 40);
+        let texts = w.read(false, 0).into_iter().map(|(_, text)| text);
+        assert!(texts.eq((30..40).chain(0..40).map(|n| format!("message {n}"))));
+        let repeats: Vec<_> = w.feed(0).repeats.iter().map(|it| (it.first, it.last)).collect();
+        assert_eq!(repeats, [(30, 39)]);
     }
 }
 
@@ -63,12 +73,12 @@ fn a_destination_whose_retention_may_explain_the_loss_says_so() {
 
 #[test]
 fn a_batch_that_lands_after_an_unseen_loss_stops_the_feed() {
-    for lose_tail in [3, 30] {
+    for (lose_tail, reason) in [(3, "diverged"), (30, "destination_lost")] {
         let mut w = copied_with_expiry(u64::MAX);
         let crash = Crash { lose_tail, keeps_current: true, ..Crash::default() };
         w.down.core.log("orders", "events", 0).unwrap().crash(crash);
         w.write(true, 0, 30, 10);
-        w.until("stopped", |w| w.feed(0).condition.reason == "diverged");
+        w.until("stopped", |w| w.feed(0).condition.reason == reason);
         let detail = w.feed(0).condition.detail;
         assert!(detail.contains("acked messages are gone"), "{detail}");
     }

@@ -24,8 +24,9 @@ fn retain(w: &mut World, upstream: bool, from: u64) {
 #[test]
 fn a_copy_goes_on_whatever_retention_left_on_either_side() {
     for how in [Break::Cut, Break::Stopped, Break::Killed] {
-        for (up, down) in
-            [0, 50, 99, 100].into_iter().flat_map(|up| [(up, 50), (up, 99), (up, 100)])
+        let downs = [(50, true), (99, true), (100, true), (50, false), (100, false)];
+        for (up, (down, has_expiry)) in
+            [0, 50, 99, 100].into_iter().flat_map(|up| downs.map(|down| (up, down)))
         {
             let mut w = world(1);
             (0..10).for_each(|tens| w.write(true, 0, 10 * tens, 10));
@@ -43,6 +44,9 @@ fn a_copy_goes_on_whatever_retention_left_on_either_side() {
             }
             retain(&mut w, true, up);
             retain(&mut w, false, down);
+            if !has_expiry {
+                w.down.core.set_message_expiry("orders", "events", u64::MAX);
+            }
             w.write(true, 0, 100, 10);
             match how {
                 Break::Cut => w.cut(false, true),

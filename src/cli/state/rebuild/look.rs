@@ -16,7 +16,6 @@ use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, To
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::LastBelow;
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::cluster::quorum::describe_failure;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -352,7 +351,7 @@ impl Links<'_> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         match self.side(side).ask_within(&poll, limit).await? {
             Reply::Polled(polled) => Ok(polled),
-            other => Err(RequestError::Failed(Failure::Malformed(format!("{other:?} to a poll")))),
+            _ => Err(RequestError::Failed(Failure::Malformed("another kind of reply".into()))),
         }
     }
 
@@ -414,7 +413,7 @@ impl Links<'_> {
         let cluster = if side == Side::Upstream { &self.source.from } else { &self.source.to };
         let why = match error {
             RequestError::Unreachable(error) => error.to_string(),
-            RequestError::Failed(failure) => describe_failure(&failure),
+            RequestError::Failed(failure) => failure.to_string(),
         };
         format!("cluster {}: {why}", cluster.key)
     }
@@ -426,6 +425,5 @@ fn refusal(error: &RequestError) -> Option<ServerError> {
 }
 
 fn messages(info: &TopicInfo, partition: u32) -> u64 {
-    let row = info.partitions.iter().find(|row| row.id == partition);
-    row.map_or(0, |row| row.messages_count)
+    info.partition(partition).map_or(0, |row| row.messages_count)
 }

@@ -95,6 +95,17 @@ fn reversed(identity: &Identity, saved: Option<&FeedState>) -> Option<u64> {
     saved.map().downstream(saved.position)
 }
 
+/// The saved position, if a destination that retention has emptied still ends there.
+fn trimmed_position(
+    identity: &Identity,
+    saved: Option<&FeedState>,
+    end: u64,
+    upstream_end: u64,
+) -> Option<u64> {
+    let saved = saved.filter(|saved| identity.is_of(saved) && saved.position <= upstream_end)?;
+    (saved.map().downstream(saved.position) == Some(end)).then_some(saved.position)
+}
+
 /// The destination's end and the upstream offset that belongs there.
 fn agreed(refusal: &Refusal, identity: &Identity, saved: Option<&FeedState>) -> Option<(u64, u64)> {
     let own = saved.filter(|saved| identity.is_of(saved));
@@ -112,6 +123,10 @@ fn agreed(refusal: &Refusal, identity: &Identity, saved: Option<&FeedState>) -> 
             let lacks_copies = map.downstream(next) > Some(there);
             let skips_none = next.saturating_sub(near.len) <= known?;
             Some((end, (skips_none && !lacks_copies).then_some(next).or(reversed)?))
+        }
+        Refusal::Nowhere { end, tail: 0, upstream_end, .. } => {
+            let kept = trimmed_position(identity, saved, end, upstream_end);
+            Some((end, reversed.or(lost_from(end)).or(kept)?))
         }
         Refusal::Nowhere { end, first, .. } => {
             Some((end, reversed.or(lost_from(end)).or(known.filter(|known| *known <= first))?))
@@ -227,6 +242,13 @@ impl Outcome {
                     Some(_) => "nothing is skipped or copied twice".to_owned(),
                     None => "nothing that upstream still has is skipped or copied twice".to_owned(),
                 };
+            }
+            Verdict::Refused(Refusal::Nowhere { end, tail: 0, upstream_end, .. })
+                if trimmed_position(identity, saved, end, upstream_end).is_some() =>
+            {
+                (self.end, self.kind) = (Some(end), Kind::Unchanged);
+                self.detail =
+                    "retention has emptied the destination; its end is the saved one".into();
             }
             Verdict::Refused(refusal) => self.refuse(&refusal),
         }
