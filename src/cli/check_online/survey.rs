@@ -299,6 +299,8 @@ impl Answers {
             };
             self.topics.insert(name, look);
         }
+        // This needs the open connection, which the poll of a large message ends.
+        self.access = Access::ask(link, &self.topics).await?;
         for at in questions.logs {
             if matches!(self.topics.get(&at.0), Some(Look::Found(_)))
                 && let Some(log) = look_at(link, &at).await?
@@ -306,7 +308,6 @@ impl Answers {
                 self.logs.insert(at, log);
             }
         }
-        self.access = Access::ask(link, &self.topics).await?;
         Ok(())
     }
 }
