@@ -103,7 +103,7 @@ impl Migration {
     /// Waits until the first message that is due in this topic has been copied.
     #[track_caller]
     fn wait_for_copy(&self, daemon: &mut Daemon, topic: usize) {
-        let (down, name) = (self.pair.in_sessions().down, self.name(topic));
+        let (down, name) = (self.pair.down.clone(), self.name(topic));
         eventually(LIMIT, &format!("a copy in {name}"), || {
             daemon.assert_running();
             std::thread::sleep(Duration::from_millis(50));
@@ -144,7 +144,7 @@ impl Migration {
     /// Returns the daemon of the last restart.
     fn mirror_under_kills(&mut self) -> Daemon {
         let mut random = fastrand::Rng::with_seed(seed(TEST));
-        let up = self.pair.in_sessions().up;
+        let up = self.pair.up.clone();
         (0..OLD).for_each(|topic| self.create(&*up, topic));
         self.finish("the old topics are written");
         let mut daemon = self.start();
@@ -154,8 +154,7 @@ impl Migration {
 
         let share = (TOPICS - OLD) / KILLS;
         for first in (OLD..TOPICS).step_by(share) {
-            let (up, kill_at) =
-                (self.pair.in_sessions().up, first + random.usize(share / 2..share));
+            let (up, kill_at) = (self.pair.up.clone(), first + random.usize(share / 2..share));
             for topic in first..first + share {
                 self.create(&*up, topic);
                 self.write(&*up, topic - OLD, FIRST..FIRST + LATER);
@@ -173,7 +172,7 @@ impl Migration {
 
     /// Requires each message once and in order, without the product's own comparison.
     fn assert_copied(&self) {
-        let down = self.pair.in_sessions().down;
+        let down = self.pair.down.clone();
         for topic in 0..TOPICS {
             for partition in 0..partitions(topic) {
                 let copies = down.dump(&self.name(topic), partition, 0);
@@ -226,7 +225,7 @@ fn the_official_client_continues_after_a_cutover_of_1000_topics() {
     it.finish("the copy catches up");
 
     daemon.kill();
-    let Pair { up, .. } = it.pair.in_sessions();
+    let Pair { up, .. } = it.pair.clone();
     (TOPICS - OLD..TOPICS).for_each(|topic| it.write(&*up, topic, FIRST..FIRST + LATER));
     let before = READ.map(|(topic, count)| it.consume(&*up, topic, count));
     assert_eq!(before.each_ref().map(Vec::len), READ.map(|(_, count)| count));

@@ -1,7 +1,9 @@
 //! Clusters to test against: a broker in this process, or a real server.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use iggy_binary_protocol::requests::segments::DeleteSegmentsRequest;
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
@@ -24,9 +26,11 @@ const DELETE_SEGMENTS: u8 = 138;
 /// Messages of one poll.
 const POLL_COUNT: u32 = 1_000;
 /// How long a server may take to empty partitions after it said that they are.
-const PURGED: std::time::Duration = std::time::Duration::from_secs(2);
+const PURGED: Duration = Duration::from_secs(2);
 /// Time in which a real server applies what it answered with 57, if it ever does.
-const SETTLE: std::time::Duration = std::time::Duration::from_secs(2);
+const SETTLE: Duration = Duration::from_secs(2);
+/// A session that was idle for longer is replaced, because a server ends silent ones.
+const SESSION_IDLE: Duration = Duration::from_secs(10);
 
 /// The operations that tests need from a cluster, built-in or real.
 pub trait Cluster: Send + Sync {
@@ -55,7 +59,7 @@ pub trait Cluster: Send + Sync {
 
     /// [`Cluster::create_topic`] with options as text.
     fn create_topic_with(&self, topic: &TopicName, partitions: u32, options: &[(&str, &str)]) {
-        Real(self.address(), None).create(topic, partitions, options);
+        Real::at(self.address()).create(topic, partitions, options);
     }
 
     /// Deletes the sealed segments, as retention does, and waits until `left` messages remain.
@@ -124,9 +128,7 @@ impl Pair {
     /// Real servers where the environment names them, else built-in brokers.
     pub fn start() -> Pair {
         match real_servers() {
-            Some((up, down)) => {
-                Pair { up: Arc::new(Real(up, None)), down: Arc::new(Real(down, None)) }
-            }
+            Some((up, down)) => Pair { up: Arc::new(Real::at(up)), down: Arc::new(Real::at(down)) },
             None => {
                 let Versions { up, down } = Versions::chosen();
                 Pair { up: Arc::new(Loopback::start(up)), down: Arc::new(Loopback::start(down)) }
@@ -137,17 +139,6 @@ impl Pair {
     /// The same with an upstream that always has fault switches.
     pub fn with_built_in_upstream() -> Pair {
         Pair { up: Arc::new(Loopback::start(Versions::chosen().up)), ..Pair::start() }
-    }
-
-    /// The same clusters for thousands of requests: a real server is not logged in to for each.
-    pub fn in_sessions(&self) -> Pair {
-        let keep = |cluster: &Arc<dyn Cluster>| -> Arc<dyn Cluster> {
-            match cluster.control() {
-                Some(_) => Arc::clone(cluster),
-                None => Arc::new(Real(cluster.address(), Some(Mutex::default()))),
-            }
-        };
-        Pair { up: keep(&self.up), down: keep(&self.down) }
     }
 }
 
@@ -181,7 +172,8 @@ impl Loopbacks {
     }
 }
 
-fn real_servers() -> Option<(String, String)> {
+/// The addresses of the real upstream and destination, if the environment names them.
+pub fn real_servers() -> Option<(String, String)> {
     let address = |name| std::env::var(name).ok().filter(|address| !address.is_empty());
     Some((address("TIDEGATE_TEST_IGGY_UP")?, address("TIDEGATE_TEST_IGGY_DOWN")?))
 }
@@ -231,7 +223,7 @@ impl Cluster for Loopback {
     }
 
     fn topic(&self, topic: &TopicName) -> Option<TopicInfo> {
-        describe(&self.address(), topic)
+        describe(&mut connect(&self.address()), topic)
     }
 
     fn append(&self, topic: &TopicName, partition: u32, messages: &[Message]) -> u64 {
@@ -249,21 +241,31 @@ impl Cluster for Loopback {
     }
 }
 
-/// A server somebody else runs, and the place for a session if one is kept between requests.
-struct Real(String, Option<Mutex<Option<Client>>>);
+/// A server that somebody else runs.
+struct Real {
+    address: String,
+    /// Where other clients connect: the same address, or that of a relay.
+    front: String,
+    /// The kept session and its latest use, because a login costs a server much CPU time.
+    session: Mutex<Option<(Client, Instant)>>,
+}
 
 impl Real {
+    fn at(address: String) -> Real {
+        Real { front: address.clone(), address, session: Mutex::default() }
+    }
+
     fn client(&self) -> Client {
-        connect(&self.0)
+        connect(&self.address)
     }
 
     fn with_client<T>(&self, work: impl FnOnce(&mut Client) -> T) -> T {
-        match &self.1 {
-            Some(kept) => {
-                work(kept.lock().expect("a session").get_or_insert_with(|| self.client()))
-            }
-            None => work(&mut self.client()),
-        }
+        let mut session = self.session.lock().expect("a session");
+        let kept = session.take().filter(|(_, used_at)| used_at.elapsed() < SESSION_IDLE);
+        let mut client = kept.map_or_else(|| self.client(), |(client, _)| client);
+        let result = work(&mut client);
+        *session = Some((client, Instant::now()));
+        result
     }
 
     fn poll(
@@ -316,7 +318,7 @@ impl Real {
 
 impl Cluster for Real {
     fn address(&self) -> String {
-        self.0.clone()
+        self.front.clone()
     }
 
     fn control(&self) -> Option<&Control> {
@@ -360,11 +362,11 @@ impl Cluster for Real {
     }
 
     fn delete_stream(&self, stream: &str) {
-        delete_stream(&self.0, stream);
+        delete_stream(&self.address, stream);
     }
 
     fn topic(&self, topic: &TopicName) -> Option<TopicInfo> {
-        describe(&self.0, topic)
+        self.with_client(|client| describe(client, topic))
     }
 
     fn append(&self, topic: &TopicName, partition: u32, messages: &[Message]) -> u64 {
@@ -427,7 +429,7 @@ fn insist(
             Err(error) if error.is_unknown_outcome() || error.is_not_accepted() => {
                 tries += 1;
                 assert!(tries < 100, "{error} a hundred times");
-                std::thread::sleep(std::time::Duration::from_millis(100));
+                std::thread::sleep(Duration::from_millis(100));
             }
             known => return known,
         }
@@ -461,9 +463,9 @@ fn delete_stream(address: &str, stream: &str) {
     }
 }
 
-fn describe(address: &str, topic: &TopicName) -> Option<TopicInfo> {
+fn describe(client: &mut Client, topic: &TopicName) -> Option<TopicInfo> {
     let (stream, topic) = (topic.stream.clone(), topic.topic.clone());
-    match connect(address).ask(&Request::Topic { stream, topic }).expect("an answer") {
+    match client.ask(&Request::Topic { stream, topic }).expect("an answer") {
         Ok(Reply::Topic(info)) => info,
         Err(error) if error.is_not_found() => None,
         other => panic!("get topic: {other:?}"),
@@ -472,5 +474,10 @@ fn describe(address: &str, topic: &TopicName) -> Option<TopicInfo> {
 
 /// Accesses a server over TCP only, as for a real one, even if it runs in this process.
 pub fn over_the_wire(address: &str) -> impl Cluster + use<> {
-    Real(address.to_owned(), None)
+    Real::at(address.to_owned())
+}
+
+/// A real server that other clients reach at `front`. The test's own requests go to it directly.
+pub(super) fn behind(front: SocketAddr, server: &dyn Cluster) -> Arc<dyn Cluster> {
+    Arc::new(Real { front: front.to_string(), ..Real::at(server.address()) })
 }

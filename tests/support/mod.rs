@@ -3,8 +3,9 @@
 //!
 //! By default the clusters are brokers in this process. With `TIDEGATE_TEST_IGGY_UP` and
 //! `TIDEGATE_TEST_IGGY_DOWN` (`host:port` each, user and password `iggy`) they are real servers;
-//! tests that need faults are then skipped with a printed reason. `TIDEGATE_TEST_DIALECTS=0.10,0.9`
-//! sets the releases of the built-in upstream and destination; the default is 0.9 for both.
+//! [`Switches`] then causes faults in a relay, and tests that need [`Loopbacks`] are skipped with a
+//! printed reason. `TIDEGATE_TEST_DIALECTS=0.10,0.9` sets the releases of the built-in upstream and
+//! destination; the default is 0.9 for both.
 #![allow(dead_code, unused_imports)] // each test binary uses its part
 #![allow(clippy::disallowed_methods)] // sockets, files, threads and the clock
 
@@ -24,8 +25,10 @@ mod port;
 mod postgres;
 mod preload;
 mod proxy;
+mod relay;
 pub mod schema;
 pub mod stage;
+mod switches;
 mod writer;
 
 use std::io::Write;
@@ -40,7 +43,7 @@ pub use advice::Advice;
 pub use certs::{Authority, Leaf};
 pub use client::Client;
 pub use clock::Clock;
-pub use cluster::{Cluster, Loopbacks, Pair, Versions, over_the_wire};
+pub use cluster::{Cluster, Loopbacks, Pair, Versions, over_the_wire, real_servers};
 pub use daemon::{ADMIN_TOKEN, Config, Daemon, Home};
 pub use etcd::Etcd;
 pub use groups::Groups;
@@ -49,6 +52,7 @@ pub use port::Port;
 pub use postgres::{Postgres, ServerTls, Session, SqlRows, Stop};
 pub use preload::preload;
 pub use proxy::{Proxy, Toward};
+pub use switches::{Switch, Switches};
 pub use writer::Writer;
 
 /// The pause between two checks.

@@ -29,7 +29,7 @@ struct Rig {
 impl Rig {
     /// The topic does not exist yet.
     fn new(lease: &'static str, partitions: u32) -> Rig {
-        let (pair, topic) = (Pair::start().in_sessions(), unique_topic("group"));
+        let (pair, topic) = (Pair::start(), unique_topic("group"));
         Rig { fleet: Fleet::new(lease), pair, topic, partitions }
     }
 

@@ -87,8 +87,8 @@ fn a_pause_outlives_the_daemon_and_a_resume_copies_the_rest() {
 
 #[test]
 fn nothing_that_is_shown_or_logged_holds_a_password() {
-    let Some(brokers) = loopbacks("nothing_that_is_shown_holds_a_password") else { return };
-    let rig = Rig::new(&brokers.pair, 1);
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 1);
     let secret = "hunter2-hunter2";
     let config = rig.config.text(&rig.home);
     let config = config.replacen(

@@ -7,19 +7,20 @@ use tidegate::batch::TopicName;
 use tidegate::loopback::{Fault, Message, Scope, Times};
 
 use super::saved_stops::copy;
-use super::{Rig, each, limit, loopbacks, ready, text, write};
+use super::{Rig, each, limit, ready, text, write};
 use crate::support::{
-    Advice, Client, Config, Daemon, Loopbacks, Pair, Proxy, Workload, eventually, unique, when,
+    Advice, Client, Config, Daemon, Loopbacks, Pair, Proxy, Switches, Workload, eventually, unique,
+    when,
 };
 
 const DELETE_PARTITIONS: u8 = 137;
 
 /// A topic whose name needs quoting in a shell.
-fn rig(brokers: &Loopbacks, partitions: u32) -> Rig {
-    let mut rig = Rig::without_topic(&brokers.pair, partitions);
+fn rig(pair: &Pair, partitions: u32) -> Rig {
+    let mut rig = Rig::without_topic(pair, partitions);
     rig.topic = TopicName::new(&unique("e2e"), "it's $HOME");
-    rig.config = Config::new(&brokers.pair).topic(&rig.topic);
-    brokers.pair.up.create_topic(&rig.topic, partitions);
+    rig.config = Config::new(pair).topic(&rig.topic);
+    pair.up.create_topic(&rig.topic, partitions);
     rig
 }
 
@@ -45,23 +46,29 @@ fn finding(rig: &Rig) -> Value {
 
 /// Causes a stop after 20 copied messages. Returns its reason, the words of the alternative to
 /// follow, and the destination's end once all that upstream has is dealt with.
-fn cause(case: &str, brokers: &Loopbacks, rig: &mut Rig) -> (&'static str, &'static str, u64) {
+/// Returns `None` if the case is skipped.
+fn cause(
+    case: &str,
+    brokers: &Switches,
+    rig: &mut Rig,
+) -> Option<(&'static str, &'static str, u64)> {
     let TopicName { stream, topic } = &rig.topic.clone();
     let state_file = rig.home.state_dir().join("mirror.0.state");
-    match case {
+    Some(match case {
         "retention" => {
             rig.set(|config| config.source("on_offset_expired", "fail"));
             rig.write(0, 20..40);
-            brokers.up.retain_from(stream, topic, 0, 30).expect("a partition");
+            brokers.up.built_in(case)?.retain_from(stream, topic, 0, 30).expect("a partition");
             ("offset_expired", "", 30)
         }
         "upstream replaced" => {
-            brokers.up.recreate(stream, topic).expect("a topic");
+            rig.pair.up.delete_topic(&rig.topic);
+            rig.pair.up.create_topic(&rig.topic, 1);
             rig.write(0, 100..110);
             ("history_changed", "", 30)
         }
         "upstream crashed" => {
-            brokers.up.lose_tail(stream, topic, 0, 10).expect("a partition");
+            brokers.up.built_in(case)?.lose_tail(stream, topic, 0, 10).expect("a partition");
             rig.write(0, 100..120);
             ("history_changed", "", 40)
         }
@@ -73,9 +80,11 @@ fn cause(case: &str, brokers: &Loopbacks, rig: &mut Rig) -> (&'static str, &'sta
         "foreign writer" | "foreign writer and retention" => {
             write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..5);
             rig.write(0, 20..40);
-            let first = if case == "foreign writer" { 0 } else { 30 };
-            brokers.up.retain_from(stream, topic, 0, first).expect("a partition");
-            ("diverged", "", if first == 0 { 45 } else { 35 })
+            if case == "foreign writer" {
+                return Some(("diverged", "", 45));
+            }
+            brokers.up.built_in(case)?.retain_from(stream, topic, 0, 30).expect("a partition");
+            ("diverged", "", 35)
         }
         "destination purged and written" => {
             rig.pair.down.purge(&rig.topic);
@@ -83,7 +92,7 @@ fn cause(case: &str, brokers: &Loopbacks, rig: &mut Rig) -> (&'static str, &'sta
             ("diverged", "acked messages are gone", 21)
         }
         "destination cut and written" => {
-            brokers.down.lose_tail(stream, topic, 0, 10).expect("a partition");
+            brokers.down.built_in(case)?.lose_tail(stream, topic, 0, 10).expect("a partition");
             write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..1);
             ("diverged", "acked messages are gone", 21)
         }
@@ -115,15 +124,15 @@ fn cause(case: &str, brokers: &Loopbacks, rig: &mut Rig) -> (&'static str, &'sta
             (20..25).for_each(|number| rig.write(0, number..number + 1));
             ("bad_record", "", 24)
         }
-    }
+    })
 }
 
 fn follow_in_each(cases: &[&str]) {
     each(cases, |case| {
-        let Some(brokers) = loopbacks("advice that is followed") else { return };
-        let mut rig = rig(&brokers, 1);
+        let brokers = Switches::start();
+        let mut rig = rig(&brokers.pair, 1);
         copy(&rig, 20).stop();
-        let (reason, words, end) = cause(case, &brokers, &mut rig);
+        let Some((reason, words, end)) = cause(case, &brokers, &mut rig) else { return };
         let mut daemon = rig.start();
         let source = stopped(&rig, &mut daemon, reason);
         assert_eq!(finding(&rig)["advice"], source["advice"]);
@@ -171,8 +180,8 @@ fn advice_recovers_from_lost_state() {
 
 #[test]
 fn advice_repeats_no_batch_that_landed_behind_another_writer() {
-    let Some(brokers) = loopbacks("advice_repeats_no_batch") else { return };
-    let rig = rig(&brokers, 1);
+    let pair = Pair::start();
+    let rig = rig(&pair, 1);
     let mut daemon = copy(&rig, 20);
     write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..5);
     rig.write(0, 20..30);
@@ -202,8 +211,8 @@ fn advice_starts_a_mirror_whose_upstream_was_missing() {
 
 #[test]
 fn advice_forgets_a_partition_that_was_removed_upstream() {
-    let Some(brokers) = loopbacks("advice_forgets_a_partition") else { return };
-    let rig = rig(&brokers, 2);
+    let pair = Pair::start();
+    let rig = rig(&pair, 2);
     let mut daemon = copy(&rig, 20);
     let named = |name| WireIdentifier::named(name).expect("a name");
     let (stream_id, topic_id) = (named(&*rig.topic.stream), named(&*rig.topic.topic));
@@ -225,8 +234,8 @@ fn advice_forgets_a_partition_that_was_removed_upstream() {
 
 #[test]
 fn advice_skips_a_message_above_the_frame_limit() {
-    let Some(brokers) = loopbacks("advice_skips_a_message") else { return };
-    let rig = rig(&brokers, 1);
+    let brokers = Switches::start();
+    let rig = rig(&brokers.pair, 1);
     let mut daemon = copy(&rig, 20);
     // Above the largest message of the workload.
     brokers.down.limit_frames(96 << 10);
@@ -244,7 +253,7 @@ fn advice_skips_a_message_above_the_frame_limit() {
 fn advice_continues_after_the_purge_of_an_upstream_of_several_nodes() {
     let Some(mut brokers) = Loopbacks::with_nodes("advice_continues", 3) else { return };
     std::mem::swap(&mut brokers.pair.up, &mut brokers.pair.down);
-    let rig = rig(&brokers, 1);
+    let rig = rig(&brokers.pair, 1);
     copy(&rig, 20).stop();
     rig.pair.up.purge(&rig.topic);
     let mut daemon = rig.start();
@@ -258,8 +267,8 @@ fn advice_continues_after_the_purge_of_an_upstream_of_several_nodes() {
 
 #[test]
 fn advice_ends_a_copy_onto_itself() {
-    let Some(brokers) = loopbacks("advice_ends_a_copy_onto_itself") else { return };
-    let mut rig = rig(&brokers, 1);
+    let pair = Pair::start();
+    let mut rig = rig(&pair, 1);
     rig.write(0, 0..10);
     let proxy = Proxy::start(&rig.pair.up.address());
     let one_server = Config::between(rig.pair.up.address(), proxy.address());
@@ -283,11 +292,11 @@ fn a_failback_stops_under_every_policy_and_its_advice_repeats_nothing() {
     each(
         &[("fail", "fail", 0), ("restart", "refill", 5), ("fail", "fail", 30)],
         |&(history, destination, uncopied)| {
-            let Some(brokers) = loopbacks("a_failback_stops_under_every_policy") else { return };
-            let mut rig = rig(&brokers, 1);
+            let pair = Pair::start();
+            let mut rig = rig(&pair, 1);
             copy(&rig, 20).stop();
             rig.write(0, 500..500 + uncopied);
-            rig.pair = Pair { up: brokers.pair.down.clone(), down: brokers.pair.up.clone() };
+            rig.pair = Pair { up: pair.down.clone(), down: pair.up.clone() };
             rig.config = Config::new(&rig.pair).topic(&rig.topic);
             rig.set(|it| {
                 it.source("on_history_changed", history).source("on_destination_lost", destination)

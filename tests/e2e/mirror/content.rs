@@ -8,8 +8,8 @@ use tidegate::cli::demo::process::Signal;
 use tidegate::iggy_wire::TopicOption;
 use tidegate::loopback::{Fault, Message, Scope, Times};
 
-use super::{Rig, THEN, limit, loopbacks, number, ready, text};
-use crate::support::{Pair, Seen, eventually, throughout, when};
+use super::{Rig, THEN, limit, number, ready, text};
+use crate::support::{Pair, Seen, Switches, eventually, throughout, when};
 
 const YEAR: u64 = 365 * 24 * 3_600 * 1_000_000;
 
@@ -97,8 +97,7 @@ fn every_kind_of_message_arrives_as_it_was() {
 
 #[test]
 fn equal_messages_with_id_0_are_neither_merged_nor_repeated() {
-    let test = "equal_messages_with_id_0_are_neither_merged_nor_repeated";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 1);
     let same = Message {
         id: 0,
@@ -148,8 +147,7 @@ fn single_messages_are_copied_many_at_a_time() {
 
 #[test]
 fn empty_confirmations_are_looked_up_not_believed() {
-    let test = "empty_confirmations_are_looked_up_not_believed";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 2).with(|config| config.source("max_batch_bytes", "8KiB"));
     brokers.down.fault(Fault::EmptyConfirmation, Scope::sends(), Times::Next(4));
     rig.write_all(0..200);
@@ -163,7 +161,7 @@ fn empty_confirmations_are_looked_up_not_believed() {
 
 #[test]
 fn a_damaged_record_stops_its_partition_alone() {
-    let Some(brokers) = loopbacks("a_damaged_record_stops_its_partition_alone") else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 2);
     let scope = Scope::polls().topic(&rig.topic.stream, &rig.topic.topic).partition(0);
     brokers.up.fault(Fault::CorruptRecord { offset: 5 }, scope, Times::UntilCleared);
@@ -178,9 +176,9 @@ fn a_damaged_record_stops_its_partition_alone() {
     assert!(text(&feed["detail"]).contains("offset 5"), "{feed:#}");
     rig.ends_at(&mut daemon, 0, 5);
     rig.ends_at(&mut daemon, 1, 10);
-    let polls = || {
-        let counters = brokers.up.counters(&rig.topic.stream, &rig.topic.topic, 0);
-        counters.expect("a partition").polls
+    let polls = || match rig.pair.up.control() {
+        Some(up) => up.counters(&rig.topic.stream, &rig.topic.topic, 0).expect("a partition").polls,
+        None => brokers.up.applied_faults().len() as u64,
     };
     let before = polls();
     throughout(Duration::from_millis(500), "it does not spin", || polls() == before);
@@ -190,8 +188,7 @@ fn a_damaged_record_stops_its_partition_alone() {
 
 #[test]
 fn a_message_the_destination_never_takes_stops_its_partition_alone() {
-    let test = "a_message_the_destination_never_takes_stops_its_partition_alone";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 2).with(|config| {
         // With one shard, the other partitions show whether the destination accepts any send.
         let config = config.daemon("shards", 1);
@@ -325,8 +322,8 @@ fn balanced_delivers_every_message_to_some_partition() {
 
 #[test]
 fn topic_options_are_copied_as_far_as_the_destination_knows_them() {
-    let Some(brokers) = loopbacks("topic_options_are_copied") else { return };
-    let rig = Rig::without_topic(&brokers.pair, 1);
+    let pair = Pair::start();
+    let rig = Rig::without_topic(&pair, 1);
     let options = [
         ("compression_algorithm", "gzip"),
         ("message_expiry", "1h"),
@@ -334,8 +331,7 @@ fn topic_options_are_copied_as_far_as_the_destination_knows_them() {
         ("segment_size", "2097152"),
         ("messages_required_to_save", "77"),
     ];
-    let created = brokers.up.create_topic_with(&rig.topic.stream, &rig.topic.topic, 2, &options);
-    assert_eq!(created, Ok(true));
+    pair.up.create_topic_with(&rig.topic, 2, &options);
     let mut daemon = rig.start();
     ready(&mut daemon);
     daemon.stop();

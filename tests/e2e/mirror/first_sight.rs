@@ -7,7 +7,7 @@ use tidegate::batch::TopicName;
 
 use super::refusals::start_with_text;
 use super::{Rig, each, limit, loopbacks, number, ready, write};
-use crate::support::{Loopbacks, Pair, compare_logs, eventually, unique_topic, when};
+use crate::support::{Pair, Switches, compare_logs, eventually, unique_topic, when};
 
 /// The destination holds exactly the upstream messages from `first` on, behind `at` others.
 #[track_caller]
@@ -19,8 +19,8 @@ fn assert_copied_from(rig: &Rig, topic: &TopicName, partition: u32, (first, at):
     assert!(report.is_exact(), "{topic} partition {partition}: {report}");
 }
 
-fn latest(brokers: &Loopbacks, partitions: u32) -> Rig {
-    let rig = Rig::new(&brokers.pair, partitions);
+fn latest(pair: &Pair, partitions: u32) -> Rig {
+    let rig = Rig::new(pair, partitions);
     rig.write_all(0..20);
     rig.with(|config| config.source("initial_offset", "latest"))
 }
@@ -35,8 +35,8 @@ fn latest_is_fixed_before_the_destination_takes_anything() {
         "paused",
     ];
     each(&reasons, |&reason| {
-        let Some(brokers) = loopbacks("latest_is_fixed_before_the_destination") else { return };
-        let mut rig = latest(&brokers, 2);
+        let brokers = Switches::start();
+        let mut rig = latest(&brokers.pair, 2);
         let (healthy, marker) = (rig.config.clone(), rig.home.state_dir().join("mirror.paused"));
         let foreign = if reason == "nonempty_destination" { 7 } else { 0 };
         match reason {
@@ -82,9 +82,10 @@ fn latest_is_fixed_before_the_destination_takes_anything() {
 
 #[test]
 fn topics_and_partitions_that_appear_during_an_outage_are_copied_whole() {
-    let Some(brokers) = loopbacks("topics_and_partitions_that_appear") else { return };
+    let brokers = Switches::start();
     let (second, late) = (unique_topic("second"), unique_topic("late"));
-    let mut rig = latest(&brokers, 1).with(|it| it.topic(&second).topic(&late).daemon("shards", 1));
+    let mut rig =
+        latest(&brokers.pair, 1).with(|it| it.topic(&second).topic(&late).daemon("shards", 1));
     let fill = |rig: &Rig, topic, numbers| write(&*rig.pair.up, topic, &rig.workload, 0, numbers);
     rig.pair.up.create_topic(&second, 1);
     fill(&rig, &second, 0..30);
@@ -115,7 +116,7 @@ fn what_retention_takes_behind_a_fixed_start_is_a_gap() {
     let cases = [(toml::Value::from("earliest"), 10), (15.into(), 15), ("latest".into(), 20)];
     each(&cases, |(initial, first)| {
         let Some(brokers) = loopbacks("what_retention_takes_behind_a_fixed_start") else { return };
-        let rig = latest(&brokers, 1).with(|it| it.source("initial_offset", initial.clone()));
+        let rig = latest(&brokers.pair, 1).with(|it| it.source("initial_offset", initial.clone()));
         let TopicName { stream, topic } = &rig.topic;
         brokers.up.retain_from(stream, topic, 0, 10).expect("a partition");
         brokers.down.stop();
@@ -141,8 +142,8 @@ fn a_purge_behind_a_fixed_start_moves_it_to_the_first_message() {
         (true, false, 30, 2100),
     ];
     each(&cases, |&(restarts, is_purged, count, millis)| {
-        let Some(brokers) = loopbacks("a_purge_behind_a_fixed_start") else { return };
-        let rig = latest(&brokers, 1).with(|it| it.source("auto_create", false));
+        let pair = Pair::start();
+        let rig = latest(&pair, 1).with(|it| it.source("auto_create", false));
         let mut daemon = rig.start();
         rig.source_reason(&mut daemon, "waiting_destination");
         eventually(limit(), "the start", || rig.saved("starts").filter(|it| it.len() == 1));
@@ -153,7 +154,7 @@ fn a_purge_behind_a_fixed_start_moves_it_to_the_first_message() {
         }
         eventually(limit(), "the margin for clock skew", || when(Instant::now() >= due));
         if is_purged {
-            brokers.up.purge(&rig.topic.stream, &rig.topic.topic).expect("a topic");
+            pair.up.purge(&rig.topic);
         }
         rig.write(0, 20..20 + count);
         rig.pair.down.create_topic(&rig.topic, 1);
@@ -166,8 +167,8 @@ fn a_purge_behind_a_fixed_start_moves_it_to_the_first_message() {
 #[test]
 fn a_reset_or_another_initial_offset_fixes_the_start_again() {
     each(&["source", "partition", "setting"], |&how| {
-        let Some(brokers) = loopbacks("a_reset_or_another_initial_offset") else { return };
-        let mut rig = latest(&brokers, 1);
+        let brokers = Switches::start();
+        let mut rig = latest(&brokers.pair, 1);
         brokers.down.stop();
         let mut daemon = rig.start();
         rig.source_reason(&mut daemon, "destination_unreachable");

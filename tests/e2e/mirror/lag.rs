@@ -3,8 +3,8 @@
 use serde_json::Value;
 use tidegate::batch::TopicName;
 
-use super::{Rig, limit, loopbacks, number, ready, source, write};
-use crate::support::{Config, Daemon, Pair, eventually};
+use super::{Rig, limit, number, ready, source, write};
+use crate::support::{Config, Daemon, Pair, Switches, eventually};
 
 #[track_caller]
 fn totals(daemon: &Daemon, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
@@ -42,15 +42,15 @@ fn a_paused_backlog_ages_and_keeps_its_age_over_a_restart() {
 
 #[test]
 fn every_one_of_many_topics_shows_its_headroom_after_a_restart_without_a_destination() {
-    let Some(both) = loopbacks("lag") else { return };
+    let both = Switches::start();
     let pair = both.pair.clone();
-    let (up, down) = (&both.up, &both.down);
     let mut rig = Rig::new(&pair, 1);
     // More than a shard looks up at once.
-    let topics: Vec<_> = (0..30).map(|n| TopicName::new("expiring", &format!("t{n}"))).collect();
+    let topics: Vec<_> =
+        (0..30).map(|n| TopicName::new(&rig.topic.stream, &format!("t{n}"))).collect();
     for topic in &topics {
         let options = [("message_expiry", "1h")];
-        up.create_topic_with(&topic.stream, &topic.topic, 1, &options).expect("a topic");
+        pair.up.create_topic_with(topic, 1, &options);
         rig.set(|config| config.topic(topic));
     }
     rig.set(|config| config.daemon("shards", 1));
@@ -58,7 +58,7 @@ fn every_one_of_many_topics_shows_its_headroom_after_a_restart_without_a_destina
     ready(&mut daemon);
     topics.iter().for_each(|topic| _ = daemon.wait_for_reason(limit(), topic, 0, ""));
     daemon.stop();
-    down.stop();
+    both.down.stop();
     topics.iter().for_each(|topic| write(&*pair.up, topic, &rig.workload, 0, 0..10));
 
     let daemon = rig.start();
@@ -95,7 +95,7 @@ fn the_lag_of_a_replaced_topic_is_unknown_and_not_zero() {
 
 #[test]
 fn a_topic_that_is_born_while_the_destination_is_down_counts() {
-    let Some(both) = loopbacks("lag without feeds") else { return };
+    let both = Switches::start();
     let mut rig = Rig::new(&both.pair, 1);
     rig.config = Config::new(&both.pair).pattern(&rig.topic.stream, "*");
     rig.write(0, 0..20);
@@ -104,7 +104,7 @@ fn a_topic_that_is_born_while_the_destination_is_down_counts() {
     totals(&daemon, "no lag", |it| it["lag_messages"] == 0 && age(it) == Some(0.0));
     both.down.stop();
     let (born, options) = (TopicName::new(&rig.topic.stream, "born"), [("message_expiry", "1h")]);
-    both.up.create_topic_with(&born.stream, &born.topic, 2, &options).expect("a topic");
+    both.pair.up.create_topic_with(&born, 2, &options);
     write(&*both.pair.up, &born, &rig.workload, 0, 0..200);
     write(&*both.pair.up, &born, &rig.workload, 1, 0..30);
     let shown = totals(&daemon, "the lag of the new topic", |it| {

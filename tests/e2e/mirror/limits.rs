@@ -11,7 +11,7 @@ use tidegate::loopback::Message;
 use tidegate::shard::driver::files::read_all;
 
 use super::{Rig, THEN, limit, loopbacks, number, ready, source};
-use crate::support::{Clock, Daemon, Pair, eventually, skipped, soak, throughout, when};
+use crate::support::{Clock, Daemon, Pair, Switches, eventually, skipped, soak, throughout, when};
 
 /// Between two moments of rest.
 const DESCRIPTORS: usize = 5;
@@ -121,9 +121,9 @@ fn without_locked_memory_a_full_copy_runs() {
 
 #[test]
 fn a_daemon_out_of_memory_ends_and_the_next_one_loses_and_repeats_nothing() {
-    let Some(brokers) = loopbacks("out of memory") else { return };
+    let pair = Pair::start();
     // It may buffer more than it can get.
-    let rig = rig(&brokers.pair, 2).with(|config| config.daemon("max_buffered_bytes", "512MiB"));
+    let rig = rig(&pair, 2).with(|config| config.daemon("max_buffered_bytes", "512MiB"));
     rig.write_all(0..500);
     let mut daemon = Daemon::start_after("ulimit -v 100000", &rig.home, &rig.config);
     rig.copied(&mut daemon);
@@ -134,7 +134,7 @@ fn a_daemon_out_of_memory_ends_and_the_next_one_loses_and_repeats_nothing() {
             payload: vec![7; 55 << 20].into(),
             user_headers: Default::default(),
         };
-        brokers.pair.up.append(&rig.topic, partition, &[large]);
+        pair.up.append(&rig.topic, partition, &[large]);
     }
     let ended = eventually(limit(), "an end", || daemon.try_wait());
     // It has ended; what it wrote is read to the end.
@@ -227,7 +227,7 @@ fn silent_address() -> io::Result<(Vec<Socket>, std::net::SocketAddr)> {
 
 #[test]
 fn dials_that_nobody_answers_leave_no_descriptor() {
-    let Some(brokers) = loopbacks("dials that nobody answers") else { return };
+    let brokers = Switches::start();
     let (sockets, silent) = silent_address().expect("a silent address");
     // Every connection is first tried where nobody answers.
     let addresses = [silent.to_string(), brokers.down.address().to_string()];
@@ -253,7 +253,7 @@ fn dials_that_nobody_answers_leave_no_descriptor() {
 
 #[test]
 fn callers_without_end_and_no_free_descriptor_spoil_nothing() {
-    let Some(brokers) = loopbacks("no free descriptor") else { return };
+    let brokers = Switches::start();
     let rig = rig(&brokers.pair, 2);
     rig.write_all(0..100);
     let mut daemon = Daemon::start_after("ulimit -n 128", &rig.home, &rig.config);

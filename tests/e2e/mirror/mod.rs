@@ -1,9 +1,9 @@
 //! Mirrors end to end: the real binary between two clusters, one file per theme.
 //!
 //! Every test checks the content of both clusters and the daemon's visible behaviour: status, log
-//! lines, exit codes. Tests that need no fault switch also run between two real servers, named by
-//! `TIDEGATE_TEST_IGGY_UP` and `TIDEGATE_TEST_IGGY_DOWN`. Waits of minutes are scaled down unless
-//! `TIDEGATE_SOAK=1`.
+//! lines, exit codes. Tests that do not need [`loopbacks`] also run between two real servers, named
+//! by `TIDEGATE_TEST_IGGY_UP` and `TIDEGATE_TEST_IGGY_DOWN`. Waits of minutes are scaled down
+//! unless `TIDEGATE_SOAK=1`.
 
 mod admin;
 mod advice;
@@ -39,7 +39,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{
-    Config, Daemon, Home, Pair, Workload, compare, eventually, soak, unique_topic, when,
+    Config, Daemon, Home, Pair, Workload, compare, eventually, real_servers, soak, unique_topic,
+    when,
 };
 use serde_json::Value;
 use tidegate::batch::TopicName;
@@ -221,8 +222,14 @@ fn write(
     }
 }
 
-/// Runs the cases side by side: most of a case is waiting.
+/// Runs the cases side by side: most of a case is waiting. On real servers they run in turn,
+/// because the logins of several daemons at once take longer than the tests' timeouts.
 fn each<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
+    let at_once = if real_servers().is_some() { 1 } else { cases.len().max(1) };
+    cases.chunks(at_once).for_each(|cases| side_by_side(cases, &test));
+}
+
+fn side_by_side<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
     std::thread::scope(|scope| {
         let spawn = |case| {
             let test = &test;

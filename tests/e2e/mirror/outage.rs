@@ -7,12 +7,12 @@ use tidegate::loopback::Restart;
 
 use super::{Rig, each, limit, loopbacks, number, ready, text};
 use crate::support::{
-    Config, Daemon, Proxy, Toward, Writer, eventually, seed, soak, throughout, when,
+    Config, Daemon, Pair, Proxy, Switches, Toward, Writer, eventually, seed, soak, throughout, when,
 };
 
 #[test]
 fn either_side_down_at_start_is_waited_for() {
-    let Some(brokers) = loopbacks("either_side_down_at_start_is_waited_for") else { return };
+    let brokers = Switches::start();
     let sides = [(&brokers.up, "upstream_unreachable"), (&brokers.down, "destination_unreachable")];
     for (side, reason) in sides {
         let rig = Rig::new(&brokers.pair, 2);
@@ -35,7 +35,7 @@ fn either_side_down_at_start_is_waited_for() {
 #[test]
 fn an_outage_of_either_side_heals_by_itself() {
     let test = "an_outage_of_either_side_heals_by_itself";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let outage = Duration::from_secs(if soak() { 90 } else { 3 });
     let rig = Rig::new(&brokers.pair, 2);
     let up = Arc::clone(&brokers.pair.up);
@@ -68,10 +68,10 @@ fn an_outage_of_either_side_heals_by_itself() {
 #[test]
 fn half_open_connections_are_noticed_and_replaced() {
     let test = "half_open_connections_are_noticed_and_replaced";
-    let Some(brokers) = loopbacks(test) else { return };
-    let (up, down) = (&brokers.pair.up, &brokers.pair.down);
+    let pair = Pair::start();
+    let (up, down) = (&pair.up, &pair.down);
     let (up_way, down_way) = (Proxy::start(&up.address()), Proxy::start(&down.address()));
-    let rig = Rig::new(&brokers.pair, 2);
+    let rig = Rig::new(&pair, 2);
     let rig = rig.with(|_| Config::between(up_way.address(), down_way.address()));
     let topic = rig.topic.clone();
     let rig = rig.with(|config| {
@@ -101,19 +101,18 @@ fn half_open_connections_are_noticed_and_replaced() {
 
 #[test]
 fn connections_that_carry_one_direction_alone_are_replaced() {
-    let test = "connections_that_carry_one_direction_alone_are_replaced";
     let cases =
         [true, false].map(|upstream| [Toward::Server, Toward::Client].map(|t| (upstream, t)));
     each(&cases.concat(), |(upstream, lost)| {
-        let Some(brokers) = loopbacks(test) else { return };
-        let (up, down) = (&brokers.pair.up, &brokers.pair.down);
+        let pair = Pair::start();
+        let (up, down) = (&pair.up, &pair.down);
         let side = if *upstream { up } else { down };
         let way = Proxy::start(&side.address());
         let (from, to) = match upstream {
             true => (way.address().to_string(), down.address()),
             false => (up.address(), way.address().to_string()),
         };
-        let rig = Rig::new(&brokers.pair, 2);
+        let rig = Rig::new(&pair, 2);
         let topic = rig.topic.clone();
         let rig = rig.with(|_| Config::between(from, to).topic(&topic));
         rig.write_all(0..100);
@@ -136,14 +135,13 @@ fn connections_that_carry_one_direction_alone_are_replaced() {
 
 #[test]
 fn an_idle_half_open_destination_is_noticed_too() {
-    let test = "an_idle_half_open_destination_is_noticed_too";
-    let Some(brokers) = loopbacks(test) else { return };
-    let way = Proxy::start(&brokers.pair.down.address());
-    let rig = Rig::new(&brokers.pair, 1);
+    let pair = Pair::start();
+    let way = Proxy::start(&pair.down.address());
+    let rig = Rig::new(&pair, 1);
     rig.write_all(0..10);
     let topic = rig.topic.clone();
     let rig = rig.with(|_| {
-        let config = Config::between(brokers.pair.up.address(), way.address()).topic(&topic);
+        let config = Config::between(pair.up.address(), way.address()).topic(&topic);
         config.down("connect_timeout", "1s")
     });
     let mut daemon = rig.start();
@@ -249,7 +247,7 @@ fn an_upstream_that_lost_its_tail_is_another_history() {
 
 #[test]
 fn an_outage_is_logged_once_at_its_start_and_once_at_its_end() {
-    let Some(brokers) = loopbacks("an_outage_is_logged_once") else { return };
+    let brokers = Switches::start();
     for side in [&brokers.up, &brokers.down] {
         let rig = Rig::new(&brokers.pair, 4);
         rig.write_all(0..10);
@@ -274,7 +272,7 @@ fn an_outage_is_logged_once_at_its_start_and_once_at_its_end() {
 
 #[test]
 fn sends_above_the_frame_limit_of_the_destination_are_halved() {
-    let Some(brokers) = loopbacks("sends_above_the_frame_limit") else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 1);
     rig.write_all(0..4000);
     // Above the largest message of the workload, which would be refused by itself.

@@ -8,7 +8,7 @@ use tidegate::iggy_wire::record::encode_header;
 use tidegate::loopback::{Fault, Message, Scope, StoredMessage, Times};
 
 use super::{Rig, THEN, each, limit, loopbacks, number, ready, text};
-use crate::support::{Daemon, Pair, eventually, when};
+use crate::support::{Daemon, Pair, Switches, eventually, when};
 
 fn skipping(pair: &Pair, partitions: u32) -> Rig {
     Rig::new(pair, partitions).with(|config| config.source("on_bad_record", "skip"))
@@ -123,7 +123,7 @@ fn a_lost_tail_is_sent_again_around_the_messages_that_were_skipped() {
 
 #[test]
 fn messages_above_the_frame_limit_are_described_in_the_dead_letter_topic() {
-    let Some(brokers) = loopbacks("messages above the frame limit") else { return };
+    let brokers = Switches::start();
     let (rig, letters) = with_letters(&brokers.pair, 1);
     let rig = rig.with(|config| config.down("settle", "50ms"));
     brokers.down.limit_frames(100_000);
@@ -141,7 +141,7 @@ fn messages_above_the_frame_limit_are_described_in_the_dead_letter_topic() {
 
 #[test]
 fn a_refused_message_waits_for_the_dead_letter_topic_and_holds_its_partition_alone() {
-    let Some(brokers) = loopbacks("an unavailable dead-letter topic") else { return };
+    let brokers = Switches::start();
     let (rig, letters) = with_letters(&brokers.pair, 2);
     let rig = rig.with(|config| config.source("auto_create", false).daemon("shards", 1));
     rig.pair.down.create_topic(&rig.topic, 2);
@@ -171,7 +171,7 @@ fn a_refused_message_waits_for_the_dead_letter_topic_and_holds_its_partition_alo
 fn a_fault_that_hits_every_message_skips_none() {
     let cases = [(41, "unauthorized"), (4006, "send_refused"), (4022, "bad_record")];
     each(&cases, |&(code, reason)| {
-        let Some(brokers) = loopbacks("a fault that hits every message") else { return };
+        let brokers = Switches::start();
         let rig = skipping(&brokers.pair, 1);
         brokers.down.fault(reject(code), Scope::sends(), Times::UntilCleared);
         rig.pair.up.append(&rig.topic, 0, &(1..=110).map(sized).collect::<Vec<_>>());
@@ -188,7 +188,7 @@ fn a_fault_that_hits_every_message_skips_none() {
 
 #[test]
 fn a_partition_that_answers_no_send_gets_its_skipped_message_back() {
-    let Some(brokers) = loopbacks("a partition that answers no send") else { return };
+    let brokers = Switches::start();
     let rig = skipping(&brokers.pair, 2).with(|config| {
         config.daemon("shards", 1).down("request_timeout", "250ms").down("settle", "50ms")
     });

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tidegate::batch::TopicName;
 use tidegate::cli::demo::process::Process;
 
-use super::{Rig, loopbacks, ready};
-use crate::support::{Daemon, Home, Loopbacks, Pair};
+use super::{Rig, ready};
+use crate::support::{Daemon, Home, Pair};
 
 /// Starts `tidegate run` with this text as its configuration.
 pub fn start_with_text(home: &Home, config: &str) -> Daemon {
@@ -78,8 +78,8 @@ fn a_wrong_configuration_ends_with_2_and_names_line_and_remedy() {
 
 #[test]
 fn a_topic_onto_itself_is_refused_with_2() {
-    let Some(brokers) = Loopbacks::start("a_topic_onto_itself_is_refused_with_2") else { return };
-    let address = brokers.pair.up.address();
+    let pair = Pair::start();
+    let address = pair.up.address();
     let same = address.replace("127.0.0.1", "localhost");
     let topic = TopicName::new("s", "t");
     let config = crate::support::Config::between(&address, same).topic(&topic);
@@ -107,9 +107,8 @@ fn a_state_dir_that_cannot_be_used_ends_with_3() {
 
 #[test]
 fn a_second_daemon_on_a_state_dir_ends_with_3_and_names_the_first() {
-    let test = "a_second_daemon_on_a_state_dir_ends_with_3_and_names_the_first";
-    let Some(brokers) = loopbacks(test) else { return };
-    let rig = Rig::new(&brokers.pair, 1);
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 1);
     rig.write_all(0..20);
     let mut daemon = rig.start();
     ready(&mut daemon);

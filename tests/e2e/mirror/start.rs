@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tidegate::loopback::{Fault, Scope, Times};
 
-use super::{Rig, each, limit, loopbacks, number, ready};
-use crate::support::{Pair, compare_logs, eventually, skipped, throughout, when};
+use super::{Rig, each, limit, number, ready};
+use crate::support::{Pair, Switches, compare_logs, eventually, skipped, throughout, when};
 
 #[test]
 fn initial_offset_decides_where_a_first_start_begins_and_nothing_else() {
@@ -90,8 +90,7 @@ fn orderly_restarts_resend_nothing_and_idle_ones_add_nothing() {
 
 #[test]
 fn an_orderly_restart_of_a_busy_mirror_resends_nothing() {
-    let test = "an_orderly_restart_of_a_busy_mirror_resends_nothing";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 2);
     rig.write_all(0..2_000);
     // Slow enough to be stopped in the middle.
@@ -111,8 +110,9 @@ fn an_orderly_restart_of_a_busy_mirror_resends_nothing() {
     rig.copied(&mut daemon);
     daemon.stop();
     rig.assert_exact();
+    let Some(down) = rig.pair.down.control() else { return };
     for partition in 0..2 {
-        let counters = brokers.down.counters(&rig.topic.stream, &rig.topic.topic, partition);
+        let counters = down.counters(&rig.topic.stream, &rig.topic.topic, partition);
         let counters = counters.expect("a partition");
         assert_eq!(counters.sends_received, counters.sends_applied);
     }

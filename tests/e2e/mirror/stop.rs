@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidegate::cli::demo::process::Signal;
-use tidegate::loopback::{Control, Fault, Scope};
+use tidegate::loopback::{Fault, Scope};
 
-use super::{Rig, limit, loopbacks, number, ready};
-use crate::support::{Pair, Writer, eventually, seed, throughout, when};
+use super::{Rig, limit, number, ready};
+use crate::support::{Pair, Switch, Switches, Writer, eventually, seed, throughout, when};
 
 #[test]
 fn sigterm_drains_saves_and_prints_the_final_positions() {
@@ -54,7 +54,7 @@ fn sigterm_drains_saves_and_prints_the_final_positions() {
 }
 
 /// Has the daemon send ten messages, and waits until the destination keeps its answer back.
-fn leave_unanswered(down: &Control, rig: &Rig) {
+fn leave_unanswered(down: &Switch, rig: &Rig) {
     down.fault_once(Fault::HoldReply, Scope::sends());
     rig.write_all(50..60);
     eventually(limit(), "a send", || when(down.held() > 0));
@@ -62,8 +62,7 @@ fn leave_unanswered(down: &Control, rig: &Rig) {
 
 #[test]
 fn a_second_sigterm_leaves_at_once_with_143_and_loses_nothing() {
-    let test = "a_second_sigterm_leaves_at_once_with_143_and_loses_nothing";
-    let Some(brokers) = loopbacks(test) else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 1).with(|config| config.down("request_timeout", "20s"));
     rig.write_all(0..50);
     let mut daemon = rig.start();
@@ -89,7 +88,7 @@ fn a_second_sigterm_leaves_at_once_with_143_and_loses_nothing() {
 
 #[test]
 fn a_stop_waits_for_drain_timeout_and_no_longer() {
-    let Some(brokers) = loopbacks("a_stop_waits_for_drain_timeout_and_no_longer") else { return };
+    let brokers = Switches::start();
     let rig = Rig::new(&brokers.pair, 1)
         .with(|config| config.down("request_timeout", "20s").daemon("drain_timeout", "500ms"));
     rig.write_all(0..50);
