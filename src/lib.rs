@@ -41,6 +41,7 @@ pub mod iggy_wire;
 pub mod ingest;
 pub mod loopback;
 pub mod pg_wire;
+mod plugin_abi;
 pub mod sabotage;
 pub mod secret;
 pub mod shard;

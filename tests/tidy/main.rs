@@ -346,14 +346,15 @@ fn every_failure_in_the_documents_names_a_test_that_exists() {
 #[test]
 fn unsafe_code_is_counted_file_by_file() {
     let mut table = BTreeMap::new();
-    let is_file = |line: &&str| ["| `src/", "| `tests/"].iter().any(|s| line.starts_with(s));
+    let is_file = |line: &&str| line.starts_with("| `") && line.contains(".rs` |");
     for line in read(Path::new("SECURITY.md")).lines().filter(is_file) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         let count: usize = cells[1].parse().expect("the second column is a number");
         table.extend(ticked(cells[0]).into_iter().map(|path| (path, count)));
     }
     let mut found = BTreeMap::new();
-    for path in rust_files(&["src", "tests", ".fuzz", ".sdk", "sdk-0.10/tests"]) {
+    for path in rust_files(&["src", "tests", ".fuzz", ".sdk", "sdk-0.10/tests", "tidegate-source"])
+    {
         let code = blank(&read(&path));
         let count = code.split(|c: char| !is_word(c)).filter(|word| *word == "unsafe").count();
         if count > 0 {

@@ -9,62 +9,15 @@
 //! The call takes a [`Request`], and passes one [`Reply`] to `reply` before it returns. Both are
 //! postcard, which has no field names: any change to these types raises [`VERSION`].
 
-use std::marker::PhantomData;
 use std::sync::{Mutex, PoisonError};
 
-use serde::de::{Error, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
-use crate::{Message, Mode, Source};
-
-/// The result of `tidegate_source_abi_version`.
-pub const VERSION: u32 = 1;
-/// The most messages in a batch, and the most headers in a message.
-pub const MAX_ITEMS: usize = 100_000;
+use crate::Source;
+pub use crate::wire::{MAX_ITEMS, Reply, Request, VERSION, bounded};
 
 /// Takes the bytes of a [`Reply`].
 pub type ReplyFn = unsafe extern "C" fn(*const u8, usize);
-
-/// A call of a method of [`Source`]. A configuration is JSON, and a state an [`Envelope`].
-#[derive(Deserialize, Serialize)]
-#[non_exhaustive]
-pub enum Request {
-    /// Has the configuration. Answered by [`Reply::Mode`].
-    Mode(String),
-    /// Has the configuration and the saved state.
-    Open(String, Option<Vec<u8>>),
-    /// Answered by [`Reply::Batch`] or [`Reply::Done`].
-    Poll,
-    /// Has the saved state.
-    Commit(Vec<u8>),
-    /// Has the state at the end of the batch.
-    Abandon(Vec<u8>),
-    /// Drops the source.
-    Close,
-}
-
-/// The outcome of a [`Request`].
-#[derive(Debug, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub enum Reply {
-    /// Success, without a value.
-    Done,
-    /// The declared mode.
-    Mode(Mode),
-    /// Messages, and the state after them unless it is unchanged.
-    Batch(#[serde(deserialize_with = "bounded")] Vec<Message>, Option<Vec<u8>>),
-    /// The method has failed, and may succeed later.
-    Failed(String),
-    /// The source cannot continue until an operator acts.
-    Fatal(String),
-    /// The plug-in cannot read a state of this version.
-    UnknownState {
-        /// The version that was saved.
-        seen: u32,
-        /// The plug-in's version.
-        expected: u32,
-    },
-}
 
 /// A state as Tidegate saves it.
 #[derive(Debug, Deserialize, Serialize)]
@@ -142,28 +95,43 @@ fn state<S: Source>(bytes: &[u8]) -> Result<S::State, Reply> {
     }
 }
 
-/// Decodes a list of at most [`MAX_ITEMS`].
-pub fn bounded<'d, D: Deserializer<'d>, T: Deserialize<'d>>(from: D) -> Result<Vec<T>, D::Error> {
-    struct List<T>(PhantomData<T>);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Message, Mode};
 
-    impl<'d, T: Deserialize<'d>> Visitor<'d> for List<T> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(out, "at most {MAX_ITEMS} items")
+    #[test]
+    fn a_refused_configuration_shows_no_value() {
+        #[derive(Deserialize)]
+        enum Login {
+            Password(#[expect(dead_code, reason = "only decoded")] String),
         }
-
-        fn visit_seq<A: SeqAccess<'d>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
-            let mut list = Vec::new();
-            while let Some(item) = items.next_element()? {
-                if list.len() == MAX_ITEMS {
-                    return Err(A::Error::invalid_length(MAX_ITEMS + 1, &self));
-                }
-                list.push(item);
+        struct Refusing;
+        impl Source for Refusing {
+            type Config = Login;
+            type State = ();
+            const STATE_VERSION: u32 = 1;
+            fn mode(_: &Login) -> Mode {
+                Mode::Opaque
             }
-            Ok(list)
+            fn open(_: Login, _: Option<&()>) -> crate::Result<Refusing> {
+                Ok(Refusing)
+            }
+            fn poll(&mut self) -> crate::Result<Option<(Vec<Message>, ())>> {
+                Ok(None)
+            }
+            fn commit(&mut self, _: &()) -> crate::Result<()> {
+                Ok(())
+            }
+        }
+        for (json, words) in
+            [(r#"{"Password":271828}"#, "expected a string"), (r#""271828""#, "`Password`")]
+        {
+            let request = Request::Mode(json.into());
+            let request = postcard::to_allocvec(&request).unwrap();
+            let reply = serve::<Refusing>(&Default::default(), &request);
+            let Ok(Reply::Fatal(text)) = postcard::from_bytes(&reply) else { panic!("accepted") };
+            assert!(text.contains(words) && !text.contains("271828"), "{text}");
         }
     }
-
-    from.deserialize_seq(List(PhantomData))
 }

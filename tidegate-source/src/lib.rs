@@ -9,9 +9,12 @@
 //! stops only this source. Tidegate's `docs/plugins.md` is the guide.
 
 pub mod abi;
+mod wire;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+
+pub use wire::{Destination, Header, HeaderField, Message, Mode, Partitioning};
 
 /// The result of a call. Tidegate shows the error's text in the source's status.
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -56,55 +59,6 @@ pub trait Source: Sized + Send + 'static {
     }
 }
 
-/// What a commit does upstream, which decides how a failed one is handled.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub enum Mode {
-    /// Upstream retains all data until the commit. A failed one is retried with back-off.
-    Cdc,
-    /// Upstream can be asked again. A failed commit is retried every `retry_interval`.
-    Polling {
-        /// The commit deletes or marks data.
-        destructive: bool,
-    },
-    /// Upstream cannot deliver the data again. A failed commit stops the source.
-    Opaque,
-}
-
-/// One message for Iggy.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Message {
-    /// `None`: Tidegate derives it from the payload and the number of messages before this one.
-    pub id: Option<u128>,
-    /// `None`: the source's configuration decides.
-    pub destination: Option<Destination>,
-    /// The user headers.
-    #[serde(deserialize_with = "abi::bounded")]
-    pub headers: Vec<Header>,
-    /// Not empty.
-    pub payload: Vec<u8>,
-}
-
-impl Message {
-    /// A message without id, destination or headers.
-    pub fn new(payload: impl Into<Vec<u8>>) -> Message {
-        Message { payload: payload.into(), ..Message::default() }
-    }
-}
-
-/// Where a message goes, if the source's admission allows it.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Destination {
-    /// The name of the stream.
-    pub stream: String,
-    /// The name of the topic.
-    pub topic: String,
-    /// Which of its partitions.
-    pub partitioning: Partitioning,
-}
-
 impl Destination {
     /// A destination with [`Partitioning::Balanced`].
     pub fn new(stream: impl Into<String>, topic: impl Into<String>) -> Destination {
@@ -112,31 +66,6 @@ impl Destination {
         Destination { stream: stream.into(), topic: topic.into(), partitioning }
     }
 }
-
-/// How the partition is chosen.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub enum Partitioning {
-    /// Any partition.
-    Balanced,
-    /// This partition, counted from 0.
-    PartitionId(u32),
-    /// The partition that Iggy's hash of this key selects.
-    Key(Vec<u8>),
-}
-
-/// A user header. Its key and its value have 1 to 255 bytes each.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Header {
-    /// The name.
-    pub key: HeaderField,
-    /// The value.
-    pub value: HeaderField,
-}
-
-/// Iggy's code of a type (1 raw, 2 string, 3 bool, up to 15), and the bytes of a value of it.
-pub type HeaderField = (u8, Vec<u8>);
 
 impl Header {
     /// A header whose key and value are strings.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 
-use tidegate_source::{Message, Partitioning};
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::{Position, wire};
@@ -14,6 +13,7 @@ use crate::fanout::writer;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::io::SourceCtx;
 use crate::ingest::source::BatchId;
+use crate::plugin_abi::{Message, Partitioning};
 
 /// Messages of one step. Dropped messages do not fill the batch, so bytes alone are no bound.
 const MAX_STEP: usize = 1024;
@@ -91,7 +91,7 @@ fn key_of(partitioning: &Partitioning) -> Option<(KeyEncoding, Vec<u8>)> {
     match partitioning {
         Partitioning::PartitionId(id) => Some((KeyEncoding::PartitionId, id.to_string().into())),
         Partitioning::Key(key) => Some((KeyEncoding::Bytes, key.clone())),
-        _ => None,
+        Partitioning::Balanced => None,
     }
 }
 

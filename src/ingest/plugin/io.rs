@@ -1,8 +1,7 @@
 //! What a plug-in source and the thread that supervises its child process send to each other.
 
-use tidegate_source::abi::Reply;
-
 use super::symbols::IncompatibleAbi;
+use crate::plugin_abi::Reply;
 
 /// Counts a source's child processes, so that the late answer of an earlier one is ignored.
 pub(crate) type Session = u64;

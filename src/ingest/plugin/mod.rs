@@ -18,8 +18,6 @@ pub(crate) mod wire;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidegate_source::abi::Reply;
-use tidegate_source::{Message, Mode};
 
 use self::batch::Batch;
 use self::io::{PluginAnswer, PluginCall, PluginError, Session};
@@ -32,6 +30,7 @@ use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::budget::FEED_SHARE;
 use crate::config::{Abi, DeliveryPlan, PluginPlan, SourceMode};
 use crate::pg_wire::Lsn;
+use crate::plugin_abi::{Message, Mode, Reply};
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
@@ -225,7 +224,7 @@ impl Plugin {
         self.mode = match mode {
             Mode::Cdc => SourceMode::Cdc,
             Mode::Polling { destructive } => SourceMode::Polling { destructive },
-            _ => SourceMode::Opaque,
+            Mode::Opaque => SourceMode::Opaque,
         };
         if let Some(key) = self.plan.destructive_key
             && matches!(mode, Mode::Polling { destructive: false })
@@ -451,40 +450,5 @@ mod tests {
         assert_eq!((it.seed, it.batches, it.messages), (Some(7), 3, 300));
         assert_eq!(it.state, Some(vec![1, 9]));
         assert!(Position::decode(&saved, Abi::Iggy).is_err());
-    }
-
-    #[test]
-    fn a_refused_configuration_shows_no_value() {
-        #[derive(Deserialize)]
-        enum Login {
-            Password(#[expect(dead_code, reason = "only decoded")] String),
-        }
-        struct Refusing;
-        impl tidegate_source::Source for Refusing {
-            type Config = Login;
-            type State = ();
-            const STATE_VERSION: u32 = 1;
-            fn mode(_: &Login) -> Mode {
-                Mode::Opaque
-            }
-            fn open(_: Login, _: Option<&()>) -> tidegate_source::Result<Refusing> {
-                Ok(Refusing)
-            }
-            fn poll(&mut self) -> tidegate_source::Result<Option<(Vec<Message>, ())>> {
-                Ok(None)
-            }
-            fn commit(&mut self, _: &()) -> tidegate_source::Result<()> {
-                Ok(())
-            }
-        }
-        for (json, words) in
-            [(r#"{"Password":271828}"#, "expected a string"), (r#""271828""#, "`Password`")]
-        {
-            let request = tidegate_source::abi::Request::Mode(json.into());
-            let request = postcard::to_allocvec(&request).unwrap();
-            let reply = tidegate_source::abi::serve::<Refusing>(&Default::default(), &request);
-            let Ok(Reply::Fatal(text)) = wire::reply(&reply) else { panic!("accepted") };
-            assert!(text.contains(words) && !text.contains("271828"), "{text}");
-        }
     }
 }

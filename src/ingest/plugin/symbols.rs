@@ -4,9 +4,9 @@ use std::fmt;
 
 use object::read::elf::ElfFile64;
 use object::{Endianness, Object, ObjectSymbol, ReadRef};
-use tidegate_source::abi::VERSION;
 
 use crate::config::Abi;
+use crate::plugin_abi::VERSION;
 
 /// The exports of the generation of Iggy's plug-ins that acknowledges batches.
 const IGGY: [&str; 4] =

@@ -4,8 +4,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tidegate_source::abi::{MAX_ITEMS, Reply, bounded};
-use tidegate_source::{Header, HeaderField, Message};
+
+use crate::plugin_abi::{Header, HeaderField, MAX_ITEMS, Message, Reply, bounded};
 
 /// The limit on a plug-in's state, which every save writes.
 const MAX_STATE_BYTES: usize = 1 << 20;
@@ -74,7 +74,7 @@ pub(crate) fn iggy_batch(bytes: &[u8]) -> Result<(Vec<Message>, Option<Vec<u8>>)
         let mut message = Message::new(from.payload);
         message.id = from.id;
         for (key, value) in from.headers.into_iter().flatten() {
-            message.headers.push(Header::typed(field(key)?, field(value)?));
+            message.headers.push(Header { key: field(key)?, value: field(value)? });
         }
         Ok(message)
     };
@@ -137,7 +137,8 @@ mod tests {
 
     fn sample() -> Message {
         let mut message = Message::new("hi");
-        (message.id, message.headers) = (Some(1), vec![Header::new("k", "v")]);
+        let header = Header { key: (2, "k".into()), value: (2, "v".into()) };
+        (message.id, message.headers) = (Some(1), vec![header]);
         message
     }
 

@@ -12,12 +12,11 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidegate_source::abi::Request;
-
 use crate::config::{Abi, PluginPlan};
 use crate::ingest::plugin::io::{PluginAnswer, PluginError};
 use crate::ingest::plugin::symbols::{self, Interface};
 use crate::ingest::plugin::wire;
+use crate::plugin_abi::Request;
 use crate::shard::driver::child::die_with_parent;
 use crate::shard::driver::plugin::{Hello, encode, frame};
 

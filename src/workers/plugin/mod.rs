@@ -9,7 +9,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use tidegate_source::abi::Request;
 
 use self::child::Child;
 use super::Port;
@@ -17,6 +16,7 @@ use crate::config::PluginPlan;
 use crate::ingest::plugin::io::{PluginAnswer, PluginCall, PluginError, Session};
 use crate::ingest::plugin::symbols;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::plugin_abi::Request;
 use crate::shard::mailbox::WorkerHandle;
 
 /// The wait before an answer is offered again to a full mailbox.

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use libloading::Library;
-use tidegate_source::Mode;
-use tidegate_source::abi::{Reply, Request};
 
 use super::{Adapter, copy, encode};
 use crate::ingest::plugin::wire;
+use crate::plugin_abi::{Mode, Reply, Request};
 
 type LogFn = unsafe extern "C" fn(u8, *const u8, usize, *const u8, usize);
 type SendFn = unsafe extern "C" fn(u32, u64, *const u8, usize) -> i32;

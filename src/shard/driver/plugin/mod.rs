@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use libloading::Library;
-use tidegate_source::abi::Request;
 
+use crate::plugin_abi::Request;
 use crate::shard::pin::allowed_cpus;
 
 /// The child's first frame: the result of `tidegate_source_abi_version`, which Iggy's plug-ins do

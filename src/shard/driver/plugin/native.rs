@@ -3,12 +3,11 @@
 use std::cell::RefCell;
 
 use libloading::Library;
-use tidegate_source::abi::ReplyFn;
 
 use super::{Adapter, copy};
 
 type VersionFn = unsafe extern "C" fn() -> u32;
-type CallFn = unsafe extern "C" fn(*const u8, usize, ReplyFn);
+type CallFn = unsafe extern "C" fn(*const u8, usize, unsafe extern "C" fn(*const u8, usize));
 
 thread_local! {
     /// The reply of the call in progress.

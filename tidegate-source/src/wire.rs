@@ -1,0 +1,1 @@
+../../src/plugin_abi.rs
