@@ -73,6 +73,11 @@ impl Summary {
             self.elapsed.as_secs_f64(),
             self.cpu_seconds_per_million(),
         ));
+        if cfg!(debug_assertions) {
+            text.push_str(
+                "\nbuild      debug: this is not the rate of the tuned build (scripts/install)",
+            );
+        }
         text
     }
 
