@@ -213,7 +213,8 @@ fn check_and_explain_fetch_the_mapping_and_an_offline_check_does_not() {
 fn a_mapping_is_fetched_over_https_from_a_trusted_server_only() {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a key");
     let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
-    let tls = ServerConfig::builder().with_no_client_auth();
+    let tls = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let tls = tls.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
     let tls = tls.with_single_cert(vec![identity.cert.der().clone()], key.into());
     let tls = Arc::new(tls.expect("a usable key"));
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

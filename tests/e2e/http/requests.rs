@@ -216,8 +216,10 @@ fn a_listener_with_tls_serves_only_tls_and_bad_files_refuse_the_start() {
     roots
         .add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap())
         .unwrap();
-    let config =
-        rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider);
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = config.with_root_certificates(roots).with_no_client_auth();
     let session = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
     let stream = rustls::StreamOwned::new(session.unwrap(), rig.connect().0.into_inner());
     let mut sender = Sender(BufReader::new(stream));
