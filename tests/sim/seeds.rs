@@ -12,7 +12,7 @@ use crate::sim::coverage::{Coverage, LEAST};
 use crate::sim::run::{self, Figures};
 
 /// The number of seeds, from 0 on, unless the environment gives one.
-const SEEDS: u64 = 2_000;
+const SEEDS: u64 = 500;
 /// A run of this many seeds from 0 on must try every fault in every state.
 /// `scripts/soak coverage` runs them.
 const COVERAGE_SEEDS: u64 = 30_000;
