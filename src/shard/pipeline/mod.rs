@@ -44,7 +44,7 @@ use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedSpec};
-use crate::time::{Millis, Now};
+use crate::time::Now;
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
