@@ -189,7 +189,8 @@ fn a_fetch_names_idle_partitions_only_if_one_has_failed_or_lost_messages() {
     fn log(cluster: &mut Cluster) -> &mut Log {
         cluster.core.log(STREAM, TOPIC, 1).expect("a partition")
     }
-    let changes: [(fn(&mut Cluster, Client), &[_]); 4] = [
+    type Change = fn(&mut Cluster, Client);
+    let changes: [(Change, &[_]); 4] = [
         (|_, _| (), &[]),
         (|it, _| it.core.behaviour().omit_empty_sections = false, &[(0, 0, 0), (1, 0, 0)]),
         (|it, _| it.core.nodes().move_primary(1, 1), &[(0, 0, 0), (1, 89, 0)]),
