@@ -91,7 +91,11 @@ impl Rig {
 
     fn wait_for(&self, partition: u32, end: u64) {
         let down = &self.brokers.down;
-        eventually(limit(), "messages", || when(down.end("s", "t", partition).ok()? >= end));
+        // The broker counts an ack after the append, and `check` compares that count.
+        let is_acked = || down.acked().messages >= end;
+        eventually(limit(), "messages", || {
+            when(down.end("s", "t", partition).ok()? >= end && is_acked())
+        });
     }
 
     /// The exit code of `check`, which must change nothing, and its report.
