@@ -14,7 +14,9 @@ use super::ledger::{Change, Rates, Totals};
 use super::reloads::Reloads;
 use super::runtime::RuntimeApi;
 use crate::batch::SourceKey;
-use crate::config::{Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan};
+use crate::config::{
+    Capabilities, Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan,
+};
 use crate::shard::snapshot::{
     FeedSnapshot, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
@@ -54,7 +56,7 @@ impl Daemon {
         let sources = sources.chain(config.refused.iter().map(ConfiguredSource::from));
         let advisor = Arc::new(Advisor::new(config));
         let sources = sources.map(|it| ConfiguredSource {
-            is_shared: it.kind != REFUSED && config.is_shared(&it.key),
+            is_shared: it.capabilities.can_be_shared && config.is_shared(&it.key),
             advisor: advisor.clone(),
             ..it
         });
@@ -80,16 +82,12 @@ impl Daemon {
     }
 }
 
-/// The `kind` of a mirror; every other kind is routed.
-pub(crate) const MIRROR: &str = "iggy";
-/// The `kind` of a connector that is left out of a translated configuration.
-pub(super) const REFUSED: &str = "refused";
-
 /// A source as the configuration describes it. It holds no password.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfiguredSource {
     pub key: SourceKey,
     pub kind: &'static str,
+    pub capabilities: Capabilities,
     /// The key of the upstream cluster, or role, host and name of a database, or empty.
     pub from: Arc<str>,
     /// The key of the destination cluster.
@@ -103,15 +101,27 @@ pub(crate) struct ConfiguredSource {
     pub advisor: Arc<Advisor>,
 }
 
+impl ConfiguredSource {
+    /// A mirror of which only the key is known.
+    pub fn new(key: SourceKey) -> ConfiguredSource {
+        let (kind, capabilities, guarantee) = ("iggy", Capabilities::MIRROR, "at_least_once");
+        let (from, to, topics, is_shared, advisor) = Default::default();
+        Self { key, kind, capabilities, from, to, guarantee, topics, is_shared, advisor }
+    }
+
+    pub fn is_mirror(&self) -> bool {
+        self.capabilities.mirrors_partitions
+    }
+}
+
 impl From<&MirrorPlan> for ConfiguredSource {
     fn from(plan: &MirrorPlan) -> ConfiguredSource {
         let guarantee = match plan.partitions {
             Partitions::Preserve => "exactly_once",
             Partitions::Balanced => "at_least_once",
         };
-        let (key, from, to) = (plan.key.clone(), plan.from.key.clone(), plan.to.key.clone());
-        let (topics, (is_shared, advisor)) = (plan.topics.len(), Default::default());
-        ConfiguredSource { key, kind: MIRROR, from, to, guarantee, topics, is_shared, advisor }
+        let (from, to, topics) = (plan.from.key.clone(), plan.to.key.clone(), plan.topics.len());
+        Self { from, to, guarantee, topics, ..Self::new(plan.key.clone()) }
     }
 }
 
@@ -120,18 +130,16 @@ impl From<&RoutedPlan> for ConfiguredSource {
         let from = plan.postgres().map(|it| it.redacted()).unwrap_or_default().into();
         let from = plan.mirror().map_or(from, |it| it.from.key.clone());
         let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
-        // After a crash, messages that were sent after the saved checkpoint are sent again.
-        let guarantee = "at_least_once";
-        let (topics, is_shared, advisor) = Default::default();
-        ConfiguredSource { key, kind: plan.kind, from, to, guarantee, topics, is_shared, advisor }
+        // The guarantee is at least once: a crash repeats what followed the saved checkpoint.
+        let capabilities = plan.source.capabilities();
+        Self { kind: plan.kind, capabilities, from, to, ..Self::new(key) }
     }
 }
 
 impl From<&RefusedSource> for ConfiguredSource {
     fn from(source: &RefusedSource) -> ConfiguredSource {
-        let (key, kind, guarantee) = (source.key.clone(), REFUSED, "at_least_once");
-        let (from, to, topics, is_shared, advisor) = Default::default();
-        ConfiguredSource { key, kind, from, to, guarantee, topics, is_shared, advisor }
+        let capabilities = Capabilities::default();
+        Self { kind: "refused", capabilities, ..Self::new(source.key.clone()) }
     }
 }
 
@@ -244,7 +252,7 @@ impl SourceOverview {
         let sum = feeds.chain(self.unstarted.messages).reduce(u64::saturating_add);
         let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.snapshot.status.lag_messages));
         // Patterns may match nothing, or only deleted topics.
-        let sum = sum.or(self.lag_as_of.filter(|_| self.info.kind == MIRROR).map(|_| 0));
+        let sum = sum.or(self.lag_as_of.filter(|_| self.info.is_mirror()).map(|_| 0));
         sum.filter(|sum| *sum > 0 || !self.unstarted.is_partial)
     }
 }

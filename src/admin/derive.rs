@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::board::{
-    ConfiguredSource, Daemon, FeedView, MIRROR, Overview, RoutedView, ShardView, SourceOverview,
+    ConfiguredSource, Daemon, FeedView, Overview, RoutedView, ShardView, SourceOverview,
 };
 use super::group::Share;
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
@@ -303,7 +303,7 @@ impl SourceList {
         let place = self.list.len();
         self.index.insert(info.key.clone(), place);
         self.list.push(SourceOverview {
-            condition: not_reported(info.kind),
+            condition: not_reported(&info),
             info,
             subject: String::new(),
             findings: Vec::new(),
@@ -322,18 +322,8 @@ impl SourceList {
     }
 
     fn entry(&mut self, key: &SourceKey) -> &mut SourceOverview {
-        let place = self.index.get(key).copied().unwrap_or_else(|| {
-            self.add(ConfiguredSource {
-                key: key.clone(),
-                kind: MIRROR,
-                from: "".into(),
-                to: "".into(),
-                guarantee: "at_least_once",
-                topics: 0,
-                is_shared: false,
-                advisor: Arc::default(),
-            })
-        });
+        let known = self.index.get(key).copied();
+        let place = known.unwrap_or_else(|| self.add(ConfiguredSource::new(key.clone())));
         &mut self.list[place]
     }
 }
@@ -359,10 +349,10 @@ fn has_all_topics(source: &SourceOverview) -> bool {
 }
 
 /// The condition of a source before its first report.
-fn not_reported(kind: &str) -> Condition {
-    let detail = match kind {
-        MIRROR => "no partition has been found yet",
-        _ => "the source has not reported yet",
+fn not_reported(source: &ConfiguredSource) -> Condition {
+    let detail = match source.is_mirror() {
+        true => "no partition has been found yet",
+        false => "the source has not reported yet",
     };
     Condition {
         status: Status::Starting,

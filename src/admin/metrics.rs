@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
+use super::board::{FeedView, Overview, ShardView, SourceOverview};
 use super::ledger::Totals;
 use super::process::ProcessUsage;
 use super::routed_metrics::encode_routed;
@@ -131,7 +131,7 @@ impl Exposition {
     }
 
     fn mirrors(&self) -> impl Iterator<Item = &SourceOverview> {
-        self.view.sources.iter().filter(|source| source.info.kind == MIRROR)
+        self.view.sources.iter().filter(|source| source.info.is_mirror())
     }
 
     fn encode_mirror(&self, out: &mut Out<'_>) -> fmt::Result {

@@ -10,13 +10,14 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::board::{FeedView, MIRROR, Overview, ShardView, SourceOverview};
+use super::board::{FeedView, Overview, ShardView, SourceOverview};
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
 use super::offsets::OffsetsReport;
 use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
+use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advisor, TO_DO, split_detail};
 use crate::status::group::GroupStatus;
@@ -113,6 +114,8 @@ pub(super) struct SourceReport {
     from: String,
     to: String,
     guarantee: &'static str,
+    lag_unit: Option<LagUnit>,
+    commands: Vec<&'static str>,
     #[serde(flatten)]
     condition: ConditionReport,
     subject: String,
@@ -288,12 +291,17 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
     }
     let (advisor, feeds) = (&source.info.advisor, source.feeds.iter().enumerate());
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
+    let mut capabilities = source.info.capabilities;
+    capabilities.can_abandon &=
+        source.routed.as_ref().is_none_or(|it| it.snapshot.status.can_abandon);
     SourceReport {
         key: source.info.key.to_string(),
         kind: source.info.kind,
         from: source.info.from.to_string(),
         to: source.info.to.to_string(),
         guarantee: source.info.guarantee,
+        lag_unit: capabilities.lag_unit,
+        commands: capabilities.commands(),
         condition: source.into(),
         subject: source.subject.clone(),
         units: source.share.clone(),
@@ -316,7 +324,7 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
     let feeds = source.feeds.iter().map(|feed| feed.rates);
     let rates: Vec<Rates> = feeds.chain(source.routed.iter().map(|c| c.rates)).collect();
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
-    let is_mirror = source.info.kind == MIRROR;
+    let is_mirror = source.info.is_mirror();
     let slot = source.routed.as_ref().and_then(|it| it.snapshot.status.slot.as_ref());
     let mut lag = LagReport::from(source.lag);
     lag.lag_bytes = lag.lag_bytes.or(slot.map(|it| it.lag_bytes));

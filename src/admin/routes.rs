@@ -21,7 +21,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::STATUS_SCHEMA;
-use super::board::{Board, ConfiguredSource, REFUSED};
+use super::board::{Board, ConfiguredSource};
 use super::connectors::{connector, connectors, destinations};
 use super::console;
 use super::metrics::{Exposition, TextFormat};
@@ -302,7 +302,7 @@ pub(super) async fn send_command(shared: &Shared, key: &str, action: Action) -> 
 
 /// `send` queues a command with its callback, and returns whether there was room.
 async fn await_answer(shared: &Shared, key: &str, send: impl FnOnce(Reply) -> bool) -> Outcome {
-    let is_refused = |it: &ConfiguredSource| *it.key == *key && it.kind == REFUSED;
+    let is_refused = |it: &ConfiguredSource| *it.key == *key && !it.capabilities.runs;
     if shared.board.overview().info.sources.iter().any(is_refused) {
         let text = format!("the file of {key:?} is refused; correct it and run `tidegate reload`");
         return Err((StatusCode::CONFLICT, text));

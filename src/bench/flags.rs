@@ -48,7 +48,7 @@ fn read<T: TryFrom<u64>>(
 mod tests {
     use clap::Parser;
 
-    use crate::bench::BenchCommand;
+    use crate::cli::bench::BenchCommand;
     use crate::cli::{Arguments, Command};
 
     fn parse(flags: &str) -> Result<Arguments, String> {

@@ -34,27 +34,41 @@ pub(crate) mod wait;
 pub(crate) mod webhooks;
 mod workload;
 
-use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
+use clap::{ArgMatches, Subcommand, ValueEnum};
 use serde_json::Value;
 
 use self::error::BenchError;
 use self::relay::{Brokers, RelayOptions};
 use crate::cli::{Exit, report};
 
-/// Subcommands of `tidegate bench`.
 #[derive(Debug, Subcommand)]
-#[allow(clippy::large_enum_variant, reason = "released, and built once")]
-pub enum BenchCommand {
+#[allow(clippy::large_enum_variant, reason = "built once")]
+pub(crate) enum Benchmark {
     /// Drain a Postgres replication slot, side by side with pg_recvlogical
     Capture(capture::CaptureArgs),
     /// Mirror between two built-in brokers or real servers, side by side with a peer
-    Relay(relay::RelayArgs),
+    Relay {
+        #[command(flatten)]
+        args: relay::RelayArgs,
+        #[command(flatten, next_display_order = 0)]
+        options: RelayOptions,
+    },
     /// Measure the latency that a mirror adds at a steady rate
-    Latency(hop::LatencyArgs),
+    Latency {
+        #[command(flatten)]
+        args: hop::LatencyArgs,
+        #[command(flatten, next_display_order = 0)]
+        brokers: Brokers,
+    },
     /// Measure state file saves, alone and beside a running mirror
     Commit(saves::CommitArgs),
     /// Measure the CPU time and memory of an idle mirror
-    Idle(relay::idle::IdleArgs),
+    Idle {
+        #[command(flatten)]
+        args: relay::idle::IdleArgs,
+        #[command(flatten, next_display_order = 0)]
+        brokers: Brokers,
+    },
     /// Measure the throughput of a mirror under adverse conditions
     Strain(relay::strain::StrainArgs),
     /// The copy-only peer of `bench relay`
@@ -62,69 +76,6 @@ pub enum BenchCommand {
     Copy(relay::CopyArgs),
     /// Decode, route and batch rows in memory, for one destination and for many
     Route(route::RouteArgs),
-}
-
-impl BenchCommand {
-    /// Whether the result is JSON.
-    pub fn json(&self) -> bool {
-        match self {
-            BenchCommand::Capture(args) => args.json,
-            BenchCommand::Relay(args) => args.json,
-            BenchCommand::Latency(args) => args.json,
-            BenchCommand::Commit(args) => args.json,
-            BenchCommand::Idle(args) => args.json,
-            BenchCommand::Strain(args) => args.json,
-            BenchCommand::Copy(_) => false,
-            BenchCommand::Route(args) => args.json,
-        }
-    }
-}
-
-/// Runs the chosen benchmark.
-pub fn run(command: &BenchCommand) -> Exit {
-    run_with(command, RelayOptions::default())
-}
-
-/// Adds the arguments that the released structs cannot hold.
-pub(crate) fn add_options(bench: clap::Command) -> clap::Command {
-    // `augment_args` would replace the descriptions of the subcommands.
-    let arguments = |with: fn(clap::Command) -> clap::Command| -> Vec<_> {
-        with(clap::Command::new("")).get_arguments().cloned().collect()
-    };
-    bench
-        .mut_subcommand("relay", |it| it.args(arguments(RelayOptions::augment_args)))
-        .mut_subcommand("idle", |it| it.args(arguments(Brokers::augment_args)))
-        .mut_subcommand("latency", |it| it.args(arguments(Brokers::augment_args)))
-}
-
-/// The values of those arguments.
-pub(crate) fn options(bench: &ArgMatches) -> Result<RelayOptions, clap::Error> {
-    Ok(match bench.subcommand() {
-        Some(("relay", matches)) => RelayOptions::read(matches)?,
-        Some(("idle" | "latency", matches)) => {
-            RelayOptions { brokers: Brokers::from_arg_matches(matches)?, ..RelayOptions::default() }
-        }
-        _ => RelayOptions::default(),
-    })
-}
-
-pub(crate) fn run_with(command: &BenchCommand, options: RelayOptions) -> Exit {
-    match command {
-        BenchCommand::Capture(args) => capture::run(args),
-        BenchCommand::Relay(args) => relay::run_with(args, options),
-        BenchCommand::Latency(args) => hop::run_with(args, options.brokers),
-        BenchCommand::Commit(args) => saves::run(args),
-        BenchCommand::Idle(args) => relay::idle::run_with(args, options.brokers),
-        BenchCommand::Strain(args) => relay::strain::run(args),
-        BenchCommand::Copy(args) => relay::run_copy(args),
-        BenchCommand::Route(args) => route::run(args),
-    }
-}
-
-// Further subcommands of `tidegate bench`, since the released `BenchCommand` cannot grow. A doc
-// comment here would replace the description of `bench`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum SourceBench {
     /// Route webhooks, side by side with an empty HTTP handler
     Http(http::HttpArgs),
     /// Poll a Postgres table, side by side with psql and with a capture
@@ -141,29 +92,25 @@ pub(crate) enum SourceBench {
     Coordination(relay::coordination::CoordinationArgs),
 }
 
-impl SourceBench {
-    /// Whether the result is JSON.
-    pub fn json(&self) -> bool {
+impl Benchmark {
+    /// `matches` tells which arguments were given.
+    pub fn run(&self, matches: &ArgMatches) -> Exit {
         match self {
-            SourceBench::Http(args) => args.json,
-            SourceBench::Poll(args) => args.json,
-            SourceBench::Snapshot(args) => args.json,
-            SourceBench::File(args) => args.json,
-            SourceBench::Placement(args) => args.json,
-            SourceBench::Verify(args) => args.json,
-            SourceBench::Coordination(args) => args.json,
-        }
-    }
-
-    pub fn run(&self) -> Exit {
-        match self {
-            SourceBench::Http(args) => http::run(args),
-            SourceBench::Poll(args) => poll::run(args),
-            SourceBench::Snapshot(args) => snapshot::run(args),
-            SourceBench::File(args) => file::run(args),
-            SourceBench::Placement(args) => placement::run(args),
-            SourceBench::Verify(args) => verify::run(args),
-            SourceBench::Coordination(args) => relay::coordination::run(args),
+            Self::Capture(args) => capture::run(args),
+            Self::Relay { args, options } => relay::run_with(args, options.with_omissions(matches)),
+            Self::Latency { args, brokers } => hop::run_with(args, *brokers),
+            Self::Commit(args) => saves::run(args),
+            Self::Idle { args, brokers } => relay::idle::run_with(args, *brokers),
+            Self::Strain(args) => relay::strain::run(args),
+            Self::Copy(args) => relay::run_copy(args),
+            Self::Route(args) => route::run(args),
+            Self::Http(args) => http::run(args),
+            Self::Poll(args) => poll::run(args),
+            Self::Snapshot(args) => snapshot::run(args),
+            Self::File(args) => file::run(args),
+            Self::Placement(args) => placement::run(args),
+            Self::Verify(args) => verify::run(args),
+            Self::Coordination(args) => relay::coordination::run(args),
         }
     }
 }

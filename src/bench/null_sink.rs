@@ -28,7 +28,7 @@ use crate::shard::driver::in_process::{Broker, MakeBroker};
 pub const SLOTS: &str = "bench_";
 
 /// Hidden arguments of `tidegate run`.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct NullSinkArgs {
     /// Ack every message without delivering it, and write the counts to this new file
     #[arg(long, hide = true, value_name = "FILE")]

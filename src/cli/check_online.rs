@@ -31,7 +31,7 @@ pub(super) use self::survey::answer_of;
 use self::survey::{SavedPositions, Survey};
 use super::report::{Class, Finding};
 pub use crate::compat::paths::cli_check_online::*;
-use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
+use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan, SourcePlan};
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::postgres_cdc::membership::Membership;
@@ -104,9 +104,17 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         judge::source(&selected.plan, &survey, saved.as_deref(), &control, running, &mut findings);
     }
     for source in &plan.routed {
-        findings.extend(poller::finding(source));
-        findings.extend(files::findings(source));
-        findings.extend(iggy_routed::findings(source, &survey));
+        let delivery = &source.delivery;
+        match &source.source {
+            SourcePlan::Poller(plan) => findings.extend(poller::finding(delivery, plan)),
+            SourcePlan::File(plan) => findings.extend(files::findings(delivery, plan)),
+            SourcePlan::RoutedMirror(plan) => {
+                findings.extend(iggy_routed::findings(delivery, plan, &survey));
+            }
+            // The survey asks the databases, and the other kinds have no upstream to ask.
+            SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => {}
+            SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => {}
+        }
         findings.extend(routed::findings(source, &survey, running));
     }
     findings.extend(rights::findings(plan, &selected, &survey));

@@ -47,10 +47,6 @@ pub(super) struct ShowArgs {
 }
 
 impl ConfigCommand {
-    pub(super) fn json(&self) -> bool {
-        matches!(self, Self::Show(args) if args.json)
-    }
-
     pub(super) fn run(&self) -> Exit {
         let text = match self {
             Self::Convert(args) => return iggy_connectors::convert(args),

@@ -37,10 +37,7 @@ pub(super) fn add_flag(program: Command) -> Command {
 /// Parses a command line. The flag sets `config` to a path that `Config::load` translates.
 pub(super) fn parse(program: Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let matches = program.clone().try_get_matches_from(arguments)?;
-    let mut last = &matches;
-    while let Some((_, next)) = last.subcommand() {
-        last = next;
-    }
+    let last = super::command::innermost(&matches);
     if !last.ids().any(|id| id == FLAG) {
         return Ok(matches);
     }

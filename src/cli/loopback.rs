@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::{Exit, report};
+pub use crate::compat::paths::cli_loopback::*;
 use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions, ServerVersion};
 use crate::shard::driver::signals::stop_signals;
@@ -25,41 +26,29 @@ const SEGMENT_BYTES: u64 = 8 << 20;
 /// Partitions of a topic whose primaries are spread over the nodes; the first node leads the rest.
 const SPREAD_PARTITIONS: u32 = 1000;
 
-/// Arguments of `tidegate loopback`.
-#[derive(Debug, Args)]
-pub struct LoopbackArgs {
+#[derive(Debug, Default, Args)]
+pub(crate) struct BrokerArgs {
     /// Port on 127.0.0.1; 0 picks a free one
     #[arg(long, default_value_t = 8090)]
     pub port: u16,
-}
-
-// Further arguments of `tidegate loopback`, since the released `LoopbackArgs` cannot grow. A doc
-// comment here would replace the description of `loopback`.
-#[derive(Debug, Default, Args)]
-pub(crate) struct MoreLoopbackArgs {
     /// The Iggy release whose protocol is spoken
     #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
-    server_version: ServerVersion,
+    pub server_version: ServerVersion,
     /// Start a cluster; all nodes but the first get free ports. On 0.10 they share the primaries
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
-    nodes: Option<u8>,
+    pub nodes: Option<u8>,
     /// Serve TLS with the certificate chain in this PEM file
     #[arg(long, value_name = "FILE", requires = "tls_key")]
-    tls_cert: Option<String>,
+    pub tls_cert: Option<String>,
     /// The PEM file with the certificate's private key
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
-    tls_key: Option<String>,
+    pub tls_key: Option<String>,
 }
 
-/// Serves until SIGTERM or SIGINT.
-pub fn run(args: &LoopbackArgs) -> Exit {
-    run_with(args, &MoreLoopbackArgs::default())
-}
-
-pub(crate) fn run_with(args: &LoopbackArgs, more: &MoreLoopbackArgs) -> Exit {
-    match serve(&format!("127.0.0.1:{}", args.port), more) {
-        Ok(()) => Exit::Ok,
-        Err(why) => report::fail(false, Exit::Usage, &why),
+impl BrokerArgs {
+    /// Serves until SIGTERM or SIGINT.
+    pub fn run(&self) -> Exit {
+        serve(self).map_or_else(|why| report::fail(false, Exit::Usage, &why), |()| Exit::Ok)
     }
 }
 
@@ -69,22 +58,23 @@ fn serve_tls(control: &Control, cert: &str, key: &str) -> Result<(), String> {
     served.map_err(|error| format!("--tls-cert {cert:?} and --tls-key {key:?}: {error}"))
 }
 
-fn serve(address: &str, more: &MoreLoopbackArgs) -> Result<(), String> {
+fn serve(args: &BrokerArgs) -> Result<(), String> {
+    let address = format!("127.0.0.1:{}", args.port);
     let failed =
         |error: io::Error| format!("cannot serve {address}: {error}; name a free port with --port");
     let mut bell = stop_signals().map_err(failed)?;
     bell.set_read_timeout(Some(INTERVAL)).map_err(failed)?;
     let options = ServerOptions {
-        address: address.to_owned(),
+        address: address.clone(),
         max_topic_bytes: TOPIC_BYTES,
         segment_bytes: SEGMENT_BYTES,
         ..ServerOptions::default()
     };
-    let servers = Server::start_cluster(options, more.nodes.unwrap_or(1).into()).map_err(failed)?;
+    let servers = Server::start_cluster(options, args.nodes.unwrap_or(1).into()).map_err(failed)?;
     let control = servers[0].control();
-    control.set_server_version(more.server_version);
+    control.set_server_version(args.server_version);
     control.nodes(|nodes| nodes.spread_primaries(SPREAD_PARTITIONS));
-    if let (Some(cert), Some(key)) = (&more.tls_cert, &more.tls_key) {
+    if let (Some(cert), Some(key)) = (&args.tls_cert, &args.tls_key) {
         servers.iter().try_for_each(|server| serve_tls(&server.control(), cert, key))?;
     }
     report::out(&format!(

@@ -1,14 +1,13 @@
 //! Plug-ins on the command line: the hidden `tidegate plugin-host`, and the findings of `check`.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
 use super::exit::Exit;
+use super::log;
 use super::report::{self, Class, Finding};
-use super::with_logs;
 use crate::config::{Abi, RoutedPlan, SourcePlan};
 use crate::shard::driver::plugin::{detach, serve};
 use crate::workers::plugin::inspect;
@@ -29,18 +28,19 @@ pub(super) struct HostArgs {
     avoid_cpu: Vec<u16>,
 }
 
-pub(super) fn host(args: &HostArgs, level: Option<&str>) -> ExitCode {
+pub(super) fn host(args: &HostArgs, level: Option<&str>) -> Exit {
     let socket = detach(&args.avoid_cpu);
     let idle_timeout = args.idle_timeout_ms.map(Duration::from_millis);
-    with_logs(level, false, || {
-        match socket.and_then(|socket| serve(socket, &args.path, args.iggy, idle_timeout)) {
-            Ok(()) => Exit::Ok,
-            Err(error) => {
-                report::complain(&format!("error: plugin-host has no daemon to serve: {error}"));
-                Exit::Usage
-            }
+    if let Err(error) = log::init(None, level.unwrap_or("warn")) {
+        return report::fail(false, Exit::Usage, &error);
+    }
+    match socket.and_then(|socket| serve(socket, &args.path, args.iggy, idle_timeout)) {
+        Ok(()) => Exit::Ok,
+        Err(error) => {
+            report::complain(&format!("error: plugin-host has no daemon to serve: {error}"));
+            Exit::Usage
         }
-    })
+    }
 }
 
 /// What a source's library shows without being loaded. Offline, an absent one is only a warning,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgMatches, Args, Subcommand};
+use clap::{Arg, Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::report::{self, Class, Finding};
@@ -13,15 +13,14 @@ pub use crate::compat::paths::cli_route::*;
 use crate::config::{Assertion, Config, RoutedPlan, Sample, TableName};
 use crate::fanout::explain::{Explanation, explain_sample};
 
-/// Subcommands of `tidegate route`.
 #[derive(Debug, Subcommand)]
-pub enum RouteCommand {
+pub(super) enum RouteAction {
     /// Say where a message would go, with which payload, and why
     Explain(ExplainArgs),
 }
 
 /// Arguments of `tidegate route explain`.
-// The released struct cannot grow, so `--payload` is read by `payload_argument`.
+// The released struct cannot grow, so `--payload` is read from the matches.
 #[derive(Debug, Args)]
 #[command(arg = payload_flag())]
 pub struct ExplainArgs {
@@ -48,33 +47,13 @@ pub struct ExplainArgs {
     pub json: bool,
 }
 
-impl RouteCommand {
-    /// Whether the result is JSON.
-    pub fn json(&self) -> bool {
-        let RouteCommand::Explain(args) = self;
-        args.json
-    }
-}
-
 fn payload_flag() -> Arg {
     let help = "The payload of the message before the transforms";
     Arg::new("payload").long("payload").value_name("TEXT").allow_hyphen_values(true).help(help)
 }
 
-/// The value of `--payload`, given the matches of the whole command line.
-pub(super) fn payload_argument(matches: &ArgMatches) -> Option<String> {
-    let explain = matches.subcommand_matches("route")?.subcommand_matches("explain")?;
-    explain.get_one("payload").cloned()
-}
-
-/// Runs the subcommand.
-pub fn run(command: &RouteCommand) -> Exit {
-    run_with_payload(command, None)
-}
-
-/// Runs it with the value of `--payload`.
-pub(super) fn run_with_payload(command: &RouteCommand, payload: Option<String>) -> Exit {
-    let RouteCommand::Explain(args) = command;
+/// `payload` is the value of `--payload`.
+pub(crate) fn print_explanation(args: &ExplainArgs, payload: Option<String>) -> Exit {
     let config = match Config::load_without_credentials(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),

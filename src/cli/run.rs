@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, value_parser};
+use clap::Args;
 
 use super::observer::Observer;
 use super::statedir::{self, StateDir, StateDirError};
@@ -32,60 +32,40 @@ use crate::workers::{Workers, mapping};
 /// The most admin commands that may wait for the control thread.
 const MAX_PENDING_COMMANDS: usize = 64;
 
-/// Arguments of `tidegate run`.
+/// The value of an `--accept-gap` that names no source.
+pub(crate) const EVERY_CAPTURE: &str = "*";
+
 #[derive(Debug, Args)]
-pub struct RunArgs {
+pub(crate) struct DaemonArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
     /// Resume a capture although Postgres no longer has some changes or a table was renamed, and
     /// record the missing changes as a gap. Applies to the named captures, or to all
-    #[arg(long)]
-    pub accept_gap: bool,
-    /// Used only by `tidegate bench`.
+    #[arg(long, value_name = "SOURCE", value_delimiter = ',', num_args = 0..,
+          default_missing_value = EVERY_CAPTURE)]
+    pub accept_gap: Vec<String>,
     #[command(flatten)]
     pub null_sink: NullSinkArgs,
 }
 
-/// The value of an `--accept-gap` that names no source.
-const EVERY_CAPTURE: &str = "*";
-
-/// Lets the released flag `--accept-gap` take the names of sources.
-pub(super) fn accept_gap_argument(flag: Arg) -> Arg {
-    flag.action(ArgAction::Append)
-        .value_parser(value_parser!(String))
-        .value_name("SOURCE")
-        .value_delimiter(',')
-        .num_args(0..)
-        .default_missing_value(EVERY_CAPTURE)
-}
-
-/// The arguments of `run`, and the sources that `--accept-gap` names.
-pub(super) fn arguments(matches: &ArgMatches) -> Result<(RunArgs, Vec<String>), clap::Error> {
-    let values = matches.get_many::<String>("accept_gap").into_iter().flatten().cloned();
-    let (bare, named): (Vec<_>, Vec<_>) = values.partition(|it| it == EVERY_CAPTURE);
-    let config = matches.get_one::<PathBuf>("config").cloned().unwrap_or_default();
-    let null_sink = NullSinkArgs::from_arg_matches(matches)?;
-    Ok((RunArgs { config, accept_gap: !bare.is_empty(), null_sink }, named))
-}
-
-/// The captures that may continue after a gap: all of them, or the `named` ones.
-fn accepting(plan: &Config, all: bool, named: &[String]) -> Result<Vec<SourceKey>, String> {
+/// The captures that may continue after a gap: all of them, or the named ones.
+fn accepting(plan: &Config, values: &[String]) -> Result<Vec<SourceKey>, String> {
+    let (all, named): (Vec<_>, Vec<_>) = values.iter().partition(|it| *it == EVERY_CAPTURE);
     let mut keys: Vec<SourceKey> = plan.captures().map(|it| it.key.clone()).collect();
-    if let Some(unknown) = named.iter().find(|name| !keys.iter().any(|key| **key == ***name)) {
+    if let Some(unknown) = named.iter().find(|name| !keys.iter().any(|key| **key == ****name)) {
         return Err(format!(
             "--accept-gap names {unknown:?}; expected a source of kind postgres_cdc, one of \
              {keys:?}; nothing was started"
         ));
     }
-    keys.retain(|key| all || named.iter().any(|name| **name == **key));
+    keys.retain(|key| !all.is_empty() || named.iter().any(|name| ***name == **key));
     Ok(keys)
 }
 
-/// Runs every source until stopped. The caller has set up logging and validated the plan. `named`
-/// holds the values of `--accept-gap`.
-pub(crate) fn serve(mut plan: Config, args: &RunArgs, named: &[String]) -> Exit {
-    let accept_gap = match accepting(&plan, args.accept_gap, named) {
+/// Runs every source until stopped. The caller has set up logging and validated the plan.
+pub(crate) fn serve(mut plan: Config, args: &DaemonArgs) -> Exit {
+    let accept_gap = match accepting(&plan, &args.accept_gap) {
         Ok(keys) => keys,
         Err(why) => return report::fail(false, Exit::Usage, &why),
     };
@@ -98,7 +78,7 @@ pub(crate) fn serve(mut plan: Config, args: &RunArgs, named: &[String]) -> Exit 
 
 fn perform(
     plan: &Config,
-    args: &RunArgs,
+    args: &DaemonArgs,
     accept_gap: Vec<SourceKey>,
     unmapped: Causes,
 ) -> Result<Ended, (Exit, String)> {

@@ -30,6 +30,7 @@ use super::saved_state::{Failure, Location, SavedState};
 use super::shared_source::SharedSource;
 use super::statedir::{self, StateDir};
 use crate::batch::TopicName;
+pub use crate::compat::paths::cli_state::*;
 use crate::config::{self, Config};
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files;
@@ -39,9 +40,8 @@ use crate::statefile::inspect::{
     FeedReport, FileReport, FoundFile, SourceReport, TopicReport, report as merge,
 };
 
-/// `tidegate state …`
 #[derive(Debug, Subcommand)]
-pub enum StateCommand {
+pub(super) enum StateAction {
     /// Show the saved position of every partition
     Show(ShowArgs),
     /// Reset the positions of a source (its files are renamed), a topic or a partition, so that the
@@ -50,6 +50,8 @@ pub enum StateCommand {
     /// Rebuild positions from the destination after a state file was lost or the two sides
     /// diverged, or set the position of a partition
     Rebuild(rebuild::RebuildArgs),
+    /// Move the state of a group's sources from etcd into state_dir, to run without coordination
+    Export(export::ExportArgs),
 }
 
 /// Arguments of `tidegate state show`.
@@ -88,48 +90,19 @@ pub struct ResetArgs {
     pub json: bool,
 }
 
-impl StateCommand {
-    /// Whether the result is to be JSON.
-    pub fn json(&self) -> bool {
-        match self {
-            StateCommand::Show(args) => args.json,
-            StateCommand::Reset(args) => args.json,
-            StateCommand::Rebuild(args) => args.json,
-        }
+impl StateAction {
+    pub fn run(&self, json: bool) -> Exit {
+        let result = match self {
+            Self::Show(args) => show(args),
+            Self::Reset(args) => reset(args),
+            Self::Rebuild(args) => rebuild::run(args),
+            Self::Export(args) => export::run(args),
+        };
+        exit_of(json, result)
     }
 }
 
-// Further subcommands of `tidegate state`, since the released `StateCommand` cannot grow. A doc
-// comment here would replace the description of `state`.
-#[derive(Debug, Subcommand)]
-pub(super) enum LaterState {
-    /// Move the state of a group's sources from etcd into state_dir, to run without coordination
-    Export(export::ExportArgs),
-}
-
-impl LaterState {
-    pub fn json(&self) -> bool {
-        let LaterState::Export(args) = self;
-        args.json
-    }
-
-    pub fn run(&self) -> Exit {
-        let LaterState::Export(args) = self;
-        exit_of(args.json, export::run(args))
-    }
-}
-
-/// Runs the command and reports.
-pub fn run(command: &StateCommand) -> Exit {
-    let result = match command {
-        StateCommand::Show(args) => show(args),
-        StateCommand::Reset(args) => reset(args),
-        StateCommand::Rebuild(args) => rebuild::run(args),
-    };
-    exit_of(command.json(), result)
-}
-
-fn exit_of(json: bool, result: Result<Exit, Stop>) -> Exit {
+pub(crate) fn exit_of(json: bool, result: Result<Exit, Stop>) -> Exit {
     match result {
         Ok(exit) => exit,
         Err(Stop::Config(errors)) => report::fail_config(json, &errors),
@@ -138,7 +111,7 @@ fn exit_of(json: bool, result: Result<Exit, Stop>) -> Exit {
 }
 
 /// Why a command did not do what was asked.
-enum Stop {
+pub(crate) enum Stop {
     Config(config::ConfigErrors),
     Other(Exit, String),
 }
@@ -197,7 +170,7 @@ struct ShownSource {
     control: ControlReport,
 }
 
-fn show(args: &ShowArgs) -> Result<Exit, Stop> {
+pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
     let mut saved = SavedState::read(&plan)?;
     if let Some(source) = &args.source {
@@ -369,7 +342,7 @@ fn feed_details(feed: &FeedReport) -> String {
     text
 }
 
-fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
+pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     let plan = load(&args.config)?;
     if let Some(source) = SharedSource::open(&plan, &args.source)? {
         return shared::reset(args, &plan, source);

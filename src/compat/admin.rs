@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use super::config::{Plan, routed};
-use crate::admin::board::{ConfiguredSource, Daemon, MIRROR, Overview, RoutedView, SourceOverview};
+use crate::admin::board::{ConfiguredSource, Daemon, Overview, RoutedView, SourceOverview};
 use crate::admin::{
     Board, Change, Exposition, FeedView, Liveness, ProcessUsage, Rates, Readiness, ShardView,
     SourceFinding, StatusReport, Totals, report,
 };
 use crate::batch::SourceKey;
+use crate::config::Capabilities;
 use crate::config::{CapturePlan, MirrorPlan};
 use crate::shard::snapshot::{CaptureSnapshot, Condition, ShardSnapshot};
 use crate::time::Now;
@@ -181,24 +182,19 @@ pub fn liveness(view: &View, now: Now) -> Liveness {
     report::liveness(&view.into(), now)
 }
 
-fn source_info(
-    ConfiguredSource { key, kind, from, to, guarantee, .. }: ConfiguredSource,
-) -> SourceInfo {
-    let kind = if kind == MIRROR { SourceKind::Iggy } else { SourceKind::PostgresCdc };
+fn source_info(source: ConfiguredSource) -> SourceInfo {
+    let kind = if source.is_mirror() { SourceKind::Iggy } else { SourceKind::PostgresCdc };
+    let ConfiguredSource { key, from, to, guarantee, .. } = source;
     SourceInfo { key, kind, from, to, guarantee }
 }
 
 fn configured(SourceInfo { key, kind, from, to, guarantee }: SourceInfo) -> ConfiguredSource {
-    ConfiguredSource {
-        key,
-        kind: kind.as_str(),
-        from,
-        to,
-        guarantee,
-        topics: 0,
-        is_shared: false,
-        advisor: Arc::default(),
-    }
+    let capabilities = match kind {
+        SourceKind::Iggy => Capabilities::MIRROR,
+        SourceKind::PostgresCdc => Capabilities::CAPTURE,
+    };
+    let kind = kind.as_str();
+    ConfiguredSource { kind, capabilities, from, to, guarantee, ..ConfiguredSource::new(key) }
 }
 
 fn daemon_info(daemon: &Daemon) -> DaemonInfo {

@@ -1,10 +1,11 @@
 //! The released entry points of the command line that take a [`Plan`] or a [`ShardSnapshot`].
 
+use super::commands::RunArgs;
 use super::config::Plan;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 use crate::cli::announce::Announcer;
 use crate::cli::report::Finding;
-use crate::cli::run::{RunArgs, serve};
+use crate::cli::run::{DaemonArgs, EVERY_CAPTURE, serve};
 use crate::cli::{Exit, check_online, route};
 use crate::config::Config;
 use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
@@ -12,7 +13,10 @@ use crate::statefile::inspect::FoundFile;
 
 /// Runs every source until stopped. Logging must be set up.
 pub fn run(plan: &Plan, args: &RunArgs) -> Exit {
-    serve(Config { file: Some(args.config.clone()), ..plan.into() }, args, &[])
+    let accept_gap = Vec::from_iter(args.accept_gap.then(|| EVERY_CAPTURE.to_owned()));
+    let args =
+        DaemonArgs { config: args.config.clone(), accept_gap, null_sink: args.null_sink.clone() };
+    serve(Config { file: Some(args.config.clone()), ..plan.into() }, &args)
 }
 
 /// What the clusters and databases of the plan say. `running`: a daemon holds the state `files`.

@@ -5,6 +5,7 @@
 
 mod admin;
 mod cli;
+mod commands;
 mod config;
 mod control;
 pub mod ingest;

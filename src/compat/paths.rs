@@ -6,15 +6,20 @@
 pub mod admin { pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
     SourceView, View, liveness, readiness, status_report}; }
 pub mod cli {
-    pub mod bench { pub use crate::bench::{BenchCommand, capture, hop, postgres, relay, route, run,
-        saves}; }
+    pub use crate::compat::commands::{Arguments, Command};
+    pub mod bench { pub use crate::{bench::{capture, hop, postgres, relay, route, saves},
+        compat::commands::{BenchCommand, run_bench as run}}; }
     pub mod demo { pub use crate::{bench::process, demo::{DemoArgs, compare, run, workload}}; }
     pub mod null_sink { pub use crate::bench::null_sink::{NullSink, NullSinkArgs, Report, SLOTS}; }
     pub mod scratch { pub use crate::bench::scratch::{Scratch, free_port}; }
 }
 pub mod cli_check_online { pub use crate::compat::cli::findings; }
-pub mod cli_route { pub use crate::compat::cli::test_findings; }
-pub mod cli_run { pub use crate::compat::cli::run; }
+pub mod cli_loopback { pub use crate::compat::commands::{LoopbackArgs, run_loopback as run}; }
+pub mod cli_route {
+    pub use crate::compat::{cli::test_findings, commands::{RouteCommand, run_route as run}};
+}
+pub mod cli_run { pub use crate::compat::{cli::run, commands::RunArgs}; }
+pub mod cli_state { pub use crate::compat::commands::{StateCommand, run_state as run}; }
 pub mod cli_statedir { pub use crate::compat::state::read_files; }
 pub mod config { pub use crate::compat::config::{load, load_without_credentials, parse,
     parse_without_credentials}; }

@@ -101,7 +101,7 @@ macro_rules! convert_snapshots {
             fn from(old: CaptureSnapshot) -> RoutedSnapshot {
                 let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } =
                     old.counters;
-                let status = SourceStatus { lag_messages: None, files: None,
+                let status = SourceStatus { lag_messages: None, files: None, can_abandon: true,
                     position: Lsn(old.position).to_string(),
                     durable_position: Lsn(old.durable_position).to_string(),
                     slot: Some(SlotStatus {

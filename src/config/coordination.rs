@@ -80,7 +80,7 @@ impl Config {
 
     /// Whether a group shares the source. Webhook and file sources run on every daemon.
     pub fn is_shared(&self, source: &str) -> bool {
-        let is_local = |it: &SourcePlan| matches!(it, SourcePlan::Http(_) | SourcePlan::File(_));
+        let is_local = |it: &SourcePlan| !it.capabilities().can_be_shared;
         self.coordination.is_some()
             && !self.routed.iter().any(|it| is_local(&it.source) && *it.delivery.key == *source)
     }

@@ -68,6 +68,7 @@ pub(crate) use routing::moves::OnRowMoved;
 pub(crate) use row_condition::row_condition;
 pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
+pub(crate) use sources::capabilities::{Capabilities, LagUnit};
 pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl AdminCommands {
             Action::Resume => self.set_paused(control, key, false, reply),
             Action::Restart => reply(restart(control, &key)),
             Action::Abandon(range) => {
-                let can = |plan: &RoutedPlan| plan.capture().is_some() || plan.kind == "plugin";
+                let can = |plan: &RoutedPlan| plan.source.capabilities().can_abandon;
                 match self.target(control, &key, can, "abandon a batch") {
                     Ok((feed, FeedHome { shard })) => {
                         let order = self.await_answer(reply);
@@ -76,7 +76,7 @@ impl AdminCommands {
 
     pub fn handle_snapshot(&self, control: &Rc<Control>, command: SnapshotCommand) {
         let SnapshotCommand { source: key, request, reply } = command;
-        let can = |plan: &RoutedPlan| plan.capture().is_some();
+        let can = |plan: &RoutedPlan| plan.source.capabilities().can_snapshot;
         let target = takes_commands(control, &key)
             .and_then(|()| self.target(control, &key, can, "take a snapshot"));
         match target {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::control_file;
 use crate::batch::SourceKey;
-use crate::config::{Config, MirrorPlan, RoutedPlan, SourcePlan};
+use crate::config::{Config, MirrorPlan, RoutedPlan};
 use crate::ingest::http::import::revocations;
 use crate::ingest::import::{checkpoint, mirror_offsets};
 use crate::shard::driver::clock::wall;
@@ -76,7 +76,7 @@ fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, S
              starts as new; remove {marker:?} to import it"
         );
         // Iggy's files still list a revoked endpoint, which would accept requests again.
-        let is_webhook = routed.is_some_and(|plan| matches!(plan.source, SourcePlan::Http(_)));
+        let is_webhook = routed.is_some_and(|plan| plan.http().is_some());
         let revoked = if is_webhook { revocations(&bytes()?)? } else { None };
         text.extend(revoked.as_ref().map(|_| "; the endpoints that it revokes stay revoked"));
         let content = revoked.map(Content::Checkpoint);

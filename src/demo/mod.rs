@@ -11,7 +11,7 @@
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 pub mod compare;
-pub(crate) mod routing;
+mod routing;
 mod summary;
 mod testbed;
 pub mod workload;
@@ -73,8 +73,26 @@ pub struct DemoArgs {
     pub partitions: u32,
 }
 
-// The arguments that the released `DemoArgs` cannot hold. A doc comment here would replace the
-// description of `demo`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct DemoOptions {
+    #[command(flatten)]
+    args: DemoArgs,
+    #[command(flatten)]
+    versions: Versions,
+    #[command(subcommand)]
+    demo: Option<DemoCommand>,
+}
+
+impl DemoOptions {
+    pub fn run(&self) -> Exit {
+        match &self.demo {
+            Some(DemoCommand::Routing(args)) => routing::run(args),
+            None => run_between(&self.args, self.versions),
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Versions {
     /// The Iggy release whose protocol the upstream broker speaks
@@ -85,10 +103,8 @@ pub(crate) struct Versions {
     to: ServerVersion,
 }
 
-// The subcommands of `tidegate demo`, which the released `DemoArgs` cannot hold. A doc comment here
-// would replace the description of `demo`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum DemoCommand {
+enum DemoCommand {
     /// Route webhooks to topics by event type, killing the daemon on the way
     Routing(routing::RoutingArgs),
 }
@@ -98,7 +114,7 @@ pub fn run(args: &DemoArgs) -> Exit {
     run_between(args, Versions::default())
 }
 
-pub(crate) fn run_between(args: &DemoArgs, versions: Versions) -> Exit {
+fn run_between(args: &DemoArgs, versions: Versions) -> Exit {
     match perform(args, versions) {
         Ok(true) => Exit::Ok,
         Ok(false) => Exit::Findings,

@@ -155,7 +155,7 @@ impl Source for Random {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.state.count.to_string(), self.durable.to_string());
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }
 

@@ -190,7 +190,7 @@ pub(crate) enum Oversized {
 }
 
 /// The part of a routed feed's status that its source supplies.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct SourceStatus {
     /// The acked position, as text.
     pub position: String,
@@ -202,6 +202,8 @@ pub(crate) struct SourceStatus {
     pub files: Option<FileStatus>,
     /// The upstream messages that are not acked, if the source counts them.
     pub lag_messages: Option<u64>,
+    /// The source in its present mode lets an operator give up a batch.
+    pub can_abandon: bool,
 }
 
 /// Why a source cannot restart from a saved checkpoint.

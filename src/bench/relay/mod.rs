@@ -20,7 +20,7 @@ pub mod strain;
 use std::time::{Duration, Instant};
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use clap::{ArgMatches, Args, ValueEnum};
 use serde_json::{Value, json};
 
 pub(crate) use self::brokers::Brokers;
@@ -160,13 +160,13 @@ struct Copier {
 
 impl RelayOptions {
     /// Reads the arguments, and notes which of those in [`RelayArgs`] were left out.
-    pub fn read(matches: &ArgMatches) -> Result<RelayOptions, clap::Error> {
+    pub fn with_omissions(self, matches: &ArgMatches) -> RelayOptions {
         let omits = |id| matches.value_source(id) != Some(ValueSource::CommandLine);
-        Ok(RelayOptions {
+        RelayOptions {
             omits_shards: omits("shards"),
             omits_batch_bytes: omits("max_batch_bytes"),
-            ..RelayOptions::from_arg_matches(matches)?
-        })
+            ..self
+        }
     }
 
     /// The keys that the command line sets. Several partitions always get a stated number of
@@ -484,6 +484,8 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches;
+
     use super::*;
 
     fn parse(flags: &str) -> Result<ArgMatches, clap::Error> {
@@ -501,7 +503,10 @@ mod tests {
             max_batch_bytes: args.max_batch_bytes,
             ..Setting::usual()
         };
-        RelayOptions::read(&matches).unwrap().overrides(&setting)
+        RelayOptions::from_arg_matches(&matches)
+            .unwrap()
+            .with_omissions(&matches)
+            .overrides(&setting)
     }
 
     #[test]

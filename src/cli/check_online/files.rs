@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use crate::cli::report::{Class, Finding};
-use crate::config::{FilePlan, RoutedPlan, SourcePlan};
+use crate::config::{DeliveryPlan, FilePlan};
 use crate::ingest::file::io::{MAX_FILES, MAX_PATH_BYTES, Scan, Skip, shown};
 use crate::workers::file::Reader;
 
 /// The skipped paths of one glob that get a finding each.
 const MAX_SHOWN: usize = 10;
 
-pub(super) fn findings(source: &RoutedPlan) -> Vec<Finding> {
-    let SourcePlan::File(plan) = &source.source else { return Vec::new() };
-    let subject = format!("sources.{}.paths", source.delivery.key);
+pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Finding> {
+    let subject = format!("sources.{}.paths", delivery.key);
     let finding = |class, seen: String, (expected, advice): (String, &str)| Finding {
         class,
         subject: subject.clone(),

@@ -4,11 +4,14 @@ use super::judge::refused;
 use super::survey::{Look, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
-use crate::config::RoutedPlan;
+use crate::config::{DeliveryPlan, RoutedMirrorPlan};
 
-pub(super) fn findings(source: &RoutedPlan, survey: &Survey) -> Vec<Finding> {
-    let Some(plan) = source.mirror() else { return Vec::new() };
-    let (delivery, from) = (&source.delivery, &plan.from.key);
+pub(super) fn findings(
+    delivery: &DeliveryPlan,
+    plan: &RoutedMirrorPlan,
+    survey: &Survey,
+) -> Vec<Finding> {
+    let from = &plan.from.key;
     let look = |cluster: &str, name: &TopicName| survey.reached(cluster)?.topics.get(name);
     let destinations = delivery.literals();
     let judge = |name: &TopicName| {

@@ -1,13 +1,14 @@
 //! Asks the server of an Elasticsearch or InfluxDB source for its first row.
 
+use std::sync::Arc;
+
 use crate::cli::report::{Class, Finding};
-use crate::config::{RoutedPlan, SourcePlan};
+use crate::config::{DeliveryPlan, PollerPlan};
 use crate::ingest::poller::probe;
 use crate::ingest::source::SourceError;
 use crate::workers::poller::Client;
 
-pub(super) fn finding(source: &RoutedPlan) -> Option<Finding> {
-    let SourcePlan::Poller(plan) = &source.source else { return None };
+pub(super) fn finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Finding> {
     let (class, seen, advice) = match probe(plan, |query| Client::new(plan.clone()).fetch(query)) {
         Ok(true) => return None,
         Ok(false) => {
@@ -24,7 +25,7 @@ pub(super) fn finding(source: &RoutedPlan) -> Option<Finding> {
     };
     Some(Finding {
         class,
-        subject: format!("sources.{}", source.delivery.key),
+        subject: format!("sources.{}", delivery.key),
         seen,
         expected: "a reply with the first row".to_owned(),
         advice: advice.to_owned(),

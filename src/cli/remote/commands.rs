@@ -136,13 +136,8 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
 
 fn oldest_held(source: &Source) -> Option<Lsn> {
     let Routed { pending, position, .. } = source.routed()?;
-    let of_plugin = (is_cdc_plugin(source) && pending.batches > 0).then_some(position);
+    let of_plugin = (source.capture.is_none() && pending.batches > 0).then_some(position);
     lsn(pending.oldest.as_ref().or(of_plugin)?).ok()
-}
-
-/// Only a plug-in of mode `Cdc` shows its position as an LSN.
-fn is_cdc_plugin(source: &Source) -> bool {
-    *source.kind == *"plugin" && source.routed().is_some_and(|it| lsn(&it.position).is_ok())
 }
 
 /// Sends a command and waits until status shows its effect, so that a `tidegate status` that
@@ -186,7 +181,7 @@ impl Loss {
     ) -> Result<Loss, Error> {
         let Source { key, kind, condition, .. } = source;
         let refuse = |exit, why: String| Error::Other(exit, format!("{why}; nothing was changed"));
-        if **kind != *"postgres_cdc" && !is_cdc_plugin(source) {
+        if !source.can_abandon() {
             let able = "only postgres_cdc and plug-ins of mode Cdc abandon batches";
             let why = format!("{key} is of kind {kind}, and {able}");
             return Err(refuse(Exit::Usage, why));
@@ -220,7 +215,7 @@ impl Loss {
         lines
             .extend((!condition.detail.is_empty()).then(|| format!("seen:  {}", condition.detail)));
         lines.push(held);
-        lines.push(match is_cdc_plugin(source) {
+        lines.push(match source.capture.is_none() {
             true => format!("lost:  the unacked messages of the poll after {oldest}"),
             false => format!("lost:  the unacked rows of the transactions from {oldest}: {range}"),
         });

@@ -1,14 +1,4 @@
 //! The lag of each kind of source, with its unit and its age.
-//!
-//! | kind | lag |
-//! |---|---|
-//! | mirror | messages between the positions and the upstream's ends |
-//! | capture | bytes of WAL between the position and the server's end |
-//! | file | bytes of the followed files that are not acked |
-//! | polling | zero rows if the last poll of every table found none, and else unknown |
-//! | Elasticsearch, InfluxDB | zero rows if the last page was not full and is acked |
-//! | webhook, random | bytes that were accepted and are not acked; nothing waits upstream |
-//! | any other | not measured |
 
 use std::fmt;
 use std::time::Duration;
@@ -16,18 +6,10 @@ use std::time::Duration;
 use indicatif::{HumanBytes, HumanCount};
 
 use super::model::{Report, Source};
+pub(super) use crate::config::LagUnit as Unit;
 
 /// A lag older than this is shown as a lower bound. A healthy source renews it every 10 s.
 const STALE_AFTER: Duration = Duration::from_secs(30);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unit {
-    Messages,
-    WalBytes,
-    FileBytes,
-    Rows,
-    UnackedBytes,
-}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lag {
@@ -44,20 +26,17 @@ impl Lag {
         let (totals, routed) = (&source.totals, source.routed());
         let as_of = totals.lag_as_of.as_ref().and_then(Option::as_ref);
         let mut age = as_of.and_then(|it| report.age(it));
-        let (unit, amount) = match &*source.kind {
-            "iggy" | "iggy_routed" => (Some(Unit::Messages), totals.lag_messages),
-            "postgres_cdc" => (Some(Unit::WalBytes), totals.backlog.lag_bytes),
-            "postgres_poll" | "elasticsearch" | "influxdb" => (Some(Unit::Rows), age.map(|_| 0)),
-            "file" => {
-                let backlog = routed.and_then(|it| Some(it.files.as_ref()?.backlog_bytes));
-                (Some(Unit::FileBytes), backlog)
-            }
-            "http" | "random" => {
+        let unit = source.lag_unit();
+        let amount = unit.and_then(|unit| match unit {
+            Unit::Messages => totals.lag_messages,
+            Unit::WalBytes => totals.backlog.lag_bytes,
+            Unit::Rows => age.map(|_| 0),
+            Unit::FileBytes => Some(routed?.files.as_ref()?.backlog_bytes),
+            Unit::UnackedBytes => {
                 age = Some(Duration::ZERO);
-                (Some(Unit::UnackedBytes), routed.map(|it| it.pending.bytes))
+                Some(routed?.pending.bytes)
             }
-            _ => (None, None),
-        };
+        });
         Lag { unit, amount, age }
     }
 
@@ -108,7 +87,15 @@ mod tests {
             source["routed"] = json!({"pending": {"bytes": 7}, "files": {"backlog_bytes": 2048}});
             source
         };
+        let stating = |unit: Option<&str>| {
+            let mut source = routed("http", Some(0));
+            (source["lag_unit"], source["commands"]) = (json!(unit), json!([]));
+            source
+        };
         for (source, shown) in [
+            (stating(Some("file_bytes")), "2.00 KiB of files"),
+            (stating(Some("newer_unit")), "not measured"),
+            (stating(None), "not measured"),
             (mirror(&[Some(1000), Some(200)], Some(1)), "1,200 msg"),
             (mirror(&[Some(0)], Some(1)), "0 msg"),
             (mirror(&[None], None), "unknown"),

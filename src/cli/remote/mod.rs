@@ -56,18 +56,7 @@ pub(super) enum RemoteCommand {
 }
 
 impl RemoteCommand {
-    pub fn json(&self) -> bool {
-        match self {
-            Self::Status(args) => args.json,
-            Self::Top(_) => false,
-            Self::Pause(args) | Self::Resume(args) | Self::Restart(args) => args.json,
-            Self::Reload(args) => args.json,
-            Self::Snapshot(args) => args.json,
-            Self::AbandonBatch(args) => args.source.json,
-        }
-    }
-
-    pub fn run(&self) -> Exit {
+    pub fn run(&self, json: bool) -> Exit {
         let outcome = match self {
             Self::Status(args) => status::run(args),
             Self::Top(args) => top::run(args),
@@ -79,9 +68,9 @@ impl RemoteCommand {
             Self::AbandonBatch(args) => commands::abandon(args),
         };
         outcome.unwrap_or_else(|error| match &error {
-            Error::Config(errors) => report::fail_config(self.json(), errors),
-            Error::Unreachable(text) => report::fail(self.json(), Exit::Peer, text),
-            Error::Other(exit, text) => report::fail(self.json(), *exit, text),
+            Error::Config(errors) => report::fail_config(json, errors),
+            Error::Unreachable(text) => report::fail(json, Exit::Peer, text),
+            Error::Other(exit, text) => report::fail(json, *exit, text),
         })
     }
 }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer};
 use super::Error;
 use super::group::{Group, Units};
 use super::snapshots::Snapshots;
-use crate::config::nearest;
+use crate::config::{LagUnit, nearest};
+use crate::pg_wire::Lsn;
 use crate::status::Status;
 use crate::status::advice::is_unprintable;
 use crate::status::reason::{CUT_OVER, PAUSED};
@@ -97,6 +98,9 @@ pub(super) struct Condition {
 pub(super) struct Source {
     pub key: Text,
     pub kind: Text,
+    /// Both are absent from the report of an older daemon.
+    lag_unit: Option<serde_json::Value>,
+    commands: Option<Vec<Text>>,
     #[serde(flatten)]
     pub condition: Condition,
     pub subject: Text,
@@ -244,6 +248,30 @@ impl Report {
 }
 
 impl Source {
+    /// `None` if the source measures no lag, or in a unit that this release does not know.
+    pub fn lag_unit(&self) -> Option<LagUnit> {
+        if self.commands.is_some() {
+            return LagUnit::deserialize(self.lag_unit.as_ref()?).ok();
+        }
+        Some(match &*self.kind {
+            "iggy" | "iggy_routed" => LagUnit::Messages,
+            "postgres_cdc" => LagUnit::WalBytes,
+            "postgres_poll" | "elasticsearch" | "influxdb" => LagUnit::Rows,
+            "file" => LagUnit::FileBytes,
+            "http" | "random" => LagUnit::UnackedBytes,
+            _ => return None,
+        })
+    }
+
+    pub fn can_abandon(&self) -> bool {
+        match (&self.commands, &*self.kind) {
+            (Some(commands), _) => commands.iter().any(|it| &**it == "abandon-batch"),
+            // Only a plug-in of mode `Cdc` shows its position as an LSN.
+            (None, "plugin") => self.routed().is_some_and(|it| it.position.parse::<Lsn>().is_ok()),
+            (None, kind) => kind == "postgres_cdc",
+        }
+    }
+
     pub fn routed(&self) -> Option<&Routed> {
         self.capture.as_ref().or(self.routed.as_ref())
     }

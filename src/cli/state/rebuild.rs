@@ -105,7 +105,7 @@ fn keys_name(source: &SharedSource<'_>) -> String {
 }
 
 /// Runs the command.
-pub(super) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
+pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let is_auto = args.accept_tail == [Tail::AUTO];
     if args.topic.is_none() && !args.accept_tail.is_empty() && !is_auto {
         let message = "--accept-tail with an offset does not say of which topic: add --topic";

@@ -3,6 +3,7 @@
 //! Each kind has one file here. Every kind but the mirror is *routed*: [`delivery`] reads the keys
 //! that say how its messages reach Iggy, and its own file reads the rest.
 
+pub(super) mod capabilities;
 pub(super) mod delivery;
 pub(crate) mod file;
 pub(crate) mod http;

@@ -390,11 +390,10 @@ impl Source for Files {
 
     fn status(&self, _: Millis) -> SourceStatus {
         SourceStatus {
-            lag_messages: None,
             position: report::position(&self.registry, |entry| entry.record.acked.offset),
             durable_position: report::position(&self.registry, |entry| entry.durable),
-            slot: None,
             files: Some(self.reporter.figures(&self.registry)),
+            ..SourceStatus::default()
         }
     }
 }

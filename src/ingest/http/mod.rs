@@ -355,7 +355,7 @@ impl Source for Http {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (NO_POSITION.into(), NO_POSITION.into());
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }
 

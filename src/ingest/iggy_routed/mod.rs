@@ -335,7 +335,7 @@ impl Source for RoutedMirror {
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.acked.to_string(), self.durable.clone());
         let lag_messages = self.lag().map(|(messages, _)| messages);
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages }
+        SourceStatus { position, durable_position, lag_messages, ..SourceStatus::default() }
     }
 }
 

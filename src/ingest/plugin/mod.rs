@@ -432,7 +432,8 @@ impl Source for Plugin {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.show(self.acked.batches), self.show(self.durable));
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        let can_abandon = self.mode == SourceMode::Cdc;
+        SourceStatus { position, durable_position, can_abandon, ..SourceStatus::default() }
     }
 }
 

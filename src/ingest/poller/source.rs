@@ -287,7 +287,7 @@ impl<D: Dialect> Source for Poller<D> {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = (self.acked.to_string(), self.durable.clone());
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }
 

@@ -452,6 +452,6 @@ impl Source for PostgresPoll {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let [position, durable_position] = self.positions();
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }

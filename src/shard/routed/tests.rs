@@ -112,7 +112,7 @@ impl Source for Scripted {
 
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, durable_position) = Default::default();
-        SourceStatus { position, durable_position, slot: None, files: None, lag_messages: None }
+        SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 
     fn handle_event(

@@ -69,7 +69,7 @@ pub(super) fn of(inner: &Replication, now: Millis) -> SourceStatus {
         position,
         durable_position,
         slot: Some(figures),
-        files: None,
-        lag_messages: None,
+        can_abandon: true,
+        ..SourceStatus::default()
     }
 }

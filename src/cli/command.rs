@@ -1,0 +1,117 @@
+//! The tree of subcommands, and its dispatch.
+
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use super::{
+    Exit, check, config_command, cutover, iggy_connectors, log, loopback, manual, plan, plugin,
+    remote, report, route, run, state, verify,
+};
+use crate::config::{self, Config, LogFormat};
+use crate::{bench, demo};
+
+#[derive(Debug, Parser)]
+#[command(name = "tidegate", version, about, max_term_width = 100)]
+struct Program {
+    /// Log level or filter: error, warn, info, debug, trace, or module=level pairs; overrides
+    /// the configuration
+    #[arg(long, global = true, value_name = "FILTER", value_parser = log_level)]
+    log_level: Option<String>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a benchmark; each one starts the servers that it needs
+    #[command(subcommand)]
+    Bench(Box<bench::Benchmark>),
+    /// Check the configuration, the state directory, clusters and databases
+    Check(check::CheckArgs),
+    /// Print the completion script for a shell
+    Completions(manual::CompletionsArgs),
+    /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
+    #[command(subcommand)]
+    Config(config_command::ConfigCommand),
+    /// Stop a mirror for good once it has caught up, so that its destination can take over
+    Cutover(cutover::CutoverArgs),
+    /// Mirror a million messages between two built-in brokers, killing the mirror on the way
+    Demo(demo::DemoOptions),
+    /// Run an in-memory Iggy broker and print the messages that arrive
+    Loopback(loopback::BrokerArgs),
+    /// Print the manual page, or write one page for each subcommand
+    Man(manual::ManArgs),
+    /// Show what the mirrors would create, change and copy; change nothing
+    Plan(plan::PlanArgs),
+    /// Run a plug-in for the daemon
+    #[command(hide = true)]
+    PluginHost(plugin::HostArgs),
+    #[command(flatten)]
+    Remote(remote::RemoteCommand),
+    /// Ask where a message of a routed source would go
+    #[command(subcommand)]
+    Route(route::RouteAction),
+    /// Run the configured mirrors, captures and other sources until stopped
+    Run(run::DaemonArgs),
+    /// Show or reset saved positions, or rebuild them from the destination
+    #[command(subcommand)]
+    State(state::StateAction),
+    /// Compare the topics of mirrors with their copies, message by message
+    Verify(verify::VerifyArgs),
+}
+
+pub(super) fn command_line() -> clap::Command {
+    // With one position for all, the help lists the subcommands by name.
+    iggy_connectors::add_flag(Program::command()).mut_subcommands(|it| it.display_order(0))
+}
+
+/// The arguments of the innermost subcommand.
+pub(super) fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_, next)| innermost(next))
+}
+
+/// Runs the parsed command line.
+pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
+    let Program { log_level, command } = Program::from_arg_matches(matches)?;
+    let (level, matches) = (log_level.as_deref(), innermost(matches));
+    let json = matches!(matches.try_get_one("json"), Ok(Some(true)));
+    // The daemon logs as its configuration says, and a plug-in's host first detaches.
+    if !matches!(command, Command::Run(_) | Command::PluginHost(_))
+        && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or("warn"))
+    {
+        return Ok(report::fail(json, Exit::Usage, &error));
+    }
+    Ok(match command {
+        Command::Bench(benchmark) => benchmark.run(matches),
+        Command::Check(args) => check::run(&args),
+        Command::Completions(args) => manual::completions(&args, command_line()),
+        Command::Config(command) => command.run(),
+        Command::Cutover(args) => cutover::run(&args),
+        Command::Demo(options) => options.run(),
+        Command::Loopback(args) => args.run(),
+        Command::Man(args) => manual::man(&args, command_line()),
+        Command::Plan(args) => plan::run(&args),
+        Command::PluginHost(args) => plugin::host(&args, level),
+        Command::Remote(command) => command.run(json),
+        Command::Route(route::RouteAction::Explain(args)) => {
+            route::print_explanation(&args, matches.get_one("payload").cloned())
+        }
+        Command::Run(args) => serve(level, &args),
+        Command::State(action) => action.run(json),
+        Command::Verify(args) => verify::run(&args),
+    })
+}
+
+fn serve(level: Option<&str>, args: &run::DaemonArgs) -> Exit {
+    let plan = match Config::load(&args.config) {
+        Ok(plan) => plan,
+        Err(errors) => return report::fail_config(false, &errors),
+    };
+    match log::init(plan.daemon.log_format, level.unwrap_or(&plan.daemon.log_level)) {
+        Ok(()) => run::serve(plan, args),
+        Err(error) => report::fail(false, Exit::Usage, &error),
+    }
+}
+
+pub(crate) fn log_level(filter: &str) -> Result<String, String> {
+    config::check_log_level(filter).map(|()| filter.to_owned())
+}
