@@ -292,8 +292,8 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
     let (advisor, feeds) = (&source.info.advisor, source.feeds.iter().enumerate());
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
     let mut capabilities = source.info.capabilities;
-    capabilities.can_abandon &=
-        source.routed.as_ref().is_none_or(|it| it.snapshot.status.can_abandon);
+    capabilities.can_abandon |=
+        source.routed.as_ref().is_some_and(|it| it.snapshot.status.can_abandon);
     SourceReport {
         key: source.info.key.to_string(),
         kind: source.info.kind,

@@ -62,7 +62,10 @@ impl AdminCommands {
             Action::Resume => self.set_paused(control, key, false, reply),
             Action::Restart => reply(restart(control, &key)),
             Action::Abandon(range) => {
-                let can = |plan: &RoutedPlan| plan.source.capabilities().can_abandon;
+                let can = |plan: &RoutedPlan| {
+                    let capabilities = plan.source.capabilities();
+                    capabilities.can_abandon || capabilities.declares_mode
+                };
                 match self.target(control, &key, can, "abandon a batch") {
                     Ok((feed, FeedHome { shard })) => {
                         let order = self.await_answer(reply);

@@ -94,7 +94,7 @@ function draw() {
   update(find("#summary"), views.summary(source));
   const plotWidth = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
   update(find("#plots"), views.plots(source, history, plotWidth));
-  drawRows("#partitions", views.partitions, source.kind === "iggy" && source.feeds);
+  drawRows("#partitions", views.partitions, source.feeds.length > 0 && source.feeds);
   const snapshots = source.capture?.snapshots.tables;
   drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
   drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);

@@ -18,17 +18,16 @@ export function markStaleLag({ daemon, sources }) {
   }
 }
 
-/** How far a source is behind, in the terms of its kind. The value is null while it is unknown. */
+/** How far a source is behind, in its own unit. The value is null while it is unknown. */
 export function lagOf(source) {
-  const { kind, totals, feeds, capture, routed } = source;
+  const { totals, feeds, capture, routed } = source;
   const isStale = Boolean(source.isLagStale);
-  switch (kind) {
-    case "iggy":
-    case "iggy_routed":
+  switch (source.lag_unit) {
+    case "messages":
       return lag("messages", "messages", totals.lag_messages, isStale || feeds.some(isOutOfDate));
-    case "postgres_cdc":
+    case "wal_bytes":
       return lag("bytes", "of WAL", totals.lag_bytes, isStale || !capture?.confirmed);
-    case "file":
+    case "file_bytes":
       return lag("bytes", "in files", routed?.files?.backlog_bytes, isStale || isHalted(source));
     default:
       // These sources cannot know what they have yet to read.

@@ -29,8 +29,10 @@ pub(crate) struct Capabilities {
     pub mirrors_partitions: bool,
     /// A group runs the source on one member at a time, and not on every daemon.
     pub can_be_shared: bool,
-    /// An operator can give up a batch. A plug-in decides when it opens.
+    /// An operator can give up a batch.
     pub can_abandon: bool,
+    /// The source declares its mode when it opens. Its status then says whether it can abandon.
+    pub declares_mode: bool,
     pub can_snapshot: bool,
     pub lag_unit: Option<LagUnit>,
 }
@@ -41,6 +43,7 @@ impl Capabilities {
         mirrors_partitions: false,
         can_be_shared: true,
         can_abandon: false,
+        declares_mode: false,
         can_snapshot: false,
         lag_unit: None,
     };
@@ -67,7 +70,7 @@ impl SourcePlan {
         match self {
             Self::File(_) => local(LagUnit::FileBytes),
             Self::Http(_) => local(LagUnit::UnackedBytes),
-            Self::Plugin(_) => Capabilities { can_abandon: true, ..Capabilities::ROUTED },
+            Self::Plugin(_) => Capabilities { declares_mode: true, ..Capabilities::ROUTED },
             Self::Poller(_) | Self::PostgresPoll(_) => Capabilities::measuring(LagUnit::Rows),
             Self::PostgresCdc(..) => Capabilities::CAPTURE,
             Self::Random(_) => Capabilities::measuring(LagUnit::UnackedBytes),

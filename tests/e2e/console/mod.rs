@@ -152,23 +152,23 @@ fn shows_numbers_exactly(browser: &Browser) {
                 await Promise.all(["api", "format", "model"].map(load));
             const [most, least, rate, text] = parse(`[18446744073709551615, -9007199254740993,
                 0.12345678901234566, "\\" 18446744073709551615"]`);
-            const source = (kind, more) => ({
-                key: "a", kind, feeds: [], capture: null,
+            const source = (lag_unit, more) => ({
+                key: "a", lag_unit, feeds: [], capture: null,
                 totals: { lag_messages: null, lag_bytes: null, messages_per_second: 5 }, ...more,
             });
             const history = new History();
             for (const [time, started_at] of [[0, "x"], [2000, "x"], [4000, "y"]]) {
-                history.record({ daemon: { started_at }, sources: [source("iggy")] }, time);
+                history.record({ daemon: { started_at }, sources: [source("messages")] }, time);
             }
             return [
                 count(most), count(least), rate < 1, text,
-                ["iggy", "postgres_cdc", "file", "http"].map((kind) => lagOf(source(kind)).value),
-                lagOf(source("file", { routed: { files: { backlog_bytes: 9 } } })).value,
+                ["messages", "wal_bytes", "file_bytes", null].map((it) => lagOf(source(it)).value),
+                lagOf(source("file_bytes", { routed: { files: { backlog_bytes: 9 } } })).value,
                 [0, 4].map((lag_messages) => partitionLag({ lag_messages, upstream_node: null }))
                     .map((lag) => [lag.value, lag.isLowerBound]),
                 history.series("a", "rate").map((point) => point.value),
                 ["2030-01-01T00:00:40Z", "2030-01-01T00:00:20Z", null].map((lag_as_of) => {
-                    const sources = [source("iggy", { totals: { lag_messages: 0, lag_as_of } })];
+                    const sources = [source("messages", { totals: { lag_messages: 0, lag_as_of } })];
                     markStaleLag({ daemon: { now: "2030-01-01T00:01:00Z" }, sources });
                     return lagOf(sources[0]).value;
                 }),
