@@ -104,22 +104,26 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         judge::source(&selected.plan, &survey, saved.as_deref(), &control, running, &mut findings);
     }
     for source in &plan.routed {
-        let delivery = &source.delivery;
-        match &source.source {
-            SourcePlan::Poller(plan) => findings.extend(poller::finding(delivery, plan)),
-            SourcePlan::File(plan) => findings.extend(files::findings(delivery, plan)),
-            SourcePlan::RoutedMirror(plan) => {
-                findings.extend(iggy_routed::findings(delivery, plan, &survey));
-            }
-            // The survey asks the databases, and the other kinds have no upstream to ask.
-            SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => {}
-            SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => {}
-        }
+        findings.extend(upstream_findings(source, &survey));
         findings.extend(routed::findings(source, &survey, running));
     }
     findings.extend(rights::findings(plan, &selected, &survey));
     findings.extend(alias::findings(&expanded(plan, &selected), &survey));
     brief::shorten(join_notes(findings))
+}
+
+fn upstream_findings(
+    RoutedPlan { delivery, source, .. }: &RoutedPlan,
+    survey: &Survey,
+) -> Vec<Finding> {
+    match source {
+        SourcePlan::Poller(plan) => Vec::from_iter(poller::finding(delivery, plan)),
+        SourcePlan::File(plan) => files::findings(delivery, plan),
+        SourcePlan::RoutedMirror(plan) => iggy_routed::findings(delivery, plan, survey),
+        // The survey asks the databases, and the other kinds have no upstream to ask.
+        SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => Vec::new(),
+        SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => Vec::new(),
+    }
 }
 
 fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {

@@ -168,7 +168,8 @@ fn shows_numbers_exactly(browser: &Browser) {
                     .map((lag) => [lag.value, lag.isLowerBound]),
                 history.series("a", "rate").map((point) => point.value),
                 ["2030-01-01T00:00:40Z", "2030-01-01T00:00:20Z", null].map((lag_as_of) => {
-                    const sources = [source("messages", { totals: { lag_messages: 0, lag_as_of } })];
+                    const totals = { lag_messages: 0, lag_as_of };
+                    const sources = [source("messages", { totals })];
                     markStaleLag({ daemon: { now: "2030-01-01T00:01:00Z" }, sources });
                     return lagOf(sources[0]).value;
                 }),
