@@ -128,6 +128,10 @@ fn restart(daemon: &Daemon) {
     assert!(daemon.order("/sources/p/restart").expect("an answer").0 < 300);
 }
 
+fn commands(daemon: &Daemon) -> String {
+    daemon.status().expect("a status")["sources"][0]["commands"].to_string()
+}
+
 #[test]
 fn the_example_routes_and_its_state_is_foreign_to_another_version() {
     let rig = Rig::new();
@@ -166,6 +170,7 @@ fn a_batch_that_is_delivered_in_part_is_never_committed_and_keeps_its_ids() {
     let daemon = rig.scripted("cdc", ONLY_A);
     rig.messages("scripted", "a", 3);
     shows(&daemon, "destination_refused", "");
+    assert_eq!(commands(&daemon), r#"["pause","resume","restart","abandon-batch"]"#);
     let config = rig.home.config_file().display().to_string();
     let (code, _, text) =
         rig.home.run(&["abandon-batch", "p", "--oldest", "0/0", "--yes", "--config", &config]);
@@ -207,6 +212,7 @@ fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitio
     rig.wait_for_calls("open 0,poll 1,commit 1,commit 1,commit 1,");
     assert!(daemon.order("/sources/p/pause").expect("an answer").0 < 300);
     shows(&daemon, "paused", "");
+    assert_eq!(commands(&daemon), r#"["pause","resume","restart"]"#);
     rig.remove("on-commit");
     throughout(Duration::from_millis(500), "no poll", || !rig.calls().contains("poll 2"));
     assert!(daemon.order("/sources/p/resume").expect("an answer").0 < 300);
@@ -214,6 +220,18 @@ fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitio
     let payloads = |got: Vec<Got>| got.iter().map(|it| it.payload.to_string()).collect();
     let sent: Vec<String> = got_in(&*rig.pair.down, &topic).into_iter().map(payloads).collect();
     assert_eq!(sent, [r#"{"n":0}"#, "", r#"{"n":2}"#]);
+}
+
+#[test]
+fn route_replaces_the_destination_and_the_partition_of_a_message() {
+    let rig = Rig::new();
+    // The mapped topic has no partition 7.
+    rig.put("batch-1", "own#7 {\"k\":\"a\"}");
+    let keys = "transforms.route = { topic_field = \"k\", default_stream = \"scripted\", \
+                mapping = { a = \"mapped\" } }";
+    let _daemon = rig.scripted("polling", keys);
+    assert_eq!(rig.messages("scripted", "mapped", 1)[0].raw, br#"{"k":"a"}"#);
+    assert!(rig.pair.down.topic(&TopicName::new("scripted", "own")).is_none());
 }
 
 #[test]

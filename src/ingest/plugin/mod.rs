@@ -89,8 +89,10 @@ enum Phase {
 /// The source.
 pub(crate) struct Plugin {
     plan: Arc<PluginPlan>,
-    /// The configuration gives every message its destination.
+    /// `stream` and `topic` give every message its destination.
     is_bound: bool,
+    /// Route replaces the destination and the partition key that a message names.
+    has_route: bool,
     mode: SourceMode,
     phase: Phase,
     session: Session,
@@ -117,7 +119,8 @@ impl Plugin {
         let acked = saved.unwrap_or_default();
         Ok(Plugin {
             plan,
-            is_bound: delivery.routing.bound.is_some() || delivery.route().is_some(),
+            is_bound: delivery.routing.bound.is_some(),
+            has_route: delivery.route().is_some(),
             mode: SourceMode::Opaque,
             phase: Phase::Closed,
             session: 0,
@@ -257,13 +260,15 @@ impl Plugin {
 
     fn handle_batch(
         &mut self,
-        messages: Vec<Message>,
+        mut messages: Vec<Message>,
         state: Option<Vec<u8>>,
     ) -> Result<(), SourceError> {
-        if self.is_bound && messages.iter().any(|message| message.destination.is_some()) {
+        if self.has_route {
+            messages.iter_mut().for_each(|message| message.destination = None);
+        } else if self.is_bound && messages.iter().any(|message| message.destination.is_some()) {
             return Err(failed(
-                "a message names its own destination, but the source is bound by stream and topic \
-                 or by transforms.route; remove those, and limit destinations in routing.admission"
+                "a message names its own destination, but the source is bound by stream and topic; \
+                 remove those, and limit destinations in routing.admission"
                     .into(),
             ));
         }
