@@ -67,7 +67,8 @@ impl<'v> Connector<'v> {
         &self.identity.key
     }
 
-    /// The runtime has no status for a source that retries: it stays `running`.
+    /// The runtime has no status for a source that retries: it stays `running`, and a client
+    /// that parses the statuses as an enum would refuse a new one.
     fn status(&self) -> &'static str {
         match self.source.condition.status {
             Status::Starting => "starting",
@@ -112,6 +113,9 @@ impl<'v> Connector<'v> {
             info["config_version"] = json!(version);
         }
         let condition = &self.source.condition;
+        if condition.status == Status::Degraded {
+            info["degraded"] = json!(true);
+        }
         if matches!(condition.status, Status::Degraded | Status::Error) {
             let message = format!("{}: {}", condition.reason, condition.detail);
             info["last_error"] = json!({ "message": message, "timestamp": condition.since });

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::{BOUND, Reply, Rig, Sender};
+use super::{BOUND, Reply, Rig, Sender, head};
 use crate::support::stage::limit;
 use crate::support::{eventually, when};
 
@@ -94,6 +94,20 @@ fn the_runtimes_routes_and_metrics_have_its_shapes() {
     assert_eq!(daemon.order("/sources/hooks/restart").unwrap().0, 200);
     eventually(limit(), "a pause", || when(daemon.order("/sources/hooks/pause").ok()?.0 == 200));
     status_is("stopped");
+}
+
+#[test]
+fn a_degraded_source_says_so_and_keeps_a_status_that_the_runtime_has() {
+    let rig = with_admin_keys("iggy_api = true");
+    let daemon = rig.start();
+    let mut sender = rig.connect();
+    drop(rig._server);
+    sender.send(head("/events", "", 3) + "one").expect("sent");
+    let row = eventually(limit(), "a degraded source", || {
+        let rows: Value = serde_json::from_str(&daemon.get("/sources").ok()?.1).ok()?;
+        Some(rows[0].clone()).filter(|row| row["degraded"] == true)
+    });
+    assert!(row["status"] == "running" && row["last_error"]["message"].is_string(), "{row}");
 }
 
 #[test]
