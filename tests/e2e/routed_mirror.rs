@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
@@ -10,7 +11,7 @@ use tidegate::loopback::{Crash, Message};
 
 use crate::support::stage::limit;
 use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Loopbacks, Pair};
-use crate::support::{eventually, unique_topic, when};
+use crate::support::{eventually, throughout, unique_topic, when};
 
 const ROUTE: &str = "transforms.route = { topic_field = 'type', default_stream = '$stream', \
                      mapping = { 0 = 'even', 1 = 'odd' } }";
@@ -118,6 +119,20 @@ fn source_with(daemon: &Daemon, reason: &str) -> Value {
     eventually(limit(), &format!("reason {reason:?}"), || {
         Some(daemon.status()?["sources"][0].clone()).filter(|source| source["reason"] == reason)
     })
+}
+
+#[test]
+fn a_missing_upstream_topic_is_created_only_if_it_was_never_read() {
+    let rig = Rig::new(&Pair::start());
+    rig.pair.up.delete_stream(&rig.topic.stream);
+    let daemon = rig.start(&format!("{ROUTE}\non_missing_upstream = 'create'"));
+    let created = eventually(limit(), "the topic", || rig.pair.up.topic(&rig.topic));
+    assert_eq!(created.partitions_count, 1);
+    rig.write(0, 0..10);
+    rig.wait_for(10);
+    rig.pair.up.delete_topic(&rig.topic);
+    source_with(&daemon, "waiting_upstream");
+    throughout(Duration::from_secs(1), "no topic", || rig.pair.up.topic(&rig.topic).is_none());
 }
 
 #[test]

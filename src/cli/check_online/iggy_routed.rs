@@ -4,7 +4,7 @@ use super::judge::refused;
 use super::survey::{Look, Survey};
 use crate::batch::TopicName;
 use crate::cli::report::{Class, Finding};
-use crate::config::{DeliveryPlan, RoutedMirrorPlan};
+use crate::config::{DeliveryPlan, OnMissingUpstream, RoutedMirrorPlan};
 
 pub(super) fn findings(
     delivery: &DeliveryPlan,
@@ -19,7 +19,10 @@ pub(super) fn findings(
         let (class, seen, expected, advice) = match look(from, name)? {
             Look::Refused(error) => return Some(refused(subject, from, name, *error, false)),
             Look::Missing => (
-                if plan.requires_upstream { Class::Other } else { Class::Warning },
+                match plan.on_missing_upstream {
+                    OnMissingUpstream::Fail => Class::Other,
+                    OnMissingUpstream::Wait | OnMissingUpstream::Create => Class::Warning,
+                },
                 format!("does not exist on cluster {from}"),
                 "a topic to read",
                 "create it, or correct include",

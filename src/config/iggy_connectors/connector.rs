@@ -15,6 +15,8 @@ use crate::config::sources::background_refused;
 /// The keys of a `[[streams]]` entry that have no effect: batches are sized and timed by load.
 const UNUSED_STREAM_KEYS: &[&str] =
     &["batch_length", "linger_time", "avro_schema_json", "avro_schema_path"];
+/// Keys of the runtime that a file may have at its top or in `plugin_config`.
+pub(super) const COMMIT_KEYS: [&str; 2] = ["commit_failure_threshold", "commit_stop_grace"];
 const SCHEMAS: &[&str] = &["json", "raw", "text", "avro", "proto", "flat_buffer"];
 
 /// A source of ours, as a plug-in's translation completes it.
@@ -73,7 +75,11 @@ pub(super) fn read(
     let mut source =
         Source { key: key.clone(), name, table: place.table(), upstream: None, path, stream };
     let routing = config.take("routing");
+    // A hosted plug-in still gets these keys.
+    let [threshold, grace] =
+        COMMIT_KEYS.map(|key| input.take(key).or(config.rest.get(key).cloned()));
     let payload = plugins::translate(config, &mut source);
+    source.table.put("commit_failure_threshold", threshold.map(Item::typed));
     source.table.set("to", DESTINATION);
     source.table.put("iggy_connector", identity);
     let state = state_path.join(format!("source_{key}.state"));
@@ -83,11 +89,16 @@ pub(super) fn read(
     let transforms = transforms::read(&input.table("transforms"));
     check_schema(&source, payload, findings);
     let transforms = applied(transforms, payload, findings);
-    if payload != Payload::Mirrored {
+    if payload != Payload::Mirrored || routing.is_some() || !transforms.is_empty() {
+        if payload == Payload::Mirrored {
+            to_routed_mirror(&mut source.table);
+        }
+        source.table.put("commit_stop_grace", grace);
         add_routing(&mut source, routing, transforms);
-    } else if routing.is_some() || !transforms.is_empty() {
-        to_routed_mirror(&mut source.table);
-        add_routing(&mut source, routing, transforms);
+    } else if let Some(Item { place, .. }) = grace {
+        let seen = "no effect, because a mirror commits nothing upstream";
+        let advice = "remove the key; drain_timeout in [tidegate.daemon] limits a stop";
+        findings.warn(&place, words(seen, "a source that is routed", advice));
     }
     if let Some(place) = input.enabled("exactly_once", false) {
         let advice = "leave this source to Iggy's runtime; repeats here keep their message ids";

@@ -355,8 +355,23 @@ fn a_mirror_has_its_own_upstream_cluster() {
     assert_source(
         &with(&plugin("iggy", config)),
         "kind = \"iggy\"\nfrom = \"from_x\"\ninitial_offset = 42\n\
+         on_missing_upstream = \"create\"\n\
          include = [{ stream = \"a\", topic = \"b\", to_stream = \"s\", to_topic = \"t\" }]",
     );
+}
+
+#[test]
+fn the_commit_keys_count_at_the_top_and_in_the_plugin_config() {
+    let keys = "commit_failure_threshold = 3\ncommit_stop_grace = \"5s\"\n";
+    for text in [plugin("random", keys), format!("{keys}{}", plugin("random", ""))] {
+        assert_source(&with(&text), keys);
+        assert!(!warnings(&with(&text)).contains("commit_"), "{text}");
+    }
+    let topic = "connection_string = \"iggy://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
+                 upstream_topic = \"b\"";
+    let mirror = with(&plugin("iggy", &format!("{keys}{topic}")));
+    assert_source(&mirror, "commit_failure_threshold = 3");
+    assert!(warnings(&mirror).contains("a mirror commits nothing upstream"));
 }
 
 #[test]

@@ -37,7 +37,7 @@ const DESTINATION_LOST: [(&str, OnDestinationLost); 2] =
     [("fail", OnDestinationLost::Fail), ("refill", OnDestinationLost::Refill)];
 const NONEMPTY_DESTINATION: [(&str, OnNonemptyDestination); 2] =
     [("fail", OnNonemptyDestination::Fail), ("append", OnNonemptyDestination::Append)];
-const MISSING_UPSTREAM: [(&str, OnMissingUpstream); 3] = [
+pub(super) const MISSING_UPSTREAM: [(&str, OnMissingUpstream); 3] = [
     ("wait", OnMissingUpstream::Wait),
     ("create", OnMissingUpstream::Create),
     ("fail", OnMissingUpstream::Fail),

@@ -6,7 +6,7 @@ pub(crate) mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::iggy::{HISTORY_CHANGED, OFFSET_EXPIRED, read_start, topics};
+use super::iggy::{HISTORY_CHANGED, MISSING_UPSTREAM, OFFSET_EXPIRED, read_start, topics};
 use super::{SourcePlan, SourceTable, delivery, policy, read_cluster_key};
 use crate::config::access::AccessPlan;
 use crate::config::describe::Used;
@@ -14,7 +14,8 @@ use crate::config::reader::{Section, words};
 use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
 use crate::config::transforms::route_table;
 use crate::config::{
-    ClusterPlan, DeliveryPlan, InitialOffset, OnHistoryChanged, OnOffsetExpired, TopicPlan,
+    ClusterPlan, DeliveryPlan, InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired,
+    TopicPlan,
 };
 
 /// The kind that status and the state files show, which tells it from an exactly-once mirror.
@@ -56,8 +57,7 @@ pub(crate) struct RoutedMirrorPlan {
     pub verify_checksums: bool,
     pub on_offset_expired: OnOffsetExpired,
     pub on_history_changed: OnHistoryChanged,
-    /// `on_missing_upstream = "fail"`.
-    pub requires_upstream: bool,
+    pub on_missing_upstream: OnMissingUpstream,
 }
 
 /// Whether a source of `kind = "iggy"` runs on the routed path.
@@ -79,8 +79,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let verify_checksums = section.boolean_or("verify_checksums", true);
     let on_offset_expired = policy(section, "on_offset_expired", &OFFSET_EXPIRED);
     let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED);
-    let requires_upstream =
-        policy(section, "on_missing_upstream", &[("wait", false), ("fail", true)]);
+    let on_missing_upstream = policy(section, "on_missing_upstream", &MISSING_UPSTREAM);
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
     let (from, topics) = (from?.1?, topics?);
     delivery.is_keyed = true;
@@ -101,7 +100,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         verify_checksums,
         on_offset_expired,
         on_history_changed,
-        requires_upstream,
+        on_missing_upstream,
     };
     Some((delivery, SourcePlan::RoutedMirror(Arc::new(plan))))
 }

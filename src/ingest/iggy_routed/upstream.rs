@@ -8,7 +8,9 @@ use super::io::{LinkAnswer, LinkRequest};
 use super::partition::{Outcome, Partition};
 use super::position::{Basis, Cursor, Position, TopicPosition};
 use crate::batch::TopicName;
-use crate::config::{InitialOffset, OnHistoryChanged, OnOffsetExpired, RoutedMirrorPlan};
+use crate::config::{
+    InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
+};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
 use crate::ingest::io::{Action, SourceCtx};
@@ -51,6 +53,8 @@ const BAD_RECORD: Reason = Reason {
 pub(super) enum Step {
     Roster,
     Lookup(usize),
+    CreateStream(usize),
+    CreateTopic(usize),
     Poll(usize, u32),
 }
 
@@ -77,6 +81,8 @@ struct Topic {
     /// The index in the position.
     place: usize,
     lookup_at: Millis,
+    /// The step that is due at `lookup_at` in place of the lookup, while the topic is created.
+    creation: Option<Step>,
     /// Empty while the topic is not there.
     partitions: Vec<Partition>,
     /// Why it is not, once it was looked up.
@@ -113,7 +119,8 @@ impl Upstream {
         for (index, topic) in self.topics.iter().enumerate() {
             let polls =
                 (0..).zip(&topic.partitions).map(|(id, it)| (it.due, Step::Poll(index, id)));
-            for step in [((topic.lookup_at, 0), Step::Lookup(index))].into_iter().chain(polls) {
+            let lookup = topic.creation.unwrap_or(Step::Lookup(index));
+            for step in [((topic.lookup_at, 0), lookup)].into_iter().chain(polls) {
                 next = if step.0 < next.0 { step } else { next };
             }
         }
@@ -128,11 +135,23 @@ impl Upstream {
 
     pub fn request(&self, step: Step, position: &Position) -> LinkRequest {
         let ask = |request| LinkRequest::Ask(request, self.limit(step) as u32);
-        let (Step::Lookup(index) | Step::Poll(index, _)) = step else {
+        let (Step::Lookup(index)
+        | Step::CreateStream(index)
+        | Step::CreateTopic(index)
+        | Step::Poll(index, _)) = step
+        else {
             return ask(Request::ClusterMetadata);
         };
         let TopicName { stream, topic } = self.name(index).clone();
-        let Step::Poll(_, partition) = step else { return ask(Request::Topic { stream, topic }) };
+        let partition = match step {
+            Step::Poll(_, partition) => partition,
+            Step::CreateStream(_) => return ask(Request::CreateStream { stream }),
+            Step::CreateTopic(_) => {
+                let options = Vec::new();
+                return ask(Request::CreateTopic { stream, topic, partitions: 1, options });
+            }
+            Step::Roster | Step::Lookup(_) => return ask(Request::Topic { stream, topic }),
+        };
         let cursor = position.cursor(self.place(index), partition);
         if let Basis::Since(time) = cursor.basis {
             let name = TopicName { stream, topic };
@@ -190,6 +209,18 @@ impl Upstream {
                 return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
             }
             (Step::Roster, _) => self.may_lag = Some(self.plan.from.addresses.len() > 1),
+            // The stream may exist. After any other refusal the topic is refused too.
+            (Step::CreateStream(topic), _) => {
+                self.topics[topic].creation = Some(Step::CreateTopic(topic));
+            }
+            (Step::CreateTopic(topic), LinkAnswer::Refused(error)) => {
+                let name = self.name(topic);
+                let why = format!("upstream topic {name} could not be created: {error}");
+                let topic = &mut self.topics[topic];
+                (topic.creation, topic.absence) = (None, Some(why));
+                topic.lookup_at = cx.now.mono + self.plan.discovery_interval;
+            }
+            (Step::CreateTopic(topic), _) => self.topics[topic].creation = None,
             (Step::Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
                 return self.handle_lookup(cx, position, topic, info.as_ref());
             }
@@ -239,7 +270,7 @@ impl Upstream {
         let saved = &mut position.topics[place];
         let is_older = |info: &TopicInfo| Some(info.created_at) < saved.created_at;
         let absence = match info {
-            None if self.plan.requires_upstream => {
+            None if self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
                 let detail = format!("upstream topic {name} does not exist");
                 return Err(SourceError::BadMessage(MISSING_UPSTREAM, detail));
             }
@@ -251,6 +282,12 @@ impl Upstream {
             Some(_) => None,
         };
         self.topics[index].absence = absence.map(|why| format!("upstream topic {name} {why}"));
+        // A topic that was read before is missing because somebody has deleted it.
+        let is_new = info.is_none() && saved.created_at.is_none();
+        if is_new && self.plan.on_missing_upstream == OnMissingUpstream::Create {
+            let topic = &mut self.topics[index];
+            (topic.creation, topic.lookup_at) = (Some(Step::CreateStream(index)), cx.now.mono);
+        }
         let mut effect = Effect::None;
         if !saved.is_started {
             start(saved, &self.plan, info);

@@ -33,6 +33,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     // Iggy's source sends to any partition of a topic that others may write to as well.
     table.set("partitions", "balanced");
     table.set("on_nonempty_destination", "append");
+    table.set("on_missing_upstream", "create");
     let headers = config.typed_or("include_user_headers", true);
     if headers.literal::<bool>() != Some(true) {
         let seen = "a mirror cannot remove user headers, because it relays batches undecoded";

@@ -51,6 +51,7 @@ pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
     };
     let payload = translate(&mut config, source);
     config.skip(&["verbose_logging"]);
+    config.skip(&super::connector::COMMIT_KEYS);
     config.finish();
     payload
 }
