@@ -109,6 +109,10 @@ impl Agenda {
         self.entries.len()
     }
 
+    pub fn all(&self) -> impl Iterator<Item = &Due> {
+        self.entries.iter().map(|Reverse(entry)| &entry.due)
+    }
+
     /// Schedules an event. Events for the same time happen in the order of scheduling.
     pub fn later(&mut self, millis: u64, due: Due) {
         self.order += 1;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::batch::TopicName;
 use crate::iggy_wire::Request;
 use crate::loopback::{AppliedFault, EvictionReason, Fault as Named, Op, Scope, Times};
+use crate::status::reason;
 
 use crate::sim::agenda::Due;
 use crate::sim::coverage::Reach;
@@ -359,6 +360,11 @@ impl Sim {
         self.lines[line].expired.extend(gone);
         self.lines[line].has_expiry = true;
         self.lines[line].hides_changes |= is_emptied && saved_end != Some(end);
+        if is_emptied && self.crashes_often && self.births.is_some() {
+            // The mirror sets the expiry back to upstream's, and then nothing explains a hole.
+            self.lines[line].repeats += 1;
+            self.lines[line].excuses.insert(reason::DESTINATION_LOST.code);
+        }
         // A crash would make segments that were deleted by hand look like a loss.
         if self.crashes_often || self.rng.bool() {
             self.world.clusters[WEST].core.set_message_expiry(place.0, place.1, 1);

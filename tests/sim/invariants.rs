@@ -19,7 +19,10 @@ const CAPTURE_AT_REST: u64 = FEED_SHARE + 32 * (6 << 10);
 
 /// Checks every shard that took a turn.
 pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
-    assert!(world.agenda.len() < MOST_DUE, "I5: {} things are due", world.agenda.len());
+    if world.agenda.len() >= MOST_DUE {
+        let due = world.agenda.all().filter(|due| !daemon.wires.has_outlived(due)).count();
+        assert!(due < MOST_DUE, "I5: {due} things are due");
+    }
     for (number, shard) in (0..).zip(&daemon.shards) {
         if !shard.has_turned {
             continue;

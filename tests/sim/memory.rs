@@ -29,7 +29,7 @@ impl Memory {
                     | Request::Topics { stream } => (stream, u64::from(*reply_limit)),
                     _ => return,
                 };
-                if **stream == *STREAM {
+                if stream.starts_with(STREAM) {
                     self.asked.push((*conn, *ticket, bytes));
                 }
             }

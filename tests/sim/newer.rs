@@ -1,7 +1,6 @@
 //! What only a cluster of release 0.10 does: replies that come later, and its own faults.
 
 use crate::loopback::ServerVersion;
-use crate::shard::snapshot::FeedSnapshot;
 use crate::status::Status;
 
 use crate::sim::agenda::{Due, EPOCH};
@@ -81,8 +80,13 @@ impl Sim {
     }
 
     /// Upstream says nothing of idle partitions. A mirror at rest must still confirm their ends.
-    pub fn await_renewed_lag(&mut self, feeds: &[FeedSnapshot]) {
-        if !self.is_newer(EAST) || feeds.iter().any(|it| it.condition.status != Status::Running) {
+    pub fn await_renewed_lag(&mut self) {
+        // A feed of an empty topic is at rest before it finds the topic replaced, and stops.
+        let all_run =
+            |sim: &Sim| sim.feeds().iter().all(|it| it.condition.status == Status::Running);
+        let has_stopped =
+            |sim: &Sim| sim.feeds().iter().any(|it| it.condition.status == Status::Error);
+        if !self.is_newer(EAST) || !all_run(self) {
             return;
         }
         let (since, end) = (self.world.agenda.wall(), self.world.agenda.now() + LAG_RENEWAL);
@@ -93,7 +97,8 @@ impl Sim {
                 shard.pipeline.snapshot(now).iter().all(|it| times.of(&it.source) >= Some(since))
             })
         };
-        while !is_renewed(self) {
+        while !is_renewed(self) && !has_stopped(self) {
+            let feeds = self.feeds();
             assert!(self.world.agenda.now() < end, "the lag is not renewed: {feeds:#?}");
             self.run_for(1000);
         }

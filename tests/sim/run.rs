@@ -377,7 +377,7 @@ impl Sim {
                 assert!(self.step(end), "shard {shard} keeps {bytes} bytes at rest");
             }
         }
-        self.await_renewed_lag(&feeds);
+        self.await_renewed_lag();
     }
 
     /// Every consumer group must come to its exact place at the destination.
@@ -426,7 +426,7 @@ impl Sim {
         self.start();
     }
 
-    fn feeds(&self) -> Vec<FeedSnapshot> {
+    pub fn feeds(&self) -> Vec<FeedSnapshot> {
         self.daemon.as_ref().map(|daemon| daemon.feeds(&self.world)).unwrap_or_default()
     }
 

@@ -231,6 +231,12 @@ impl Wires {
         }
     }
 
+    /// Whether this is a deadline of a connection that has ended. The driver drops those with it.
+    pub fn has_outlived(&self, due: &Agendum) -> bool {
+        matches!(due, Agendum::Wire(Due::Timer { link } | Due::Dial { link, .. })
+            if !self.links.contains_key(link))
+    }
+
     /// Cuts every socket that leads to this cluster, or to this node of it.
     pub fn cut(&mut self, world: &mut World, cluster: usize, node: Option<usize>) {
         let mut lost = Vec::new();

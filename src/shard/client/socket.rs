@@ -239,18 +239,25 @@ impl Socket {
     pub fn handle_body(&mut self, body: Bytes) -> Option<Answer> {
         let (header, mark) = self.incoming.take()?;
         let flight = self.flights.remove(&header.request)?;
-        if !flight.is_send() {
-            self.overtake(header.request);
-        }
+        let passed = if flight.is_send() { self.oldest_read() } else { Some(header.request) };
+        passed.into_iter().for_each(|number| self.overtake(number));
         let Flight { owner, expect, is_repeated, .. } = flight;
         self.pinging &= owner != Owner::Ping;
         Some(Answer { owner, expect, header, mark, body, is_repeated })
     }
 
-    /// Earlier requests that are still unanswered get their timeout once more, counted from their
-    /// own bytes alone: traffic for other requests must not hide a reply that never comes.
+    /// The read that waits for no other, once it is written. Sends have numbers of their own, so
+    /// this is the only read that an answered send is known to have passed.
+    fn oldest_read(&self) -> Option<u64> {
+        let is_read = |it: &Flight| !it.is_send() && !matches!(it.owner, Owner::Wait(_));
+        let (number, flight) = self.flights.iter().find(|(_, it)| is_read(it))?;
+        matches!(flight.stage, Stage::Waiting(_)).then_some(*number)
+    }
+
+    /// Unanswered requests up to `number` get their timeout once more, counted from their own bytes
+    /// alone: traffic for other requests must not hide a reply that never comes.
     fn overtake(&mut self, number: u64) {
-        for (_, flight) in self.flights.range_mut(..number) {
+        for (_, flight) in self.flights.range_mut(..=number) {
             if !flight.is_send() && !flight.overtaken {
                 (flight.overtaken, flight.stage) = (true, Stage::Waiting(self.heard_at));
             }

@@ -255,6 +255,21 @@ fn a_poll_fits_its_limit_unless_its_first_message_does_not() {
 }
 
 #[test]
+fn answered_sends_do_not_hide_a_read_that_is_never_answered() {
+    let mut rig = Rig::new().ready();
+    assert_eq!(rig.send(0), Ok(0));
+    rig.fault(Fault::DropRequest, Scope::others(), 1);
+    let lost = rig.start(&Request::Streams, LIMIT);
+    let has_timed_out = (0..8).any(|_| {
+        rig.start(&send(SendTo::Partition(0), 10), LIMIT);
+        rig.pass(TIMEOUT / 4);
+        matches!(rig.next(), Event::Replied { ticket, result: Err(Failure::TimedOut) }
+            if ticket == lost)
+    });
+    assert!(has_timed_out);
+}
+
+#[test]
 fn reads_are_answered_in_any_order() {
     let mut rig = Rig::new().ready();
     let asked: Vec<_> = (0..4).map(|_| rig.start(&Request::Streams, LIMIT)).collect();

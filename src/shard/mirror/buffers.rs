@@ -80,6 +80,11 @@ impl Buffers {
         self.slot == LargeSlot::Held
     }
 
+    /// Whether the feed holds the slot, or will take it when it is granted.
+    pub fn claims_slot(&self) -> bool {
+        matches!(self.slot, LargeSlot::Requested | LargeSlot::Held)
+    }
+
     pub fn request_slot(&mut self, ctx: &mut Ctx<'_>) {
         if self.slot == LargeSlot::None {
             ctx.out.push(Output::control(ToControl::LargeSlotWanted { feed: self.feed }));

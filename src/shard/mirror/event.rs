@@ -10,7 +10,8 @@ pub(crate) enum MirrorEvent {
     /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
     Echo(String),
     /// A lookup has shown the feed's destination with neither messages nor offsets.
-    DestinationEmpty,
+    /// Retention leaves that picture of a partition with up to `explained` messages: one, or none.
+    DestinationEmpty { explained: u64 },
     /// A lookup has shown this end of the destination, which a former owner may have moved.
     DestinationEnd(u64),
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.

@@ -63,7 +63,7 @@ pub(crate) struct Feed {
     poller: Poller,
     durable_position: u64,
     /// See [`MirrorEvent::DestinationEmpty`]. The next turn takes it.
-    is_shown_empty: bool,
+    shown_empty: Option<u64>,
     /// See [`MirrorEvent::DestinationEnd`]. The next turn takes it.
     shown_end: Option<u64>,
     /// See [`MirrorEvent::Echo`]. The next turn takes it.
@@ -75,9 +75,9 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let parts = Parts::new(spec, ctx);
         let durable_position = parts.ledger.position();
-        let (poller, is_shown_empty, shown_end, echo) = Default::default();
+        let (poller, shown_empty, shown_end, echo) = Default::default();
         let stage = Stage::Waiting;
-        Feed { stage, parts, resume, poller, durable_position, is_shown_empty, shown_end, echo }
+        Feed { stage, parts, resume, poller, durable_position, shown_empty, shown_end, echo }
     }
 
     /// The entry for the state file, once the feed has a position.
@@ -106,7 +106,7 @@ impl Feed {
     /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.poller.wait.begin_turn();
-        if std::mem::take(&mut self.is_shown_empty) && self.may_be_purged(ctx) {
+        if self.shown_empty.take().is_some_and(|explained| self.may_be_purged(ctx, explained)) {
             self.apply(ctx, Err(Transition::Restart));
         }
         if let Some(end) = self.shown_end.take().filter(|_| self.stage == Stage::Copying) {
@@ -130,12 +130,12 @@ impl Feed {
         }
     }
 
-    /// Whether an empty destination contradicts an idle feed. A lookup may trail a recent ack.
-    fn may_be_purged(&self, ctx: &Ctx<'_>) -> bool {
+    /// Whether an empty destination contradicts an idle feed. A lookup may trail a recent ack, and
+    /// one node of several may never count anything, so only a resume decides.
+    fn may_be_purged(&self, ctx: &Ctx<'_>, explained: u64) -> bool {
         let Parts { ledger, writer, health, .. } = &self.parts;
         let is_idle = writer.is_empty() && health.since_moved(ctx.now.mono) >= RECHECK_AFTER;
-        let is_shown = !ctx.conns.counters_lag(self.parts.down());
-        self.stage == Stage::Copying && is_idle && is_shown && ledger.known_end() > Some(1)
+        self.stage == Stage::Copying && is_idle && ledger.known_end() > Some(explained)
     }
 
     fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {
@@ -436,7 +436,11 @@ impl Feed {
             self.parts.reader.reconnected();
             self.poller.forget_queries();
         }
-        if is_up && self.has_resumed() {
+        // After a gap no poll can prove the history, so a resume compares the last copies.
+        let needs_comparison = is_fault
+            && self.parts.ledger.entry().last.is_some()
+            && self.parts.reader.last_read().is_none();
+        if is_up && self.has_resumed() && !needs_comparison {
             // The queued messages are still sent, and the poll in flight is repeated.
             ctx.budget.arrived(&mut self.parts.buffers.polls, 0, 0);
             self.parts.buffers.return_loan(ctx);
@@ -478,7 +482,7 @@ impl Feed {
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
             MirrorEvent::Echo(detail) => self.echo = Some(detail),
-            MirrorEvent::DestinationEmpty => self.is_shown_empty = true,
+            MirrorEvent::DestinationEmpty { explained } => self.shown_empty = Some(explained),
             MirrorEvent::DestinationEnd(end) => self.shown_end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
             MirrorEvent::Policies { on_bad_record, is_throttled } => {

@@ -383,7 +383,10 @@ impl Resume {
         if let Some(detail) = self.skipped.take_if(|_| is_foreign) {
             return fail(reason::DIVERGED, detail);
         }
-        self.await_stable_end(parts, ctx, end, known)?;
+        // A new upstream history is appended to the old copy, whose end a starting server hides.
+        let follows_copy = parts.history.reset == Some(Reset::History) && self.is_same_topic(parts);
+        let acked = parts.ledger.known_end().filter(|_| follows_copy).unwrap_or(known);
+        self.await_stable_end(parts, ctx, end, acked)?;
         let first = tail.hole.and_then(Hole::first_message);
         (self.short_end, self.strays) = (None, end - first.unwrap_or(0));
         if parts.is_new_copy() {

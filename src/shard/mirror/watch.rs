@@ -60,7 +60,7 @@ impl Watched<'_> {
 
     /// Caught up, with nothing in flight and nothing expected soon.
     pub(super) fn is_quiet(&self) -> bool {
-        let Parts { history, reader, writer, throttle, .. } = &*self.parts;
+        let Parts { history, reader, writer, throttle, buffers, .. } = &*self.parts;
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying
@@ -68,9 +68,11 @@ impl Watched<'_> {
             && is_idle
             && writer.is_empty()
             && !throttle.is_queued()
+            // Only a poll returns the slot, which the whole daemon shares.
+            && !buffers.claims_slot()
     }
 
-    /// A feed that waits at the server needs them only while its topic is known to change.
+    /// A feed that waits at the server needs lookups only after a change of its topic.
     fn needs_lookups(&self, is_changed: bool) -> bool {
         self.parts.reader.is_idle() && (is_changed || !self.parts.reader.is_parked())
     }

@@ -233,3 +233,22 @@ fn the_bandwidth_limit_covers_all_shards_and_is_no_fault() {
     ready(&mut daemon);
     daemon.stop();
 }
+
+#[test]
+fn a_fork_of_upstream_is_noticed_right_after_a_skipped_message() {
+    let Some(brokers) = loopbacks("a fork after a skipped message") else { return };
+    let rig = skipping(&brokers.pair, 1);
+    brokers.up.fault(Fault::CorruptRecord { offset: 9 }, Scope::polls(), Times::UntilCleared);
+    (0..10).for_each(|number| rig.write(0, number..number + 1));
+    let mut daemon = rig.start();
+    copied_without(&rig, &mut daemon, &[(9, 9)]);
+    brokers.up.stop();
+    brokers.up.clear_all();
+    let TopicName { stream, topic } = &rig.topic;
+    brokers.up.lose_tail(stream, topic, 0, 3).expect("a partition");
+    brokers.up.append(stream, topic, 0, &[1, 2, 3, 4, 5].map(sized)).expect("a partition");
+    brokers.up.start().expect("its port");
+    rig.reason(&mut daemon, 0, "history_changed");
+    assert_eq!(rig.down_end(0), 9);
+    daemon.stop();
+}

@@ -1,10 +1,10 @@
 //! Stops that outlive the daemon and their evidence, and purged destinations.
 
 use tidegate::batch::TopicName;
-use tidegate::loopback::Restart;
+use tidegate::loopback::{Restart, ServerVersion};
 
 use super::{Rig, each, limit, loopbacks, number, text, write};
-use crate::support::{Daemon, Pair, Workload, compare_logs, eventually, when};
+use crate::support::{Daemon, Loopbacks, Pair, Versions, Workload, compare_logs, eventually, when};
 
 /// Copies `count` messages of each partition and waits until the positions are saved.
 pub fn copy(rig: &Rig, count: u64) -> Daemon {
@@ -107,6 +107,20 @@ fn on_destination_lost_decides_about_a_purge() {
         if when_purged != "balanced" {
             rig.assert_exact();
         }
+    });
+}
+
+#[test]
+fn idle_feeds_notice_a_purge_at_a_cluster_whose_counters_lag() {
+    let versions = Versions { down: ServerVersion::V0_10, ..Versions::chosen() };
+    let Some(brokers) = Loopbacks::of("a purge at a cluster of 0.10", versions, 3) else { return };
+    // Without retention, even a single message is known to be lost.
+    each(&[1, 20], |&count| {
+        let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("on_destination_lost", "refill"));
+        let daemon = copy(&rig, count);
+        rig.pair.down.purge(&rig.topic);
+        eventually(limit(), "the refill", || when(rig.pair.down.total(&rig.topic, 1) == count));
+        daemon.stop();
     });
 }
 
