@@ -199,6 +199,12 @@ impl Control {
         self.shared.frame_limit.store(bytes, Ordering::Relaxed);
     }
 
+    /// Sets how long the hash of a password login keeps the node from answering anybody.
+    #[doc(hidden)]
+    pub fn set_hash_time(&self, time: Duration) {
+        self.shared.hashing.set_cost(time);
+    }
+
     /// Serves TLS on every further connection, with this certificate chain and key as PEM.
     pub fn serve_tls(&self, certificate: &str, key: &str) -> io::Result<()> {
         *lock(&self.shared.tls) = Some(super::transport::tls_config(certificate, key)?);

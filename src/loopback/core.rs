@@ -112,6 +112,8 @@ pub struct Core {
     /// Requests by operation and code.
     requests: BTreeMap<(u8, u32), u64>,
     pub(super) misnumbered: u64,
+    /// A password was checked since the front last took this.
+    pub(super) has_hashed: bool,
 }
 
 impl Default for Settings {
@@ -166,6 +168,7 @@ impl Core {
             v0_10: v0_10::State::default(),
             requests: BTreeMap::new(),
             misnumbered: 0,
+            has_hashed: false,
         }
     }
 

@@ -21,6 +21,7 @@ pub mod faults;
 pub mod frame;
 #[cfg(test)]
 mod groups;
+mod hashing;
 mod hub;
 mod in_process;
 mod inbound;

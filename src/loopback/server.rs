@@ -22,6 +22,7 @@ use super::arrivals::Tally;
 use super::control::Control;
 use super::core::{Core, Effect, Flavour, Inbound, Settings};
 use super::frame::{Framing, MAX_REQUEST_SIZE, framing};
+use super::hashing::Hashing;
 use super::hub::Hub;
 use super::messages::LateSend;
 use super::outbox::{Gate, Link, lock, wait};
@@ -72,6 +73,7 @@ pub(super) struct Shared {
     node: usize,
     pub(super) gate: Gate,
     pub(super) tally: Tally,
+    pub(super) hashing: Hashing,
     /// The largest request frame that does not close its connection.
     pub(super) frame_limit: AtomicUsize,
     /// For the connections that are accepted from now on; `None` for plain TCP.
@@ -167,6 +169,7 @@ impl Server {
             core,
             node,
             tally: Tally::default(),
+            hashing: Hashing::new(),
             frame_limit: AtomicUsize::new(MAX_REQUEST_SIZE),
             gate: Gate::default(),
             tls: Mutex::new(None),
@@ -369,7 +372,11 @@ impl Shared {
                 link.send_arrived();
             }
             let mut acks = inbound.acks(self.tally.is_watching());
-            let effects = self.core.lock().handle(id, inbound, unix_micros());
+            let mut core = self.core.lock();
+            let effects = core.handle(id, inbound, unix_micros());
+            let has_password = std::mem::take(&mut core.has_hashed);
+            drop(core);
+            self.hashing.wait(has_password);
             for effect in effects {
                 match effect {
                     Effect::Reply(mut frame, delivery) => {

@@ -139,9 +139,10 @@ impl Core {
 
     /// The password form is tried first, then the token form, as the server does. Secrets are
     /// compared by encoding what would have been right.
-    pub(super) fn authenticate(&self, body: &[u8], now: u64) -> Result<u32, EvictionReason> {
+    pub(super) fn authenticate(&mut self, body: &[u8], now: u64) -> Result<u32, EvictionReason> {
         let password = LoginRegisterRequest::decode(body).ok();
         if let Some((request, _)) = password.filter(|(_, used)| *used == body.len()) {
+            self.has_hashed = true;
             let right = |(name, secret): &(String, String)| {
                 let password = secret.clone().into();
                 name == request.username.as_str()
