@@ -196,6 +196,31 @@ fn a_routed_source_names_a_refused_login_even_while_it_is_idle() {
 }
 
 #[test]
+fn a_routed_mirror_that_creates_its_upstream_topic_needs_the_right_to() {
+    let Some(rig) = Rig::new(Some(1)) else { return };
+    rig.configure(None);
+    let text = std::fs::read_to_string(rig.home.config_file()).expect("written");
+    let text = text[..text.find("[sources.mirror]").expect("a source")].to_owned()
+        + "[sources.split]\nkind = 'iggy'\nfrom = 'up'\nto = 'down'\nrequire_durable = 'off'\n\
+           include = [{ stream = 's', topic = 'new' }]\non_missing_upstream = 'create'\n\
+           transforms.route = { topic_field = 'type', default_stream = 's', \
+           mapping = { a = 't' } }";
+    std::fs::write(rig.home.config_file(), text).expect("written");
+    grant(&rig.brokers.down, &["manage_streams"]);
+    grant(&rig.brokers.up, &["read_topics s"]);
+    let (code, report) = rig.check();
+    assert!(
+        code == 4 && report.to_string().contains("grant manage_topics on stream s"),
+        "{report}"
+    );
+    grant(&rig.brokers.up, &["manage_topics s"]);
+    rig.check_passes();
+    let report = rig.check().1.to_string();
+    assert!(report.contains("s/new") && report.contains("it will be created"), "{report}");
+    assert!(!report.contains("create it"), "{report}");
+}
+
+#[test]
 fn polling_alone_is_not_enough_upstream() {
     let Some(rig) = Rig::new(Some(0)) else { return };
     rig.configure(None);

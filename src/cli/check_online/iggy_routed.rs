@@ -18,10 +18,17 @@ pub(super) fn findings(
         let subject = format!("sources.{}: {name}", delivery.key);
         let (class, seen, expected, advice) = match look(from, name)? {
             Look::Refused(error) => return Some(refused(subject, from, name, *error, false)),
+            Look::Missing if plan.on_missing_upstream == OnMissingUpstream::Create => {
+                let seen = format!(
+                    "does not exist on cluster {from}; it will be created with one partition \
+                     (on_missing_upstream = \"create\")"
+                );
+                return Some(Finding::note(subject, seen));
+            }
             Look::Missing => (
                 match plan.on_missing_upstream {
                     OnMissingUpstream::Fail => Class::Other,
-                    OnMissingUpstream::Wait | OnMissingUpstream::Create => Class::Warning,
+                    _ => Class::Warning,
                 },
                 format!("does not exist on cluster {from}"),
                 "a topic to read",

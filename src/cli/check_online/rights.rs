@@ -35,6 +35,11 @@ pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) ->
     }
     for source in &plan.routed {
         let mut needs = Needs::new(&source.delivery.key, survey);
+        if let Some(mirror) = source.mirror() {
+            for topic in &mirror.topics {
+                needs.upstream(&mirror.from.key, &topic.upstream, mirror.on_missing_upstream);
+            }
+        }
         needs.routed(&source.delivery);
         findings.extend(needs.findings);
     }
@@ -59,10 +64,7 @@ impl<'a> Needs<'a> {
         let (from, to) = (&*plan.from.key, &*plan.to.key);
         for topic in &plan.topics {
             let up = self.look(from, &topic.upstream);
-            if let (Some(Look::Missing), OnMissingUpstream::Create) = (up, plan.on_missing_upstream)
-            {
-                self.creation(from, &topic.upstream);
-            }
+            self.upstream(from, &topic.upstream, plan.on_missing_upstream);
             self.destination(to, &topic.downstream, plan.auto_create);
             if let (Some(Look::Found(up)), Some(Look::Found(down))) =
                 (up, self.look(to, &topic.downstream))
@@ -155,6 +157,14 @@ impl<'a> Needs<'a> {
         self.need(to, default, right, "create the destinations that messages name", instead);
         // No message may ever name a missing destination.
         self.warn_from(before);
+    }
+
+    fn upstream(&mut self, cluster: &str, topic: &TopicName, policy: OnMissingUpstream) {
+        if let (Some(Look::Missing), OnMissingUpstream::Create) =
+            (self.look(cluster, topic), policy)
+        {
+            self.creation(cluster, topic);
+        }
     }
 
     fn destination(&mut self, cluster: &str, topic: &TopicName, auto_create: bool) {
