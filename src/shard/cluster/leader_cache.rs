@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::node_conns::{NodeConns, Wanted};
 use super::quarantine::NodeQuarantine;
 use super::quorum;
 use super::rotation::{Dialer, Rotation};
@@ -54,30 +55,39 @@ struct Probe {
 /// The leaders that one feed has found, and the connections to them.
 #[derive(Debug)]
 pub(crate) struct LeaderCache {
-    dialer: Dialer,
-    conns_per_node: usize,
+    pub dialer: Dialer,
     /// Only the targets that were refused at some time.
     leaders: BTreeMap<Target, Leader>,
-    conns: BTreeMap<Arc<str>, Vec<ConnId>>,
+    conns: BTreeMap<Arc<str>, NodeConns>,
     probes: BTreeMap<Arc<str>, Probe>,
     quarantine: NodeQuarantine,
 }
 
 impl LeaderCache {
-    pub fn new(dialer: Dialer, conns_per_node: usize) -> LeaderCache {
+    pub fn new(dialer: Dialer) -> LeaderCache {
         let (leaders, conns, probes, quarantine) = Default::default();
-        LeaderCache { dialer, conns_per_node, leaders, conns, probes, quarantine }
+        LeaderCache { dialer, leaders, conns, probes, quarantine }
     }
 
     /// The connections to the leader for this request, if one was found.
-    pub fn conns(&self, token: Token) -> Option<&[ConnId]> {
+    pub fn conns(&self, token: Token) -> Option<&NodeConns> {
         let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
-        self.conns.get(node).map(Vec::as_slice)
+        self.conns.get(node)
+    }
+
+    /// [`NodeConns::pick`] among those connections.
+    pub fn pick(&mut self, ctx: &mut Ctx<'_>, token: Token, wanted: Wanted) -> Option<ConnId> {
+        let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
+        self.conns.get_mut(node)?.pick(ctx, &self.dialer, wanted)
+    }
+
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId) {
+        self.conns.values_mut().for_each(|conns| conns.handle_down(ctx, &self.dialer, conn));
     }
 
     /// The connections to all leaders.
     pub fn all(&self) -> impl Iterator<Item = ConnId> {
-        self.conns.values().flatten().copied()
+        self.conns.values().flat_map(NodeConns::all)
     }
 
     /// Whether the node of this connection is configured or has passed its probe.
@@ -124,9 +134,8 @@ impl LeaderCache {
         let node = leader.rotation.next_node(ctx, conn, can_reach)?;
         leader.node = Some(node.clone());
         let here = ctx.conns.slot(conn).address().to_owned();
-        self.conns.entry(node.clone()).or_insert_with(|| {
-            (0..self.conns_per_node).map(|_| self.dialer.assign(ctx, Some(&node))).collect()
-        });
+        let open = || NodeConns::new(ctx, &self.dialer, Some(node.clone()));
+        self.conns.entry(node.clone()).or_insert_with(open);
         self.release_unused(ctx);
         let what = if target == Target::Metadata { "new topics" } else { "sends" };
         Some(format!("{here} does not accept {what} (58): trying {node}"))
@@ -140,11 +149,10 @@ impl LeaderCache {
         known_topic: impl Fn(Option<u32>) -> Option<(TopicName, u64)>,
     ) {
         // After a reconnect, another server may answer at the same address.
-        let is_up = |conns: &Vec<ConnId>| conns.iter().any(|conn| ctx.conns.is_up(*conn));
+        let is_up = |conns: &NodeConns| conns.any_up(ctx).is_some();
         self.probes.retain(|node, _| self.conns.get(node).is_some_and(is_up));
         for (node, conns) in &self.conns {
-            let conn = conns.iter().copied().find(|conn| ctx.conns.is_up(*conn));
-            let conn = conn.filter(|conn| ctx.conns.slot(*conn).guest().is_some());
+            let conn = conns.any_up(ctx).filter(|conn| ctx.conns.slot(*conn).guest().is_some());
             let Some(conn) = conn.filter(|_| !self.probes.contains_key(node)) else { continue };
             let queue = self.leaders.iter().find_map(|(target, leader)| match target {
                 Target::Queue(queue) if leader.node.as_ref() == Some(node) => Some(*queue),
@@ -183,7 +191,7 @@ impl LeaderCache {
 
     fn release_unused(&mut self, ctx: &mut Ctx<'_>) {
         let leads = |node: &_| self.leaders.values().any(|it| it.node.as_ref() == Some(node));
-        for conn in self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|(_, conns)| conns) {
+        for conn in self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|it| it.1.all()) {
             ctx.conns.release_slot(self.dialer.feed, conn, ctx.out);
         }
     }

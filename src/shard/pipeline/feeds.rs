@@ -54,7 +54,7 @@ impl AnyFeed {
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_conn_down(ctx, conn, cause),
-            AnyFeed::Routed(feed) => feed.handle_conn_down(ctx, cause),
+            AnyFeed::Routed(feed) => feed.handle_conn_down(ctx, conn, cause),
         }
     }
 

@@ -12,6 +12,7 @@ use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnError, ConnId, Failure, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::routed::{DeliveryState, record_destination};
+use crate::time::Millis;
 
 /// Everything between a sealed batch and its ack.
 pub(super) struct Delivery {
@@ -58,9 +59,19 @@ impl Delivery {
         self.sender.unreachable()
     }
 
+    /// Since when no connection is up.
+    pub fn down_since(&self) -> Option<Millis> {
+        self.sender.down_since
+    }
+
     /// Why the cluster, or the primary of a partition, cannot be reached.
     pub fn obstacle(&self) -> Option<&ConnError> {
         self.unreachable().or(self.sender.no_primary())
+    }
+
+    /// When the next request is due. Without a connection, an overdue one waits for the dial.
+    pub fn wake_at(&self, now: Millis) -> Option<Millis> {
+        self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none())
     }
 
     /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.
@@ -105,15 +116,15 @@ impl Delivery {
         self.log(ctx, true, format!("{} is left alone for a while: it {}", node.address, node.why));
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
         if !matches!(cause, ConnError::TooLarge { .. }) {
             self.producer.handle_disconnect();
         }
         let closed_by_us = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
         if !closed_by_us {
             self.count_failure(cause.to_string());
-            self.sender.handle_conn_down(ctx, cause);
         }
+        self.sender.handle_conn_down(ctx, conn, (!closed_by_us).then_some(cause));
         if self.unreachable().is_some_and(ConnError::is_dial_failure) {
             self.producer.handle_outage();
         }

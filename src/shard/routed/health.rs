@@ -21,6 +21,8 @@ pub(super) struct Health<'a> {
     pub input: Input,
     /// Since when the next read has found no room.
     pub starved_since: Option<Millis>,
+    /// Since when no connection to the destination is up.
+    pub down_since: Option<Millis>,
     pub unreachable: Option<&'a ConnError>,
     pub last_error: &'a str,
 }
@@ -33,7 +35,8 @@ impl Health<'_> {
             Status::Running => self
                 .slow_save(now.mono)
                 .or_else(|| self.slow_delivery(now.mono))
-                .or_else(|| self.slow_source(now.mono)),
+                .or_else(|| self.slow_source(now.mono))
+                .or_else(|| Some((self.down_since?, reason::CONNECTING, String::new()))),
             _ => None,
         };
         let Some((since, reason, detail)) = stall else {
@@ -68,10 +71,7 @@ impl Health<'_> {
             if is_waiting {
                 return Some((since, reason, format!("{cause}; {topic} is waited for")));
             }
-            // An outage may end before the next message, but a refusal needs the operator.
-            if reason.code != reason::DESTINATION_UNREACHABLE.code {
-                return Some((since, reason, cause.to_string()));
-            }
+            return Some((self.down_since.unwrap_or(since), reason, cause.to_string()));
         }
         if let Some(error) = self.producer.troubles(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };

@@ -119,7 +119,7 @@ impl RoutedFeed {
             self.runner.seal_if_due(ctx);
             self.send(ctx);
             self.runner.advance(ctx);
-            ctx.wake(self.runner.delivery.producer.wake_at());
+            ctx.wake(self.runner.delivery.wake_at(ctx.now.mono));
         }
         let may_read = self.stage == Stage::Running;
         self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
@@ -176,9 +176,9 @@ impl RoutedFeed {
         self.runner.delivery.handle_probe(ctx, conn, reply);
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnError) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
         if !self.has_stopped() {
-            self.runner.delivery.handle_conn_down(ctx, cause);
+            self.runner.delivery.handle_conn_down(ctx, conn, cause);
         }
     }
 
@@ -273,6 +273,7 @@ impl RoutedFeed {
             producer,
             input,
             starved_since,
+            down_since: delivery.down_since(),
             unreachable,
             last_error,
         };

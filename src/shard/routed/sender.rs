@@ -8,21 +8,21 @@ use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::shard::cluster::leader_cache::LeaderCache;
+use crate::shard::cluster::node_conns::{NodeConns, Wanted};
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnError, ConnId, Failure};
 use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter};
 use crate::shard::pipeline::context::Ctx;
-
-/// Connections to each node. The last one is for destinations that failed recently, so that a
-/// send that times out there does not close the connection of a healthy destination.
-const CONNECTIONS: usize = 5;
+use crate::time::Millis;
 
 /// Sends the producer's requests.
 pub(super) struct Sender {
     feed: FeedId,
     /// Connections to the configured addresses.
-    conns: Vec<ConnId>,
+    conns: NodeConns,
     pub leaders: LeaderCache,
+    /// Since when no connection is up.
+    pub down_since: Option<Millis>,
     unreachable: Option<ConnError>,
     /// A request whose partition's primary cannot be reached, and why.
     no_primary: Option<(Token, ConnError)>,
@@ -33,12 +33,16 @@ pub(super) struct Sender {
 
 impl Sender {
     pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, plan: &DeliveryPlan) -> Sender {
-        let conns = (0..CONNECTIONS).map(|_| dialer.assign(ctx, None)).collect();
-        let feed = dialer.feed;
-        let leaders = LeaderCache::new(dialer, CONNECTIONS);
-        let poll_limit = u64::from(plan.max_batch_bytes) + TOPIC_REPLY;
-        let sizing = Sizing::new(plan);
-        Sender { feed, conns, leaders, unreachable: None, no_primary: None, poll_limit, sizing }
+        Sender {
+            feed: dialer.feed,
+            conns: NodeConns::new(ctx, &dialer, None),
+            leaders: LeaderCache::new(dialer),
+            down_since: Some(ctx.now.mono),
+            unreachable: None,
+            no_primary: None,
+            poll_limit: u64::from(plan.max_batch_bytes) + TOPIC_REPLY,
+            sizing: Sizing::new(plan),
+        }
     }
 
     /// Why no connection is up, if that is known.
@@ -71,15 +75,23 @@ impl Sender {
         self.leaders.handle_reply(ctx, conn, token, reply)
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &Ctx<'_>, cause: &ConnError) {
-        self.unreachable = self.any_up(ctx).is_none().then(|| cause.clone());
+    /// `fault` is the cause, unless the daemon has closed the connection.
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, fault: Option<&ConnError>) {
+        self.conns.handle_down(ctx, &self.leaders.dialer, conn);
+        self.leaders.handle_conn_down(ctx, conn);
+        if let Some(cause) = fault {
+            self.unreachable = self.any_up(ctx).is_none().then(|| cause.clone());
+        }
     }
 
     /// Probes new nodes and, if `may_send`, makes every request that is due.
     pub fn send(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, may_send: bool) {
         self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
-        let Some(fallback) = self.any_up(ctx) else { return };
-        self.unreachable = None;
+        let Some(fallback) = self.any_up(ctx) else {
+            self.down_since.get_or_insert(ctx.now.mono);
+            return;
+        };
+        (self.down_since, self.unreachable) = (None, None);
         self.no_primary.take_if(|_| producer.is_empty());
         producer.set_bounds(self.sizing.bounds());
         while may_send && let Some(next) = producer.next(ctx.now.mono) {
@@ -92,55 +104,44 @@ impl Sender {
                 Token::Ensure(dest) if is_poll(&next) => (dest.0, self.poll_limit),
                 Token::Ensure(dest) => (dest.0, TOPIC_REPLY),
             };
-            let pick = |conns: &[ConnId]| pick(ctx, conns, number, next.suspect);
-            let conn =
-                self.leader(ctx, producer, &next).and_then(pick).or_else(|| pick(&self.conns));
+            let wanted = match next.suspect {
+                true => Wanted::Suspect,
+                false => Wanted::Plain { number, is_busy: producer.outstanding() > 1 },
+            };
+            let conn = self
+                .leader(ctx, producer, &next)
+                .and_then(|token| self.leaders.pick(ctx, token, wanted))
+                .or_else(|| self.conns.pick(ctx, &self.leaders.dialer, wanted));
             let waiter =
                 Waiter { feed: self.feed, round: 0, purpose: Purpose::Capture(next.token) };
             ctx.conns.send_request(conn.unwrap_or(fallback), next.request, limit, waiter, ctx.out);
         }
     }
 
-    /// The connections to the leader for a request. Topic lookups go to a configured address,
-    /// because only those are trusted for a topic's identity.
-    fn leader(
-        &self,
-        ctx: &Ctx<'_>,
-        producer: &Producer,
-        next: &ProducerRequest,
-    ) -> Option<&[ConnId]> {
+    /// The token by whose leader a request goes, if it may. Topic lookups go to a configured
+    /// address, because only those are trusted for a topic's identity.
+    fn leader(&self, ctx: &Ctx<'_>, producer: &Producer, next: &ProducerRequest) -> Option<Token> {
         // A poll goes where the sends of its partition go.
         let token = if is_poll(next) { Token::Send(producer.polled_queue()?) } else { next.token };
         let conns = self.leaders.conns(token)?;
-        let is_trusted = conns.iter().all(|conn| self.leaders.trusts(ctx, *conn));
+        let is_trusted = conns.all().all(|conn| self.leaders.trusts(ctx, conn));
         let is_allowed = match (token, &next.request) {
             (Token::Send(_), _) => is_trusted,
             (_, Request::Topic { .. }) => false,
             // Before any topic is known, a node cannot be probed.
             _ => is_trusted || producer.identity(None).is_none(),
         };
-        is_allowed.then_some(conns)
+        is_allowed.then_some(token)
     }
 
     fn any_up(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
         let leaders = self.leaders.all().filter(|conn| self.leaders.trusts(ctx, *conn));
-        self.conns.iter().copied().chain(leaders).find(|conn| ctx.conns.is_up(*conn))
+        self.conns.all().chain(leaders).find(|conn| ctx.conns.is_up(*conn))
     }
 }
 
 fn is_poll(next: &ProducerRequest) -> bool {
     matches!(next.request, Request::Poll { .. })
-}
-
-/// The connection for the queue or destination with this number, or any other that is up.
-fn pick(ctx: &Ctx<'_>, conns: &[ConnId], number: u32, is_suspect: bool) -> Option<ConnId> {
-    let (last, plain) = conns.split_last()?;
-    let own = match is_suspect {
-        true => *last,
-        false => *plain.get(number as usize % plain.len().max(1))?,
-    };
-    let is_up = |conn: &ConnId| ctx.conns.is_up(*conn);
-    Some(own).filter(is_up).or_else(|| conns.iter().copied().find(is_up))
 }
 
 /// Whether a reply counts as an error of the feed.

@@ -10,7 +10,7 @@ use crate::ingest::http::HttpEvent;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, SourceStatus, Unsealed};
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::event::{Command, Event, FromControl, Input, Output};
+use crate::shard::event::{Command, Event, FromControl, Input, Output, Place};
 use crate::shard::pipeline::budget::Reservation;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::routed::Checkpoint;
@@ -148,6 +148,9 @@ struct Shard {
     now: Now,
     inputs: Vec<Input>,
     is_disk_full: bool,
+    accepts_logins: bool,
+    dials: usize,
+    steps: usize,
 }
 
 impl Shard {
@@ -164,15 +167,30 @@ impl Shard {
         let spec = RoutedSpec { id, plan, source, saved: None, carried: Vec::new(), generation: 0 };
         let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
         let inputs = vec![Input::AddRouted(Box::new(spec))];
-        Shard { pipeline, now: Now::default(), inputs, is_disk_full: false }
+        Shard {
+            pipeline,
+            now: Now::default(),
+            inputs,
+            is_disk_full: false,
+            accepts_logins: true,
+            dials: 0,
+            steps: 0,
+        }
     }
 
     fn run_until(&mut self, seconds: u64) {
         let until = Millis(seconds * 1_000);
         loop {
+            self.steps += 1;
             let mut out = Vec::new();
             let wake = self.pipeline.advance(self.now, self.inputs.drain(..), &mut out);
             for output in out {
+                if let Output::Command(Command::Connect { conn, .. }) = output {
+                    let place = Place { address: "w:1".into(), peer: "w:1".into() };
+                    let up = Event::ConnUp { conn, server_version: "0.9.0".into(), place };
+                    self.dials += 1;
+                    self.inputs.extend(self.accepts_logins.then_some(Input::Event(up)));
+                }
                 if let Output::Command(Command::Persist { source, generation, .. }) = output {
                     let full = SaveError::DiskFull { step: "write", path: "s".into() };
                     let result = if self.is_disk_full { Err(full) } else { Ok(()) };
@@ -212,6 +230,22 @@ fn the_events_of_a_worker_wait_for_its_feed_and_keep_their_order() {
     shard.inputs.extend([event(0, 2), add, event(0, 3)]);
     shard.run_until(2);
     assert_eq!(shard.source().cancelled, [1, 2, 3]);
+}
+
+#[test]
+fn an_idle_source_has_one_connection_and_runs_only_while_that_is_up() {
+    let mut shard = Shard::new(SourceMode::Cdc, false);
+    shard.accepts_logins = false;
+    shard.run_until(20);
+    assert_eq!((shard.dials, shard.condition()), (1, (Status::Starting, "connecting")));
+    assert!(shard.steps < 100, "{} steps while the login waits", shard.steps);
+    let cause = ConnError::Dial { address: "w:1".into(), why: "refused".into() };
+    shard.inputs.push(Input::Event(Event::ConnDown { conn: ConnId(0), cause }));
+    shard.run_until(20);
+    assert_eq!(shard.condition(), (Status::Degraded, "destination_unreachable"));
+    shard.accepts_logins = true;
+    shard.run_until(22);
+    assert_eq!((shard.dials, shard.condition()), (2, (Status::Running, "")));
 }
 
 #[test]
@@ -285,6 +319,8 @@ fn a_commit_that_fails_later_meets_the_policy_and_a_late_error_revives_nothing()
 fn a_stop_waits_for_the_last_commit_until_the_grace_has_passed() {
     for answers in [true, false] {
         let mut shard = Shard::new(SourceMode::Cdc, false);
+        // The stop would wait for a lookup, which nothing answers here.
+        shard.accepts_logins = false;
         shard.run_until(1);
         shard.source().is_slow = true;
         shard.inputs.push(Input::control(FromControl::Drain));

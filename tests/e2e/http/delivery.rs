@@ -62,6 +62,20 @@ fn an_outage_is_answered_503_and_ends_by_itself() {
 }
 
 #[test]
+fn an_idle_source_is_not_ready_while_its_destination_is_down() {
+    let rig = Rig::new(BOUND);
+    let daemon = rig.start();
+    let readiness = |code: u16, words: &str| {
+        let is_it = |seen: &(u16, String)| seen.0 == code && seen.1.contains(words);
+        eventually(limit(), words, || daemon.get("/readyz").ok().filter(is_it));
+    };
+    rig.broker.stop();
+    readiness(503, "destination_unreachable");
+    rig.broker.start().unwrap();
+    readiness(200, "ready");
+}
+
+#[test]
 fn a_paused_source_answers_503_until_it_is_resumed() {
     let rig = Rig::new(&format!("{BOUND}ack_timeout = \"1h\""));
     let daemon = rig.start();
