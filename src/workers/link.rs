@@ -1,14 +1,12 @@
 //! The thread that performs the requests of a routed mirror at its upstream, and decides nothing.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Port;
 use crate::batch::TopicName;
-use crate::config::RoutedMirrorPlan;
+use crate::config::ClusterPlan;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
@@ -46,14 +44,19 @@ impl Drop for Handle {
 }
 
 /// Starts the thread. It ends after the handle is dropped, and nothing waits for its last request.
-pub(super) fn start(plan: Arc<RoutedMirrorPlan>, port: Port) -> io::Result<WorkerHandle> {
+pub(super) fn start(
+    from: Arc<ClusterPlan>,
+    resolver: ResolverThread,
+    port: Port,
+) -> io::Result<WorkerHandle> {
     let (sender, jobs, signal) = mailbox(CAPACITY)?;
     let (started, outcome) = crossbeam_channel::bounded(1);
     let thread = std::thread::Builder::new().name("tidegate-link".to_owned());
     thread.spawn(move || {
         let served = Runtimes::new(IoDriver::Epoll).build().and_then(|(mut runtime, _)| {
             runtime.block_on(async {
-                let (link, listener) = prepare(&plan, signal)?;
+                let link = Link::new(from, Resolver::new(resolver)?);
+                let listener = Listener::new(signal)?;
                 let _ = started.send(Ok(()));
                 serve(link, listener, &jobs, &port).await;
                 Ok(())
@@ -68,12 +71,6 @@ pub(super) fn start(plan: Arc<RoutedMirrorPlan>, port: Port) -> io::Result<Worke
             handle.send(Some(*request));
         }
     }))
-}
-
-fn prepare(plan: &RoutedMirrorPlan, signal: UnixStream) -> io::Result<(Link, Listener)> {
-    let access = plan.access.iter().map(|access| (plan.from.key.clone(), access.clone()));
-    let resolver = Resolver::new(ResolverThread::for_clusters(&BTreeMap::from_iter(access))?)?;
-    Ok((Link::new(plan.from.clone(), resolver), Listener::new(signal)?))
 }
 
 async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<Job>, port: &Port) {

@@ -28,6 +28,7 @@ use std::thread::JoinHandle;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan, SourcePlan};
 use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::driver::resolve::ResolverThread;
 use crate::shard::event::Input;
 use crate::shard::mailbox::{ChannelSender, ShardCommand, WorkerHandle};
 use crate::status::requests::RequestCounts;
@@ -84,10 +85,17 @@ impl Workers {
     }
 
     /// Connects a source to its worker, if its kind has one.
-    pub fn connect(&mut self, plan: &RoutedPlan, port: Port) -> io::Result<Option<WorkerHandle>> {
+    pub fn connect(
+        &mut self,
+        plan: &RoutedPlan,
+        resolver: ResolverThread,
+        port: Port,
+    ) -> io::Result<Option<WorkerHandle>> {
         match &plan.source {
             SourcePlan::Poller(plan) => poller::start(plan.clone(), port).map(Some),
-            SourcePlan::RoutedMirror(plan) => link::start(plan.clone(), port).map(Some),
+            SourcePlan::RoutedMirror(plan) => {
+                link::start(plan.from.clone(), resolver, port).map(Some)
+            }
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
             SourcePlan::Plugin(plugin) => {

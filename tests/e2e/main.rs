@@ -16,6 +16,7 @@ mod guides;
 mod harness;
 mod http;
 mod iggy_connectors;
+mod logins;
 mod migration;
 mod mirror;
 mod monitoring;

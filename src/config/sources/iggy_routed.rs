@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::iggy::{HISTORY_CHANGED, MISSING_UPSTREAM, OFFSET_EXPIRED, read_start, topics};
 use super::{SourcePlan, SourceTable, delivery, policy, read_cluster_key};
-use crate::config::access::AccessPlan;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, words};
 use crate::config::routing::{DESTINATION_KEYS, read_plugin_routing};
@@ -40,8 +39,6 @@ const MAX_TOPICS: usize = 1000;
 #[derive(Clone, Debug)]
 pub(crate) struct RoutedMirrorPlan {
     pub from: Arc<ClusterPlan>,
-    /// TLS and renewable credentials of `from`.
-    pub access: Option<AccessPlan>,
     pub topics: Vec<TopicPlan>,
     /// Each topic goes to its `downstream`, because nothing else names a destination.
     pub keeps_topics: bool,
@@ -87,7 +84,6 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         add_destinations(section, &mut delivery, &topics);
     }
     let plan = RoutedMirrorPlan {
-        access: table.clusters.access.get(&from.key).cloned(),
         from,
         topics,
         keeps_topics,

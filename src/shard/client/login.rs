@@ -123,6 +123,11 @@ impl Login {
         self.dialect == Dialect::V010 && self.identity.is_sent
     }
 
+    /// Whether the next handshake binds a session instead of logging in.
+    pub fn can_bind(&self) -> bool {
+        self.dialect == Dialect::V010 && self.identity.session != 0
+    }
+
     /// Numbers a request.
     pub fn next(&mut self, is_read: bool) -> Envelope {
         let Identity { client, session, next_read, next_write, .. } = &mut self.identity;
@@ -150,7 +155,7 @@ impl Login {
             self.renew();
             return Ok((0, encode_login(&credentials, self.identity.client)?));
         }
-        if self.identity.session != 0 {
+        if self.can_bind() {
             let envelope = self.next(true);
             let bind = v010::encode_bind(&self.identity.secret, self.identity.watermark, envelope)?;
             return Ok((envelope.number, bind));

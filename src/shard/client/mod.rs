@@ -19,6 +19,7 @@ mod call;
 mod calls;
 mod dial;
 mod login;
+pub(crate) mod pacer;
 mod pool;
 mod routes;
 mod socket;
@@ -277,6 +278,12 @@ impl Client {
         }
         self.pool.handle_timeout(now);
         self.advance(now);
+    }
+
+    /// Whether the next [`Client::handshake`] makes the server hash a password, and so must wait
+    /// for its turn ([`pacer`]). A token and the bind of a session are cheap.
+    pub fn needs_turn(&self, credentials: &Credentials) -> bool {
+        matches!(credentials, Credentials::Password { .. }) && !self.pool.login.can_bind()
     }
 
     /// The first frame for a stream that has just been connected. A name may have several socket

@@ -1,5 +1,6 @@
 //! Opens a [`Stream`] to one address of an Iggy cluster: resolves, connects, shakes hands where
-//! the cluster has TLS, and runs the caller's login, all within `connect_timeout`.
+//! the cluster has TLS, and runs the caller's login, all within `connect_timeout`. A password
+//! login first waits for its turn at the node ([`crate::shard::client::pacer`]), without a limit.
 //!
 //! The socket addresses of one name share the remaining time equally, so that an address that drops
 //! packets does not hide the others. After a refused handshake or login the cluster's files are
@@ -13,11 +14,12 @@ use std::time::{Duration, Instant};
 use super::access::Access;
 use super::dial::{Attempt, ConnTask};
 use super::probe::Probe;
-use super::resolve::Resolver;
+use super::resolve::{HeldTurn, Resolver};
 use super::socket::{SocketOptions, Target};
 use super::stream::{HandshakeError, Stream};
 use super::tls::TlsError;
 use crate::config::{ClusterPlan, Credentials};
+use crate::shard::client::pacer::End;
 use crate::shard::event::{ConnError, Place, TlsFault};
 
 /// Opens streams to the nodes of one cluster.
@@ -26,6 +28,8 @@ pub(super) struct Connector<'a> {
     pub task: &'a ConnTask<ConnError>,
     pub cluster: &'a ClusterPlan,
     pub resolver: &'a Resolver,
+    /// Whether the next login with these credentials is paced.
+    pub needs_turn: &'a dyn Fn(&Credentials) -> bool,
 }
 
 /// A stream, where it leads, and what its login returned.
@@ -82,7 +86,7 @@ impl Connector<'_> {
         access: &Access,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
     ) -> Result<Opened<T>, ConnError> {
-        let (limit, started) = (self.cluster.connect_timeout, Instant::now());
+        let (limit, mut started) = (self.cluster.connect_timeout, Instant::now());
         let lookup = Attempt::new(self.task);
         let found = lookup.resolve(self.resolver, address, limit).await.map_err(|why| {
             let unresolved = ConnError::Resolve { address: address.into(), why };
@@ -92,9 +96,21 @@ impl Connector<'_> {
         let mut unanswered = None;
         for (index, to) in found.iter().enumerate() {
             let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
-            let attempt = Attempt::new(self.task);
-            let open = self.try_socket(&attempt, address, *to, access, log_in);
-            match attempt.within(limit.saturating_sub(started.elapsed()) / left, open).await {
+            let queued = Instant::now();
+            let open = async {
+                let turn = self.wait_for_turn(address, *to, access).await;
+                started += queued.elapsed();
+                let turn = turn?;
+                let attempt = Attempt::new(self.task);
+                let open = self.try_socket(&attempt, address, *to, access, log_in);
+                let share = limit.saturating_sub(started.elapsed()) / left;
+                let outcome = attempt.within(share, open).await;
+                if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
+                    turn.end(attempt.timeout().map_or(End::Answered, |_| End::TimedOut));
+                }
+                outcome
+            };
+            match open.await {
                 Ok(opened) => return Ok(opened),
                 Err(Failed { error, is_unanswered }) => {
                     keep_error(&mut last, error);
@@ -111,6 +127,22 @@ impl Connector<'_> {
             keep_error(&mut last, mismatch);
         }
         Err(last)
+    }
+
+    async fn wait_for_turn(
+        &self,
+        address: &str,
+        to: SocketAddr,
+        access: &Access,
+    ) -> Result<Option<HeldTurn>, Failed> {
+        if !(self.needs_turn)(&access.credentials) {
+            return Ok(None);
+        }
+        self.task.run_here().await;
+        let turn = self.resolver.login_turn(to, || self.task.is_ending()).await;
+        // A plain port is silent towards a TLS handshake.
+        let is_unanswered = access.tls.is_some();
+        turn.map(Some).map_err(|why| Failed { error: unreachable(address, why), is_unanswered })
     }
 
     async fn try_socket<T>(

@@ -57,6 +57,12 @@ impl<E: Clone> ConnTask<E> {
         self.cause.borrow().is_some()
     }
 
+    /// Makes the calling task the one that [`ConnTask::wake`] wakes.
+    pub async fn run_here(&self) {
+        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        self.waker.replace(Some(waker));
+    }
+
     pub fn wake(&self) {
         if let Some(waker) = &*self.waker.borrow() {
             waker.wake_by_ref();
@@ -95,8 +101,7 @@ impl<'a, E: Clone> Attempt<'a, E> {
 
     /// Runs `step` in the connection's task, and makes it fail after `limit`.
     pub async fn within<T>(&self, limit: Duration, step: impl Future<Output = T>) -> T {
-        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        self.task.waker.replace(Some(waker));
+        self.task.run_here().await;
         let expire = || {
             self.expired.set(true);
             self.task.abort_socket();

@@ -32,5 +32,6 @@ pub(super) async fn open(
             }
         }
     };
-    Connector { task: &socket.task, cluster, resolver }.open(address, log_in).await
+    let needs_turn = &|it: &Credentials| shared.drive(|client, _| client.needs_turn(it));
+    Connector { task: &socket.task, cluster, resolver, needs_turn }.open(address, log_in).await
 }

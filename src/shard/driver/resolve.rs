@@ -1,5 +1,5 @@
-//! What a dial needs from outside its thread: addresses, and each cluster's TLS settings and
-//! current credentials ([`super::access`]).
+//! What a dial needs from outside its thread: addresses, each cluster's TLS settings and current
+//! credentials ([`super::access`]), and the turn of a login ([`crate::shard::client::pacer`]).
 //!
 //! One thread owns all of it ([`service`]). The others send it requests and are woken for the
 //! replies ([`reply`]), so a shard neither blocks nor locks when it dials (I6). Literal addresses
@@ -21,11 +21,12 @@ use std::time::Duration;
 use crossbeam_channel::{Sender, TrySendError};
 
 use self::reply::{Reply, Signal};
-use self::service::{Job, Request};
+use self::service::{Job, Login, Request};
 use super::access::{Access, Loaded};
 use super::wake::listen;
 use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
+use crate::shard::client::pacer::End;
 use crate::shard::mailbox::mailbox;
 
 /// The wait before a request is offered again to a full queue.
@@ -99,6 +100,15 @@ impl Handle {
     }
 }
 
+/// The turn of a login. Dropping it passes the turn on, as [`End::Cancelled`].
+pub(super) struct HeldTurn(Reply<End>);
+
+impl HeldTurn {
+    pub fn end(self, end: End) {
+        self.0.send(Ok(end));
+    }
+}
+
 /// One thread's access to the resolver.
 pub struct Resolver {
     thread: Handle,
@@ -120,6 +130,11 @@ impl Resolver {
             weak.upgrade().map(wake).is_some()
         }));
         Ok(resolver)
+    }
+
+    /// A handle for the resolver of another thread.
+    pub(crate) fn thread(&self) -> ResolverThread {
+        ResolverThread(Ok(self.thread.clone()))
     }
 
     /// Resolves `host:port`. The wait for a name ends early if `given_up` becomes true; the code
@@ -145,6 +160,17 @@ impl Resolver {
     pub(super) async fn read_again(&self, cluster: &str, given_up: impl Fn() -> bool) {
         // Without an answer, what was read before stays in use.
         let _ = self.ask(|reply| Request::Run(Job::Read(cluster.into()), reply), given_up).await;
+    }
+
+    /// Waits for the turn of a password login at `node`, as [`Resolver::look_up`] waits.
+    pub(super) async fn login_turn(
+        &self,
+        node: SocketAddr,
+        given_up: impl Fn() -> bool,
+    ) -> Result<HeldTurn, String> {
+        let (held, end) = reply::pair(self.thread.signal.clone());
+        self.ask(|turn| Request::LogIn(node, Login { turn: Some(turn), end }), given_up).await?;
+        Ok(HeldTurn(held))
     }
 
     async fn ask<T: Clone>(

@@ -16,6 +16,7 @@ use crossbeam_channel::{Receiver, TryRecvError, bounded};
 
 use super::reply::{self, Pending, Reply, Signal};
 use super::{Answer, Handle};
+use crate::shard::client::pacer::{End, Pacer, Turn};
 use crate::shard::driver::access::Loaded;
 use crate::shard::mailbox::{Inbox, mailbox};
 
@@ -37,6 +38,15 @@ pub(super) enum Request {
     Replace(Arc<str>, Option<Loaded>),
     /// A cluster's files have been read again.
     Update(Arc<str>, Loaded),
+    /// Queue a password login for this node.
+    LogIn(SocketAddr, Login),
+}
+
+/// A login that waits for its turn, or has it.
+pub(super) struct Login {
+    /// Present while it waits.
+    pub turn: Option<Reply<()>>,
+    pub end: Pending<End>,
 }
 
 /// Work that can block.
@@ -64,13 +74,16 @@ struct Service {
     waiters: HashMap<Job, Vec<Reply<Vec<SocketAddr>>>>,
     queued: VecDeque<Job>,
     running: Vec<(Job, Pending<Found>)>,
+    /// The nodes that have logins. Clusters that lead to the same node share its pacer.
+    pacers: BTreeMap<SocketAddr, Pacer<Login>>,
 }
 
 pub(super) fn start(look_up: Arc<LookUp>) -> io::Result<Handle> {
     let (sender, inbox, socket) = mailbox(1)?;
     let (signal, (requests, taken)) = (Signal(sender), bounded(REQUESTS));
-    let (clusters, waiters, queued, running) = Default::default();
-    let service = Service { look_up, signal: signal.clone(), clusters, waiters, queued, running };
+    let (clusters, waiters, queued, running, pacers) = Default::default();
+    let service =
+        Service { look_up, signal: signal.clone(), clusters, waiters, queued, running, pacers };
     let run = move || service.run(&taken, &inbox, socket);
     thread::Builder::new().name("resolver".into()).spawn(run)?;
     Ok(Handle { requests, signal })
@@ -91,6 +104,7 @@ impl Service {
             }
             self.finish_jobs();
             self.start_jobs();
+            self.pace_logins();
             // A signal can interrupt the read, which costs one more round.
             let _ = socket.read(&mut [0; 16]);
         }
@@ -119,7 +133,25 @@ impl Service {
                     *known = loaded;
                 }
             }
+            Request::LogIn(node, it) => self.pacers.entry(node).or_insert_with(Pacer::new).push(it),
         }
+    }
+
+    fn pace_logins(&mut self) {
+        let end = |login: &Login| Some(login.end.get()?.unwrap_or(End::Cancelled));
+        let tell = |login: &mut Login, turn| {
+            let Some(reply) = login.turn.take() else { return };
+            reply.send(match turn {
+                Turn::Granted => Ok(()),
+                Turn::NodeIsSilent => {
+                    Err("no connection and login within connect_timeout for earlier dials".into())
+                }
+            });
+        };
+        self.pacers.retain(|_, pacer| {
+            pacer.advance(end, tell);
+            !pacer.is_empty()
+        });
     }
 
     fn finish_jobs(&mut self) {

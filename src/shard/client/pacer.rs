@@ -1,0 +1,118 @@
+//! The order in which the password logins of a process reach one node.
+//!
+//! A server hashes a password for about 60 ms, and answers nobody meanwhile. [`IN_FLIGHT`] logins
+//! are therefore at the node, and the others wait in the order of their arrival. The wait has no
+//! timeout. It ends without a turn only if the node leaves that many logins in a row unanswered,
+//! so a silent node costs the whole queue one `connect_timeout`.
+
+use std::collections::VecDeque;
+
+/// With two, one lost login stops nobody, and the server hashes while a reply travels.
+const IN_FLIGHT: usize = 2;
+
+/// How a login has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// Accepted or refused, also by a closed port.
+    Answered,
+    TimedOut,
+    /// Its connection is no longer wanted.
+    Cancelled,
+}
+
+/// How a wait ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    Granted,
+    NodeIsSilent,
+}
+
+/// The logins to one node, at most one for each connection (I5).
+pub(crate) struct Pacer<T> {
+    waiting: VecDeque<T>,
+    in_flight: Vec<T>,
+    /// Timeouts since the last answer.
+    timeouts: usize,
+}
+
+impl<T> Pacer<T> {
+    pub fn new() -> Pacer<T> {
+        Pacer { waiting: VecDeque::new(), in_flight: Vec::new(), timeouts: 0 }
+    }
+
+    pub fn push(&mut self, login: T) {
+        self.waiting.push_back(login);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// Forgets the logins that have an end, and calls `tell` for each wait that is over.
+    pub fn advance(&mut self, end: impl Fn(&T) -> Option<End>, mut tell: impl FnMut(&mut T, Turn)) {
+        self.waiting.retain(|login| end(login).is_none());
+        self.in_flight.retain(|login| {
+            match end(login) {
+                None => return true,
+                Some(End::Answered) => self.timeouts = 0,
+                Some(End::TimedOut) => self.timeouts += 1,
+                Some(End::Cancelled) => {}
+            }
+            false
+        });
+        if self.timeouts >= IN_FLIGHT {
+            self.timeouts = 0;
+            self.waiting.drain(..).for_each(|mut login| tell(&mut login, Turn::NodeIsSilent));
+        }
+        while self.in_flight.len() < IN_FLIGHT
+            && let Some(mut login) = self.waiting.pop_front()
+        {
+            tell(&mut login, Turn::Granted);
+            self.in_flight.push(login);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::End::*;
+    use super::Turn::*;
+    use super::*;
+
+    /// Logins 0 and 1 are in flight, and the others wait.
+    fn queue_of(count: u32) -> Pacer<u32> {
+        let mut pacer = Pacer::new();
+        (0..count).for_each(|login| pacer.push(login));
+        assert_eq!(after(&mut pacer, 0, None), [(0, Granted), (1, Granted)]);
+        pacer
+    }
+
+    fn after(pacer: &mut Pacer<u32>, login: u32, end: Option<End>) -> Vec<(u32, Turn)> {
+        let mut told = Vec::new();
+        pacer.advance(|it| end.filter(|_| *it == login), |it, turn| told.push((*it, turn)));
+        told
+    }
+
+    #[test]
+    fn each_end_admits_the_oldest_login_that_is_still_wanted() {
+        let mut pacer = queue_of(5);
+        assert_eq!(after(&mut pacer, 2, Some(Cancelled)), []);
+        assert_eq!(after(&mut pacer, 1, Some(Answered)), [(3, Granted)]);
+        assert_eq!(after(&mut pacer, 0, Some(Cancelled)), [(4, Granted)]);
+        assert_eq!(after(&mut pacer, 3, Some(Answered)), []);
+        assert!(!pacer.is_empty());
+        assert_eq!(after(&mut pacer, 4, Some(Answered)), []);
+        assert!(pacer.is_empty());
+    }
+
+    #[test]
+    fn only_timeouts_in_a_row_end_the_wait_of_the_others() {
+        let mut pacer = queue_of(7);
+        assert_eq!(after(&mut pacer, 0, Some(TimedOut)), [(2, Granted)]);
+        assert_eq!(after(&mut pacer, 2, Some(Answered)), [(3, Granted)]);
+        assert_eq!(after(&mut pacer, 1, Some(TimedOut)), [(4, Granted)]);
+        assert_eq!(after(&mut pacer, 3, Some(TimedOut)), [(5, NodeIsSilent), (6, NodeIsSilent)]);
+        pacer.push(7);
+        assert_eq!(after(&mut pacer, 7, None), [(7, Granted)], "the node is tried again");
+    }
+}
