@@ -82,9 +82,9 @@ pub const fn is(_: Sabotage) -> bool {
     false
 }
 
-/// A planted bug in the coordination of a group. Only unit tests can enable one.
+/// A planted bug that the released [`Sabotage`] has no place for. Only unit tests can enable one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum GroupSabotage {
+pub(crate) enum UnitSabotage {
     /// The write of a record is not conditional on the owner's key.
     WriteWithoutOwner,
     /// The write of a record is not conditional on the record's revision.
@@ -93,19 +93,21 @@ pub(crate) enum GroupSabotage {
     LeaseWithoutMargin,
     /// A member claims units while another configuration of the source still runs.
     ClaimBesideRival,
+    /// A range that was read ahead keeps the message that it overlaps with the one before.
+    OverlapKept,
 }
 
 #[cfg(test)]
 thread_local! {
     /// The bug that is enabled on this thread.
-    pub(crate) static IN_GROUP: std::cell::Cell<Option<GroupSabotage>> =
+    pub(crate) static IN_UNIT_TEST: std::cell::Cell<Option<UnitSabotage>> =
         const { std::cell::Cell::new(None) };
 }
 
-impl GroupSabotage {
+impl UnitSabotage {
     #[cfg(test)]
     pub fn is_on(self) -> bool {
-        IN_GROUP.get() == Some(self)
+        IN_UNIT_TEST.get() == Some(self)
     }
 
     #[cfg(not(test))]

@@ -22,6 +22,7 @@ use crate::shard::snapshot::{
 };
 use crate::status::Condition;
 use crate::status::advice::{Advisor, Names};
+use crate::status::bottleneck::Bottleneck;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
@@ -200,6 +201,7 @@ pub(crate) struct SourceOverview {
     /// The lag of a mirror, and of each of its `feeds` in their order.
     pub lag: LagFigures,
     pub feed_lags: Vec<LagFigures>,
+    pub bottleneck: Option<Bottleneck>,
     pub unstarted: UnstartedLag,
     /// They never fall. See [`SourceOverview::reported_totals`].
     pub totals: Totals,

@@ -101,9 +101,12 @@ impl Deriver {
         let mut all_lags = HashMap::new();
         let mut all_unstarted = Vec::new();
         for status in statuses {
-            let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, unstarted } =
-                status;
-            all_unstarted.extend(unstarted);
+            let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, .. } = status;
+            for (key, bottleneck) in status.bottlenecks {
+                let shown = &mut sources.entry(&key).bottleneck;
+                *shown = Some(shown.map_or(bottleneck, |other| other.min(bottleneck)));
+            }
+            all_unstarted.extend(status.unstarted);
             all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             all_offsets.extend(offsets.figures);
@@ -313,6 +316,7 @@ impl SourceList {
             lag_as_of: None,
             lag: LagFigures::default(),
             feed_lags: Vec::new(),
+            bottleneck: None,
             unstarted: UnstartedLag::default(),
             totals: Totals::default(),
             share: None,

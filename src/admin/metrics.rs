@@ -98,6 +98,7 @@ impl Collector for Exposition {
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, &mut out)?;
+        super::bottleneck::encode(&self.view, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::metrics::encode(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;

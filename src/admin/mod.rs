@@ -14,6 +14,7 @@
 
 mod abandon;
 pub(crate) mod board;
+mod bottleneck;
 mod connectors;
 mod console;
 mod derive;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::board::{FeedView, Overview, ShardView, SourceOverview};
+use super::bottleneck::BottleneckReport;
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
@@ -131,6 +132,8 @@ pub(super) struct SourceReport {
     routed: Option<RoutedReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumer_offsets: Option<OffsetsReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bottleneck: Option<BottleneckReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -307,6 +310,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
         units: source.share.clone(),
         totals: totals_report(source),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
+        bottleneck: source.bottleneck.map(BottleneckReport::from),
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),

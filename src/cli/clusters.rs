@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::authority::{AuthoritySearch, NodeLinks};
+use super::read_ahead::{Poll, ReadAhead};
 use crate::batch::TopicName;
 use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::iggy_wire::management::{Answer, Call};
@@ -20,9 +21,10 @@ use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::event::{Failure, RequestError};
 use crate::shard::pipeline::conns::look_up;
 use crate::shard::rebuild::LARGEST_REPLY;
+use crate::status::bottleneck::LONG_PATH;
 
 /// The most threads of [`in_parallel`]. Each has its own connections.
-const WORKERS: usize = 8;
+pub(super) const WORKERS: usize = 8;
 /// The attempts at one request, and the pause between them.
 pub(super) const TRIES: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -49,6 +51,8 @@ pub(super) struct Cluster {
     /// To a configured address. Only those are trusted for a topic's identity.
     pub link: Link,
     links: NodeLinks,
+    resolver: Rc<Resolver>,
+    ahead: ReadAhead,
     nodes: Option<Nodes>,
     /// The node that is read for the current partition. A single server needs none.
     authority: Option<Arc<str>>,
@@ -62,6 +66,8 @@ impl Cluster {
             plan: plan.clone(),
             link: Link::new(plan.clone(), resolver.clone()),
             links: NodeLinks::new(plan.clone(), resolver.clone()),
+            resolver: resolver.clone(),
+            ahead: ReadAhead::default(),
             nodes: None,
             authority: None,
             described: None,
@@ -91,6 +97,7 @@ impl Cluster {
         created_at: u64,
     ) -> Result<(), ReadError> {
         self.authority = None;
+        self.ahead.forget().await;
         if self.nodes.is_none() {
             self.nodes = Some(self.read_nodes().await?);
         }
@@ -100,6 +107,8 @@ impl Cluster {
             let found = self.links.authority(search).await;
             let failed = |why| ReadError::Unreachable(format!("cluster {}: {why}", self.plan.key));
             self.authority = Some(found.map_err(failed)?);
+            // Its links may lead to another node.
+            self.ahead.close().await;
         }
         Ok(())
     }
@@ -118,6 +127,29 @@ impl Cluster {
         match self.retry(async |link| link.ask_within(&poll, limit).await).await? {
             Reply::Polled(polled) => Ok(polled),
             _ => Err(self.unexpected()),
+        }
+    }
+
+    /// Like [`Cluster::poll`], for the first of `polls`. On a long path the others are made too,
+    /// and answer the next calls.
+    pub async fn poll_ahead(
+        &mut self,
+        name: &TopicName,
+        partition: u32,
+        polls: &[Poll],
+    ) -> Result<Polled, ReadError> {
+        let ((offset, count), later) = (polls[0], &polls[1..]);
+        let (from, made) = (PollFrom::Offset(offset), self.ahead.take(polls[0]).await);
+        if self.link.round_trip().is_some_and(|it| it >= LONG_PATH) {
+            let TopicName { stream, topic } = name.clone();
+            let poll = Request::Poll { stream, topic, partition, from, count };
+            let link =
+                || Link::to(self.plan.clone(), self.resolver.clone(), self.authority.clone());
+            self.ahead.expect(later, (&poll, POLL_LIMIT as u32), link).await;
+        }
+        match made {
+            Some(Reply::Polled(polled)) if polled.count > 0 => Ok(polled),
+            _ => self.poll(name, partition, from, count).await,
         }
     }
 
@@ -175,6 +207,7 @@ impl Cluster {
     }
 
     async fn close(&mut self) {
+        self.ahead.close().await;
         self.links.close().await;
         self.link.close().await;
     }

@@ -28,6 +28,7 @@ mod outages;
 mod panics;
 mod plan;
 mod plugin;
+mod read_ahead;
 mod remote;
 pub mod report;
 pub mod route;

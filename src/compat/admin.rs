@@ -255,6 +255,7 @@ impl From<&View> for Overview {
                 lag: Default::default(),
                 unstarted: Default::default(),
                 feed_lags: Default::default(),
+                bottleneck: None,
                 totals,
                 share: None,
                 history,

@@ -1,4 +1,4 @@
-//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, and where
+//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, congestion control, and where
 //! the credentials come from. References are kept as written, so that the driver can read their
 //! files again.
 
@@ -20,6 +20,16 @@ pub(crate) struct AccessPlan {
     pub tls: Option<TlsPlan>,
     /// `None` unless a part of the credentials is in a file.
     pub login: Option<LoginPlan>,
+    pub congestion_control: CongestionControl,
+}
+
+/// `congestion_control`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CongestionControl {
+    #[default]
+    Auto,
+    System,
+    Named(String),
 }
 
 /// `[clusters.<key>.tls]`.
@@ -146,6 +156,25 @@ impl LoginPlan {
 pub(super) fn expanded(written: &str, secrets: &dyn Secrets) -> Result<Secret, String> {
     let value = secret::expand(written, secrets).map_err(|bad| bad.seen)?;
     Ok(value.map_or_else(|| written.into(), Secret::from))
+}
+
+pub(super) fn read_congestion_control(cluster: &Section<'_>) -> CongestionControl {
+    const KEY: &str = "congestion_control";
+    let Some(text) = cluster.text(KEY) else {
+        cluster.record_default(KEY, "auto".to_owned());
+        return CongestionControl::Auto;
+    };
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    if !(1..=15).contains(&text.value.len()) || !text.value.chars().all(is_plain) {
+        let expected = "\"auto\", \"system\" or the name of an algorithm, such as \"cubic\"";
+        let advice = "choose from the sysctl net.ipv4.tcp_allowed_congestion_control";
+        cluster.fail(KEY, words(format!("{:?}", short(&text.shown)), expected, advice));
+    }
+    match &*text.value {
+        "auto" => CongestionControl::Auto,
+        "system" => CongestionControl::System,
+        _ => CongestionControl::Named(text.value),
+    }
 }
 
 /// The TLS settings of a cluster: those of its table and of its connection string together.

@@ -149,6 +149,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
     let request_timeout = section.interval_or("request_timeout", Duration::from_secs(10));
     let settle = section.interval("settle");
     let allow_untested_server = section.boolean_or("allow_untested_server", false);
+    let congestion_control = access::read_congestion_control(section);
     let addresses = addresses?;
     let settle = Settle {
         configured: settle.unwrap_or(usual_settle(addresses.len())),
@@ -170,7 +171,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
         allow_untested_server,
     };
     let login = LoginPlan::of(section, &plan, wishes);
-    named.then_some((plan, AccessPlan { tls, login }))
+    named.then_some((plan, AccessPlan { tls, login, congestion_control }))
 }
 
 fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<ConnectionString> {

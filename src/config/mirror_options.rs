@@ -6,6 +6,9 @@ use super::selection::Selection;
 use crate::batch::TopicName;
 use crate::time::Timestamp;
 
+/// The default of `max_upstream_connections`.
+pub(crate) const MAX_UPSTREAM_CONNECTIONS: usize = 32;
+
 /// The default is what a `MirrorPlan` means on its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MirrorOptions {
@@ -17,6 +20,8 @@ pub(crate) struct MirrorOptions {
     pub on_bad_record: BadRecordPolicy,
     /// The limit on the whole source's reads from upstream.
     pub max_bytes_per_second: Option<u64>,
+    /// `None` for [`MAX_UPSTREAM_CONNECTIONS`].
+    pub max_upstream_connections: Option<usize>,
     /// `initial_offset` as a time. The plan then says `InitialOffset::Earliest`.
     pub start_time: Option<Timestamp>,
 }

@@ -31,7 +31,7 @@ mod error;
 mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
-mod mirror_options;
+pub(crate) mod mirror_options;
 pub mod plan;
 pub mod postgres;
 pub(crate) mod reader;

@@ -1,10 +1,11 @@
-//! Tells the feeds of a mirror its `on_bad_record`, and their shards' parts of its bandwidth.
+//! Tells the feeds of a mirror its policies, and their shards' parts of its bandwidth.
 
 use std::cell::RefCell;
 
 use super::Control;
 use super::bandwidth::{Bandwidth, Usage};
 use crate::batch::FeedId;
+use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
 use crate::config::{BadRecordPolicy, MirrorOptions};
 use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
@@ -13,20 +14,24 @@ use crate::shard::snapshot::ShardSnapshot;
 pub(super) struct Policies {
     on_bad_record: BadRecordPolicy,
     limit: Option<u64>,
+    max_connections: Option<usize>,
     bandwidth: RefCell<Bandwidth>,
 }
 
 impl Policies {
     pub fn new(options: &MirrorOptions) -> Policies {
         let (on_bad_record, limit) = (options.on_bad_record.clone(), options.max_bytes_per_second);
-        Policies { on_bad_record, limit, bandwidth: RefCell::default() }
+        let max_connections = options.max_upstream_connections;
+        Policies { on_bad_record, limit, max_connections, bandwidth: RefCell::default() }
     }
 
     /// Precedes the feed on its way to the shard.
     pub fn introduce(&self, control: &Control, shard: u16, feed: FeedId) {
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
-        if is_throttled || on_bad_record != BadRecordPolicy::Fail {
-            let event = MirrorEvent::Policies { on_bad_record, is_throttled };
+        if is_throttled || on_bad_record != BadRecordPolicy::Fail || self.max_connections.is_some()
+        {
+            let max_connections = self.max_connections.unwrap_or(MAX_UPSTREAM_CONNECTIONS);
+            let event = MirrorEvent::Policies { on_bad_record, is_throttled, max_connections };
             control.shards.send(shard, Input::Mirror(feed, event));
         }
     }

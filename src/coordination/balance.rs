@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::store::LeaseId;
 use super::{Unit, View};
 use crate::batch::SourceKey;
-use crate::sabotage::GroupSabotage;
+use crate::sabotage::UnitSabotage;
 
 /// What one member has to do.
 #[derive(Debug, Default, PartialEq)]
@@ -67,7 +67,7 @@ pub(super) fn moves<'a>(
             pool.own.extend((owner == Some(me)).then_some(unit));
         }
         // Another configuration runs, or a member that has withdrawn the source still has units.
-        if has_rival && !GroupSabotage::ClaimBesideRival.is_on() {
+        if has_rival && !UnitSabotage::ClaimBesideRival.is_on() {
             pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
         }
     }

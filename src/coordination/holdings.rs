@@ -13,7 +13,7 @@ use super::member::SaveId;
 use super::record::{Record, of_entry};
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::{Key, Unit, View};
-use crate::sabotage::GroupSabotage;
+use crate::sabotage::UnitSabotage;
 use crate::statefile::control::Stop;
 use crate::statefile::{FeedState, StateFile};
 
@@ -193,10 +193,10 @@ impl Holdings {
             }
             holding.is_unwritten = false;
             let revision = holding.written_at.max(view.record_revision(&unit));
-            if !GroupSabotage::WriteWithoutOwner.is_on() {
+            if !UnitSabotage::WriteWithoutOwner.is_on() {
                 txn.conditions.push((Key::Owner(unit.clone()), holding.claimed_at));
             }
-            if !GroupSabotage::WriteWithoutRevision.is_on() {
+            if !UnitSabotage::WriteWithoutRevision.is_on() {
                 txn.conditions.push((Key::State(unit.clone()), revision));
             }
             txn.writes.extend(value.map(|value| Write::Put(Key::State(unit.clone()), value, None)));

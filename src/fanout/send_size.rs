@@ -102,7 +102,8 @@ impl SendSize {
         self.bytes = wanted.max(self.bytes.midpoint(wanted));
     }
 
-    fn delay(&self) -> Option<Duration> {
+    /// The time that even a small request takes.
+    pub fn delay(&self) -> Option<Duration> {
         self.samples.iter().flatten().min().copied()
     }
 }

@@ -15,10 +15,12 @@ pub use crate::ingest::postgres_cdc::setup::Watch;
 pub(crate) use crate::ingest::postgres_cdc::source::SlotStatus;
 pub(crate) use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
+use crate::shard::mirror::bottleneck::Usage;
 pub use crate::statefile::LsnGap;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{self, Advisor, Names};
+use crate::status::bottleneck::Bottleneck;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
 use crate::status::reason;
@@ -37,12 +39,15 @@ pub(crate) struct ShardStatus {
     pub lags: HashMap<FeedId, LagFigures>,
     /// The same for each mirror's partitions without feeds. The latest of all reports counts.
     pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
+    /// From the driver to the pipeline, which turns it into `bottlenecks`.
+    pub usage: Usage,
+    pub bottlenecks: Vec<(SourceKey, Bottleneck)>,
 }
 
 impl ShardStatus {
     pub fn new(shard: ShardSnapshot) -> ShardStatus {
-        let (offsets, routed, lag_times, lags, unstarted) = Default::default();
-        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted }
+        let (offsets, routed, lag_times, lags, unstarted, usage, bottlenecks) = Default::default();
+        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted, usage, bottlenecks }
     }
 }
 

@@ -1,6 +1,7 @@
 //! How a feed or a source is doing: a [`Status`], and the [`Condition`] that explains it.
 
 pub(crate) mod advice;
+pub(crate) mod bottleneck;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod offsets;

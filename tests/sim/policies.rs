@@ -48,7 +48,7 @@ impl Policies {
             return Vec::new();
         };
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
-        let policies = MirrorEvent::Policies { on_bad_record, is_throttled };
+        let policies = MirrorEvent::Policies { on_bad_record, is_throttled, max_connections: 8 };
         let events = [policies].into_iter().chain(self.rate.map(MirrorEvent::Rate));
         events.map(|event| Input::Mirror(spec.id, event)).collect()
     }

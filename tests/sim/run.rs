@@ -20,7 +20,7 @@ use crate::sim::oracle;
 use crate::sim::policies::Policies;
 use crate::sim::poll;
 use crate::sim::random::Generator;
-use crate::sim::scenario::{Policy, Scenario, Topic};
+use crate::sim::scenario::{Policy, Scenario, Topic, is_far};
 use crate::sim::shadow::{Line, lines};
 use crate::sim::webhooks::Senders;
 use crate::sim::workload;
@@ -122,6 +122,7 @@ impl Sim {
         let mut scenario = Scenario::new(&mut rng, sources);
         let births = Births::of(seed).filter(|_| !scenario.is_tight);
         scenario.has_patterns = births.is_some();
+        scenario.is_far = is_far(seed) && !scenario.is_tight;
         let mut clusters = scenario.clusters(&mut rng, seed);
         if seed % 9 == 4 {
             clusters[crate::sim::scenario::WEST].send_limit = 20_000;
@@ -202,6 +203,7 @@ impl Sim {
     }
 
     pub fn write(&mut self, line: usize, count: u64) {
+        let count = if self.scenario.is_far && count > 15 { count * 10 } else { count };
         let size = [count, 1, 3][self.rng.usize(0..3)];
         let Line { topic, partition, next, .. } = self.lines[line];
         if self.births.as_ref().is_some_and(|it| it.is_deleted(topic)) {

@@ -1,7 +1,8 @@
 //! Tests the simulator itself: it must catch each planted bug.
 
-use crate::sabotage::{Sabotage, choose};
+use crate::sabotage::{IN_UNIT_TEST, Sabotage, UnitSabotage, choose};
 
+use crate::sim::scenario::is_far;
 use crate::sim::seeds::{self, Outcome};
 
 /// Seeds within which each has to be caught.
@@ -37,4 +38,24 @@ fn every_broken_program_is_caught() {
         }
     }
     assert!(escaped.is_empty(), "not caught within {WITHIN} seeds: {escaped:?}");
+}
+
+#[test]
+fn most_distant_mirrors_read_ahead_and_a_broken_join_is_caught() {
+    IN_UNIT_TEST.set(Some(UnitSabotage::OverlapKept));
+    let outcomes = (0..).filter(|seed| is_far(*seed)).take(10).map(seeds::attempt);
+    let caught = outcomes.filter(|outcome| matches!(outcome, Outcome::Failed(_))).count();
+    assert!(caught > 5, "{caught} of 10 seeds have joined a range");
+}
+
+#[test]
+#[ignore = "a part of every_seed"]
+fn seeds_that_read_ahead() {
+    let first = seeds::variable("FIRST_SEED").unwrap_or(0);
+    let far = (first..first + seeds::variable("SEEDS").unwrap_or(2000)).filter(|it| is_far(*it));
+    let failed = far.filter_map(|seed| match seeds::attempt(seed) {
+        Outcome::Failed(why) => Some((seed, seeds::first_words(&why, 200))),
+        Outcome::Passed(_) => None,
+    });
+    assert_eq!(failed.collect::<Vec<_>>(), []);
 }

@@ -25,6 +25,11 @@ pub const WEST: usize = 1;
 pub const STREAM: &str = "shop";
 const NODES: [&str; 3] = ["10.2.0.1:1", "10.2.0.2:1", "10.2.0.3:1"];
 
+/// Whether the mirror of this seed reads ahead.
+pub fn is_far(seed: u64) -> bool {
+    seed % 23 == 3 && !REGRESSIONS.contains(&seed)
+}
+
 /// A topic that is mirrored.
 #[derive(Clone, Debug)]
 pub struct Topic {
@@ -44,6 +49,8 @@ pub struct Scenario {
     pub policy: Policy,
     /// Buffers are as small as they may be, and some messages large.
     pub is_tight: bool,
+    /// Upstream is far, polls are small and writers are busy, so the mirror reads ahead.
+    pub is_far: bool,
     /// The mirror discovers its topics.
     pub has_patterns: bool,
     nodes: usize,
@@ -89,6 +96,7 @@ impl Scenario {
             topics,
             policy: [Policy::Stop, Policy::GoOn][rng.usize(0..2)],
             is_tight: kind == 0,
+            is_far: false,
             has_patterns: false,
             nodes,
             named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
@@ -126,6 +134,7 @@ impl Scenario {
             }
         }
         east.latency = [0, 1, 1, 30][rng.usize(0..4)];
+        east.latency = if self.is_far { 30 } else { east.latency };
         west.latency = [0, 1, 1, 30][rng.usize(0..4)];
         west.routes = rng.bool();
         west.core.nodes().set_routes(west.routes);
@@ -165,6 +174,7 @@ impl Scenario {
              discovery_interval = \"2s\"\n{policies}",
             self.state_interval
         );
+        text.extend(self.is_far.then_some("max_batch_bytes = \"4KiB\"\n"));
         text.extend(self.has_patterns.then_some(births::KEYS));
         for topic in self.topics.iter().filter(|_| !self.has_patterns) {
             let TopicName { stream, topic } = &topic.name;

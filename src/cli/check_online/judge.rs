@@ -1,6 +1,7 @@
 //! Compares the clusters' replies with the plan and the saved positions, without I/O.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::LISTED_TOPICS;
 use super::survey::{Answers, Log, Look, Survey, log_at};
@@ -18,6 +19,7 @@ use crate::shard::mirror::stop::divergence_reason;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Doubt};
 use crate::status::advice::Names;
+use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
@@ -100,6 +102,19 @@ fn unusable(subject: &str, error: &ConnError) -> Finding {
     }
 }
 
+/// Says where the daemon should run, given the round trips to upstream and to the destination.
+fn site_advice(up: Duration, down: Duration) -> Option<String> {
+    (down >= LONG_PATH && down > up).then(|| {
+        format!(
+            "the round trip is {} ms to the destination and {} ms to upstream; a daemon at the \
+             destination's site copies a partition several times faster, because it reads over \
+             many connections and sends over one",
+            down.as_millis(),
+            up.as_millis()
+        )
+    })
+}
+
 /// Checks one source. `saved` holds its positions, or `None` if it would not start.
 pub(super) fn source(
     source: &MirrorPlan,
@@ -109,6 +124,11 @@ pub(super) fn source(
     running: bool,
     findings: &mut Vec<Finding>,
 ) {
+    let round_trip = |key: &str| survey.reached(key).map(|answers| answers.round_trip);
+    if let Some((up, down)) = round_trip(&source.from.key).zip(round_trip(&source.to.key)) {
+        let note = |seen| Finding::note(format!("sources.{}", source.key), seen);
+        findings.extend(site_advice(up, down).map(note));
+    }
     let mut by_topic = by_topic(saved.unwrap_or_default());
     for name in &source.topics {
         let entries = by_topic.remove(&(&name.upstream, &name.downstream)).unwrap_or_default();
@@ -537,5 +557,17 @@ pub(super) fn refused(
         seen: format!("cluster {cluster} refuses to describe it: {error}"),
         expected: "a user that may read it".to_owned(),
         advice,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_daemon_is_sent_to_the_destination_only_if_that_is_the_far_side() {
+        let advice = |up, down| site_advice(Duration::from_millis(up), Duration::from_millis(down));
+        assert!(advice(0, 80).unwrap().contains("80 ms to the destination"));
+        assert_eq!([advice(80, 0), advice(0, 1), advice(80, 20)], [None, None, None]);
     }
 }

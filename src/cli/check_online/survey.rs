@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::access::Access;
 use super::database::{self, Database};
@@ -61,6 +62,7 @@ pub(super) struct Answers {
     pub logs: BTreeMap<LogAt, Log>,
     /// What the user may do; `None` when the cluster does not say.
     pub access: Option<Access>,
+    pub round_trip: Duration,
     /// Set if the connection ended before the last request.
     pub broken_off: Option<String>,
 }
@@ -235,6 +237,7 @@ async fn ask_cluster(
         answers.addresses.push((address.clone(), error));
     }
     if let Some(mut link) = usable {
+        answers.round_trip = link.round_trip().unwrap_or_default();
         if let Err(why) = answers.fill(&mut link, questions).await {
             answers.broken_off = Some(why);
         } else if has_tls {

@@ -106,6 +106,8 @@ pub(super) struct Source {
     pub subject: Text,
     /// Set if the members of a group share the source.
     pub units: Option<Units>,
+    /// It has no `status` and no `since`.
+    pub bottleneck: Option<Condition>,
     pub totals: Totals,
     pub findings: Vec<Finding>,
     pub feeds: Vec<Feed>,

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::group::Group;
-use super::model::{Report, Source};
+use super::model::{Condition, Report, Source};
 use super::tables::{self, Table};
 use super::target::TargetArgs;
 use super::{Error, snapshots, wait};
@@ -107,6 +107,10 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
             [problem.title.clone()].into_iter().chain(problem.details()).collect();
         blocks.push(lines.join("\n"));
     }
+    blocks.extend(sources.iter().filter_map(|source| {
+        let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;
+        Some(format!("{} is limited by {reason}: {detail}\n  to do: {advice}", source.key))
+    }));
     blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));
     blocks.join("\n\n")
 }

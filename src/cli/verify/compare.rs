@@ -212,6 +212,21 @@ impl<'a> Comparison<'a> {
         Some(Polls { upstream, destination, count: u32::try_from(count).unwrap_or(COUNT_MOST) })
     }
 
+    /// The upstream offset, the destination offset and the count of [`Comparison::polls`] and of
+    /// the polls that follow if every reply is whole. Empty unless messages are being compared.
+    pub fn forecast(&self) -> impl Iterator<Item = (u64, u64, u32)> + use<> {
+        let (count, cursor, copy) = (self.count, self.cursor, self.span.downstream(self.cursor));
+        let left = if matches!(self.stage, Stage::Messages) { self.block_end - cursor } else { 0 };
+        (0..left.div_ceil(count)).map(move |number| {
+            let done = number * count;
+            (
+                cursor + done,
+                copy + done,
+                u32::try_from(count.min(left - done)).unwrap_or(COUNT_MOST),
+            )
+        })
+    }
+
     /// Takes the replies to [`Comparison::polls`]. After an error the same polls are due again.
     /// The result of comparing what is returned must be handled before the next replies.
     pub fn handle_replies(
@@ -311,7 +326,10 @@ impl<'a> Comparison<'a> {
             }
             return None;
         }
-        self.count = fits.min(self.count.saturating_mul(2));
+        // A steady count lets the next polls be made in advance.
+        if !(self.count - self.count / 4..=self.count + self.count / 2).contains(&fits) {
+            self.count = fits.min(self.count.saturating_mul(2));
+        }
         self.cursor += count;
         if self.cursor == self.block_end {
             let next = self.sampler.next_block(self.cursor, self.span.to);

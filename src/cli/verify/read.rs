@@ -10,13 +10,16 @@ use super::difference::{Aligned, Difference};
 use super::outcome::{Outcome, Verdict};
 use super::spans::Span;
 use crate::batch::TopicName;
-use crate::cli::clusters::{Cluster, Clusters, ReadError, TRIES, in_parallel};
+use crate::cli::clusters::{Cluster, Clusters, ReadError, TRIES, WORKERS, in_parallel};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
+
+/// The most polls in flight to one cluster, of all workers together.
+const POLLS_AT_ONCE: usize = 16;
 
 /// The part of each partition to compare.
 #[derive(Clone, Copy, Debug)]
@@ -79,9 +82,11 @@ pub(super) struct Reader<'a> {
 impl Reader<'_> {
     pub fn run(&self, jobs: &[Job<'_>]) -> Vec<Outcome> {
         self.bar.inc_length(jobs.iter().map(Job::offsets).fold(0, u64::saturating_add));
+        let compared = jobs.iter().filter(|job| matches!(job, Job::Compare(_))).count();
+        let depth = POLLS_AT_ONCE / compared.clamp(1, WORKERS);
         let results =
             in_parallel(self.config, self.source, jobs, async |clusters, job| match job {
-                Job::Compare(entry) => Ok(vec![self.partition(clusters, entry).await?]),
+                Job::Compare(entry) => Ok(vec![self.partition(clusters, entry, depth).await?]),
                 Job::Unsaved(topic, entries) => unsaved(clusters, topic, *entries).await,
             });
         let outcomes = jobs.iter().zip(results).flat_map(|(job, result)| {
@@ -94,6 +99,7 @@ impl Reader<'_> {
         &self,
         clusters: &mut Clusters,
         entry: &FeedState,
+        depth: usize,
     ) -> Result<Outcome, ReadError> {
         let FeedState { upstream, downstream, partition, .. } = entry;
         let Clusters { up, down } = clusters;
@@ -120,7 +126,7 @@ impl Reader<'_> {
         let Some(mut comparison) = Comparison::new(entry, options) else {
             return Ok(Outcome::of_entry(entry, Verdict::NoState));
         };
-        self.compare(clusters, entry, &mut comparison).await?;
+        self.compare(clusters, entry, &mut comparison, depth).await?;
         let (tally, difference) = comparison.finish();
         let verdict = match difference {
             Some(difference) => Verdict::Different(difference),
@@ -148,19 +154,28 @@ impl Reader<'_> {
         }
     }
 
-    /// Polls both sides at once, and meanwhile compares the replies before.
+    /// Polls both sides at once, and meanwhile compares the replies before. A distant side has up
+    /// to `depth` polls in flight.
     async fn compare(
         &self,
         Clusters { up, down }: &mut Clusters,
         entry: &FeedState,
         comparison: &mut Comparison<'_>,
+        depth: usize,
     ) -> Result<(), ReadError> {
         let (mut waiting, mut shown, mut tries) = (None::<Aligned>, 0, 0);
         while let Some(Polls { upstream, destination, count }) = comparison.polls() {
             let earlier = waiting.take();
+            let forecast = comparison.forecast().take(depth);
+            let (ups, downs): (Vec<_>, Vec<_>) =
+                forecast.map(|(up, down, count)| ((up, count), (down, count))).unzip();
+            let poll = async |cluster: &mut Cluster, topic, from, polls: Vec<_>| match polls[..] {
+                [] => cluster.poll(topic, entry.partition, from, count).await,
+                _ => cluster.poll_ahead(topic, entry.partition, &polls).await,
+            };
             let (originals, copies, compared) = monoio::join!(
-                up.poll(&entry.upstream, entry.partition, upstream, count),
-                down.poll(&entry.downstream, entry.partition, destination, count),
+                poll(up, &entry.upstream, upstream, ups),
+                poll(down, &entry.downstream, destination, downs),
                 async move {
                     // Tasks run in order, so the sockets have written both polls after this one.
                     monoio::spawn(async {}).await;

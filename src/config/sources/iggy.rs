@@ -14,6 +14,7 @@ use super::{
 };
 use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::Clusters;
+use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
 use crate::config::mirror_options::{BadRecordPolicy, MirrorOptions};
 use crate::config::plan::{
     InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
@@ -125,8 +126,12 @@ fn read_options(
 ) -> MirrorOptions {
     let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
     let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
+    let key = "max_upstream_connections";
+    let connections = section.number(key, 4..=256).and_then(|it| u32::try_from(it).ok());
+    let connections = section.or(key, connections, MAX_UPSTREAM_CONNECTIONS as u32) as usize;
     MirrorOptions {
         selection,
+        max_upstream_connections: (connections != MAX_UPSTREAM_CONNECTIONS).then_some(connections),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(interval),
         on_bad_record: read_on_bad_record(section),

@@ -21,7 +21,7 @@ use crate::config::{
 pub(crate) const KIND: &str = "iggy_routed";
 
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
-const MIRROR_KEYS: [(&[&str], &str); 8] = [
+const MIRROR_KEYS: [(&[&str], &str); 9] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
     (&["partitions"], "the number of the upstream partition is the partition key"),
     (&["state_interval"], "it saves its position after each acked batch"),
@@ -30,6 +30,7 @@ const MIRROR_KEYS: [(&[&str], &str); 8] = [
     (&["sync_topic_options"], "routing.topic_defaults has the options of its topics"),
     (&["sync_consumer_offsets", "consumer_offsets_interval"], "it keeps no map of offsets"),
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
+    (&["max_upstream_connections"], "it reads over one connection"),
 ];
 
 /// The topics of one source, whose names must fit a state file.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust, read_named};
-use crate::config::access::{AccessPlan, Authorities, TlsPlan};
+use crate::config::access::{AccessPlan, Authorities, CongestionControl, TlsPlan};
 use crate::config::{ClusterPlan, Credentials, SystemSecrets};
 use crate::shard::event::TlsFault;
 
@@ -14,6 +14,7 @@ use crate::shard::event::TlsFault;
 pub(super) struct Access {
     pub credentials: Credentials,
     pub tls: Option<Tls>,
+    pub congestion_control: CongestionControl,
     /// The cluster is from a configuration that could turn TLS on.
     pub is_configured: bool,
     /// Some of it comes from a file.
@@ -43,11 +44,13 @@ impl Access {
     /// Without `loaded`, the cluster is plain and keeps the credentials of its plan.
     pub fn new(cluster: &ClusterPlan, loaded: Option<Loaded>) -> Access {
         let is_configured = loaded.is_some();
+        let congestion_control =
+            loaded.as_ref().map(|it| it.plan.congestion_control.clone()).unwrap_or_default();
         let (has_files, credentials, tls, version) = loaded
             .map(|it| (it.plan.has_files(), it.credentials, it.tls, it.version))
             .unwrap_or_default();
         let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
-        Access { credentials, tls, is_configured, has_files, version }
+        Access { credentials, tls, congestion_control, is_configured, has_files, version }
     }
 }
 

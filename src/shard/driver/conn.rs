@@ -21,7 +21,7 @@ use super::frames::Frame;
 use super::log_limit::LogLimit;
 use super::queue::EventQueue;
 use super::resolve::Resolver;
-use super::{login, traffic};
+use super::{login, tcp, traffic};
 use crate::config::ClusterPlan;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
@@ -29,6 +29,7 @@ use crate::iggy_wire::{Reply, Request};
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
 use crate::shard::event::{ConnError, ConnId, Input, Ticket};
+use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::shard::wait::WaitCommand;
 use crate::time::Millis;
 
@@ -73,6 +74,8 @@ pub(super) struct Socket {
     pub id: SocketId,
     pub task: ConnTask<ConnError>,
     pub unsent: RefCell<VecDeque<Frame>>,
+    /// The kernel's counters at the latest [`Conn::take_counters`].
+    counted: Cell<TcpCounters>,
 }
 
 impl Dial {
@@ -142,6 +145,16 @@ impl Conn {
         self.shared.drive(Client::close);
     }
 
+    /// What the kernel has counted on the sockets since the previous call.
+    pub(super) fn take_counters(&self) -> TcpCounters {
+        let mut sum = TcpCounters::default();
+        for socket in self.shared.sockets.borrow().values() {
+            let Some(counters) = socket.task.fd().and_then(tcp::counters) else { continue };
+            sum += counters.since(socket.counted.replace(counters));
+        }
+        sum
+    }
+
     /// Replies nobody had asked for, so far.
     pub fn strays(&self) -> u64 {
         self.shared.strays.get()
@@ -177,7 +190,8 @@ impl Shared {
         let cluster = &self.dial.cluster.key;
         match output {
             Output::Open { socket: id, address } => {
-                let socket = Socket { id, task: ConnTask::new(), unsent: RefCell::default() };
+                let (unsent, counted) = Default::default();
+                let socket = Socket { id, task: ConnTask::new(), unsent, counted };
                 let socket = Rc::new(socket);
                 self.sockets.borrow_mut().insert(id, socket.clone());
                 monoio::spawn(run_socket(self.clone(), socket, address));

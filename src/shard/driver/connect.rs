@@ -17,6 +17,7 @@ use super::probe::Probe;
 use super::resolve::{HeldTurn, Resolver};
 use super::socket::{SocketOptions, Target};
 use super::stream::{HandshakeError, Stream};
+use super::tcp;
 use super::tls::TlsError;
 use crate::config::{ClusterPlan, Credentials};
 use crate::shard::client::pacer::End;
@@ -163,6 +164,9 @@ impl Connector<'_> {
         let socket = socket.map_err(|error| or_timeout(unreachable(address, error.to_string())))?;
         let mut stream = Stream::new(socket);
         let exchange = async {
+            let select = |fd| tcp::select_congestion_control(fd, &access.congestion_control);
+            let selected = self.task.fd().map_or(Ok(()), select);
+            selected.map_err(|error| unreachable(address, error.to_string()))?;
             if let Some(session) = session {
                 let outcome = stream.shake_hands(session).await;
                 outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;

@@ -26,5 +26,6 @@ impl Decider for Pipeline {
         (shard.feeds, status.routed) = (self.snapshot(now), self.routed(now));
         status.offsets.maps = self.feeds.offset_maps();
         status.lag_times = self.feeds.lag_times(now);
+        status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }
 }

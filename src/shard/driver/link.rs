@@ -77,6 +77,11 @@ impl Link {
         }
     }
 
+    /// The least round trip that the kernel has measured, while the link is connected.
+    pub(crate) fn round_trip(&self) -> Option<std::time::Duration> {
+        self.conn.as_ref().map(|conn| conn.take_counters().round_trip)
+    }
+
     /// Sends one request, over a new connection if there is none.
     pub async fn ask(&mut self, request: &Request) -> Result<Reply, RequestError> {
         self.ask_within(request, REPLY_LIMIT).await

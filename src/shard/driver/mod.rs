@@ -42,6 +42,7 @@ pub mod signals;
 mod socket;
 pub(crate) mod spills;
 pub(crate) mod stream;
+mod tcp;
 pub(crate) mod tls;
 pub(crate) mod traffic;
 pub mod wake;

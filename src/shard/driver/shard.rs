@@ -20,7 +20,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::alarm::Alarm;
-use super::clock::Clock;
+use super::clock::{Clock, thread_cpu_time};
 use super::conn::{Conn, Dial};
 use super::decide::Decider;
 use super::fence::Fence;
@@ -42,6 +42,7 @@ use crate::shard::event::{
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
 };
+use crate::shard::mirror::bottleneck::Usage;
 use crate::shard::pin;
 use crate::shard::pipeline::leaving::Removed;
 use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
@@ -171,6 +172,8 @@ struct Shard<D, Out> {
     busy_turns: u32,
     longest: Duration,
     snapshot_at: Millis,
+    /// When the usage was measured last, and the thread's CPU time then.
+    measured: (Millis, Duration),
 }
 
 impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
@@ -221,6 +224,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             busy_turns: 0,
             longest: Duration::ZERO,
             snapshot_at: Millis(0),
+            measured: Default::default(),
         };
         Ok((shard, inbox))
     }
@@ -445,8 +449,20 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         };
         self.longest = Duration::ZERO;
         let mut status = Box::new(ShardStatus::new(snapshot));
+        status.usage = self.measure(now.mono);
         self.decide.report(now, &mut status);
         let _ = self.sender.send((self.number, ShardMessage::Status(status).into()));
+    }
+
+    fn measure(&mut self, now: Millis) -> Usage {
+        let (since, used) = std::mem::replace(&mut self.measured, (now, thread_cpu_time()));
+        let used = self.measured.1.saturating_sub(used);
+        let counters = |(id, peer): (&ConnId, &Peer)| match peer {
+            Peer::Socket(conn) => Some((*id, conn.take_counters())),
+            Peer::InProcess(_) => None,
+        };
+        let cpu = used.div_duration_f64(now.since(since).max(SNAPSHOT_INTERVAL));
+        Usage { cpu, tcp: self.conns.iter().filter_map(counters).collect() }
     }
 
     fn has_work(&self) -> bool {

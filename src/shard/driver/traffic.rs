@@ -68,7 +68,7 @@ async fn read_one(
 }
 
 async fn write_all(shared: &Rc<Shared>, socket: &Socket, stream: &mut impl AsyncWriteRent) {
-    let Socket { id, task, unsent } = socket;
+    let Socket { id, task, unsent, .. } = socket;
     let mut batch = WriteBatch::default();
     while !task.is_ending() {
         batch.fill_from(&mut unsent.borrow_mut());

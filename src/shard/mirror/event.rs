@@ -17,7 +17,7 @@ pub(crate) enum MirrorEvent {
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
     UpstreamDeleted(bool),
     /// The source's policies, unless they are the defaults. They precede the feed.
-    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool },
+    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, max_connections: usize },
     /// The bytes per second that all feeds of the source on this shard may read together.
     Rate(u64),
 }

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::bottleneck::Awaited;
 use super::event::MirrorEvent;
 use super::parts::{Flow, Parts, Transition, hold};
 use super::poll::Poller;
@@ -18,6 +19,7 @@ use super::stop::{OpenStop, doubt_of};
 use super::watch::Watched;
 use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
+use crate::fanout::send_size;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, ToControl};
 use crate::shard::pipeline::buffer_wait::BufferWait;
@@ -365,9 +367,13 @@ impl Feed {
         let Feed { parts, poller, resume, .. } = self;
         if reply.is_ok() {
             ctx.conns.proven(conn);
-            if parts.rtt.handle_reply(purpose, ctx.now) {
-                ctx.conns.near(conn);
-            }
+        }
+        if purpose == Purpose::Poll && conn != parts.up {
+            poller.ahead.handle_reply(parts, ctx, conn, reply);
+            return Ok(());
+        }
+        if reply.is_ok() && parts.rtt.handle_reply(purpose, ctx.now) {
+            ctx.conns.near(conn);
         }
         if let Some(cause) = ctx.conns.no_primary().filter(|_| purpose != Purpose::Vote) {
             let (reason, detail) = (parts.miss_primary(conn, cause), cause.to_string());
@@ -485,7 +491,8 @@ impl Feed {
             MirrorEvent::DestinationEmpty { explained } => self.shown_empty = Some(explained),
             MirrorEvent::DestinationEnd(end) => self.shown_end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
-            MirrorEvent::Policies { on_bad_record, is_throttled } => {
+            MirrorEvent::Policies { on_bad_record, is_throttled, max_connections } => {
+                self.poller.ahead.max_connections = max_connections;
                 self.parts.bad.set_policy(on_bad_record);
                 self.parts.throttle.is_on = is_throttled;
                 self.parts.reader.keep_partial_records(is_throttled);
@@ -554,6 +561,20 @@ impl Feed {
         // Nothing is appended to a deleted topic.
         let for_ever = self.parts.history.is_deleted.then_some(Millis::NEVER);
         (&self.parts.plan.key, for_ever.or(self.parts.reader.end_as_of()))
+    }
+
+    /// What the feed waits for, if it copies a backlog as fast as it can.
+    pub fn awaited(&self) -> Option<Awaited> {
+        let Parts { reader, writer, ledger, throttle, health, .. } = &self.parts;
+        let backlog = reader.reported_end().saturating_sub(ledger.position());
+        let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
+        let is_free = self.stage == Stage::Copying && health.is(reason::RUNNING) && !throttle.is_on;
+        let lacks_memory = self.poller.waits_for().is_some() || self.poller.ahead.lacks_memory;
+        (has_backlog && is_free).then(|| match writer.waiting() {
+            1.. => Awaited::Ack,
+            0 if lacks_memory => Awaited::Memory,
+            0 => Awaited::Reply,
+        })
     }
 
     pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {

@@ -5,12 +5,14 @@
 //! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`tail`], [`locate`]
 //!   and [`compare`] as its steps. Feeds that resume together share their [`lookups`].
 //! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`]. [`throttle`] paces the
-//!   polls, and [`bad_record`] leaves out a message that cannot be copied.
+//!   polls, and [`bad_record`] leaves out a message that cannot be copied. On a long path,
+//!   [`read_ahead`] reads a backlog over the connections of a [`read_pool`].
 //!
 //! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with
 //! [`waits`] where the server can announce new messages.
 
 mod bad_record;
+pub(crate) mod bottleneck;
 mod buffers;
 mod compare;
 mod dead_letter;
@@ -29,6 +31,8 @@ mod parts;
 mod poison;
 mod poll;
 mod purge;
+mod read_ahead;
+pub(crate) mod read_pool;
 mod resume;
 mod rtt;
 mod send;

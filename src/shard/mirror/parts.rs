@@ -208,7 +208,9 @@ impl Parts {
             let is_second = std::mem::replace(&mut self.is_sending, true);
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
         }
-        self.rtt.handle_request(purpose, ctx.now);
+        if conn == self.conn_for(purpose) {
+            self.rtt.handle_request(purpose, ctx.now);
+        }
         let waiter = Waiter { feed: self.id, round: self.round, purpose };
         ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::bad_record::{self, Cause};
 use super::gap::GapDetector;
 use super::parts::{Flow, Parts, Transition, describe_failure, fail};
+use super::read_ahead::ReadAhead;
 use super::send::is_moving;
 use super::throttle::Demand;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
@@ -40,6 +41,7 @@ struct BadRecord {
 pub(super) struct Poller {
     /// What the latest turn waited for.
     pub wait: BufferWait,
+    pub ahead: ReadAhead,
     gaps: GapDetector,
     /// A lookup of the topic or of the nodes is in flight.
     pub is_looking_up: bool,
@@ -63,6 +65,7 @@ impl Poller {
     pub fn stop(&mut self) {
         self.forget_queries();
         self.gaps.forget_gap();
+        self.ahead.stop();
     }
 
     /// The feed enters the copy phase.
@@ -86,6 +89,10 @@ impl Poller {
 
     pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         self.gaps.skip_when_acked(parts, ctx)?;
+        let may_read_ahead = self.may_read_ahead(parts);
+        if !may_read_ahead {
+            self.ahead.clear(parts, ctx);
+        }
         if !ctx.conns.is_up(parts.up) || self.gaps.has_gap() {
             return Ok(());
         }
@@ -105,10 +112,27 @@ impl Poller {
                 parts.seek(None);
                 ctx.wake(Some(ctx.now.mono));
             }
-        } else if !has_read_ahead(parts) {
-            self.poll(parts, ctx);
+        } else {
+            while !has_enough(parts) && self.ahead.join(parts, ctx) {}
+            if may_read_ahead && is_moving(parts, ctx.now.mono) {
+                self.ahead.request(parts, ctx);
+            }
+            let is_covered = self.ahead.start().is_some_and(|at| at <= parts.reader.cursor());
+            if !has_enough(parts) && !is_covered {
+                let size = self.ahead.poll_size(parts, ctx).filter(|_| may_read_ahead);
+                self.poll(parts, ctx, size);
+            }
         }
         Ok(())
+    }
+
+    /// Whether the log goes on plainly from a message that a range can be compared with.
+    fn may_read_ahead(&self, parts: &Parts) -> bool {
+        let Parts { reader, gap_ahead, throttle, poison, bad, buffers, .. } = parts;
+        let is_plain = self.bad.is_none() && !bad.has_verdict() && gap_ahead.is_none();
+        let is_large = self.needs_slot || buffers.claims_slot();
+        let is_known = reader.last_read().is_some() && reader.not_ready_since().is_none();
+        is_plain && is_known && !is_large && !throttle.is_on && !poison.is_outage
     }
 
     /// Queries share one loan, so a lookup in flight comes first.
@@ -136,7 +160,8 @@ impl Poller {
         self.turn(parts, ctx)
     }
 
-    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// `range_size` replaces the usual size while the feed reads ahead.
+    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, range_size: Option<u64>) {
         let now = ctx.now.mono;
         if self.needs_slot && !parts.buffers.has_slot() {
             return request_slot(parts, ctx);
@@ -144,11 +169,11 @@ impl Poller {
         let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage);
         // During an outage one message is enough to see whether it has ended.
         let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
-        let size = poll_size(parts);
+        let size = range_size.unwrap_or_else(|| poll_size(parts));
         let (count, bytes) = parts.reader.whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
         let most = u64::from(parts.plan.max_batch_bytes).min(room / 2);
-        let target = bytes.max(USUAL_BATCH.into()).min(most);
+        let target = bytes.max(range_size.unwrap_or(USUAL_BATCH.into())).min(most);
         parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
         let Some(mut poll) = parts.reader.ask(now, target) else {
             return ctx.wake(Some(parts.reader.next_at()));
@@ -175,6 +200,8 @@ impl Poller {
         } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {
             parts.buffers.withdraw_request();
         } else {
+            // The ranges after this poll may hold the memory that it needs.
+            self.ahead.clear(parts, ctx);
             // A feed that does not move needs its own ack first, which brings a turn.
             if moving {
                 self.wait_for_memory(parts, ctx, poll.reserve);
@@ -190,7 +217,7 @@ impl Poller {
         parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
     }
 
-    /// Polls up to a damaged record or a recorded gap, not into it.
+    /// Polls up to a damaged record, a recorded gap or a range that is read ahead, not into it.
     fn stop_short(&mut self, parts: &Parts, poll: &mut PollRequest) {
         let PollFrom::Offset(from) = poll.from else { return };
         let mut end_before = |offset: u64| {
@@ -204,6 +231,7 @@ impl Poller {
         if let Some(gap) = &parts.gap_ahead {
             end_before(gap.start);
         }
+        self.ahead.start().into_iter().for_each(end_before);
     }
 
     /// Joins the fair queue. Slow feeds may hold the pool for minutes, so a large message that has
@@ -475,7 +503,7 @@ fn throttled(parts: &mut Parts, ctx: &mut Ctx<'_>, poll: PollRequest, count: u64
 }
 
 /// Whether enough is read, or being read, for the next send.
-fn has_read_ahead(parts: &Parts) -> bool {
+fn has_enough(parts: &Parts) -> bool {
     // A reply of whole records may have as little as half of the size that was wanted.
     let size = parts.rtt.send_size.bytes().min(parts.plan.max_batch_bytes.into());
     let most = match parts.writer.waiting() + poll_size(parts).min(size) / 2 > size {

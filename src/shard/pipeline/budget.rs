@@ -46,6 +46,8 @@ pub struct Reservation {
     reserved: u64,
     chunks: VecDeque<(u64, u64)>,
     chunk_bytes: u64,
+    /// For ranges that are read ahead, in flight or arrived.
+    ahead: u64,
     /// With the daemon-wide slot, how many of the bytes are in it.
     slot: Option<u64>,
     counted: Counted,
@@ -159,6 +161,29 @@ impl Budget {
         self.settle(reservation);
     }
 
+    /// Whether a feed may read `bytes` ahead. That leaves a part of the pool to ordinary polls.
+    pub(crate) fn has_room_ahead(&self, reservation: &Reservation, bytes: u64) -> bool {
+        !self.is_contended() && bytes + self.pool / 8 <= self.available(reservation, true)
+    }
+
+    /// Reserves what [`Budget::has_room_ahead`] has allowed.
+    pub(crate) fn reserve_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
+        reservation.ahead += bytes;
+        self.settle(reservation);
+    }
+
+    pub(crate) fn release_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
+        reservation.ahead -= bytes;
+        self.settle(reservation);
+    }
+
+    /// Bytes that were read ahead now stay reserved until upstream offset `until` is acked.
+    pub(crate) fn joined(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
+        reservation.chunks.push_back((until, bytes));
+        reservation.chunk_bytes += bytes;
+        self.release_ahead(reservation, bytes);
+    }
+
     /// Everything below `position` is acked.
     pub fn acked(&mut self, reservation: &mut Reservation, position: u64) {
         while reservation.chunks.front().is_some_and(|(until, _)| *until <= position) {
@@ -187,7 +212,7 @@ impl Budget {
 
     /// The feed dropped its reservation and everything it buffered.
     pub fn release(&mut self, reservation: &mut Reservation) {
-        reservation.reserved = 0;
+        (reservation.reserved, reservation.ahead) = (0, 0);
         reservation.chunks.clear();
         reservation.chunk_bytes = 0;
         self.settle(reservation);
@@ -230,7 +255,7 @@ impl Budget {
 impl Reservation {
     /// Bytes held.
     pub fn total(&self) -> u64 {
-        self.reserved + self.chunk_bytes
+        self.reserved + self.chunk_bytes + self.ahead
     }
 
     /// Replies buffered and not yet fully acked.

@@ -2,7 +2,7 @@
 //!
 //! A slot leads to the first configured address that answers, or to one named node. A feed *uses* a
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
-//! closed and can be reused for another node.
+//! closed and can be reused for another node. A *pooled* slot has neither, and stays open for a time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ti
 use crate::shard::wait::Capabilities;
 use crate::time::Millis;
 
-/// The most upstream connections of one source on one shard. There are several because the server
-/// answers the polls of a connection one at a time.
+/// The most upstream connections that the feeds of one source use on one shard, apart from pooled
+/// ones. There are several because the server answers the polls of a connection one at a time.
 pub const UPSTREAM_CONNECTIONS: usize = 4;
 /// The most connections of one source to one destination node on one shard. There are several
 /// because all feeds of a lost connection must resume.
@@ -150,6 +150,10 @@ pub struct Slot {
     pub feeds: Vec<FeedId>,
     /// Feeds that send queries here but are assigned to another slot.
     pub visitors: Vec<FeedId>,
+    /// Until when a pooled slot stays open.
+    pooled_until: Option<Millis>,
+    /// Requests without a reply.
+    pub(crate) in_flight: u32,
     /// Why it is down, if it failed since it was last up.
     pub failure: Option<ConnError>,
     /// The peer of the last successful dial.
@@ -215,9 +219,38 @@ impl Conns {
         conn_of(index)
     }
 
+    /// Adds a pooled slot.
+    pub(crate) fn open_pooled(
+        &mut self,
+        options: ConnOptions<'_>,
+        now: Millis,
+        backoff: Backoff,
+        until: Millis,
+    ) {
+        let index = self.vacant(&options, now, backoff);
+        self.keep_pooled(conn_of(index), until);
+    }
+
+    pub(crate) fn keep_pooled(&mut self, conn: ConnId, until: Millis) {
+        self.slots[conn.0 as usize].pooled_until = Some(until);
+    }
+
+    /// The pooled slots of a source.
+    pub(crate) fn pooled(&self, source: &SourceKey) -> impl Iterator<Item = ConnId> {
+        let is_pooled = |conn: &ConnId| self.slot(*conn).pooled_until.is_some();
+        self.of_source(source, Side::Upstream).filter(is_pooled)
+    }
+
+    pub(crate) fn of_source(&self, source: &SourceKey, side: Side) -> impl Iterator<Item = ConnId> {
+        let own = self.slots.iter().enumerate();
+        own.filter(move |(_, it)| it.side == side && it.source == *source).map(|it| conn_of(it.0))
+    }
+
     /// An unused slot to that node, else a forgotten one, else a new one.
     fn vacant(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
-        let free = |slot: &Slot| slot.leads_to(options) && slot.feeds.is_empty();
+        let free = |slot: &Slot| {
+            slot.leads_to(options) && slot.feeds.is_empty() && slot.pooled_until.is_none()
+        };
         if let Some(index) = self.slots.iter().position(free) {
             return index;
         }
@@ -255,6 +288,7 @@ impl Conns {
     pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Output>) -> bool {
         let mut are_down = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|it| it.1.source == *source) {
+            slot.pooled_until = None;
             if matches!(slot.state, State::Dialling | State::Up { .. }) {
                 slot.state = State::Closing { proven: false };
                 out.push(Output::Command(Command::Close { conn: conn_of(index) }));
@@ -408,6 +442,17 @@ impl Conns {
         matches!(self.slot(conn).state, State::Closing { .. })
     }
 
+    /// Closes the pooled slots whose time is over, and returns when the next one's is.
+    pub(crate) fn close_expired(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+        for index in 0..self.slots.len() {
+            let slot = &mut self.slots[index];
+            if slot.pooled_until.take_if(|until| *until <= now).is_some() {
+                self.close_if_unwanted(conn_of(index), out);
+            }
+        }
+        self.slots.iter().filter_map(|slot| slot.pooled_until).min()
+    }
+
     /// Dials the slots that are due, and returns the time of the next dial.
     pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         let mut next = None;
@@ -454,7 +499,7 @@ impl Conns {
             matches!(slot.state, State::Up { proven: true } | State::Closing { proven: true });
         let wait = if ours && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
         slot.state = State::Down { dial_at: now + wait };
-        slot.failure = (!ours).then_some(cause);
+        (slot.failure, slot.pooled_until) = ((!ours).then_some(cause), None);
     }
 
     /// Resets the back-off after a successful request.
@@ -487,6 +532,7 @@ impl Conns {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.waiting.insert(ticket, (conn, waiter));
+        self.slots[conn.0 as usize].in_flight += 1;
         out.push(Output::Command(Command::Request {
             conn,
             ticket,
@@ -501,7 +547,7 @@ impl Conns {
         if let Some(earlier) = self.answered.replace(ticket) {
             self.no_primary.remove(&earlier);
         }
-        self.waiting.remove(&ticket)
+        self.waiting.remove(&ticket).inspect(|(conn, _)| self.slots[conn.0 as usize].in_flight -= 1)
     }
 
     pub(super) fn handle_no_primary(&mut self, ticket: Ticket, cause: ConnError) {
@@ -526,6 +572,8 @@ impl Slot {
             backoff,
             feeds: Vec::new(),
             visitors: Vec::new(),
+            pooled_until: None,
+            in_flight: 0,
             failure: None,
             place: None,
             roster: Roster::Unasked,
@@ -573,13 +621,14 @@ impl Slot {
     }
 
     fn is_wanted(&self) -> bool {
-        !self.feeds.is_empty() || !self.visitors.is_empty()
+        !self.feeds.is_empty() || !self.visitors.is_empty() || self.pooled_until.is_some()
     }
 
     /// No feed needs its node or its source is gone, and its back-off has expired.
     fn is_forgotten(&self, now: Millis) -> bool {
         let is_down = matches!(self.state, State::Down { dial_at } if dial_at <= now);
-        is_down && (self.node.is_some() || self.source.is_empty()) && !self.is_wanted()
+        let is_unused = !self.is_wanted() && self.in_flight == 0;
+        is_down && (self.node.is_some() || self.source.is_empty()) && is_unused
     }
 }
 

@@ -6,6 +6,7 @@ use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::Output;
 use crate::shard::mirror::lookups::Lookups;
+use crate::shard::mirror::read_pool::ReadPool;
 use crate::shard::mirror::throttle::Bucket;
 use crate::time::{Millis, Now};
 
@@ -25,6 +26,7 @@ pub(crate) struct Ctx<'a> {
     pub bucket: &'a mut Bucket,
     /// The topic lookups that this source's feeds share.
     pub lookups: &'a mut Lookups,
+    pub read_pool: &'a mut ReadPool,
     /// The feed is to stop in order. Changes only at the start of a turn.
     pub draining: bool,
     /// The operator has paused the feed's source. Changes only at the start of a turn.

@@ -40,10 +40,12 @@ use crate::config::{MirrorPlan, Partitions};
 use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::mirror::bottleneck::Usage;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedSpec};
+use crate::status::bottleneck::Bottleneck;
 use crate::time::Now;
 
 /// The settings of a pipeline.
@@ -121,8 +123,9 @@ impl Pipeline {
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
+        let closes = self.conns.close_expired(now.mono, out);
         let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
-        [watch, leaving, saves, dials, timer, starved, queued].into_iter().flatten().min()
+        [watch, leaving, saves, dials, closes, timer, starved, queued].into_iter().flatten().min()
     }
 
     /// Every feed as status shows it.
@@ -148,6 +151,15 @@ impl Pipeline {
             shown
         };
         self.feeds.routed_ids().filter_map(|id| self.feeds.routed(id)).map(shown).collect()
+    }
+
+    /// Takes a sample for each mirror, and returns the bottlenecks of those that have one.
+    pub(crate) fn bottlenecks(&mut self, now: Now, usage: &Usage) -> Vec<(SourceKey, Bottleneck)> {
+        let Pipeline { sources, feeds, conns, .. } = self;
+        let diagnose = |(key, source): (&SourceKey, &mut Source)| {
+            Some((key.clone(), source.diagnose(now.mono, key, feeds, conns, usage)?))
+        };
+        sources.iter_mut().filter_map(diagnose).collect()
     }
 
     /// Bytes reserved, buffered or lent, and the bound.

@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::budget::Budget;
-use super::conns::Conns;
+use super::conns::{Conns, Side};
 use super::context::Ctx;
 use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{Command, FeedSpec, Output, SaveError};
+use crate::shard::mirror::bottleneck::{Diagnosis, Sample, Usage};
 use crate::shard::mirror::lookups::Lookups;
+use crate::shard::mirror::read_pool::ReadPool;
 use crate::shard::mirror::throttle::Bucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
+use crate::status::bottleneck::Bottleneck;
 use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
@@ -29,6 +32,8 @@ pub(crate) struct Source {
     send_limit: SendLimit,
     bucket: Bucket,
     lookups: Lookups,
+    read_pool: ReadPool,
+    diagnosis: Diagnosis,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
     carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// The same for routed entries, such as a replication slot that the source used before.
@@ -46,6 +51,8 @@ impl Source {
             carried: BTreeMap::new(),
             bucket: Bucket::default(),
             lookups: Lookups::default(),
+            read_pool: ReadPool::default(),
+            diagnosis: Diagnosis::default(),
             carried_routed: Vec::new(),
         }
     }
@@ -59,7 +66,7 @@ impl Source {
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
-        let Source { lane, acked_at, send_limit, bucket, lookups, .. } = self;
+        let Source { lane, acked_at, send_limit, bucket, lookups, read_pool, .. } = self;
         let (draining, paused, wake_at) = (false, false, None);
         Ctx {
             now,
@@ -72,6 +79,7 @@ impl Source {
             send_limit,
             bucket,
             lookups,
+            read_pool,
             draining,
             paused,
             wake_at,
@@ -128,6 +136,26 @@ impl Source {
         {
             spec.saved = Some(entry);
         }
+    }
+
+    /// Takes a sample of the source's mirror feeds, and returns their bottleneck.
+    pub fn diagnose(
+        &mut self,
+        now: Millis,
+        key: &SourceKey,
+        feeds: &Feeds,
+        conns: &Conns,
+        usage: &Usage,
+    ) -> Option<Bottleneck> {
+        let is_capped = self.read_pool.is_capped(now);
+        let mut sample = Sample { cpu: usage.cpu, is_capped, ..Sample::default() };
+        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.awaited()) {
+            sample.feeds[awaited as usize] += 1;
+        }
+        let counters = |side| conns.of_source(key, side).filter_map(|conn| usage.tcp.get(&conn));
+        counters(Side::Upstream).for_each(|it| sample.upstream += *it);
+        counters(Side::Downstream).for_each(|it| sample.downstream += *it);
+        self.diagnosis.handle_sample(sample)
     }
 
     /// A feed's condition for status. A failing save takes precedence over the feed's own.

@@ -21,6 +21,7 @@ mod offsets;
 mod outage;
 mod patterns;
 mod policies;
+mod read_ahead;
 mod refusals;
 mod remote;
 mod retention;

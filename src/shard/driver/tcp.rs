@@ -1,0 +1,85 @@
+//! The kernel's counters of a TCP socket, and the choice of its congestion control.
+
+use std::io;
+use std::os::fd::{BorrowedFd, RawFd};
+use std::time::Duration;
+
+use socket2::SockRef;
+
+use crate::config::access::CongestionControl;
+use crate::shard::mirror::bottleneck::TcpCounters;
+use crate::status::bottleneck::LONG_PATH;
+
+/// The counters since the socket was opened. Those that an old kernel lacks are 0.
+pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
+    // The C libraries' `tcp_info` ends before most of these fields of the kernel's.
+    let mut info = [0_u8; 232];
+    let (at, mut len) = (info.as_mut_ptr().cast(), info.len() as libc::socklen_t);
+    // SAFETY: `info` has `len` writable bytes, and both live through the call.
+    let code = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, at, &raw mut len) };
+    let u32_at = |at: usize| info[at..].first_chunk().map_or(0, |it| u32::from_ne_bytes(*it));
+    let u64_at = |at: usize| info[at..].first_chunk().map_or(0, |it| u64::from_ne_bytes(*it));
+    // The least round trip is `u32::MAX` until the first ack.
+    let (smoothed_rtt, min_rtt) = (u32_at(68), u32_at(148));
+    (code == 0).then(|| TcpCounters {
+        round_trip: Duration::from_micros(min_rtt.min(smoothed_rtt).into()),
+        retransmitted: u32_at(100).into(),
+        out_of_order: u32_at(224).into(),
+        sending: u64_at(168),
+        window_full: u64_at(176),
+        buffer_full: u64_at(184),
+    })
+}
+
+/// For a socket that has just connected, whose handshake has measured the path.
+pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) -> io::Result<()> {
+    // SAFETY: the caller owns the descriptor, and the borrow ends with this call.
+    let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
+    let select = |name: &str| SockRef::from(&borrowed).set_tcp_congestion(name.as_bytes());
+    match wanted {
+        CongestionControl::Named(name) => select(name).map_err(|error| {
+            io::Error::other(format!(
+                "the kernel refuses congestion_control = \"{name}\" ({error}); choose one from the \
+                 sysctl net.ipv4.tcp_allowed_congestion_control, or remove the key"
+            ))
+        }),
+        CongestionControl::Auto if counters(fd).is_some_and(|it| it.round_trip >= LONG_PATH) => {
+            // Without BBR the system's choice stays.
+            select("bbr").or(Ok(()))
+        }
+        CongestionControl::Auto | CongestionControl::System => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn a_socket_shows_a_full_window_and_takes_only_a_known_algorithm() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (fd, (mut peer, _)) = (stream.as_raw_fd(), listener.accept().unwrap());
+        let named =
+            |name: &str| select_congestion_control(fd, &CongestionControl::Named(name.into()));
+        assert!(named("none_such").unwrap_err().to_string().contains("none_such"));
+        named("reno").unwrap();
+        select_congestion_control(fd, &CongestionControl::System).unwrap();
+        assert!(SockRef::from(&stream).tcp_congestion().unwrap().starts_with(b"reno"));
+        stream.set_nonblocking(true).unwrap();
+        for _ in 0..5000 {
+            while stream.write(&[0; 65_536]).is_ok() {}
+            if counters(fd).unwrap().window_full > 0 {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        let seen = counters(fd).unwrap();
+        assert!(seen.window_full > 0 && seen.sending >= seen.window_full, "{seen:?}");
+        peer.read_exact(&mut [0]).unwrap();
+    }
+}

@@ -1,0 +1,171 @@
+//! Names the bottleneck of a mirror on one shard, from what its feeds wait for and from the
+//! kernel's counters. It takes a sample with each snapshot, and decides after [`SAMPLES`] of them.
+
+use std::collections::HashMap;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+use crate::shard::event::ConnId;
+use crate::status::bottleneck::{Bottleneck, LONG_PATH};
+
+const SAMPLES: u32 = 8;
+/// The part of a CPU from which a shard counts as saturated.
+const SATURATED: f64 = 0.85;
+
+/// What the kernel has counted on TCP sockets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TcpCounters {
+    /// The least round trip; of several sockets, the longest.
+    pub round_trip: Duration,
+    pub retransmitted: u64,
+    pub out_of_order: u64,
+    /// Microseconds with unacknowledged bytes, and the parts of them in which the peer's window or
+    /// our buffer was full.
+    pub sending: u64,
+    pub window_full: u64,
+    pub buffer_full: u64,
+}
+
+impl TcpCounters {
+    pub fn since(self, earlier: TcpCounters) -> TcpCounters {
+        TcpCounters {
+            round_trip: self.round_trip,
+            retransmitted: self.retransmitted.saturating_sub(earlier.retransmitted),
+            out_of_order: self.out_of_order.saturating_sub(earlier.out_of_order),
+            sending: self.sending.saturating_sub(earlier.sending),
+            window_full: self.window_full.saturating_sub(earlier.window_full),
+            buffer_full: self.buffer_full.saturating_sub(earlier.buffer_full),
+        }
+    }
+}
+
+impl AddAssign for TcpCounters {
+    fn add_assign(&mut self, other: TcpCounters) {
+        self.round_trip = self.round_trip.max(other.round_trip);
+        self.retransmitted += other.retransmitted;
+        self.out_of_order += other.out_of_order;
+        self.sending += other.sending;
+        self.window_full += other.window_full;
+        self.buffer_full += other.buffer_full;
+    }
+}
+
+/// What the driver has measured since the previous snapshot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Usage {
+    /// The part of one CPU that the shard has used.
+    pub cpu: f64,
+    pub tcp: HashMap<ConnId, TcpCounters>,
+}
+
+/// What a feed with a backlog waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    Reply,
+    Memory,
+    Ack,
+}
+
+/// One or more samples of a source.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Sample {
+    /// The feeds with a backlog, by [`Awaited`].
+    pub feeds: [u32; 3],
+    pub cpu: f64,
+    pub upstream: TcpCounters,
+    pub downstream: TcpCounters,
+    /// See [`ReadPool::is_capped`](super::read_pool::ReadPool::is_capped).
+    pub is_capped: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Diagnosis {
+    sum: Sample,
+    samples: u32,
+    shown: Option<Bottleneck>,
+}
+
+impl Diagnosis {
+    /// Returns the bottleneck, once the backlog has lasted for all samples of a verdict.
+    pub fn handle_sample(&mut self, sample: Sample) -> Option<Bottleneck> {
+        if sample.feeds == [0; 3] {
+            *self = Diagnosis::default();
+            return None;
+        }
+        self.sum.feeds.iter_mut().zip(sample.feeds).for_each(|(sum, feeds)| *sum += feeds);
+        self.sum.cpu += sample.cpu / f64::from(SAMPLES);
+        self.sum.upstream += sample.upstream;
+        self.sum.downstream += sample.downstream;
+        self.sum.is_capped |= sample.is_capped;
+        self.samples += 1;
+        if self.samples == SAMPLES {
+            *self = Diagnosis { shown: Some(self.sum.verdict()), ..Diagnosis::default() };
+        }
+        self.shown
+    }
+}
+
+impl Sample {
+    fn verdict(&self) -> Bottleneck {
+        let (up, down) = (self.upstream, self.downstream);
+        let [reply, memory, ack] = self.feeds;
+        if self.cpu >= SATURATED {
+            Bottleneck::Cpu
+        } else if memory > reply.max(ack) {
+            Bottleneck::Memory
+        } else if ack > reply {
+            let is_often = |full: u64| full > down.sending / 4;
+            match down.round_trip >= LONG_PATH {
+                true if is_often(down.window_full) => Bottleneck::ReceiveWindow,
+                true if down.retransmitted > 0 => Bottleneck::LossToDestination,
+                true if is_often(down.buffer_full) => Bottleneck::SendBuffer,
+                _ => Bottleneck::Destination,
+            }
+        } else if up.round_trip >= LONG_PATH && up.out_of_order > 0 {
+            Bottleneck::LossFromUpstream
+        } else if self.is_capped {
+            Bottleneck::Connections
+        } else {
+            Bottleneck::Upstream
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn diagnose(sample: Sample) -> Option<Bottleneck> {
+        let mut diagnosis = Diagnosis::default();
+        (1..SAMPLES).for_each(|_| assert_eq!(diagnosis.handle_sample(sample), None));
+        let verdict = diagnosis.handle_sample(sample);
+        assert_eq!(diagnosis.handle_sample(sample), verdict, "it stays");
+        assert_eq!(diagnosis.handle_sample(Sample::default()), None, "the backlog is gone");
+        verdict
+    }
+
+    #[test]
+    fn the_side_that_the_feeds_wait_for_is_judged_by_its_counters() {
+        let near = TcpCounters { sending: 100, ..TcpCounters::default() };
+        let far = TcpCounters { round_trip: Duration::from_millis(80), ..near };
+        let lossy = TcpCounters { retransmitted: 1, out_of_order: 1, ..far };
+        let reading = |upstream| Sample { feeds: [2, 0, 1], upstream, ..Sample::default() };
+        let sending = |downstream| Sample { feeds: [1, 0, 2], downstream, ..reading(lossy) };
+        for (sample, expected) in [
+            (Sample { cpu: 0.95, ..reading(lossy) }, Bottleneck::Cpu),
+            (Sample { feeds: [1, 2, 1], ..reading(far) }, Bottleneck::Memory),
+            (reading(lossy), Bottleneck::LossFromUpstream),
+            (Sample { is_capped: true, ..reading(far) }, Bottleneck::Connections),
+            (Sample { downstream: lossy, ..reading(far) }, Bottleneck::Upstream),
+            (sending(TcpCounters { window_full: 60, ..far }), Bottleneck::ReceiveWindow),
+            (sending(TcpCounters { buffer_full: 60, ..far }), Bottleneck::SendBuffer),
+            // The buffer also fills because a loss has shrunk the congestion window.
+            (sending(TcpCounters { buffer_full: 60, ..lossy }), Bottleneck::LossToDestination),
+            // A nearby server closes its window because it is slow to read.
+            (sending(TcpCounters { window_full: 60, ..near }), Bottleneck::Destination),
+        ] {
+            assert_eq!(diagnose(sample), Some(expected), "{sample:?}");
+            assert!(Bottleneck::REASONS.contains(&expected.reason()));
+        }
+    }
+}

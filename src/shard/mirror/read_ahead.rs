@@ -1,0 +1,216 @@
+//! Reads the ranges of one partition's backlog side by side, over the connections of a
+//! [`ReadPool`](super::read_pool::ReadPool), and hands them to the reader in order.
+//!
+//! A range decides nothing. It begins one message early, and counts only if that message equals
+//! the last one that the reader has accepted. Any other range is dropped, and the feed's own poll
+//! reads that part again. Gaps, holes, bad records and other histories are therefore found as
+//! they are without ranges.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::parts::Parts;
+use super::read_pool::Demand;
+use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
+use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
+use crate::ingest::iggy::Fetched;
+use crate::shard::event::{ConnId, Failure};
+use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, UPSTREAM_CONNECTIONS};
+use crate::shard::pipeline::context::Ctx;
+use crate::status::bottleneck::LONG_PATH;
+use crate::time::Millis;
+
+/// The size of a range. A larger one holds the later ranges back for longer after a loss.
+const RANGE_BYTES: u64 = 2 << 20;
+/// A connection is opened for every so many ranges of backlog.
+const RANGES_PER_LOGIN: u64 = 4;
+/// No range is requested for this long after one was useless.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+struct Range {
+    /// The offsets that it is expected to add.
+    offsets: std::ops::Range<u64>,
+    asked_at: Millis,
+    /// As booked in the shard's budget.
+    bytes: u64,
+    state: State,
+}
+
+#[derive(Debug)]
+enum State {
+    InFlight(ConnId),
+    Arrived(Box<Fetched>),
+}
+
+#[derive(Debug)]
+pub(super) struct ReadAhead {
+    /// `max_upstream_connections`.
+    pub max_connections: usize,
+    /// In the order of their offsets.
+    ranges: VecDeque<Range>,
+    /// Dropped ranges whose replies are still due, with their booked bytes.
+    dropped: Vec<(ConnId, u64)>,
+    paused_until: Millis,
+    /// The latest attempt to request a range found no room in the budget.
+    pub lacks_memory: bool,
+}
+
+impl Default for ReadAhead {
+    fn default() -> ReadAhead {
+        let (ranges, dropped, paused_until, lacks_memory) = Default::default();
+        let max_connections = MAX_UPSTREAM_CONNECTIONS;
+        ReadAhead { max_connections, ranges, dropped, paused_until, lacks_memory }
+    }
+}
+
+impl ReadAhead {
+    /// Where the first range begins. The feed's own poll ends there.
+    pub fn start(&self) -> Option<u64> {
+        self.ranges.front().map(|range| range.offsets.start)
+    }
+
+    /// The size of the feed's own polls while it reads ahead.
+    pub fn poll_size(&self, parts: &Parts, ctx: &Ctx<'_>) -> Option<u64> {
+        let has_pool = || ctx.conns.pooled(&parts.plan.key).any(|conn| ctx.conns.is_up(conn));
+        (self.may_request(parts, ctx) && has_pool()).then(|| range_bytes(parts))
+    }
+
+    /// The feed leaves the copy phase, which abandons its requests and releases all its memory.
+    pub fn stop(&mut self) {
+        *self = ReadAhead { max_connections: self.max_connections, ..ReadAhead::default() };
+    }
+
+    /// Drops every range.
+    pub fn clear(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        while let Some(range) = self.ranges.pop_front() {
+            self.drop_range(parts, ctx, range);
+        }
+    }
+
+    fn drop_range(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, range: Range) {
+        match range.state {
+            State::InFlight(conn) => self.dropped.push((conn, range.bytes)),
+            State::Arrived(_) => ctx.budget.release_ahead(&mut parts.buffers.polls, range.bytes),
+        }
+    }
+
+    /// Hands the range at the cursor to the writer. Returns false if none has arrived.
+    pub fn join(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> bool {
+        let (now, cursor) = (ctx.now.mono, parts.reader.cursor());
+        while let Some(passed) = self.ranges.pop_front_if(|range| range.offsets.end <= cursor) {
+            self.drop_range(parts, ctx, passed);
+        }
+        let is_due =
+            |it: &mut Range| it.offsets.start <= cursor && matches!(it.state, State::Arrived(_));
+        let Some(Range { state: State::Arrived(fetched), bytes, .. }) =
+            self.ranges.pop_front_if(is_due)
+        else {
+            return false;
+        };
+        let Some(run) = parts.reader.join(*fetched) else {
+            ctx.budget.release_ahead(&mut parts.buffers.polls, bytes);
+            self.paused_until = now + PAUSE;
+            return true;
+        };
+        ctx.budget.joined(&mut parts.buffers.polls, bytes, run.next_offset());
+        if parts.writer.is_empty() {
+            parts.health.moved(now);
+        }
+        parts.writer.push(run);
+        ctx.wake(Some(now));
+        true
+    }
+
+    /// Requests the next ranges, as far as connections and memory allow.
+    pub fn request(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+        self.lacks_memory = false;
+        if !self.may_request(parts, ctx) {
+            return;
+        }
+        let (now, most) = (ctx.now.mono, self.max_connections - UPSTREAM_CONNECTIONS);
+        let (count, reserve) = parts.reader.range_size(range_bytes(parts));
+        loop {
+            let last = self.ranges.back().map_or(0, |range| range.offsets.end);
+            let start = last.max(parts.reader.asked_until());
+            let backlog = parts.reader.end().saturating_sub(start) / u64::from(count);
+            if backlog == 0 {
+                return;
+            }
+            // Ranges that have arrived wait for a slow one, while its neighbours read on.
+            let share = ctx.read_pool.share(now, parts.id, most);
+            let is_in_flight = |it: &&Range| matches!(it.state, State::InFlight(_));
+            let in_flight = self.ranges.iter().filter(is_in_flight).count();
+            if in_flight >= share || self.ranges.len() >= 2 * share {
+                return;
+            }
+            self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, reserve);
+            if self.lacks_memory {
+                return;
+            }
+            let (feed, source, cluster) = (parts.id, &parts.plan.key, &parts.plan.from);
+            let options = ConnOptions { feed, source, side: Side::Upstream, cluster, node: None };
+            let worth = usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(most);
+            let demand = Demand { options, backoff: &parts.backoff, most, worth };
+            let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else { return };
+            ctx.budget.reserve_ahead(&mut parts.buffers.polls, reserve);
+            let (offsets, state) = (start..start + u64::from(count), State::InFlight(conn));
+            self.ranges.push_back(Range { offsets, asked_at: now, bytes: reserve, state });
+            let (name, from) = (parts.topic.upstream.clone(), PollFrom::Offset(start - 1));
+            let (stream, topic, partition) = (name.stream, name.topic, parts.partition);
+            let poll = Request::Poll { stream, topic, partition, from, count: count + 1 };
+            parts.request_at(ctx, conn, poll, Purpose::Poll, reserve);
+        }
+    }
+
+    fn may_request(&self, parts: &Parts, ctx: &Ctx<'_>) -> bool {
+        let is_far = parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
+        is_far
+            && !ctx.conns.slot(parts.up).is_near
+            && self.max_connections > UPSTREAM_CONNECTIONS
+            && ctx.now.mono >= self.paused_until
+    }
+
+    /// Takes the reply on a connection of the pool. A failure is left for the feed's own poll to
+    /// meet and to report.
+    pub fn handle_reply(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        reply: Result<Reply, Failure>,
+    ) {
+        if let Err(Failure::Refused(code)) = reply
+            && (ServerError { code }).is_unauthenticated()
+        {
+            ctx.conns.close_slot(conn, ctx.out);
+        }
+        let polls = &mut parts.buffers.polls;
+        if let Some(index) = self.dropped.iter().position(|(at, _)| *at == conn) {
+            return ctx.budget.release_ahead(polls, self.dropped.swap_remove(index).1);
+        }
+        let is_it = |range: &Range| matches!(range.state, State::InFlight(at) if at == conn);
+        let index = self.ranges.iter().position(is_it).expect("a reply has a request");
+        let range = &mut self.ranges[index];
+        let arrived = match reply {
+            Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
+                let bytes = polled.body_len().min(range.bytes);
+                parts.reader.fetch(range.asked_at..ctx.now.mono, polled).map(|it| (it, bytes))
+            }
+            _ => None,
+        };
+        let Some((fetched, bytes)) = arrived else {
+            ctx.budget.release_ahead(polls, range.bytes);
+            self.ranges.remove(index);
+            self.paused_until = ctx.now.mono + PAUSE;
+            return;
+        };
+        ctx.budget.release_ahead(polls, range.bytes - bytes);
+        ctx.read_pool.handle_reply(bytes);
+        (range.bytes, range.state) = (bytes, State::Arrived(Box::new(fetched)));
+    }
+}
+
+fn range_bytes(parts: &Parts) -> u64 {
+    RANGE_BYTES.min(parts.plan.max_batch_bytes.into())
+}

@@ -1,0 +1,82 @@
+//! What limits a mirror that has a backlog, and the setting that changes it.
+
+use std::time::Duration;
+
+/// From this round trip on, a path counts as long.
+pub(crate) const LONG_PATH: Duration = Duration::from_millis(5);
+
+/// In the order in which a source's shards take precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Bottleneck {
+    Cpu,
+    Memory,
+    LossFromUpstream,
+    LossToDestination,
+    Connections,
+    ReceiveWindow,
+    SendBuffer,
+    Destination,
+    Upstream,
+}
+
+impl Bottleneck {
+    /// The values of [`Bottleneck::reason`].
+    pub const REASONS: [&str; 6] = ["cpu", "memory", "loss", "window", "destination", "upstream"];
+
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Cpu => "cpu",
+            Self::Memory => "memory",
+            Self::LossFromUpstream | Self::LossToDestination => "loss",
+            Self::Connections | Self::ReceiveWindow | Self::SendBuffer => "window",
+            Self::Destination => "destination",
+            Self::Upstream => "upstream",
+        }
+    }
+
+    /// What was seen, and what to change on which host.
+    pub fn words(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Cpu => (
+                "a shard uses its whole CPU",
+                "raise `shards` in [daemon] if the source has several partitions, and give the \
+                 daemon's host a CPU for each shard",
+            ),
+            Self::Memory => {
+                ("the feeds wait for buffers", "raise `max_buffered_bytes` in [daemon]")
+            }
+            Self::LossFromUpstream => (
+                "packets from upstream are lost",
+                "run `sysctl net.ipv4.tcp_congestion_control=bbr` on upstream's hosts and restart \
+                 Iggy there, or raise `max_upstream_connections` of this source",
+            ),
+            Self::LossToDestination => (
+                "packets to the destination are lost",
+                "run the daemon at the destination's site, or run `modprobe tcp_bbr` and add bbr \
+                 to the sysctl net.ipv4.tcp_allowed_congestion_control on the daemon's host",
+            ),
+            Self::Connections => (
+                "every connection to upstream is busy",
+                "raise `max_upstream_connections` of this source",
+            ),
+            Self::ReceiveWindow => (
+                "the destination's TCP receive window is full",
+                "run `sysctl net.ipv4.tcp_rmem='4096 131072 67108864'` on the destination's \
+                 hosts, or run the daemon at the destination's site",
+            ),
+            Self::SendBuffer => (
+                "the TCP send buffer is full",
+                "run `sysctl net.ipv4.tcp_wmem='4096 16384 67108864'` on the daemon's host, or \
+                 run the daemon at the destination's site",
+            ),
+            Self::Destination => (
+                "the feeds wait for the destination's acks",
+                "check the disks and CPUs of the destination's hosts, and the link to them",
+            ),
+            Self::Upstream => (
+                "the feeds wait for upstream's replies, and more connections do not help",
+                "check the disks and CPUs of upstream's hosts, and the link to them",
+            ),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! A backlog on a long path is read over many connections.
+
+use std::time::Duration;
+
+use tidegate::loopback::{Fault, Scope, Times};
+
+use super::{Rig, each, limit, loopbacks};
+use crate::support::{eventually, when};
+
+#[test]
+fn only_a_distant_backlog_gets_further_connections_and_only_up_to_the_cap() {
+    // The control thread has up to two connections of its own.
+    each(&[(true, 12, 6..=11), (true, 4, 1..=3), (false, 12, 1..=3)], |(is_far, cap, expected)| {
+        let Some(brokers) = loopbacks("a distant backlog") else { return };
+        let rig = Rig::new(&brokers.pair, 1).with(|it| {
+            it.source("max_batch_bytes", "4KiB").source("max_upstream_connections", *cap)
+        });
+        rig.write(0, 0..if *cap == 4 { 600 } else { 6000 });
+        if *is_far {
+            let delay = Fault::Slow(Duration::from_millis(10));
+            brokers.up.fault(delay, Scope::any(), Times::UntilCleared);
+        }
+        let (mut daemon, mut most) = (rig.start(), 0);
+        eventually(limit(), "the copy", || {
+            most = most.max(brokers.up.connections());
+            when(rig.down_end(0) == rig.up_end(0))
+        });
+        rig.copied(&mut daemon);
+        daemon.stop();
+        rig.assert_exact();
+        assert!(expected.contains(&most), "{most} connections");
+    });
+}
