@@ -8,15 +8,18 @@
 //! A server that limits replies by bytes is asked for all that fits the reservation. Otherwise the
 //! count follows from the size of earlier messages, and a reply that is too large is lost.
 
+mod fetched;
+
 use std::ops::Range;
 use std::time::Duration;
 
+pub(crate) use self::fetched::Fetched;
 use super::history::{end_of_log_read, fingerprint};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
-use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
 /// Longest pause between two polls of an idle partition.
@@ -73,18 +76,6 @@ pub enum Outcome {
     OtherHistory(String),
     /// A record that must not be sent on.
     Bad(RecordError),
-}
-
-/// The checked reply to a poll beyond the cursor, for [`Reader::join`].
-#[derive(Debug)]
-pub(crate) struct Fetched {
-    run: Run,
-    /// The end of the log that it reports.
-    end: u64,
-    /// From its request to its arrival.
-    time: Range<Millis>,
-    /// Its messages and bytes.
-    size: (u32, u64),
 }
 
 /// The reader of one partition.
@@ -426,20 +417,14 @@ impl Reader {
     }
 
     /// Checks the reply to such a poll. `None` if it has no messages, or bad ones.
-    pub(crate) fn fetch(&self, time: Range<Millis>, mut polled: Polled) -> Option<Fetched> {
-        let size = (polled.count, polled.records.len() as u64);
-        let run = polled.take_run(self.verify).ok()??;
-        let end = polled.current_offset.saturating_add(1).max(run.next_offset());
-        Some(Fetched { run, end, time, size })
+    pub(crate) fn fetch(&self, time: Range<Millis>, polled: Polled) -> Option<Fetched> {
+        Fetched::new(time, polled, self.verify)
     }
 
     /// Continues with that reply, if it holds the last message that was read and later ones.
     pub(crate) fn join(&mut self, fetched: Fetched) -> Option<Run> {
-        let (Fetched { run, end, time, size }, (offset, last)) = (fetched, self.last_read()?);
-        let run = run.from_offset(offset).filter(|run| run.first_offset() == offset)?;
-        (fingerprint(&run.first()?) == last).then_some(())?;
-        let run =
-            run.from_offset(if UnitSabotage::OverlapKept.is_on() { 0 } else { self.cursor })?;
+        let (end, time, size) = (fetched.end, fetched.time.clone(), fetched.size);
+        let run = fetched.after(self.last_read()?)?;
         // The reply may be older than others, so it never lowers the end or its date.
         (self.end, self.replied_at) = (self.end.max(end), self.replied_at.max(time.end));
         self.confirm_end(time.start);
@@ -599,64 +584,5 @@ impl Reader {
         self.was_empty = false;
         self.idle = Duration::ZERO;
         self.next_at = Millis(0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::iggy_wire::build::{Message, build_record};
-
-    /// A reply with these offsets of a log that ends at `end`. Each history has other payloads.
-    fn reply(offsets: Range<u64>, end: u64, history: &[u8]) -> Polled {
-        let message =
-            |offset: u64| Message { id: offset.into(), payload: history, ..Message::default() };
-        let batch = build_record(&offsets.clone().map(message).collect::<Vec<_>>());
-        let batch = batch.unwrap();
-        let (count, records) = (batch.count(), batch.stored(0, offsets.start, 0));
-        Polled { partition: 0, current_offset: end - 1, count, records }
-    }
-
-    /// A reader that has read 10 of 100 messages at 1,000 ms.
-    fn reader() -> Reader {
-        let mut reader = Reader::new(Verify::Full);
-        let poll = PollRequest { from: PollFrom::Offset(0), count: 10, reserve: RESERVE_LEAST };
-        reader.asked_at(Millis(1000), poll);
-        let outcome = reader.replied(Millis(1001), reply(0..10, 100, b"a"));
-        assert!(matches!(outcome, Outcome::Records(_)));
-        reader
-    }
-
-    fn join(reader: &mut Reader, asked_at: u64, polled: Polled) -> Option<Range<u64>> {
-        let fetched = reader.fetch(Millis(asked_at)..Millis(asked_at + 1), polled)?;
-        reader.join(fetched).map(|run| run.first_offset()..run.next_offset())
-    }
-
-    #[test]
-    fn a_range_counts_only_if_it_overlaps_the_last_message_and_goes_on() {
-        for (offsets, history, expected) in [
-            (9..20, b"a", Some(10..20)),
-            (4..20, b"a", Some(10..20)),
-            (9..20, b"b", None),
-            (10..20, b"a", None),
-            (15..20, b"a", None),
-            (4..10, b"a", None),
-            (2..6, b"a", None),
-        ] {
-            let mut reader = reader();
-            let joined = join(&mut reader, 1002, reply(offsets.clone(), 100, history));
-            assert_eq!(reader.cursor(), joined.as_ref().map_or(10, |it| it.end));
-            assert_eq!(joined, expected, "{offsets:?}");
-        }
-    }
-
-    #[test]
-    fn an_old_range_lowers_neither_the_end_nor_its_date_and_the_next_poll_proves_the_history() {
-        let mut reader = reader();
-        assert!(join(&mut reader, 500, reply(9..20, 20, b"a")).is_some());
-        assert_eq!((reader.reported_end(), reader.end_as_of()), (100, Some(Millis(1000))));
-        assert!(join(&mut reader, 1200, reply(19..30, 120, b"a")).is_some());
-        assert_eq!((reader.reported_end(), reader.end_as_of()), (120, Some(Millis(1200))));
-        assert_eq!(reader.ask(Millis(1300), 1 << 20).unwrap().from, PollFrom::Offset(29));
     }
 }

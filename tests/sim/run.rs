@@ -203,7 +203,9 @@ impl Sim {
     }
 
     pub fn write(&mut self, line: usize, count: u64) {
-        let count = if self.scenario.is_far && count > 15 { count * 10 } else { count };
+        // With bad messages, so many would exceed the gap records that a feed keeps.
+        let is_burst = self.scenario.is_far && count > 15 && self.world.policies.is_none();
+        let count = if is_burst { count * 10 } else { count };
         let size = [count, 1, 3][self.rng.usize(0..3)];
         let Line { topic, partition, next, .. } = self.lines[line];
         if self.births.as_ref().is_some_and(|it| it.is_deleted(topic)) {

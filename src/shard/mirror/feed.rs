@@ -8,18 +8,16 @@
 //!
 //! Every way back to copying leads through resume, which reads the destination before any send.
 
-use std::time::Duration;
-
 use super::bottleneck::Awaited;
 use super::event::MirrorEvent;
-use super::parts::{Flow, Parts, Transition, hold};
+use super::findings::Findings;
+use super::parts::{Flow, Parts, RECHECK_AFTER, Transition, hold};
 use super::poll::Poller;
 use super::resume::Resume;
 use super::stop::{OpenStop, doubt_of};
 use super::watch::Watched;
 use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
-use crate::fanout::send_size;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, ToControl};
 use crate::shard::pipeline::buffer_wait::BufferWait;
@@ -30,9 +28,6 @@ use crate::statefile::FeedState;
 use crate::statefile::control::Doubt;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
-
-/// The pause of [`Transition::Recheck`].
-const RECHECK_AFTER: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -64,12 +59,7 @@ pub(crate) struct Feed {
     resume: Resume,
     poller: Poller,
     durable_position: u64,
-    /// See [`MirrorEvent::DestinationEmpty`]. The next turn takes it.
-    shown_empty: Option<u64>,
-    /// See [`MirrorEvent::DestinationEnd`]. The next turn takes it.
-    shown_end: Option<u64>,
-    /// See [`MirrorEvent::Echo`]. The next turn takes it.
-    echo: Option<String>,
+    findings: Findings,
 }
 
 impl Feed {
@@ -77,9 +67,9 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let parts = Parts::new(spec, ctx);
         let durable_position = parts.ledger.position();
-        let (poller, shown_empty, shown_end, echo) = Default::default();
+        let (poller, findings) = Default::default();
         let stage = Stage::Waiting;
-        Feed { stage, parts, resume, poller, durable_position, shown_empty, shown_end, echo }
+        Feed { stage, parts, resume, poller, durable_position, findings }
     }
 
     /// The entry for the state file, once the feed has a position.
@@ -108,16 +98,8 @@ impl Feed {
     /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.poller.wait.begin_turn();
-        if self.shown_empty.take().is_some_and(|explained| self.may_be_purged(ctx, explained)) {
-            self.apply(ctx, Err(Transition::Restart));
-        }
-        if let Some(end) = self.shown_end.take().filter(|_| self.stage == Stage::Copying) {
-            let flow = send::check_end(&self.parts, end);
-            self.apply(ctx, flow);
-        }
-        if let Some(detail) = self.echo.take().filter(|_| !ctx.draining) {
-            self.apply(ctx, Err(Transition::Fail(reason::ECHO, detail)));
-        }
+        let flow = self.findings.judge(&self.parts, ctx, self.stage == Stage::Copying);
+        self.apply(ctx, flow);
         if let Some(rate) = self.parts.throttle.new_rate.take() {
             ctx.bucket.set_rate(ctx.now.mono, rate);
         }
@@ -130,14 +112,6 @@ impl Feed {
         if is_settled || matches!(self.stage, Stage::Paused | Stage::Closing(_) | Stage::Ended) {
             self.parts.leader.end_visits(ctx);
         }
-    }
-
-    /// Whether an empty destination contradicts an idle feed. A lookup may trail a recent ack, and
-    /// one node of several may never count anything, so only a resume decides.
-    fn may_be_purged(&self, ctx: &Ctx<'_>, explained: u64) -> bool {
-        let Parts { ledger, writer, health, .. } = &self.parts;
-        let is_idle = writer.is_empty() && health.since_moved(ctx.now.mono) >= RECHECK_AFTER;
-        self.stage == Stage::Copying && is_idle && ledger.known_end() > Some(explained)
     }
 
     fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {
@@ -487,9 +461,9 @@ impl Feed {
                 self.parts.history.start = start.filter(|_| self.entry().is_none());
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
-            MirrorEvent::Echo(detail) => self.echo = Some(detail),
-            MirrorEvent::DestinationEmpty { explained } => self.shown_empty = Some(explained),
-            MirrorEvent::DestinationEnd(end) => self.shown_end = Some(end),
+            MirrorEvent::Echo(detail) => self.findings.echo = Some(detail),
+            MirrorEvent::DestinationEmpty { explained } => self.findings.empty = Some(explained),
+            MirrorEvent::DestinationEnd(end) => self.findings.end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
             MirrorEvent::Policies { on_bad_record, is_throttled, max_connections } => {
                 self.poller.ahead.max_connections = max_connections;
@@ -565,16 +539,7 @@ impl Feed {
 
     /// What the feed waits for, if it copies a backlog as fast as it can.
     pub fn awaited(&self) -> Option<Awaited> {
-        let Parts { reader, writer, ledger, throttle, health, .. } = &self.parts;
-        let backlog = reader.reported_end().saturating_sub(ledger.position());
-        let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
-        let is_free = self.stage == Stage::Copying && health.is(reason::RUNNING) && !throttle.is_on;
-        let lacks_memory = self.poller.waits_for().is_some() || self.poller.ahead.lacks_memory;
-        (has_backlog && is_free).then(|| match writer.waiting() {
-            1.. => Awaited::Ack,
-            0 if lacks_memory => Awaited::Memory,
-            0 => Awaited::Reply,
-        })
+        self.poller.awaited(&self.parts).filter(|_| self.stage == Stage::Copying)
     }
 
     pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {

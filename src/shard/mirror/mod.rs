@@ -18,6 +18,7 @@ mod compare;
 mod dead_letter;
 pub(crate) mod event;
 pub(crate) mod feed;
+mod findings;
 mod gap;
 mod health;
 pub(crate) mod history;

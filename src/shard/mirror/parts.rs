@@ -31,6 +31,9 @@ use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
+/// The pause of [`Transition::Recheck`].
+pub(super) const RECHECK_AFTER: Duration = Duration::from_millis(250);
+
 /// A change of stage. A step returns it as its error, and only the feed carries it out.
 #[derive(Debug)]
 pub(super) enum Transition {

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::bad_record::{self, Cause};
+use super::bottleneck::Awaited;
 use super::gap::GapDetector;
 use super::parts::{Flow, Parts, Transition, describe_failure, fail};
 use super::read_ahead::ReadAhead;
 use super::send::is_moving;
 use super::throttle::Demand;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
+use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
 use crate::ingest::iggy::{Outcome, PollRequest};
@@ -81,6 +83,20 @@ impl Poller {
             return Some("room in max_buffered_bytes");
         }
         self.needs_slot.then_some("the slot for large messages")
+    }
+
+    /// What the feed waits for, if it has a backlog and no limit or fault holds it.
+    pub fn awaited(&self, parts: &Parts) -> Option<Awaited> {
+        let Parts { reader, writer, ledger, throttle, health, .. } = parts;
+        let backlog = reader.reported_end().saturating_sub(ledger.position());
+        let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
+        let is_free = health.is(reason::RUNNING) && !throttle.is_on;
+        let lacks_memory = self.waits_for().is_some() || self.ahead.lacks_memory;
+        (has_backlog && is_free).then(|| match writer.waiting() {
+            1.. => Awaited::Ack,
+            0 if lacks_memory => Awaited::Memory,
+            0 => Awaited::Reply,
+        })
     }
 
     pub fn forget_bad_record(&mut self) {

@@ -4,15 +4,17 @@
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
 //! closed and can be reused for another node. A *pooled* slot has neither, and stays open for a time.
 
+mod waiter;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::waiter::{Purpose, Waiter};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
-use crate::fanout::producer::Token;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ticket};
@@ -44,62 +46,6 @@ pub enum Side {
     Upstream,
     /// Sends.
     Downstream,
-}
-
-/// The recipient of a reply. The round identifies replies to an abandoned attempt.
-#[derive(Clone, Copy, Debug)]
-pub struct Waiter {
-    /// The feed that made the request.
-    pub feed: FeedId,
-    /// The feed's round at the time of the request.
-    pub round: u32,
-    /// The purpose of the request.
-    pub purpose: Purpose,
-}
-
-/// The purpose of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// Identity of the upstream topic, before resuming.
-    UpstreamTopic,
-    /// Identity of the destination topic, before resuming.
-    DownstreamTopic,
-    /// The nodes of the destination cluster, requested on behalf of the whole slot.
-    Roster,
-    /// The nodes of the upstream cluster.
-    UpstreamRoster,
-    /// Which node leads the destination partition.
-    Primary,
-    /// The destination's end offset on another node.
-    Vote,
-    /// Where the destination ends.
-    Tail,
-    /// Where a first start begins.
-    Locate,
-    /// Last messages of the destination.
-    CompareDownstream,
-    /// The same messages upstream.
-    CompareUpstream,
-    /// The destination's message at the saved fingerprint.
-    CompareSaved,
-    /// Identity of the upstream topic while copying.
-    Identity,
-    /// Where the upstream log begins, after a jump.
-    Earliest,
-    /// A topic lookup for idle partitions.
-    Watch,
-    /// A stream listing that replaces many such lookups.
-    List,
-    /// A topic lookup for partitions that do not poll.
-    Look,
-    /// The next messages.
-    Poll,
-    /// A send.
-    Send,
-    /// A request of a capture.
-    Capture(Token),
-    /// Whether an advertised node belongs to the capture's cluster.
-    Vet,
 }
 
 #[derive(Debug)]

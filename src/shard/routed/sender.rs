@@ -99,14 +99,14 @@ impl Sender {
             {
                 self.sizing.handle_send(ctx.now, queue, record.len());
             }
-            let (number, limit) = match next.token {
-                Token::Send(queue) => (queue.number(), RESERVE_LEAST),
-                Token::Ensure(dest) if is_poll(&next) => (dest.0, self.poll_limit),
-                Token::Ensure(dest) => (dest.0, TOPIC_REPLY),
+            let limit = match next.token {
+                Token::Send(_) => RESERVE_LEAST,
+                Token::Ensure(_) if is_poll(&next) => self.poll_limit,
+                Token::Ensure(_) => TOPIC_REPLY,
             };
             let wanted = match next.suspect {
                 true => Wanted::Suspect,
-                false => Wanted::Plain { number, is_busy: producer.outstanding() > 1 },
+                false => Wanted::Plain { is_far: self.sizing.fills_long_path() },
             };
             let conn = self
                 .leader(ctx, producer, &next)

@@ -10,6 +10,7 @@ use crate::fanout::queues::{QueueId, SendBounds};
 use crate::fanout::send_size::{SMALL, SendSize};
 use crate::iggy_wire::ServerError;
 use crate::shard::event::Failure;
+use crate::status::bottleneck::LONG_PATH;
 use crate::time::Now;
 
 #[derive(Debug)]
@@ -54,6 +55,12 @@ impl Sizing {
             split,
             window_factor: (merged / self.batch.max(1)).max(1) as usize,
         }
+    }
+
+    /// Whether large sends are outstanding on a long path.
+    pub fn fills_long_path(&self) -> bool {
+        self.size.delay().is_some_and(|delay| delay >= LONG_PATH)
+            && self.outstanding.values().any(|sent| sent.bytes > SMALL)
     }
 
     pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize) {
