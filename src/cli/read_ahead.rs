@@ -19,6 +19,9 @@ pub(super) type Poll = (u64, u32);
 pub(super) struct ReadAhead {
     idle: Vec<Link>,
     pending: VecDeque<Pending>,
+    /// The replies that were used since the last polls were made in vain. It limits the polls in
+    /// flight, so a wrong forecast at most doubles the traffic.
+    hits: usize,
 }
 
 impl ReadAhead {
@@ -27,6 +30,7 @@ impl ReadAhead {
         let (_, task) = self.pending.pop_front_if(|(made, _)| *made == poll)?;
         let (link, reply) = task.await;
         self.idle.push(link);
+        self.hits += 1;
         reply
     }
 
@@ -40,7 +44,7 @@ impl ReadAhead {
         if !self.pending.iter().map(|(made, _)| made).eq(polls.iter().take(self.pending.len())) {
             self.forget().await;
         }
-        for &(offset, most) in &polls[self.pending.len()..] {
+        for &(offset, most) in polls.iter().take(self.hits + 1).skip(self.pending.len()) {
             let (mut link, mut request) =
                 (self.idle.pop().unwrap_or_else(&new_link), request.clone());
             if let Request::Poll { from, count, .. } = &mut request {
@@ -59,6 +63,7 @@ impl ReadAhead {
         while let Some(&(poll, _)) = self.pending.front() {
             self.take(poll).await;
         }
+        self.hits = 0;
     }
 
     pub async fn close(&mut self) {

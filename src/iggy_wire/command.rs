@@ -272,10 +272,15 @@ impl TopicInfo {
             || (is_set(self.max_size) && is_full)
     }
 
-    /// Whether retention can have removed any message so far. The topic's age comes from two
-    /// clocks, so it is taken to be a minute more.
+    /// Whether retention can have removed any message so far.
     pub(crate) fn may_have_removed_any(&self, now: UnixMicros) -> bool {
-        let age = Duration::from_micros(now.0.saturating_sub(self.created_at));
+        self.may_have_removed_since(UnixMicros(0), now)
+    }
+
+    /// The same for a message that was appended after `since`. Its age comes from two clocks, so it
+    /// is taken to be a minute more.
+    pub(crate) fn may_have_removed_since(&self, since: UnixMicros, now: UnixMicros) -> bool {
+        let age = Duration::from_micros(now.0.saturating_sub(self.created_at.max(since.0)));
         self.may_have_removed(age + Duration::from_secs(60))
     }
 

@@ -48,12 +48,13 @@ impl Bottleneck {
             Self::LossFromUpstream => (
                 "packets from upstream are lost",
                 "run `sysctl net.ipv4.tcp_congestion_control=bbr` on upstream's hosts and restart \
-                 Iggy there, or raise `max_upstream_connections` of this source",
+                 Iggy there",
             ),
             Self::LossToDestination => (
                 "packets to the destination are lost",
-                "run the daemon at the destination's site, or run `modprobe tcp_bbr` and add bbr \
-                 to the sysctl net.ipv4.tcp_allowed_congestion_control on the daemon's host",
+                "run the daemon at the destination's site; if `ss --tcp --info` on its host does \
+                 not show bbr, run `modprobe tcp_bbr` there, add bbr to the sysctl \
+                 net.ipv4.tcp_allowed_congestion_control, and restart the daemon",
             ),
             Self::Connections => (
                 "every connection to upstream is busy",

@@ -23,6 +23,10 @@ use crate::config::{ClusterPlan, Credentials};
 use crate::shard::client::pacer::End;
 use crate::shard::event::{ConnError, Place, TlsFault};
 
+/// A connect that fails later than this had no answer from the node. For a host that is off, the
+/// kernel gives up after 3 s, which is within `connect_timeout`.
+const SLOW: Duration = Duration::from_secs(1);
+
 /// Opens streams to the nodes of one cluster.
 pub(super) struct Connector<'a> {
     /// Of the task that runs the stream: one for each socket.
@@ -105,9 +109,14 @@ impl Connector<'_> {
                 let attempt = Attempt::new(self.task);
                 let open = self.try_socket(&attempt, address, *to, access, log_in);
                 let share = limit.saturating_sub(started.elapsed()) / left;
+                let began = Instant::now();
                 let outcome = attempt.within(share, open).await;
                 if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
-                    turn.end(attempt.timeout().map_or(End::Answered, |_| End::TimedOut));
+                    let is_lost =
+                        matches!(outcome, Err(Failed { error: ConnError::Dial { .. }, .. }));
+                    let is_silent =
+                        attempt.timeout().is_some() || (is_lost && began.elapsed() > SLOW);
+                    turn.end(if is_silent { End::TimedOut } else { End::Answered });
                 }
                 outcome
             };

@@ -9,6 +9,8 @@ use crate::shard::event::ConnId;
 use crate::status::bottleneck::{Bottleneck, LONG_PATH};
 
 const SAMPLES: u32 = 8;
+/// Fewer packets that were lost or out of order in all samples are no cause.
+const LOSSES: u64 = 3;
 /// The part of a CPU from which a shard counts as saturated.
 const SATURATED: f64 = 0.85;
 
@@ -64,13 +66,15 @@ pub(crate) enum Awaited {
     Reply,
     Memory,
     Ack,
+    /// A reply, and the feed may not read ahead.
+    SoleConnection,
 }
 
 /// One or more samples of a source.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
     /// The feeds with a backlog, by [`Awaited`].
-    pub feeds: [u32; 3],
+    pub feeds: [u32; 4],
     pub cpu: f64,
     pub upstream: TcpCounters,
     pub downstream: TcpCounters,
@@ -88,7 +92,7 @@ pub(crate) struct Diagnosis {
 impl Diagnosis {
     /// Returns the bottleneck, once the backlog has lasted for all samples of a verdict.
     pub fn handle_sample(&mut self, sample: Sample) -> Option<Bottleneck> {
-        if sample.feeds == [0; 3] {
+        if sample.feeds == [0; 4] {
             *self = Diagnosis::default();
             return None;
         }
@@ -108,7 +112,8 @@ impl Diagnosis {
 impl Sample {
     fn verdict(&self) -> Bottleneck {
         let (up, down) = (self.upstream, self.downstream);
-        let [reply, memory, ack] = self.feeds;
+        let [reply, memory, ack, sole] = self.feeds;
+        let (reply, is_far) = (reply + sole, up.round_trip >= LONG_PATH);
         if self.cpu >= SATURATED {
             Bottleneck::Cpu
         } else if memory > reply.max(ack) {
@@ -117,13 +122,13 @@ impl Sample {
             let is_often = |full: u64| full > down.sending / 4;
             match down.round_trip >= LONG_PATH {
                 true if is_often(down.window_full) => Bottleneck::ReceiveWindow,
-                true if down.retransmitted > 0 => Bottleneck::LossToDestination,
                 true if is_often(down.buffer_full) => Bottleneck::SendBuffer,
+                true if down.retransmitted >= LOSSES => Bottleneck::LossToDestination,
                 _ => Bottleneck::Destination,
             }
-        } else if up.round_trip >= LONG_PATH && up.out_of_order > 0 {
+        } else if is_far && up.out_of_order >= LOSSES {
             Bottleneck::LossFromUpstream
-        } else if self.is_capped {
+        } else if self.is_capped || (is_far && sole > 0) {
             Bottleneck::Connections
         } else {
             Bottleneck::Upstream
@@ -149,18 +154,18 @@ mod tests {
         let near = TcpCounters { sending: 100, ..TcpCounters::default() };
         let far = TcpCounters { round_trip: Duration::from_millis(80), ..near };
         let lossy = TcpCounters { retransmitted: 1, out_of_order: 1, ..far };
-        let reading = |upstream| Sample { feeds: [2, 0, 1], upstream, ..Sample::default() };
-        let sending = |downstream| Sample { feeds: [1, 0, 2], downstream, ..reading(lossy) };
+        let reading = |upstream| Sample { feeds: [2, 0, 1, 0], upstream, ..Sample::default() };
+        let sending = |downstream| Sample { feeds: [1, 0, 2, 0], downstream, ..reading(lossy) };
         for (sample, expected) in [
             (Sample { cpu: 0.95, ..reading(lossy) }, Bottleneck::Cpu),
-            (Sample { feeds: [1, 2, 1], ..reading(far) }, Bottleneck::Memory),
+            (Sample { feeds: [1, 2, 1, 0], ..reading(far) }, Bottleneck::Memory),
             (reading(lossy), Bottleneck::LossFromUpstream),
             (Sample { is_capped: true, ..reading(far) }, Bottleneck::Connections),
             (Sample { downstream: lossy, ..reading(far) }, Bottleneck::Upstream),
             (sending(TcpCounters { window_full: 60, ..far }), Bottleneck::ReceiveWindow),
             (sending(TcpCounters { buffer_full: 60, ..far }), Bottleneck::SendBuffer),
-            // The buffer also fills because a loss has shrunk the congestion window.
-            (sending(TcpCounters { buffer_full: 60, ..lossy }), Bottleneck::LossToDestination),
+            (sending(lossy), Bottleneck::LossToDestination),
+            (Sample { feeds: [0, 0, 0, 1], ..reading(far) }, Bottleneck::Connections),
             // A nearby server closes its window because it is slow to read.
             (sending(TcpCounters { window_full: 60, ..near }), Bottleneck::Destination),
         ] {

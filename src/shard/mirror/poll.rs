@@ -95,6 +95,7 @@ impl Poller {
         (has_backlog && is_free).then(|| match writer.waiting() {
             1.. => Awaited::Ack,
             0 if lacks_memory => Awaited::Memory,
+            0 if self.ahead.is_off() => Awaited::SoleConnection,
             0 => Awaited::Reply,
         })
     }
@@ -147,7 +148,9 @@ impl Poller {
         let Parts { reader, gap_ahead, throttle, poison, bad, buffers, .. } = parts;
         let is_plain = self.bad.is_none() && !bad.has_verdict() && gap_ahead.is_none();
         let is_large = self.needs_slot || buffers.claims_slot();
-        let is_known = reader.last_read().is_some() && reader.not_ready_since().is_none();
+        let is_known = parts.history.is_verified
+            && reader.last_read().is_some()
+            && reader.not_ready_since().is_none();
         is_plain && is_known && !is_large && !throttle.is_on && !poison.is_outage
     }
 
@@ -534,7 +537,7 @@ fn has_enough(parts: &Parts) -> bool {
 fn request_slot(parts: &mut Parts, ctx: &mut Ctx<'_>) {
     if ctx.now.mono < parts.reader.next_at() {
         ctx.wake(Some(parts.reader.next_at()));
-    } else if parts.writer.is_empty() && !ctx.lane.failing() {
+    } else if parts.writer.is_empty() && parts.buffers.polls.total() == 0 && !ctx.lane.failing() {
         parts.buffers.request_slot(ctx);
     }
 }

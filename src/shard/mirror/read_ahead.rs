@@ -18,10 +18,15 @@ use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::bottleneck::LONG_PATH;
+use crate::status::reason;
 use crate::time::Millis;
 
 /// The size of a range. A larger one holds the later ranges back for longer after a loss.
 const RANGE_BYTES: u64 = 2 << 20;
+/// One message of each range is read twice, so a range of large messages grows to hold the first
+/// number, and is not worth reading below the second.
+const USUAL_COUNT: u64 = 16;
+const LEAST_COUNT: u32 = 4;
 /// A connection is opened for every so many ranges of backlog.
 const RANGES_PER_LOGIN: u64 = 4;
 /// No range is requested for this long after one was useless.
@@ -65,6 +70,11 @@ impl Default for ReadAhead {
 }
 
 impl ReadAhead {
+    /// Whether `max_upstream_connections` leaves none for ranges.
+    pub fn is_off(&self) -> bool {
+        self.max_connections <= UPSTREAM_CONNECTIONS
+    }
+
     /// Where the first range begins. The feed's own poll ends there.
     pub fn start(&self) -> Option<u64> {
         self.ranges.front().map(|range| range.offsets.start)
@@ -118,6 +128,9 @@ impl ReadAhead {
             parts.health.moved(now);
         }
         parts.writer.push(run);
+        if parts.reach_primary(parts.up) {
+            parts.report(ctx, reason::RUNNING, "");
+        }
         ctx.wake(Some(now));
         true
     }
@@ -167,7 +180,8 @@ impl ReadAhead {
         let is_far = parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
         is_far
             && !ctx.conns.slot(parts.up).is_near
-            && self.max_connections > UPSTREAM_CONNECTIONS
+            && !self.is_off()
+            && parts.reader.range_size(range_bytes(parts)).0 >= LEAST_COUNT
             && ctx.now.mono >= self.paused_until
     }
 
@@ -212,5 +226,6 @@ impl ReadAhead {
 }
 
 fn range_bytes(parts: &Parts) -> u64 {
-    RANGE_BYTES.min(parts.plan.max_batch_bytes.into())
+    let wanted = RANGE_BYTES.max(parts.reader.message_size().saturating_mul(USUAL_COUNT));
+    wanted.min(parts.plan.max_batch_bytes.into())
 }

@@ -55,7 +55,7 @@ pub(super) struct Resume {
     created_at: u64,
     /// The destination partition's message count at the latest lookup.
     messages: u64,
-    /// By the same lookup, retention can have removed messages of the destination.
+    /// By the same lookup, retention can have removed the last copy.
     has_retention: bool,
     /// How many messages a lost destination has received since the loss.
     strays: u64,
@@ -292,7 +292,8 @@ impl Resume {
             self.purge.handle_unwritten(info.partitions_count);
         }
         self.messages = info.partition(parts.partition).map_or(0, |row| row.messages_count);
-        self.has_retention = info.may_have_removed_any(ctx.now.wall);
+        let produced = parts.ledger.entry().last.map_or(0, |it| it.fingerprint.origin_timestamp);
+        self.has_retention = info.may_have_removed_since(UnixMicros(produced), ctx.now.wall);
         self.identified(parts, ctx)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A slot leads to the first configured address that answers, or to one named node. A feed *uses* a
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
-//! closed and can be reused for another node. A *pooled* slot has neither, and stays open for a time.
+//! closed and can be reused for another node. A *pooled* slot stays open for a time without them.
 
 mod waiter;
 
@@ -388,15 +388,15 @@ impl Conns {
         matches!(self.slot(conn).state, State::Closing { .. })
     }
 
-    /// Closes the pooled slots whose time is over, and returns when the next one's is.
+    /// Closes the idle pooled slots whose time is over, and returns when the next one's is.
     pub(crate) fn close_expired(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         for index in 0..self.slots.len() {
             let slot = &mut self.slots[index];
-            if slot.pooled_until.take_if(|until| *until <= now).is_some() {
+            if slot.in_flight == 0 && slot.pooled_until.take_if(|until| *until <= now).is_some() {
                 self.close_if_unwanted(conn_of(index), out);
             }
         }
-        self.slots.iter().filter_map(|slot| slot.pooled_until).min()
+        self.slots.iter().filter_map(|slot| slot.pooled_until.filter(|until| *until > now)).min()
     }
 
     /// Dials the slots that are due, and returns the time of the next dial.

@@ -60,6 +60,20 @@ fn on_destination_lost_decides_about_a_total_loss_behind_the_old_end() {
 }
 
 #[test]
+fn the_expiry_of_an_old_topic_does_not_explain_the_loss_of_new_copies() {
+    let mut w = copied_with_expiry(100_000_000);
+    w.run(200 * SECOND);
+    // A message's number is its time since the start, in microseconds.
+    w.write(true, 0, 200_000_000, 10);
+    w.until("copied", |w| copied(w, 0, 40));
+    let crash = Crash { lose_tail: 40, skip: 65_537 - 40, keeps_current: true };
+    w.down.core.log("orders", "events", 0).unwrap().crash(crash);
+    w.cut(false, true);
+    w.write(true, 0, 200_000_010, 10);
+    w.until("stopped", |w| w.feed(0).condition.reason == "destination_lost");
+}
+
+#[test]
 fn a_destination_whose_retention_may_explain_the_loss_says_so() {
     let mut w = copied_with_expiry(1);
     lose_everything(&mut w.down.core, true);
