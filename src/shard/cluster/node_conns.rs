@@ -10,16 +10,15 @@ use crate::shard::event::{ConnError, ConnId};
 use crate::shard::pipeline::conns::DOWNSTREAM_CONNECTIONS;
 use crate::shard::pipeline::context::Ctx;
 
-/// The most connections for healthy destinations: on a long path, and otherwise.
+/// The most connections for healthy destinations.
 const PLAIN: usize = DOWNSTREAM_CONNECTIONS - 1;
-const NEARBY: usize = 4;
 
 /// Which connection a request should take.
 #[derive(Clone, Copy)]
 pub(crate) enum Wanted {
-    /// The one with the fewest requests. If all are busy, one more is opened, so that a busy
-    /// partition has a TCP window of its own.
-    Plain { is_far: bool },
+    /// The one with the fewest requests. If all are busy and they are fewer than `most`, one more
+    /// is opened, so that a busy partition has a TCP window of its own.
+    Plain { most: usize },
     /// The one for destinations that failed recently, so that their next timeout does not close
     /// the connection of a healthy destination.
     Suspect,
@@ -51,18 +50,18 @@ impl NodeConns {
     /// The wanted connection, or any other until that one is up.
     pub fn pick(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, wanted: Wanted) -> Option<ConnId> {
         let other = self.any_up(ctx)?;
-        let Wanted::Plain { is_far } = wanted else {
+        let Wanted::Plain { most } = wanted else {
             let own =
                 self.slots[PLAIN].get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
             return Some(if ctx.conns.is_up(*own) { *own } else { other });
         };
-        let plain = &mut self.slots[..if is_far { PLAIN } else { NEARBY }];
+        let plain = &mut self.slots[..PLAIN];
         let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).in_flight;
         let up = plain.iter().flatten().copied().filter(|conn| ctx.conns.is_up(*conn));
         let best = up.min_by_key(in_flight);
         // One that is being dialled has no request either.
         if plain.iter().flatten().all(|conn| in_flight(conn) > 0)
-            && let Some(free) = plain.iter_mut().find(|slot| slot.is_none())
+            && let Some(free) = plain.iter_mut().take(most).find(|slot| slot.is_none())
         {
             *free = Some(dialer.assign(ctx, self.node.as_ref()));
         }

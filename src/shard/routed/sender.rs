@@ -106,7 +106,7 @@ impl Sender {
             };
             let wanted = match next.suspect {
                 true => Wanted::Suspect,
-                false => Wanted::Plain { is_far: self.sizing.fills_long_path() },
+                false => Wanted::Plain { most: self.sizing.connections() },
             };
             let conn = self
                 .leader(ctx, producer, &next)

@@ -13,6 +13,9 @@ use crate::shard::event::Failure;
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Now;
 
+/// More connections gain nothing unless TCP's window limits them.
+const NEARBY_CONNECTIONS: usize = 4;
+
 #[derive(Debug)]
 pub(super) struct Sizing {
     /// The bytes of a full batch, and the most of a send.
@@ -57,10 +60,11 @@ impl Sizing {
         }
     }
 
-    /// Whether large sends are outstanding on a long path.
-    pub fn fills_long_path(&self) -> bool {
-        self.size.delay().is_some_and(|delay| delay >= LONG_PATH)
-            && self.outstanding.values().any(|sent| sent.bytes > SMALL)
+    /// How many connections the outstanding sends are worth.
+    pub fn connections(&self) -> usize {
+        let fills_long_path = self.size.delay().is_some_and(|delay| delay >= LONG_PATH)
+            && self.outstanding.values().any(|sent| sent.bytes > SMALL);
+        self.outstanding.len().min(if fills_long_path { usize::MAX } else { NEARBY_CONNECTIONS })
     }
 
     pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize) {
