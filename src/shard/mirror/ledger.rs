@@ -283,12 +283,24 @@ impl Ledger {
         let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
-            self.record_gap(gap, self.map.newly_missing(&gap));
+            self.record_gap(gap, self.map.newly_missing(&gap).min(self.unrecorded(from..to)));
         }
         self.continue_at(to, end);
     }
 
-    /// The same without a gap record, for offsets that upstream has skipped.
+    /// How many of these offsets are in no gap record. The map forgets the gaps above a hole.
+    fn unrecorded(&self, offsets: Range<u64>) -> u64 {
+        let mut gaps: Vec<_> = self.entry.gaps.iter().map(|it| (it.first, it.last + 1)).collect();
+        gaps.sort_unstable();
+        let (mut next, mut count) = (offsets.start, 0);
+        for (first, end) in gaps.into_iter().chain([(offsets.end, offsets.end)]) {
+            count += first.min(offsets.end).saturating_sub(next);
+            next = next.max(end);
+        }
+        count
+    }
+
+    /// Like [`Ledger::skip`] without a gap record, for offsets that upstream has skipped.
     pub fn continue_at(&mut self, to: u64, end: u64) {
         self.map.push(to, end);
         self.entry.position = to;

@@ -508,7 +508,9 @@ impl Resume {
         };
         let (end, known) = (tail.end, parts.ledger.known_end().unwrap_or(0));
         let stands = |stop: &OpenStop| match verdict {
-            Verdict::Equal(_) => !stop.is_over(has_match, end, known),
+            Verdict::Equal(last) => {
+                !stop.is_over(has_match, end == known, last.is_some() || !parts.ledger.has_copies())
+            }
             Verdict::Diverged(_) => stop.doubt == Doubt::DestinationLost,
             _ => false,
         };

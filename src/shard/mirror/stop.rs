@@ -69,11 +69,14 @@ impl OpenStop {
     }
 
     /// Whether a comparison without a difference ends the stop. `has_match`: it found the
-    /// destination's last messages upstream. `known` is where the destination should end.
-    pub fn is_over(&self, has_match: bool, end: u64, known: u64) -> bool {
+    /// destination's last messages upstream. `is_at_end`: the destination ends where it should.
+    /// `is_proven`: its last copy has the saved fingerprint, or there is no copy.
+    pub fn is_over(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
         match self.doubt {
             Doubt::HistoryLost => has_match,
-            Doubt::Diverged | Doubt::DestinationLost => has_match || end == known,
+            // A foreign message in the place of a lost copy leaves the end where it was.
+            Doubt::Diverged => has_match || (is_at_end && (is_proven || self.is_restarted)),
+            Doubt::DestinationLost => has_match || is_at_end,
         }
     }
 }

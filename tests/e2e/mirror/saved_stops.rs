@@ -55,6 +55,25 @@ fn a_divergence_outlives_restarts_and_retention_until_it_is_rebuilt() {
 }
 
 #[test]
+fn a_foreign_message_in_the_place_of_a_lost_copy_outlives_retention() {
+    let Some(brokers) = loopbacks("a foreign message in the place of a copy") else { return };
+    let rig = Rig::new(&brokers.pair, 1);
+    let TopicName { stream, topic } = &rig.topic;
+    copy(&rig, 10).stop();
+    brokers.down.lose_tail(stream, topic, 0, 1).expect("a partition");
+    write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..1);
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "diverged");
+    daemon.stop();
+    brokers.down.retain_from(stream, topic, 0, 10).expect("a partition");
+    rig.write(0, 10..20);
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "diverged");
+    daemon.stop();
+    assert_eq!(rig.down_end(0), 10);
+}
+
+#[test]
 fn a_lost_history_outlives_the_messages_that_showed_it() {
     each(&["preserve", "balanced"], |&partitions| {
         let Some(brokers) = loopbacks("a_lost_history_outlives_the_messages") else { return };
