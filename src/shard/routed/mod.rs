@@ -123,11 +123,7 @@ impl RoutedFeed {
         }
         let may_read = self.stage == Stage::Running;
         self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
-        if !matches!(self.stage, Stage::Closing { .. })
-            || self.runner.delivery.barrier.is_committing()
-        {
-            self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
-        }
+        self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
         // A commit may also end in a poll or a timeout.
         ctx.wake(self.runner.committed.as_ref().map(|_| ctx.now.mono));
         if let Stage::Backoff { until } | Stage::Draining { until } | Stage::Failing { until } =
