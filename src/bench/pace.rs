@@ -58,11 +58,12 @@ impl Pace {
         let first = Pace { rate: self.partitions, seconds: 0, ..*self };
         let (stream, topic) = (upstream.stream(), Upstream::TOPIC);
         let server = (&upstream.endpoint(), upstream.brokers.server_version);
-        let sent = first.produce(server, stream, topic)?;
+        let produce = |pace: &Pace| upstream.at_its_site(|| pace.produce(server, stream, topic));
+        let sent = produce(&first)?;
         side.until(waiter, "the first messages", || Ok(destination.acked()?.messages >= sent))?;
         std::thread::sleep(SETTLE);
         destination.watch();
-        let sent = sent + self.produce(server, stream, topic)?;
+        let sent = sent + produce(self)?;
         side.until(waiter, "the last message", || Ok(destination.acked()?.messages >= sent))?;
         let latencies = self.counted(&destination)?;
         side.stop()?;

@@ -14,7 +14,7 @@ use tidegate::iggy_wire::{Reply, Request};
 use tidegate::loopback::{Server, ServerOptions};
 
 /// A directory for temporary files that the server's user may enter.
-fn scratch() -> TempDir {
+pub fn scratch() -> TempDir {
     let dir = tempfile::Builder::new().prefix("tidegate-test-").tempdir().expect("a directory");
     let open = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("permissions");
@@ -242,7 +242,7 @@ fn without_a_server_it_says_where_it_looked() {
 }
 
 /// The JSON object of a benchmark of mirrors.
-fn report(dir: &TempDir, arguments: &str) -> Value {
+pub fn report(dir: &TempDir, arguments: &str) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
     command.arg("bench").args(arguments.split(' ')).arg("--json").env("TMPDIR", dir.path());
     let output = command.output().expect("the binary");
@@ -252,7 +252,7 @@ fn report(dir: &TempDir, arguments: &str) -> Value {
     serde_json::from_str(&out).expect("one JSON object")
 }
 
-fn number(value: &Value) -> f64 {
+pub fn number(value: &Value) -> f64 {
     value.as_f64().unwrap_or_else(|| panic!("{value} is no number"))
 }
 
@@ -414,13 +414,19 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
     assert_eq!(keys(&report), ["machine", "missed", "note", "rows", "runs", "skipped", "table"]);
     let rows = report["rows"].as_array().expect("a list");
     // One CPU cannot run the row of two shards.
-    assert_eq!(rows.len(), if report["machine"]["cpus"] == 1 { 11 } else { 12 }, "{report:#}");
+    let local = if report["machine"]["cpus"] == 1 { 7 } else { 8 };
+    let distant = if crate::bench_link::has_link("the matrix's rows with a link") { 8 } else { 0 };
+    assert_eq!(rows.len(), local + distant, "{report:#}");
+    assert_eq!(report["skipped"].as_array().map(Vec::len), Some(16 - rows.len()));
     let table = report["table"].as_str().expect("text");
     assert_eq!(table.lines().count(), 2 + rows.len(), "{table}");
     assert_eq!(report["missed"], table.matches("**").count() / 2, "{table}");
     for row in rows {
         let size = number(&row["size"]);
-        assert_eq!(row["messages"], if row["size"] == 100 { 12_000 } else { 2_000 });
+        let measured = row["link"]["measured_round_trip_ms"].as_f64().unwrap_or(0.0);
+        assert!(measured >= number(&row["round_trip_ms"]), "{row:#}");
+        let small = if row["link"].is_null() { 12_000 } else { 8_000 };
+        assert_eq!(row["messages"], if row["size"] == 100 { small } else { 2_000 });
         check_relay_side(&row["ours"], size);
         check_relay_side(&row["peer"], size);
         let rate = |side: &str| number(&row[side]["messages_per_second"]);
@@ -434,8 +440,8 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
     assert!(chart.status().expect("python3").success());
     let chart = std::fs::read_to_string(output).expect("a chart");
     for row in rows.iter().filter(|row| row["against"] == "sdk") {
-        let (work, cpu) = (&row["work"], number(&row["ratio"]["peer_cpu_over_ours"]["value"]));
-        let labels = [work.as_str().expect("text").to_owned(), format!("{cpu:.2}×")];
+        let (work, rate) = (&row["work"], number(&row["ratio"]["rate_over_peer"]["value"]));
+        let labels = [work.as_str().expect("text").to_owned(), format!("{rate:.2}×")];
         assert!(labels.iter().all(|label| chart.contains(&format!(">{label}<"))), "{chart}");
     }
 }

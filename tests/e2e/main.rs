@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests own their processes, files and clock")]
 
 mod bench;
+mod bench_link;
 mod check;
 mod cli;
 mod config;

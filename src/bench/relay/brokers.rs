@@ -2,12 +2,14 @@
 //! topic for every run. They are on loopback brokers in this process or on real servers.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 
 use super::certificate::Certificate;
+use super::link::{Far, Forwarder, Link, Site};
 use crate::bench::client::{Client, Endpoint, send_request};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
@@ -53,12 +55,19 @@ pub struct Upstream {
     round_trip: Duration,
     /// Present if the loopback brokers serve TLS.
     certificate: Option<Certificate>,
+    /// Dropped last, so that the brokers can close their connections.
+    link: Option<Arc<Link>>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "one per benchmark")]
 enum End {
     Loopback(Server),
-    Real { up: Endpoint, down: Endpoint },
+    /// With a link, the copier reaches `up` and `down` through the forwarders.
+    Real {
+        up: Endpoint,
+        down: Endpoint,
+        forwarders: Option<[Forwarder; 2]>,
+    },
 }
 
 /// An empty topic to copy to.
@@ -69,9 +78,16 @@ pub struct Destination {
     tls: Option<TlsPlan>,
 }
 
+#[allow(clippy::large_enum_variant, reason = "one per run")]
 enum DestinationEnd {
     Loopback(Server),
-    Real { endpoint: Endpoint, client: Box<Client>, stream: String },
+    /// The copier dials `dialled`, which differs from `endpoint` on a link.
+    Real {
+        endpoint: Endpoint,
+        dialled: Endpoint,
+        client: Box<Client>,
+        stream: String,
+    },
 }
 
 impl Shape {
@@ -100,14 +116,32 @@ impl Upstream {
         real: Option<(Endpoint, Endpoint)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
+        Upstream::open_across(None, brokers, shape, real, round_trip)
+    }
+
+    /// The same with the servers at the sites of a link.
+    pub(super) fn open_across(
+        link: Option<Arc<Link>>,
+        brokers: Brokers,
+        shape: Shape,
+        real: Option<(Endpoint, Endpoint)>,
+        round_trip: Duration,
+    ) -> Result<Upstream, BenchError> {
         let stream = format!("tidegate-bench-{:08x}", fastrand::u32(..));
         let end = match real {
             Some((up, down)) => {
+                let forward = |link: &Link| {
+                    let up = Forwarder::start(link.site(Far::Up), &up)?;
+                    Ok([up, Forwarder::start(link.site(Far::Down), &down)?])
+                };
+                let forwarders = link.as_deref().map(forward).transpose();
+                let forwarders = forwarders.map_err(BenchError::machine("a forwarder"))?;
                 create(&up, &stream, Upstream::TOPIC, shape.partitions).map_err(server(&up))?;
-                End::Real { up, down }
+                End::Real { up, down, forwarders }
             }
             None => {
-                let broker = start(brokers, round_trip, false)?;
+                let site = link.as_ref().map(|link| link.site(Far::Up));
+                let broker = start(brokers, round_trip, site, false)?;
                 broker.control().create_topic(&stream, Upstream::TOPIC, shape.partitions);
                 End::Loopback(broker)
             }
@@ -122,6 +156,7 @@ impl Upstream {
             end,
             round_trip,
             certificate: None,
+            link,
         })
     }
 
@@ -213,13 +248,29 @@ impl Upstream {
             End::Loopback(broker) => {
                 Endpoint { tls: self.tls(), ..Endpoint::local(broker.address()) }
             }
+            End::Real { forwarders: Some([up, _]), .. } => up.endpoint.clone(),
             End::Real { up, .. } => up.clone(),
         }
     }
 
-    /// The delay of the built-in brokers' replies.
+    /// The round trip of the link, or the delay of the built-in brokers' replies.
     pub(super) fn round_trip(&self) -> Duration {
-        self.round_trip
+        let of_link = |link: &Link| Duration::from_millis(link.path.round_trip_millis);
+        self.link().map_or(self.round_trip, of_link)
+    }
+
+    pub(super) fn link(&self) -> Option<&Link> {
+        self.link.as_deref()
+    }
+
+    /// Runs `work` where it reaches a built-in broker without crossing the link.
+    pub(crate) fn at_its_site<T: Send>(
+        &self,
+        work: impl FnOnce() -> Result<T, BenchError> + Send,
+    ) -> Result<T, BenchError> {
+        let Some(link) = self.link() else { return work() };
+        let entered = link.site(Far::Up).namespace.run(|| Ok(work()));
+        entered.map_err(BenchError::machine("a network namespace"))?
     }
 
     /// Stream of both topics.
@@ -232,14 +283,16 @@ impl Upstream {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
         let partitions = self.shape.partitions;
         let end = match &self.end {
-            End::Real { down, .. } => {
+            End::Real { down, forwarders, .. } => {
                 let client =
                     create(down, &self.stream, &topic, partitions).map_err(server(down))?;
                 let (endpoint, stream) = (down.clone(), self.stream.clone());
-                DestinationEnd::Real { endpoint, client: Box::new(client), stream }
+                let dialled = forwarders.as_ref().map_or(down, |[_, it]| &it.endpoint).clone();
+                DestinationEnd::Real { endpoint, dialled, client: Box::new(client), stream }
             }
             End::Loopback(_) => {
-                let broker = start(self.brokers, self.round_trip, true)?;
+                let site = self.link().map(|link| link.site(Far::Down));
+                let broker = start(self.brokers, self.round_trip, site, true)?;
                 let installed = self.certificate.iter().try_for_each(|it| it.install(&broker));
                 installed.map_err(BenchError::machine("a certificate"))?;
                 for number in 0..self.topics {
@@ -288,7 +341,7 @@ impl Upstream {
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        let End::Real { up, down } = &self.end else { return };
+        let End::Real { up, down, .. } = &self.end else { return };
         for endpoint in [up, down] {
             // A stream that cannot be deleted is recognizable by its name.
             let _ = Client::connect(endpoint).and_then(|client| client.delete_stream(&self.stream));
@@ -317,7 +370,7 @@ impl Destination {
             DestinationEnd::Loopback(broker) => {
                 Endpoint { tls: self.tls.clone(), ..Endpoint::local(broker.address()) }
             }
-            DestinationEnd::Real { endpoint, .. } => endpoint.clone(),
+            DestinationEnd::Real { dialled, .. } => dialled.clone(),
         }
     }
 
@@ -325,7 +378,7 @@ impl Destination {
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match &mut self.end {
             DestinationEnd::Loopback(broker) => Ok(broker.control().acked()),
-            DestinationEnd::Real { endpoint, client, stream } => {
+            DestinationEnd::Real { endpoint, client, stream, .. } => {
                 let (stream, topic) = (stream.as_str().into(), self.topic.as_str().into());
                 let reply =
                     client.expect(&Request::Topic { stream, topic }).map_err(server(endpoint))?;
@@ -365,10 +418,22 @@ impl Destination {
 }
 
 /// Starts a broker. With `discard`, it checks messages and does not store them.
-fn start(brokers: Brokers, round_trip: Duration, discard: bool) -> Result<Server, BenchError> {
+fn start(
+    brokers: Brokers,
+    round_trip: Duration,
+    site: Option<&Site>,
+    discard: bool,
+) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
-    let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
-    let broker = broker.with_version(brokers.server_version);
+    let broker = match site {
+        Some(Site { namespace, address }) => {
+            let options = ServerOptions { address: format!("{address}:0"), ..options };
+            namespace.run(|| Server::start(options))
+        }
+        None => Server::start(options),
+    };
+    let broker =
+        broker.map_err(BenchError::machine("a broker"))?.with_version(brokers.server_version);
     // The delays that reorder replies would be measured as the daemon's.
     broker.control().behaviour(|behaviour| behaviour.reorder_reads = false);
     if !round_trip.is_zero() {

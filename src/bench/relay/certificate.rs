@@ -2,11 +2,12 @@
 
 use std::io;
 
+use super::link::FAR;
 use crate::bench::scratch::Scratch;
 use crate::config::access::TlsPlan;
 use crate::loopback::Server;
 
-/// A certificate for 127.0.0.1, whose file is removed on drop.
+/// A certificate for 127.0.0.1 and the far end of a link, whose file is removed on drop.
 pub(super) struct Certificate {
     pem: String,
     key: String,
@@ -17,7 +18,7 @@ pub(super) struct Certificate {
 
 impl Certificate {
     pub fn generate() -> io::Result<Certificate> {
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]);
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), FAR.to_string()]);
         let made = made.map_err(io::Error::other)?;
         let (pem, key) = (made.cert.pem(), made.signing_key.serialize_pem());
         let dir = Scratch::create("bench-tls")?;

@@ -13,10 +13,12 @@ pub(super) mod coordination;
 mod copy;
 mod figures;
 pub mod idle;
+mod link;
 mod matrix;
 mod side;
 pub mod strain;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::parser::ValueSource;
@@ -28,6 +30,7 @@ pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
 use self::figures::{Column, Figures, Run};
+use self::link::{Link, LinkOptions};
 pub(crate) use self::side::Overrides;
 pub use self::side::{Side, Who};
 use super::client::Endpoint;
@@ -104,7 +107,8 @@ pub struct RelayArgs {
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
     pub down: Option<Endpoint>,
-    /// Milliseconds by which the built-in brokers delay each reply
+    /// Milliseconds by which the built-in brokers delay each reply. TCP does not see this
+    /// delay; --link-round-trip measures a distance
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
           value_parser = flags::millis(0..=10_000))]
     pub round_trip: u64,
@@ -135,13 +139,17 @@ pub(crate) struct RelayOptions {
     /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
     #[arg(long)]
     pub tls: bool,
+    #[command(flatten)]
+    pub link: LinkOptions,
     /// Compare default settings with both peers at each size and distance that has a target, and
     /// print a Markdown table. It takes minutes; --messages (1,000,000) scales every row
-    #[arg(long, conflicts_with_all = [
+    #[arg(long, value_name = "ROWS", value_enum, ignore_case = true, num_args = 0..=1,
+          default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
+        "link_round_trip", "link_loss", "link_far",
     ])]
-    pub matrix: bool,
+    pub matrix: Option<matrix::Rows>,
     /// The command line has no `--shards`.
     #[arg(skip)]
     pub omits_shards: bool,
@@ -281,8 +289,8 @@ pub fn run(args: &RelayArgs) -> Exit {
 }
 
 pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
-    if options.matrix {
-        return finish(args.json, matrix::perform(args));
+    if let Some(rows) = options.matrix {
+        return finish(args.json, matrix::perform(args, rows, options.link.link_congestion));
     }
     match options.peer(args) {
         Ok(peer) => {
@@ -341,15 +349,19 @@ struct Bench {
     overrides: Overrides,
     real: Option<(Endpoint, Endpoint)>,
     round_trip: Duration,
+    link: Option<Arc<Link>>,
     tls: bool,
     messages: u64,
     duration: Option<Duration>,
+    /// A run that has not copied all messages this long after its first ack ends there.
+    cut_off: Option<Duration>,
     waiter: Waiter,
 }
 
 impl Bench {
     fn prepare(args: &RelayArgs, options: RelayOptions) -> Result<Bench, BenchError> {
         let tls = options.tls;
+        let open = |path| Link::open(path, options.link.link_congestion).map(Arc::new);
         let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
         let usual = (USUAL_BYTES / u64::from(args.size.max(1))).min(USUAL_MESSAGES);
         let messages = match args.duration {
@@ -374,18 +386,24 @@ impl Bench {
             real: real(&args.up).zip(real(&args.down)),
             tls,
             round_trip: Duration::from_millis(args.round_trip),
+            link: options.link.path().map(open).transpose()?,
             messages,
+            cut_off: None,
             duration: args.duration.map(Duration::from_secs),
             waiter: Waiter::for_bench(limit)?,
         })
     }
 
     fn upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
-        let shape = self.setting.shape.clone();
-        let mut upstream = Upstream::open_on(brokers, shape, self.real.clone(), self.round_trip)?
-            .with_tls(self.tls)?;
+        let mut upstream = self.empty_upstream(brokers)?;
         upstream.fill(self.messages)?;
         Ok(upstream)
+    }
+
+    fn empty_upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
+        let (link, shape, real) =
+            (self.link.clone(), self.setting.shape.clone(), self.real.clone());
+        Upstream::open_across(link, brokers, shape, real, self.round_trip)?.with_tls(self.tls)
     }
 
     /// One run, from the start of a process to its end.
@@ -419,7 +437,12 @@ impl Bench {
                 last = (seen, now);
                 first.get_or_insert(last);
             }
-            let Some(duration) = self.duration else { return Ok(seen >= expected) };
+            let Some(duration) = self.duration else {
+                // A rate needs two acks.
+                let is_over =
+                    |((count, at), limit): ((u64, Instant), _)| seen > count && now - at >= limit;
+                return Ok(seen >= expected || first.zip(self.cut_off).is_some_and(is_over));
+            };
             if seen + self.messages / 2 > upstream.messages() {
                 upstream.fill(upstream.messages() + self.messages / 2)?;
             }
@@ -428,7 +451,7 @@ impl Bench {
         let peak_memory = side.peak_memory();
         let ended = side.stop()?;
         let acked = destination.acked()?;
-        if self.duration.is_none() {
+        if self.duration.is_none() && last.0 >= expected {
             let what = format!("messages copied by {}", who.name());
             BenchError::check_count(&what, acked.messages, expected)?;
         }
@@ -449,9 +472,7 @@ impl Bench {
 
     /// Measures latency at a steady rate.
     fn latencies(&self, side: Copier, seconds: u64) -> Result<pace::Latencies, BenchError> {
-        let shape = self.setting.shape.clone();
-        let upstream =
-            Upstream::open_on(side.brokers, shape, None, self.round_trip)?.with_tls(self.tls)?;
+        let upstream = self.empty_upstream(side.brokers)?;
         let Shape { size, partitions, .. } = self.setting.shape;
         let pace = Pace { rate: RATE, seconds, size, partitions };
         pace.through(side.who, &upstream, &self.setting, self.overrides, &self.waiter)
@@ -473,6 +494,7 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "max_buffered_bytes": bench.overrides.max_buffered_bytes.unwrap_or(default_buffers),
         "left_at_default": bench.overrides.unset(),
         "round_trip_ms": args.round_trip,
+        "link": bench.link.as_ref().map(|link| &link.conditions),
         "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),
         "servers": if bench.real.is_some() { "real" } else { "loopback" },
         "server_version": version(ours),
@@ -522,10 +544,26 @@ mod tests {
     fn the_matrix_refuses_the_flags_that_its_rows_decide() {
         parse("--matrix --runs 1 --messages 10 --json --up h:1 --down h:2").unwrap();
         let flags = "size 100,record 1,partitions 2,shards 1,duration 1,verify on,round-trip 1,tls,\
-            max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9";
+            max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9,\
+            link-round-trip 1,link-loss 1,link-far down";
         for flag in flags.split(',') {
             let error = parse(&format!("--matrix --{flag}")).unwrap_err();
             assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flag}");
+        }
+    }
+
+    #[test]
+    fn the_flags_of_a_link_need_a_link() {
+        parse("--matrix distant --link-congestion bbr").unwrap();
+        parse("--link-round-trip 80ms --link-loss 0.01% --link-far down --up h --down h").unwrap();
+        let alone = "link-loss 1,link-far down,link-congestion bbr";
+        let beside = "round-trip 1,link-loss NaN,link-loss 11,link-loss=-1";
+        for (link, flags) in
+            [("", alone), ("--round-trip 1", alone), ("--link-round-trip 1", beside)]
+        {
+            for flag in flags.split(',') {
+                assert!(parse(&format!("{link} --{flag}")).is_err(), "{link} --{flag}");
+            }
         }
     }
 

@@ -116,7 +116,7 @@ impl Side {
         tables: &str,
     ) -> Result<Side, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
-        let command = match who {
+        let mut command = match who {
             Who::Ours => {
                 let text = config(upstream, destination, setting, overrides, &dir.state_dir());
                 let file = dir.write_private("tidegate.toml", &(text + tables));
@@ -137,6 +137,9 @@ impl Side {
                 peer(Command::new(sdk_program()?), upstream, destination, (setting, overrides))
             }
         };
+        if let Some(link) = upstream.link() {
+            link.near.namespace.confine(&mut command);
+        }
         let process = Process::spawn(command).map_err(BenchError::machine(who.name()))?;
         Ok(Side { who, process, _dir: dir })
     }

@@ -139,6 +139,8 @@ fn turns(
             round_trip: if is_far { ROUND_TRIP } else { Duration::ZERO },
             messages: args.messages,
             duration: None,
+            cut_off: None,
+            link: None,
             waiter: waiter.clone(),
         };
         bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))

@@ -30,6 +30,7 @@ pub mod limits;
 pub mod link;
 pub(crate) mod log_limit;
 mod login;
+pub(crate) mod netns;
 pub(crate) mod notify;
 pub mod pg;
 pub(crate) mod plugin;

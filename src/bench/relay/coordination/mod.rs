@@ -111,6 +111,8 @@ fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchE
         tls: false,
         messages: args.messages,
         duration: None,
+        cut_off: None,
+        link: None,
         waiter: waiter.clone(),
     };
     let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);

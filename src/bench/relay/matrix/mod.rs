@@ -6,13 +6,16 @@
 mod report;
 mod rows;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use self::report::Measured;
-use self::rows::{Network, ROWS, Row, RowPeer};
+use self::rows::{MESSAGES, Network, ROWS, Row, RowPeer};
 use super::figures::{Column, Figures};
+use super::link::{Congestion, Link};
 use super::side::sdk_program;
 use super::{Bench, Brokers, Overrides, RelayArgs, Setting, Shape, Who, few, wait_limit};
 use crate::bench::client::{Client, Endpoint};
@@ -22,30 +25,51 @@ use crate::bench::wait::Waiter;
 use crate::bench::{listed, machine};
 use crate::cli::report::complain;
 
-/// The large messages of a run. Both sides of a row copy the same number, so that their start-up
-/// weighs the same. A gigabyte takes about a second at best, and 16 s for the SDK loop at 80 ms.
-const MESSAGES: u64 = 1_000_000;
+/// The value of `--matrix`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Rows {
+    /// Every row
+    All,
+    /// The rows without a link
+    Local,
+    /// The rows with a link
+    Distant,
+}
 
 /// Measures every row that can run here, and returns the report.
-pub(super) fn perform(args: &RelayArgs) -> Result<String, BenchError> {
+pub(super) fn perform(
+    args: &RelayArgs,
+    wanted: Rows,
+    congestion: Congestion,
+) -> Result<String, BenchError> {
     // A missing part fails now, and not after minutes of other rows.
     sdk_program()?;
+    let is_wanted =
+        |row: &Row| wanted == Rows::All || row.path().is_some() == (wanted == Rows::Distant);
+    let rows: Vec<Row> = ROWS.into_iter().filter(is_wanted).collect();
+    let open = |path| Link::open(path, congestion).map(Arc::new);
+    let no_link = match rows.iter().find_map(Row::path).map(open) {
+        Some(Err(error)) if wanted == Rows::Distant => return Err(error),
+        trial => trial.and_then(Result::err).map(|error| error.to_string()),
+    };
     args.up.iter().chain(&args.down).try_for_each(check_login)?;
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
     let large = args.messages.unwrap_or(MESSAGES);
-    let most = ROWS.iter().map(|row| row.messages(large)).max().unwrap_or(large);
+    let most = rows.iter().map(|row| row.messages(large)).max().unwrap_or(large);
     let waiter = Waiter::for_bench(wait_limit(most))?;
     let (mut all, mut skipped) = (Vec::new(), Vec::new());
-    for (number, row) in (1..).zip(ROWS) {
-        let title = format!("row {number} of {}: {}", ROWS.len(), row.work());
-        if let Some(why) = obstacle(&row, args) {
-            complain(&format!("{title}: skipped, because {why}"));
+    for (number, &row) in (1..).zip(&rows) {
+        let title = format!("row {number} of {}: {}", rows.len(), row.work());
+        if let Some(why) = obstacle(&row, args).or(row.path().and(no_link.as_deref())) {
+            complain(&format!("{title}: skipped: {why}"));
             skipped.push(json!({ "work": row.work(), "why": why }));
             continue;
         }
         complain(&format!("{title}, against {}", row.peer.name()));
-        all.push(measure(row, args, row.messages(large), &waiter)?);
+        let link = row.path().map(open).transpose()?;
+        link.iter().for_each(|link| complain(&format!("  link: {}", listed(&link.conditions))));
+        all.push(measure(row, link, args, large, &waiter)?);
     }
     let (table, missed, runs) = (report::table(&all), report::missed(&all), args.runs as usize);
     complain(&format!("missed targets, shown in bold: {missed}"));
@@ -75,22 +99,27 @@ fn obstacle(row: &Row, args: &RelayArgs) -> Option<&'static str> {
 /// Alternates the runs of both sides over one upstream topic.
 fn measure(
     row: Row,
+    link: Option<Arc<Link>>,
     args: &RelayArgs,
-    messages: u64,
+    large: u64,
     waiter: &Waiter,
 ) -> Result<Measured, BenchError> {
-    let shape = Shape { size: row.size, record: args.record, partitions: row.partitions() };
+    let shape = Shape { size: row.size, record: args.record, partitions: row.partitions };
     let bench = |shards| Bench {
         setting: Setting { shape: shape.clone(), ..Setting::usual() },
         overrides: Overrides { shards, ..Overrides::default() },
         real: args.up.clone().zip(args.down.clone()).filter(|_| row.network == Network::Real),
-        round_trip: Duration::from_millis(row.round_trip_millis()),
+        round_trip: Duration::ZERO,
+        link: link.clone(),
         tls: row.network == Network::Tls,
-        messages,
+        messages: row.messages(large),
         duration: None,
+        cut_off: row.cut_off(large),
         waiter: waiter.clone(),
     };
     let (ours, peer, theirs) = match row.peer {
+        // The SDK loop has one thread.
+        RowPeer::Sdk { .. } if row.partitions > 1 => (bench(Some(1)), Who::Sdk, bench(None)),
         RowPeer::Sdk { .. } => (bench(None), Who::Sdk, bench(None)),
         RowPeer::Copy { .. } => (bench(None), Who::Copy, bench(None)),
         RowPeer::OneShard { .. } => (bench(Some(2)), Who::Ours, bench(Some(1))),
@@ -110,5 +139,6 @@ fn measure(
         // The sides take turns at going first.
         sides.reverse();
     }
-    Ok(Measured { row, messages: upstream.messages(), figures })
+    let link = link.map(|link| link.conditions.clone());
+    Ok(Measured { row, messages: upstream.messages(), figures, link })
 }

@@ -19,6 +19,8 @@ pub struct Measured {
     /// Messages of each run.
     pub messages: u64,
     pub figures: Figures,
+    /// The conditions of the row's link.
+    pub link: Option<Value>,
 }
 
 #[derive(Clone, Copy)]
@@ -81,7 +83,7 @@ impl Measured {
         match self.row.peer {
             RowPeer::Sdk { rate, cpu } => [
                 ratio(rates, Some(Target::AtLeast(rate))),
-                ratio([theirs, ours], Some(Target::AtLeast(cpu))),
+                cpu.and_then(|cpu| ratio([theirs, ours], Some(Target::AtLeast(cpu)))),
                 None,
             ],
             RowPeer::Copy { cpu } | RowPeer::OneShard { cpu } => {
@@ -101,7 +103,7 @@ impl Measured {
     }
 
     pub fn json(&self) -> Value {
-        let Measured { row, messages, figures } = self;
+        let Measured { row, messages, figures, link } = self;
         let mut ratios = json!({});
         for ((name, _), ratio) in RATIOS.into_iter().zip(self.ratios()) {
             ratios[name] = ratio.map(Ratio::json).into();
@@ -110,8 +112,9 @@ impl Measured {
             "work": row.work(),
             "against": row.peer.name(),
             "size": row.size,
-            "partitions": row.partitions(),
+            "partitions": row.partitions,
             "round_trip_ms": row.round_trip_millis(),
+            "link": link,
             "tls": row.network == Network::Tls,
             "servers": if row.network == Network::Real { "real" } else { "loopback" },
             "messages": messages,
@@ -143,6 +146,7 @@ mod tests {
 
     use super::*;
     use crate::bench::relay::figures::Run;
+    use crate::bench::relay::link::Far;
 
     /// Builds a row from runs of a million messages, given as (elapsed ms, CPU ms).
     fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> Measured {
@@ -154,15 +158,16 @@ mod tests {
                 figures.add(column, Run { counted, elapsed, messages, sends, cpu, peak_memory });
             }
         }
-        let row = Row { size: 1_000, network: Network::Delayed { millis: 5 }, peer };
-        Measured { row, messages, figures }
+        let row =
+            Row { size: 1_000, partitions: 2, network: Network::link(5, 0.01, Far::Up), peer };
+        Measured { row, messages, figures, link: None }
     }
 
     #[test]
     fn a_ratio_of_medians_is_bold_if_it_misses_its_target() {
         let ours = [(1_000, 500), (9_000, 9_000), (500, 100)];
         let all = [
-            measured(RowPeer::Sdk { rate: 2.0, cpu: 2.0 }, &ours, &[(2_000, 900)]),
+            measured(RowPeer::Sdk { rate: 2.0, cpu: Some(2.0) }, &ours, &[(2_000, 900)]),
             measured(RowPeer::Copy { cpu: 1.2 }, &ours, &[(800, 400)]),
             measured(RowPeer::OneShard { cpu: 1.25 }, &ours, &[(2_000, 400)]),
         ];
@@ -184,6 +189,6 @@ mod tests {
             "cpu_over_peer": null,
         });
         assert_eq!(all[0].json()["ratio"], expected);
-        assert_eq!(all[0].json()["work"], "1,000 B, 5 ms round trip");
+        assert_eq!(all[0].json()["work"], "1,000 B, upstream at 5 ms, 0.01 % loss, 2 partitions");
     }
 }

@@ -1,5 +1,9 @@
 //! The rows of the matrix: each workload, its peer and its targets.
 
+use std::time::Duration;
+
+use crate::bench::relay::link::{Far, Path};
+
 /// Payload bytes of the large and of the small messages.
 const LARGE: u32 = 1_000;
 const SMALL: u32 = 100;
@@ -7,21 +11,37 @@ const SMALL: u32 = 100;
 const SMALL_PER_LARGE: u64 = 6;
 /// Partitions on both sides of the comparison of shards.
 const SHARDED_PARTITIONS: u32 = 8;
+/// The large messages of a run. Both sides of a row copy the same number, so that their start-up
+/// weighs the same. A gigabyte takes about a second at best.
+pub const MESSAGES: u64 = 1_000_000;
+/// The round trip between regions, and the loss in percent of the rows that have one.
+const LONG_MILLIS: u64 = 80;
+const LOSS: f64 = 0.01;
+/// One partition on a long link is copied for this long, per [`MESSAGES`]. The slowest side would
+/// need minutes for them.
+const CUT_OFF: Duration = Duration::from_secs(4);
+/// The other rows with a link copy this share of the messages, which keeps them to seconds. With 32
+/// partitions that is two full polls of the SDK loop for each.
+const LINK_PERCENT: u64 = 64;
 
 /// All rows, in the order of the report.
-pub const ROWS: [Row; 12] = [
+pub const ROWS: [Row; 16] = [
     Row::sdk(LARGE, Network::Direct, 1.5, 2.0),
     Row::sdk(SMALL, Network::Direct, 3.0, 5.0),
-    Row::sdk(LARGE, Network::Delayed { millis: 1 }, 1.2, 1.5),
-    Row::sdk(SMALL, Network::Delayed { millis: 1 }, 2.0, 4.0),
-    Row::sdk(LARGE, Network::Delayed { millis: 5 }, 1.5, 1.4),
-    Row::sdk(LARGE, Network::Delayed { millis: 80 }, 2.5, 1.4),
+    Row::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
+    Row::sdk(SMALL, Network::link(1, 0.0, Far::Up), 2.0, 4.0),
+    Row::sdk(LARGE, Network::link(5, 0.0, Far::Up), 1.5, 1.4),
+    Row::long(Far::Up, 0.0, 1, 4.0),
+    Row::long(Far::Up, LOSS, 1, 5.0),
+    Row::long(Far::Up, LOSS, 32, 1.2),
+    Row::long(Far::Down, 0.0, 1, 1.1),
+    Row::long(Far::Down, LOSS, 1, 2.0),
     Row::sdk(LARGE, Network::Real, 1.15, 1.7),
     Row::sdk(SMALL, Network::Real, 1.3, 3.5),
     Row::sdk(LARGE, Network::Tls, 1.2, 1.4),
-    Row { size: LARGE, network: Network::Direct, peer: RowPeer::Copy { cpu: 1.2 } },
-    Row { size: SMALL, network: Network::Direct, peer: RowPeer::Copy { cpu: 1.2 } },
-    Row { size: LARGE, network: Network::Direct, peer: RowPeer::OneShard { cpu: 1.1 } },
+    Row::direct(LARGE, 1, RowPeer::Copy { cpu: 1.2 }),
+    Row::direct(SMALL, 1, RowPeer::Copy { cpu: 1.2 }),
+    Row::direct(LARGE, SHARDED_PARTITIONS, RowPeer::OneShard { cpu: 1.1 }),
 ];
 
 /// One comparison.
@@ -29,17 +49,18 @@ pub const ROWS: [Row; 12] = [
 pub struct Row {
     /// Payload bytes of a message.
     pub size: u32,
+    pub partitions: u32,
     pub network: Network,
     pub peer: RowPeer,
 }
 
 /// The servers and the connections to them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Network {
     /// Built-in brokers over plain TCP.
     Direct,
-    /// Built-in brokers that delay each reply.
-    Delayed { millis: u64 },
+    /// Built-in brokers, of which one is behind a link.
+    Link(Path),
     /// Built-in brokers over TLS.
     Tls,
     /// The servers of `--up` and `--down`.
@@ -50,16 +71,31 @@ pub enum Network {
 #[derive(Clone, Copy, Debug)]
 pub enum RowPeer {
     /// The least for our rate ÷ its rate, and for its CPU time ÷ ours.
-    Sdk { rate: f64, cpu: f64 },
+    Sdk { rate: f64, cpu: Option<f64> },
     /// The most for our CPU time ÷ its CPU time.
     Copy { cpu: f64 },
     /// The daemon on one shard, against two; the most for the CPU time of two ÷ that of one.
     OneShard { cpu: f64 },
 }
 
+impl Network {
+    pub const fn link(round_trip_millis: u64, loss_percent: f64, far: Far) -> Network {
+        Network::Link(Path { round_trip_millis, loss_percent, far })
+    }
+}
+
 impl Row {
     const fn sdk(size: u32, network: Network, rate: f64, cpu: f64) -> Row {
-        Row { size, network, peer: RowPeer::Sdk { rate, cpu } }
+        Row { size, partitions: 1, network, peer: RowPeer::Sdk { rate, cpu: Some(cpu) } }
+    }
+
+    const fn long(far: Far, loss: f64, partitions: u32, rate: f64) -> Row {
+        let network = Network::link(LONG_MILLIS, loss, far);
+        Row { size: LARGE, partitions, network, peer: RowPeer::Sdk { rate, cpu: None } }
+    }
+
+    const fn direct(size: u32, partitions: u32, peer: RowPeer) -> Row {
+        Row { size, partitions, network: Network::Direct, peer }
     }
 
     /// Whether the row compares two shards with one.
@@ -67,16 +103,27 @@ impl Row {
         matches!(self.peer, RowPeer::OneShard { .. })
     }
 
-    pub fn partitions(&self) -> u32 {
-        if self.is_sharded() { SHARDED_PARTITIONS } else { 1 }
+    pub fn path(&self) -> Option<Path> {
+        if let Network::Link(path) = self.network { Some(path) } else { None }
     }
 
     pub fn round_trip_millis(&self) -> u64 {
-        if let Network::Delayed { millis } = self.network { millis } else { 0 }
+        self.path().map_or(0, |path| path.round_trip_millis)
+    }
+
+    /// The time after its first ack at which a run ends early. Many partitions are copied to the
+    /// end, because the SDK loop has 10 MB of each in flight, which would not count.
+    pub fn cut_off(&self, large: u64) -> Option<Duration> {
+        let scale = (large as f64 / MESSAGES as f64).max(1.0);
+        (self.round_trip_millis() == LONG_MILLIS && self.partitions == 1)
+            .then(|| CUT_OFF.mul_f64(scale))
     }
 
     /// The messages of a run, if a run of large messages has `large`.
     pub fn messages(&self, large: u64) -> u64 {
+        let is_reduced = self.path().is_some() && self.cut_off(large).is_none();
+        let large =
+            if is_reduced { large.saturating_mul(LINK_PERCENT).div_ceil(100) } else { large };
         if self.size == SMALL { large.saturating_mul(SMALL_PER_LARGE) } else { large }
     }
 
@@ -86,7 +133,17 @@ impl Row {
         let condition = match self.network {
             _ if self.is_sharded() => format!("{SHARDED_PARTITIONS} partitions on 2 shards"),
             Network::Direct => "no delay".to_owned(),
-            Network::Delayed { millis } => format!("{millis} ms round trip"),
+            Network::Link(Path { round_trip_millis, loss_percent, far }) => {
+                let server = if far == Far::Up { "upstream" } else { "destination" };
+                let mut words = format!("{server} at {round_trip_millis} ms");
+                if loss_percent > 0.0 {
+                    words += &format!(", {loss_percent} % loss");
+                }
+                if self.partitions > 1 {
+                    words += &format!(", {} partitions", self.partitions);
+                }
+                words
+            }
             Network::Tls => "TLS on both sides".to_owned(),
             Network::Real => "real servers".to_owned(),
         };

@@ -1,0 +1,221 @@
+//! The link of `bench relay`: two network namespaces, between which real packets are delayed and
+//! lost. Neither has a route to anywhere else.
+//!
+//! ```text
+//! near site: the copier, a near server ── TUN ── line ── TUN ── far site: a far server
+//! ```
+#![allow(clippy::disallowed_methods)] // sockets, kernel settings and the clock
+
+mod forwarder;
+mod line;
+mod loss;
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use socket2::SockRef;
+
+pub(super) use self::forwarder::Forwarder;
+use self::line::Line;
+use crate::bench::error::BenchError;
+use crate::bench::figures::rounded;
+use crate::bench::{flags, name_of};
+use crate::shard::driver::netns::{Namespace, create_tun};
+
+/// The addresses of the two ends, from the range that RFC 2544 reserves for benchmarks.
+const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+const DEVICE: &str = "link0";
+/// The round trip is measured as the shortest of this many handshakes.
+const HANDSHAKES: usize = 3;
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(30);
+
+/// The link's arguments.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct LinkOptions {
+    /// Put a server behind a link with this round trip, which delays real packets. It needs network
+    /// namespaces, /dev/net/tun and the program ip
+    #[arg(long, value_name = "MS", group = "linked", conflicts_with = "round_trip",
+          value_parser = flags::millis(1..=1_000))]
+    pub link_round_trip: Option<u64>,
+    /// The share of TCP segments that the link loses, in each direction
+    #[arg(long, value_name = "PERCENT", default_value_t = 0.0, requires = "link_round_trip",
+          conflicts_with = "round_trip", value_parser = percent)]
+    pub link_loss: f64,
+    /// The server behind the link
+    #[arg(
+        long,
+        value_name = "SIDE",
+        value_enum,
+        ignore_case = true,
+        default_value_t,
+        requires = "link_round_trip",
+        conflicts_with = "round_trip"
+    )]
+    pub link_far: Far,
+    /// The congestion control at both ends of a link, unless a program selects its own
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_enum,
+        ignore_case = true,
+        default_value_t,
+        requires = "linked"
+    )]
+    pub link_congestion: Congestion,
+}
+
+/// `--link-far`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Far {
+    /// Upstream
+    #[default]
+    Up,
+    /// The destination
+    Down,
+}
+
+/// `--link-congestion`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Congestion {
+    #[default]
+    Cubic,
+    Bbr,
+    Reno,
+}
+
+/// The properties of a link.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Path {
+    pub round_trip_millis: u64,
+    pub loss_percent: f64,
+    pub far: Far,
+}
+
+/// The place of a server or of the copier.
+#[derive(Clone, Debug)]
+pub(super) struct Site {
+    pub namespace: Namespace,
+    /// The address at which the copier reaches a server there.
+    pub address: Ipv4Addr,
+}
+
+/// A link that carries packets until it is dropped.
+pub(super) struct Link {
+    pub path: Path,
+    pub near: Site,
+    far: Site,
+    /// The path, and what the kernel runs it with, for reports.
+    pub conditions: Value,
+    _line: Line,
+}
+
+impl LinkOptions {
+    pub(super) fn path(self) -> Option<Path> {
+        let (loss_percent, far) = (self.link_loss, self.link_far);
+        Some(Path { round_trip_millis: self.link_round_trip?, loss_percent, far })
+    }
+}
+
+impl Link {
+    /// The first call must precede the process's other threads: see [`Namespace::create`].
+    pub fn open(path: Path, congestion: Congestion) -> Result<Link, BenchError> {
+        Link::build(path, congestion).map_err(BenchError::machine("cannot set up a link"))
+    }
+
+    fn build(path: Path, congestion: Congestion) -> io::Result<Link> {
+        let congestion = name_of(congestion).unwrap_or_default();
+        let (near, near_device) = create_end(NEAR, FAR, &congestion)?;
+        let (far, far_device) = create_end(FAR, NEAR, &congestion)?;
+        let delay = Duration::from_millis(path.round_trip_millis) / 2;
+        let line = Line::start([near_device, far_device], delay, path.loss_percent / 100.0)?;
+        let listener = far.run(|| TcpListener::bind((FAR, 0)))?;
+        let mut conditions = near.run(|| probe(&listener))?;
+        conditions["round_trip_ms"] = path.round_trip_millis.into();
+        conditions["loss_percent"] = path.loss_percent.into();
+        conditions["far"] = name_of(path.far).into();
+        let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
+        Ok(Link { path, near, far: Site { namespace: far, address: FAR }, conditions, _line: line })
+    }
+
+    /// The site of that server.
+    pub fn site(&self, server: Far) -> &Site {
+        if server == self.path.far { &self.far } else { &self.near }
+    }
+}
+
+/// A namespace whose only route leads to `other`, and the device on that route.
+fn create_end(own: Ipv4Addr, other: Ipv4Addr, congestion: &str) -> io::Result<(Namespace, File)> {
+    let namespace = Namespace::create().map_err(advised(
+        "the kernel refuses a network namespace",
+        "run as root, or allow unprivileged user namespaces (the sysctls user.max_user_namespaces, \
+         user.max_net_namespaces and kernel.apparmor_restrict_unprivileged_userns); a container \
+         needs --privileged",
+    ))?;
+    let device = namespace.run(|| {
+        let device = create_tun(DEVICE).map_err(advised(
+            "the kernel refuses a TUN device",
+            "load the module tun, and give this user access to /dev/net/tun",
+        ))?;
+        ip("link set lo up")?;
+        ip(&format!("address add {own}/32 dev {DEVICE}"))?;
+        ip(&format!("link set {DEVICE} txqueuelen 10000 up"))?;
+        // Unlike the namespace's sysctl, a route takes any algorithm that the kernel has.
+        ip(&format!("route add {other} dev {DEVICE} congctl {congestion}"))?;
+        // No run may profit or suffer from what TCP has learnt in the one before.
+        fs::write("/proc/sys/net/ipv4/tcp_no_metrics_save", "1").map_err(advised(
+            "the kernel refuses net.ipv4.tcp_no_metrics_save in the new namespace",
+            "/proc/sys must be writable",
+        ))?;
+        Ok(device)
+    })?;
+    Ok((namespace, device))
+}
+
+/// Runs the program `ip` in this thread's namespace.
+fn ip(arguments: &str) -> io::Result<()> {
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    let output = Command::new("ip").args(arguments.split(' ')).env("PATH", path).output();
+    let output = output.map_err(advised("cannot run the program ip", "install iproute2"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let words = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("`ip {arguments}` failed: {}", words.trim())))
+}
+
+/// Connects across the link, and reads what the kernel applies to such a connection.
+fn probe(listener: &TcpListener) -> io::Result<Value> {
+    let (mut round_trip, mut congestion) = (Duration::MAX, Vec::new());
+    for _ in 0..HANDSHAKES {
+        let begun = Instant::now();
+        let stream = TcpStream::connect_timeout(&listener.local_addr()?, HANDSHAKE_LIMIT)?;
+        round_trip = round_trip.min(begun.elapsed());
+        congestion = SockRef::from(&stream).tcp_congestion()?;
+    }
+    let sysctl = |name: &str| {
+        let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).ok()?;
+        Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
+    };
+    Ok(json!({
+        "measured_round_trip_ms": rounded(round_trip.as_secs_f64() * 1e3),
+        "congestion_control": String::from_utf8_lossy(&congestion).trim_end_matches('\0'),
+        "tcp_available_congestion_control": sysctl("tcp_available_congestion_control"),
+        "tcp_rmem": sysctl("tcp_rmem"),
+        "tcp_wmem": sysctl("tcp_wmem"),
+    }))
+}
+
+fn advised(what: &'static str, advice: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{what} ({error}); {advice}"))
+}
+
+fn percent(text: &str) -> Result<f64, &'static str> {
+    let number = text.trim_end_matches(['%', ' ']).parse().ok();
+    number.filter(|it| (0.0..=10.0).contains(it)).ok_or("expected 0 to 10 percent, such as 0.01")
+}

@@ -1,0 +1,75 @@
+//! `tidegate bench relay` across a link in network namespaces of its own.
+
+use std::process::{Command, Output};
+
+use tidegate::loopback::{Server, ServerOptions};
+
+use crate::bench::{number, report, scratch};
+
+const SMALL: &str = "relay --record 100 --messages 2000 --runs 1 --link-round-trip 10";
+
+/// Runs a shell script as root of a user namespace; `$0` is the program.
+fn in_user_namespace(script: &str) -> Output {
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "sh", "-c", script, env!("CARGO_BIN_EXE_tidegate")]);
+    command.output().expect("the program unshare")
+}
+
+/// Whether this machine allows a link, judged without the program. Otherwise reports `test` as
+/// skipped.
+pub fn has_link(test: &str) -> bool {
+    let script = ": <>/dev/net/tun && echo 1 >/proc/sys/net/ipv4/tcp_no_metrics_save";
+    let is_allowed = ["--net", "--map-root-user"].into_iter().any(|flag| {
+        let output = Command::new("unshare").args([flag, "--net", "sh", "-c", script]).output();
+        output.expect("the program unshare").status.success()
+    });
+    if !is_allowed {
+        crate::support::skipped(test, "the kernel refuses network namespaces or /dev/net/tun");
+    }
+    is_allowed
+}
+
+#[test]
+fn a_message_takes_at_least_the_delay_of_a_lossy_link() {
+    if !has_link("a_message_takes_at_least_the_delay_of_a_lossy_link") {
+        return;
+    }
+    for far in ["up", "down --tls"] {
+        let line = format!("{SMALL} --size 200 --latency 1 --link-loss 0.5 --link-far {far}");
+        let report = report(&scratch(), &line);
+        let link = &report["machine"]["link"];
+        assert!(number(&link["measured_round_trip_ms"]) >= 10.0, "{link:#}");
+        assert!(number(&report["ours"]["p50_us"]) >= 5_000.0, "one way: {report:#}");
+        assert!(number(&report["peer"]["messages_per_second"]) > 0.0, "{report:#}");
+        assert_eq!(link["congestion_control"], "cubic");
+        for limits in [&link["tcp_rmem"], &link["tcp_wmem"]] {
+            assert_eq!(limits.as_str().map(|it| it.split(' ').count()), Some(3), "{link:#}");
+        }
+    }
+}
+
+#[test]
+fn named_servers_are_reached_across_a_link() {
+    if !has_link("named_servers_are_reached_across_a_link") {
+        return;
+    }
+    let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a port"));
+    let [up, down] = servers.each_ref().map(Server::address);
+    let line = format!("{SMALL} --link-congestion reno --up {up} --down {down}");
+    let machine = &report(&scratch(), &line)["machine"];
+    assert_eq!([&machine["servers"], &machine["link"]["congestion_control"]], ["real", "reno"]);
+}
+
+#[test]
+fn a_refused_namespace_is_explained() {
+    // The limit holds only within the test's own user namespace.
+    let script = "echo 0 >/proc/sys/user/max_net_namespaces || exit 99; exec \"$0\" bench";
+    if !in_user_namespace(&format!("{script} --help")).status.success() {
+        return crate::support::skipped("a_refused_namespace_is_explained", "no user namespaces");
+    }
+    let output = in_user_namespace(&format!("{script} {SMALL}"));
+    let words = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{words}");
+    assert!(words.contains("the kernel refuses a network namespace"), "{words}");
+    assert!(words.contains("run as root, or allow unprivileged user namespaces"), "{words}");
+}
