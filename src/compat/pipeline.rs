@@ -8,7 +8,7 @@ use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::conns::{Conns, Waiter};
 use crate::time::{Millis, Now};
 
-/// Appends the commands that `call` produces. Events alone lead to no other output.
+/// Appends the commands that `call` produces. Events alone need no other output.
 fn commands<T>(out: &mut Vec<Command>, call: impl FnOnce(&mut Vec<Output>) -> T) -> T {
     let mut outputs = Vec::new();
     let result = call(&mut outputs);

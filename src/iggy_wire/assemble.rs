@@ -269,7 +269,7 @@ impl BatchBuilder {
         if delta != self.count {
             return None;
         }
-        header.batch_checksum = sum.finish();
+        header.batch_checksum = sum.finish(&header, None);
         Some(Relay::sealed(self.blob.into(), header))
     }
 

@@ -14,11 +14,9 @@
 //! first five header fields but the checksum, the count, a producer section that is present
 //! without its padding, and every frame's checksum in order.
 
-use std::hash::Hasher;
-
 use twox_hash::XxHash3_64;
-use twox_hash::xxhash3_64::{DEFAULT_SECRET_LENGTH, RawHasher, SecretBuffer};
 
+use super::checksum::{self, Lanes};
 use super::layout::{get, put, wide};
 
 /// Length of a batch header.
@@ -109,40 +107,6 @@ impl Producer {
     }
 }
 
-/// The values needed to send a record in place, computed during its validation. They are stored in
-/// the reserved bytes of the record's own header, which were verified to be zero and are not read
-/// again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seal {
-    /// The batch checksum of the outgoing header.
-    pub(super) checksum: u64,
-    /// Length of its last frame.
-    pub(super) last: u64,
-}
-
-impl Seal {
-    pub(super) fn write(self, h: &mut [u8; BATCH_HEADER_LEN]) {
-        put::<72, 8, 256>(h, self.checksum.to_le_bytes());
-        put::<80, 8, 256>(h, self.last.to_le_bytes());
-    }
-
-    pub(super) fn read(h: &[u8; BATCH_HEADER_LEN]) -> Option<Seal> {
-        let checksum = u64::from_le_bytes(get::<72, 8, 256>(h));
-        let last = u64::from_le_bytes(get::<80, 8, 256>(h));
-        // No frame is empty.
-        (last > 0).then_some(Seal { checksum, last })
-    }
-}
-
-/// Stores the largest timestamp delta of a validated record beside its [`Seal`].
-pub(super) fn write_longest(h: &mut [u8; BATCH_HEADER_LEN], delta: u32) {
-    put::<88, 4, 256>(h, delta.to_le_bytes());
-}
-
-pub(super) fn read_longest(h: &[u8; BATCH_HEADER_LEN]) -> u32 {
-    u32::from_le_bytes(get::<88, 4, 256>(h))
-}
-
 /// One frame inside a blob.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
@@ -181,57 +145,44 @@ impl<'a> Frame<'a> {
         })
     }
 
-    /// The checksum these bytes should carry.
-    pub(super) fn computed_checksum(&self) -> u64 {
-        XxHash3_64::oneshot(self.bytes.get(8..).unwrap_or_default())
+    /// The bytes that its checksum covers.
+    pub(super) fn input(&self) -> &'a [u8] {
+        self.bytes.get(8..).unwrap_or_default()
     }
 }
 
-/// Gives the frame at `at` another offset delta and the checksum that goes with it; returns
-/// where the next frame begins.
-pub(super) fn renumber(blob: &mut [u8], at: usize, offset_delta: u32) -> Option<usize> {
-    let end = Frame::at(blob, at)?.end;
-    let frame = blob.get_mut(at..end)?;
-    let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    put::<24, 4, 48>(h, offset_delta.to_le_bytes());
-    let checksum = XxHash3_64::oneshot(frame.get(8..)?);
-    let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    put::<0, 8, 48>(h, checksum.to_le_bytes());
-    Some(end)
+/// Gives whole frames their place in another batch, and updates their checksums. A checksum that
+/// was wrong stays wrong.
+pub(super) struct Renumber<'a> {
+    /// The offset delta of the first frame.
+    pub(super) first: u32,
+    /// What is added to each timestamp delta.
+    pub(super) later: u32,
+    /// The lanes of these frames and of any after them; empty if they were not verified.
+    pub(super) lanes: &'a [Lanes],
 }
 
-/// Moves the frame at `from` down to `to` and gives it another offset delta and a timestamp delta
-/// that is larger by `later`. Returns its length and its new checksum; `None`, and nothing is
-/// changed, if it is not all there.
-pub(super) fn resettle(
-    bytes: &mut [u8],
-    from: usize,
-    to: usize,
-    offset_delta: u32,
-    later: u32,
-) -> Option<(usize, u64)> {
-    let frame = Frame::at(bytes, from)?;
-    let (end, length) = (frame.end, frame.bytes.len());
-    let timestamp_delta = frame.timestamp_delta.saturating_add(later);
-    let unchanged = (frame.offset_delta == offset_delta && later == 0).then_some(frame.checksum);
-    if from != to {
-        bytes.copy_within(from..end, to);
+impl Renumber<'_> {
+    /// Adds the new checksums to `sum`. Returns the length of the last frame.
+    #[inline]
+    pub(super) fn apply(mut self, mut blob: &mut [u8], sum: &mut BatchChecksum) -> usize {
+        let mut last = 0;
+        while let Some(Frame { end, checksum: stored, timestamp_delta, .. }) = Frame::at(blob, 0) {
+            let (frame, rest) = blob.split_at_mut(end);
+            let (place, input) = frame.split_at_mut(8);
+            let timestamp_delta = timestamp_delta.saturating_add(self.later);
+            let deltas = u64::from(self.first) | u64::from(timestamp_delta) << 32;
+            let kept = self.lanes.split_off(..checksum::blocks(input.len()));
+            let updated = checksum::update(input, stored, deltas, kept);
+            place.copy_from_slice(&updated.to_le_bytes());
+            sum.add(updated);
+            (blob, last, self.first) = (rest, end, self.first.wrapping_add(1));
+        }
+        last
     }
-    if let Some(checksum) = unchanged {
-        return Some((length, checksum));
-    }
-    let frame = bytes.get_mut(to..to.saturating_add(length))?;
-    let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    // One store, because the hash loads these eight bytes at once and would wait for two.
-    let deltas = u64::from(offset_delta) | u64::from(timestamp_delta) << 32;
-    put::<24, 8, 48>(h, deltas.to_le_bytes());
-    let checksum = XxHash3_64::oneshot(frame.get(8..)?);
-    let h = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
-    put::<0, 8, 48>(h, checksum.to_le_bytes());
-    Some((length, checksum))
 }
 
-/// A frame header without its checksum, which [`renumber`] computes.
+/// A frame header without its checksum and its offset delta.
 pub(super) fn unsealed_frame_header(
     id: u128,
     timestamp_delta: u32,
@@ -246,49 +197,33 @@ pub(super) fn unsealed_frame_header(
     h
 }
 
-/// An incremental batch checksum, kept on the stack. It buffers the frames' checksums, because the
-/// hasher is slow with short inputs.
-pub(super) struct BatchChecksum {
-    /// The hash of the flushed input. A batch of few messages needs no hasher and is hashed in one
-    /// call.
-    hasher: Option<RawHasher<&'static [u8; DEFAULT_SECRET_LENGTH]>>,
-    waiting: [u8; WAITING],
-    used: usize,
-}
+/// The input of a batch checksum: room for the header's fields, then the frames' checksums.
+#[derive(Debug, Default)]
+pub(super) struct BatchChecksum(Vec<[u8; 8]>);
 
-/// Bytes of the header's fields that are hashed.
+/// Bytes of the header's fields that are hashed, and the words for them and a producer section.
 const FIELDS: usize = 44;
-/// Room for them and a run of checksums.
-const WAITING: usize = FIELDS + 32 * 8;
+const ROOM: usize = 8;
 
 impl BatchChecksum {
-    #[inline]
     pub(super) fn new(header: &BatchHeader) -> BatchChecksum {
-        let mut waiting = [0; WAITING];
-        put::<0, 8, WAITING>(&mut waiting, header.partition_id.to_le_bytes());
-        put::<8, 8, WAITING>(&mut waiting, header.base_offset.to_le_bytes());
-        put::<16, 8, WAITING>(&mut waiting, header.base_timestamp.to_le_bytes());
-        put::<24, 8, WAITING>(&mut waiting, header.origin_timestamp.to_le_bytes());
-        put::<32, 8, WAITING>(&mut waiting, header.batch_length.to_le_bytes());
-        put::<40, 4, WAITING>(&mut waiting, header.message_count.to_le_bytes());
-        BatchChecksum { hasher: None, waiting, used: FIELDS }
+        let mut sum = BatchChecksum::default();
+        sum.restart(header);
+        sum
     }
 
-    /// To be called before the first frame is added.
-    pub(super) fn add_producer(&mut self, producer: Producer) {
-        put::<FIELDS, 15, WAITING>(&mut self.waiting, producer.0);
-        self.used = const { FIELDS + 15 };
+    /// Begins a batch, whose length must be known to be true.
+    #[inline]
+    pub(super) fn restart(&mut self, header: &BatchHeader) {
+        let most = usize::try_from(header.batch_length).unwrap_or(0) / FRAME_HEADER_LEN;
+        self.0.clear();
+        self.0.reserve(ROOM + most.min(wide(header.message_count)));
+        self.0.extend_from_slice(&[[0; 8]; ROOM]);
     }
 
     #[inline]
     pub(super) fn add(&mut self, frame_checksum: u64) {
-        if self.used > const { WAITING - 8 } {
-            self.flush();
-        }
-        if let Some(place) = self.waiting.get_mut(self.used..).and_then(<[u8]>::first_chunk_mut) {
-            *place = frame_checksum.to_le_bytes();
-            self.used = self.used.saturating_add(8);
-        }
+        self.0.push(frame_checksum.to_le_bytes());
     }
 
     /// Adds every frame of `blob`, which must consist of whole frames.
@@ -300,19 +235,20 @@ impl BatchChecksum {
         }
     }
 
+    /// The checksum of the frames so far under this header.
     #[inline]
-    pub(super) fn finish(mut self) -> u64 {
-        let waiting = self.waiting.get(..self.used).unwrap_or_default();
-        let Some(hasher) = &mut self.hasher else { return XxHash3_64::oneshot(waiting) };
-        hasher.write(waiting);
-        hasher.finish()
-    }
-
-    fn flush(&mut self) {
-        let fresh = || RawHasher::new(SecretBuffer::default());
-        let waiting = self.waiting.get(..self.used).unwrap_or_default();
-        self.hasher.get_or_insert_with(fresh).write(waiting);
-        self.used = 0;
+    pub(super) fn finish(&mut self, header: &BatchHeader, producer: Option<Producer>) -> u64 {
+        let section = producer.as_ref().map_or(&[][..], |producer| &producer.0);
+        let input = &mut self.0.as_flattened_mut()[8 * ROOM - FIELDS - section.len()..];
+        let Some((fields, rest)) = input.split_first_chunk_mut::<FIELDS>() else { return 0 };
+        put::<0, 8, FIELDS>(fields, header.partition_id.to_le_bytes());
+        put::<8, 8, FIELDS>(fields, header.base_offset.to_le_bytes());
+        put::<16, 8, FIELDS>(fields, header.base_timestamp.to_le_bytes());
+        put::<24, 8, FIELDS>(fields, header.origin_timestamp.to_le_bytes());
+        put::<32, 8, FIELDS>(fields, header.batch_length.to_le_bytes());
+        put::<40, 4, FIELDS>(fields, header.message_count.to_le_bytes());
+        rest[..section.len()].copy_from_slice(section);
+        XxHash3_64::oneshot(input)
     }
 }
 
@@ -333,10 +269,10 @@ mod tests {
         };
         let mut bytes: Vec<u8> = (1..=5u64).flat_map(u64::to_le_bytes).collect();
         bytes.extend(7u32.to_le_bytes());
-        for count in 0..=3 * WAITING as u64 / 8 {
+        for count in 0..200 {
             let mut sum = BatchChecksum::new(&header);
             (0..count).for_each(|frame| sum.add(frame << 40));
-            assert_eq!(sum.finish(), XxHash3_64::oneshot(&bytes), "{count}");
+            assert_eq!(sum.finish(&header, None), XxHash3_64::oneshot(&bytes), "{count}");
             bytes.extend((count << 40).to_le_bytes());
         }
     }

@@ -1,8 +1,10 @@
 //! Builds batches from messages that were not polled, for writers, the demo and tests.
 
 use bytes::{BufMut, BytesMut};
+use twox_hash::XxHash3_64;
 
-use super::blob::{BatchHeader, FRAME_HEADER_LEN, renumber, unsealed_frame_header};
+use super::blob::{BatchHeader, FRAME_HEADER_LEN, unsealed_frame_header};
+use super::layout::put;
 use super::record::{RecordError, Relay};
 
 /// A message to put into a batch.
@@ -33,8 +35,8 @@ pub fn build_record(messages: &[Message<'_>]) -> Result<Relay, RecordError> {
             .fold(sum, usize::saturating_add)
     });
     let mut blob = BytesMut::with_capacity(size);
-    for (index, message) in (0u32..).zip(messages) {
-        let index = u64::from(index);
+    for (delta, message) in (0u32..).zip(messages) {
+        let index = u64::from(delta);
         let apart = message.origin_timestamp.saturating_sub(origin_timestamp);
         let timestamp_delta = u32::try_from(apart).map_err(|_| {
             let why = format!(
@@ -46,19 +48,15 @@ pub fn build_record(messages: &[Message<'_>]) -> Result<Relay, RecordError> {
         let too_long = |_| refuse(index, "payload or user headers above 4 GiB");
         let headers_length = u32::try_from(message.user_headers.len()).map_err(too_long)?;
         let payload_length = u32::try_from(message.payload.len()).map_err(too_long)?;
-        blob.put_slice(&unsealed_frame_header(
-            message.id,
-            timestamp_delta,
-            headers_length,
-            payload_length,
-        ));
+        let mut header =
+            unsealed_frame_header(message.id, timestamp_delta, headers_length, payload_length);
+        put::<24, 4, FRAME_HEADER_LEN>(&mut header, delta.to_le_bytes());
+        let start = blob.len();
+        blob.put_slice(&header);
         blob.put_slice(message.payload);
         blob.put_slice(message.user_headers);
-    }
-    let mut at = 0;
-    for delta in 0..message_count {
-        let Some(end) = renumber(&mut blob, at, delta) else { break };
-        at = end;
+        let (checksum, input) = blob[start..].split_at_mut(8);
+        checksum.copy_from_slice(&XxHash3_64::oneshot(input).to_le_bytes());
     }
     let header = BatchHeader { origin_timestamp, message_count, ..BatchHeader::default() };
     Ok(Relay::seal(blob.freeze(), header, 0))

@@ -24,6 +24,14 @@ impl Dialect {
         }
     }
 
+    /// Where the records begin in the body of a poll's reply.
+    pub fn records_at(self) -> usize {
+        match self {
+            Dialect::V09 => 16,
+            Dialect::V010 => 40,
+        }
+    }
+
     /// The newest dialect among the protocols that a server accepts.
     pub fn within(oldest: Protocol, newest: Protocol) -> Option<Dialect> {
         let is_accepted = |dialect: &Dialect| (oldest..=newest).contains(&dialect.protocol());

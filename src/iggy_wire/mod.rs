@@ -8,6 +8,8 @@
 pub mod assemble;
 mod blob;
 pub mod build;
+mod check;
+mod checksum;
 pub mod command;
 pub mod decode;
 pub(crate) mod dialect;

@@ -14,9 +14,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Producer, Seal, renumber};
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber};
+use super::check::Checker;
 use super::command::Polled;
-use super::run::SMALL_RECORD;
 
 pub use super::build::{Message, build_record, encode_header};
 
@@ -80,12 +80,8 @@ pub struct RecordError {
 
 /// Cuts a poll reply's records apart and checks each.
 pub fn scan(records: &Bytes, verify: Verify) -> Result<Vec<Record>, RecordError> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < records.len() {
-        let expected = found.last().map_or(0, Record::next_offset);
-        let checked = check(records, at, expected, verify)?;
-        at = checked.frames.end;
+    let (mut checker, mut found) = (Checker::new(records.len(), verify), Vec::new());
+    while let Some(checked) = checker.next(records, drop)? {
         found.push(Record {
             blob: records.slice(checked.frames.clone()),
             base_offset: checked.header.base_offset,
@@ -203,11 +199,7 @@ impl Record {
 
     fn renumbered(&self) -> Bytes {
         let mut copy = self.blob.to_vec();
-        let mut at = 0;
-        for delta in 0..self.count {
-            let Some(end) = renumber(&mut copy, at, delta) else { break };
-            at = end;
-        }
+        Renumber { first: 0, later: 0, lanes: &[] }.apply(&mut copy, &mut BatchChecksum::default());
         Bytes::from(copy)
     }
 
@@ -286,7 +278,7 @@ impl Relay {
         let mut sum = BatchChecksum::new(&header);
         let parts = || [&self.blob].into_iter().chain(&self.more);
         parts().for_each(|part| sum.add_all(part));
-        header.batch_checksum = sum.finish();
+        header.batch_checksum = sum.finish(&header, None);
         let mut bytes = Vec::with_capacity(self.len());
         bytes.extend_from_slice(&header.bytes());
         parts().for_each(|part| bytes.extend_from_slice(part));
@@ -314,7 +306,7 @@ impl Relay {
         header.batch_length = u64::try_from(length).unwrap_or(u64::MAX);
         let mut sum = BatchChecksum::new(&header);
         sum.add_all(&blob);
-        header.batch_checksum = sum.finish();
+        header.batch_checksum = sum.finish(&header, None);
         Relay { header, blob, more: Vec::new(), first_offset }
     }
 }
@@ -331,150 +323,6 @@ impl fmt::Debug for Relay {
         let next = self.first_offset.saturating_add(u64::from(self.count()));
         write!(f, "Relay({}..{next}, {} bytes)", self.first_offset, self.len())
     }
-}
-
-/// A record that was validated in place.
-pub(super) struct Checked {
-    pub(super) header: BatchHeader,
-    /// Where its frames begin and end.
-    pub(super) frames: std::ops::Range<usize>,
-    pub(super) first_delta: u32,
-    /// Where the last frame begins, counted from the first.
-    pub(super) last: usize,
-    /// The batch checksum for sending the record in place; `None` if it will probably be rewritten.
-    pub(super) onward: Option<u64>,
-    /// The largest timestamp delta.
-    pub(super) longest: u32,
-}
-
-impl Checked {
-    /// Absolute offset of the first message.
-    pub(super) fn first_offset(&self) -> u64 {
-        self.header.base_offset.saturating_add(u64::from(self.first_delta))
-    }
-
-    /// The offset after the last message.
-    pub(super) fn next_offset(&self) -> u64 {
-        self.first_offset().saturating_add(u64::from(self.header.message_count))
-    }
-
-    /// The values needed to send the record in place.
-    pub(super) fn seal(&self) -> Option<Seal> {
-        let last = u64::try_from(self.frames.len().saturating_sub(self.last)).ok()?;
-        self.onward.map(|checksum| Seal { checksum, last })
-    }
-}
-
-/// Checks the record that begins at `at`. `expected` names it if it is unreadable.
-pub(super) fn check(
-    records: &[u8],
-    at: usize,
-    expected: u64,
-    verify: Verify,
-) -> Result<Checked, RecordError> {
-    let refuse = |offset, why: String| Err(RecordError { offset, why });
-    let rest = records.get(at..).unwrap_or_default();
-    let Some(h) = rest.first_chunk::<BATCH_HEADER_LEN>() else {
-        return refuse(expected, format!("its header is cut: need 256 bytes, have {}", rest.len()));
-    };
-    let header = BatchHeader::read(h);
-    let base = header.base_offset;
-    let producer = match BatchHeader::producer(h) {
-        Ok(producer) => producer,
-        Err(byte) => return refuse(base, format!("reserved header byte {byte} is not zero")),
-    };
-    let length = usize::try_from(header.batch_length).unwrap_or(usize::MAX);
-    if length < BATCH_HEADER_LEN {
-        return refuse(base, format!("its length is {length}, expected at least 256 bytes"));
-    }
-    if length > rest.len() {
-        return refuse(base, format!("it is cut: need {length} bytes, have {}", rest.len()));
-    }
-    if header.message_count == 0 {
-        return refuse(base, "it holds no message".to_owned());
-    }
-    let frames = rest.get(BATCH_HEADER_LEN..length).unwrap_or_default();
-    let Walked { first_delta, last, onward, longest } = walk(&header, producer, frames, verify)?;
-    let first = base.checked_add(u64::from(first_delta));
-    if first.and_then(|f| f.checked_add(u64::from(header.message_count))).is_none() {
-        return refuse(base, "its offsets pass the end of 64 bits".to_owned());
-    }
-    let frames = at.saturating_add(BATCH_HEADER_LEN)..at.saturating_add(length);
-    Ok(Checked { header, frames, first_delta, last, onward, longest })
-}
-
-/// What one pass over the frames finds; see [`Checked`].
-struct Walked {
-    first_delta: u32,
-    last: usize,
-    onward: Option<u64>,
-    longest: u32,
-}
-
-fn walk(
-    header: &BatchHeader,
-    producer: Option<Producer>,
-    blob: &[u8],
-    verify: Verify,
-) -> Result<Walked, RecordError> {
-    let mut sum = BatchChecksum::new(header);
-    if let Some(producer) = producer {
-        sum.add_producer(producer);
-    }
-    let is_alone = blob.len() > SMALL_RECORD;
-    let mut onward = is_alone.then(|| BatchChecksum::new(&header.onward()));
-    let (mut at, mut last, mut first_delta, mut longest) = (0, 0, 0, 0);
-    for nth in 0..header.message_count {
-        let offset = |delta: u32| header.base_offset.saturating_add(u64::from(delta));
-        let expected = nth.saturating_add(first_delta);
-        let refuse = |offset, why| Err(RecordError { offset, why });
-        let Some(frame) = Frame::at(blob, at) else {
-            let have = blob.len().saturating_sub(at);
-            let why =
-                format!("message {nth} of {} is cut, {have} bytes left", header.message_count);
-            return refuse(offset(expected), why);
-        };
-        if nth == 0 {
-            first_delta = frame.offset_delta;
-        }
-        let expected = nth.saturating_add(first_delta);
-        if frame.offset_delta != expected {
-            let seen = frame.offset_delta;
-            let why = format!("offset deltas do not count up: saw {seen}, expected {expected}");
-            return refuse(offset(expected), why);
-        }
-        if frame.reserved != 0 {
-            return refuse(offset(expected), "reserved frame bytes are not zero".to_owned());
-        }
-        if verify == Verify::Full {
-            let computed = frame.computed_checksum();
-            if computed != frame.checksum {
-                let seen = frame.checksum;
-                let why = format!("message checksum: saw {seen:016x}, computed {computed:016x}");
-                return refuse(offset(expected), why);
-            }
-            sum.add(frame.checksum);
-        }
-        if let Some(onward) = &mut onward {
-            onward.add(frame.checksum);
-        }
-        (last, at) = (at, frame.end);
-        longest = frame.timestamp_delta.max(longest);
-    }
-    let offset = header.base_offset.saturating_add(u64::from(first_delta));
-    if at != blob.len() {
-        let why = format!("{} bytes behind its last message", blob.len().saturating_sub(at));
-        return Err(RecordError { offset, why });
-    }
-    let computed = sum.finish();
-    if verify == Verify::Full && computed != header.batch_checksum {
-        let seen = header.batch_checksum;
-        let why = format!("batch checksum: saw {seen:016x}, computed {computed:016x}");
-        return Err(RecordError { offset, why });
-    }
-    // A record without its first messages is renumbered, so the checksum would not apply.
-    let onward = onward.filter(|_| first_delta == 0).map(BatchChecksum::finish);
-    Ok(Walked { first_delta, last, onward, longest })
 }
 
 #[cfg(test)]

@@ -12,18 +12,18 @@
 //! merged batch has one part per reply and per large record. A record without its first messages is
 //! always renumbered before it is sent, or the destination would lose messages.
 
-mod found;
+mod scan;
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use self::found::Found;
-use super::blob::{
-    BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Seal, read_longest, resettle,
-};
-use super::command::Polled;
-use super::record::{MessageView, RecordError, Relay, Verify};
+use self::scan::{Note, Notes, Seal};
+pub(crate) use self::scan::{PIECE, Scan, Scanned};
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber};
+use super::checksum;
+use super::layout::wide;
+use super::record::{MessageView, Relay};
 use crate::sabotage::{self, Sabotage};
 
 /// The most replies in one merged batch.
@@ -40,6 +40,7 @@ pub struct Run {
     /// The frames of the record in front, then whole records.
     bytes: BytesMut,
     front: Front,
+    notes: Notes,
     next_offset: u64,
     last: Tail,
     /// The record before the last one, as far as it is known.
@@ -56,8 +57,18 @@ struct Front {
     longest: u32,
     /// Bytes of its frames.
     len: usize,
-    /// Present while the record is complete.
-    seal: Option<Seal>,
+    /// Where the lanes of its frames begin in [`Notes::lanes`].
+    lanes_at: usize,
+    /// The index of the next record in [`Notes::later`].
+    next: usize,
+}
+
+/// The first messages of the record in front: their number, their bytes and their lanes.
+#[derive(Default)]
+struct Head {
+    count: u32,
+    len: usize,
+    lanes: usize,
 }
 
 /// The sizes at the end of a record.
@@ -103,46 +114,25 @@ pub struct Runs {
     bytes: usize,
 }
 
-impl Polled {
-    /// Validates and takes the records up to the first hole, leaving the reply's other fields.
-    /// Returns `None` if there are no records.
-    pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
-        let records = std::mem::take(&mut self.records);
-        // The driver hands over its buffer. It is copied only if it is still shared.
-        let mut bytes =
-            records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
-        let found = Found::scan(&mut bytes, verify)?;
-        if found.messages != u64::from(self.count) {
-            let offset = found.first.map_or(0, |first| first.first_offset);
-            let sum = found.messages;
-            let why =
-                format!("the reply announces {} messages, its records hold {sum}", self.count);
-            return Err(RecordError { offset, why });
-        }
-        let (Some(front), Some(last)) = (found.first, found.last) else { return Ok(None) };
-        bytes.truncate(found.end);
-        bytes.advance(BATCH_HEADER_LEN.min(bytes.len()));
-        let (next_offset, before) = (found.next_offset, found.before);
-        Ok(Some(Run { bytes, front, next_offset, last, before }))
-    }
-}
-
 impl Front {
-    /// The record that begins at `at`, which was checked before.
-    fn read(bytes: &[u8], at: usize) -> Option<Front> {
-        let rest = bytes.get(at..)?;
-        let h = rest.first_chunk::<BATCH_HEADER_LEN>()?;
-        let header = BatchHeader::read(h);
-        let first = Frame::at(rest, BATCH_HEADER_LEN)?;
-        let length = usize::try_from(header.batch_length).ok()?;
-        Some(Front {
-            first_offset: header.base_offset.saturating_add(u64::from(first.offset_delta)),
-            count: header.message_count,
-            origin_timestamp: header.origin_timestamp,
-            longest: read_longest(h),
-            len: length.saturating_sub(BATCH_HEADER_LEN),
-            seal: Seal::read(h),
-        })
+    fn new(first_offset: u64, note: Note, next: usize) -> Front {
+        let Note { origin_timestamp, count, longest, len, lanes_at } = note;
+        let (len, lanes_at) = (wide(len), wide(lanes_at));
+        Front { first_offset, count, origin_timestamp, longest, len, lanes_at, next }
+    }
+
+    /// The record after this one.
+    fn following(&self, notes: &Notes) -> Option<Front> {
+        let note = notes.later.get(self.next)?;
+        Some(Front::new(self.next_offset(), *note, self.next.saturating_add(1)))
+    }
+
+    /// Removes the messages of `head`, with which the record begins.
+    fn drop_head(&mut self, head: &Head) {
+        self.first_offset = self.first_offset.saturating_add(u64::from(head.count));
+        self.count = self.count.saturating_sub(head.count);
+        self.len = self.len.saturating_sub(head.len);
+        self.lanes_at = self.lanes_at.saturating_add(head.lanes);
     }
 
     fn next_offset(&self) -> u64 {
@@ -204,6 +194,7 @@ impl Run {
         let before = self.before.take()?;
         let rest = self.bytes.len().checked_sub(self.last.len)?;
         self.bytes.truncate(rest);
+        self.notes.later.pop();
         self.next_offset = self.last.first_offset;
         self.last = before;
         Some(self)
@@ -218,11 +209,16 @@ impl Run {
         let dropped = offset.saturating_sub(self.front.first_offset);
         let dropped = u32::try_from(dropped).ok().filter(|dropped| *dropped > 0);
         if let Some(dropped) = dropped {
-            let (_, end) = self.head(dropped)?;
-            self.drop_front(dropped, end);
-            self.bytes.advance(end);
+            let head = self.head(dropped)?;
+            self.front.drop_head(&head);
+            self.bytes.advance(head.len);
         }
         Some(self)
+    }
+
+    /// The memory that it takes beside its reply's buffer.
+    pub(crate) fn overhead(&self) -> u64 {
+        self.notes.size() as u64
     }
 
     /// The records and where their frames end.
@@ -231,34 +227,26 @@ impl Run {
         std::iter::from_fn(move || {
             let (record, at) = next?;
             let end = at.saturating_add(record.len);
-            next = Front::read(&self.bytes, end)
+            next = record
+                .following(&self.notes)
                 .map(|record| (record, end.saturating_add(BATCH_HEADER_LEN)));
             Some((record, end))
         })
     }
 
-    /// Where the last of the first `count` messages of the record in front begins and ends.
-    fn head(&self, count: u32) -> Option<(usize, usize)> {
-        let (mut last, mut end) = (0, 0);
+    fn head(&self, count: u32) -> Option<Head> {
+        let mut head = Head { count, ..Head::default() };
         for _ in 0..count {
-            last = end;
-            end = Frame::at(&self.bytes, end)?.end;
+            let frame = Frame::at(&self.bytes, head.len)?;
+            head.len = frame.end;
+            head.lanes = head.lanes.saturating_add(checksum::blocks(frame.input().len()));
         }
-        Some((last, end))
-    }
-
-    /// Removes the first `count` messages, of `len` bytes, from the front record.
-    fn drop_front(&mut self, count: u32, len: usize) {
-        let front = &mut self.front;
-        front.first_offset = front.first_offset.saturating_add(u64::from(count));
-        front.count = front.count.saturating_sub(count);
-        front.len = front.len.saturating_sub(len);
-        front.seal = None;
+        Some(head)
     }
 
     /// Advances to the next record after the front one was removed. Returns false if there is none.
     fn open_next(&mut self) -> bool {
-        let Some(front) = Front::read(&self.bytes, 0) else { return false };
+        let Some(front) = self.front.following(&self.notes) else { return false };
         self.front = front;
         self.bytes.advance(BATCH_HEADER_LEN.min(self.bytes.len()));
         true
@@ -327,8 +315,8 @@ struct Plan {
     next_offset: u64,
     /// Runs that go out as a whole.
     runs: usize,
-    /// The bytes of the following run that are also sent.
-    rest: usize,
+    /// The last record of the following run that is also sent, and where it ends.
+    rest: Option<(Front, usize)>,
 }
 
 impl Plan {
@@ -408,7 +396,7 @@ impl Runs {
             1 => alone(run),
             _ => self.merged(&plan),
         };
-        if self.runs.front_mut().is_some_and(|run| run.front.count == 0 && !run.open_next()) {
+        if self.runs.front_mut().is_some_and(|run| run.front.len == 0 && !run.open_next()) {
             self.runs.pop_front();
         }
         self.bytes = self.runs.iter().map(|run| run.bytes.len()).sum();
@@ -422,10 +410,10 @@ impl Runs {
                 if !plan.takes(&record, limits) {
                     return plan;
                 }
-                plan.rest = end;
+                plan.rest = Some((record, end));
             }
             plan.runs = plan.runs.saturating_add(1);
-            plan.rest = 0;
+            plan.rest = None;
         }
         plan
     }
@@ -444,14 +432,13 @@ impl Runs {
         let first_offset = self.first_offset()?;
         for _ in 0..plan.runs {
             let Some(run) = self.runs.pop_front() else { break };
-            merge.settle(run.front, run.bytes);
+            merge.settle(run.front, run.bytes, &run.notes);
         }
-        if plan.rest > 0
+        if let Some((last, end)) = plan.rest
             && let Some(run) = self.runs.front_mut()
         {
-            let bytes = run.bytes.split_to(plan.rest.min(run.bytes.len()));
-            merge.settle(run.front, bytes);
-            run.front.count = 0;
+            merge.settle(run.front, run.bytes.split_to(end), &run.notes);
+            run.front = Front { len: 0, ..last };
         }
         merge.batch(header, first_offset)
     }
@@ -459,21 +446,22 @@ impl Runs {
 
 /// Removes the front record from the run, as a batch of its own.
 fn alone(run: &mut Run) -> Option<Batch> {
-    let frames = run.bytes.split_to(run.front.len.min(run.bytes.len()));
-    let front = run.front;
-    run.front.count = 0;
-    renumbered_if_cut(front, frames)
+    let (front, seals) = (run.front, &run.notes.seals);
+    let frames = run.bytes.split_to(std::mem::take(&mut run.front.len));
+    // A record that has lost its first messages begins at an offset without a seal.
+    let seal = seals.binary_search_by_key(&front.first_offset, |seal| seal.first_offset);
+    renumbered_if_cut(front, frames, &run.notes, seal.ok().map(|at| seals[at]))
 }
 
 /// The first messages of the record in front, as many as fit; the others stay.
 fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
     let mut count = run.front.count.min(limits.messages.max(1));
     loop {
-        let Some((_, end)) = run.head(count) else { return Ok(None) };
-        if BATCH_HEADER_LEN.saturating_add(end) <= limits.bytes {
-            let head = Front { count, len: end, seal: None, ..run.front };
-            run.drop_front(count, end);
-            return Ok(renumbered_if_cut(head, run.bytes.split_to(end)));
+        let Some(head) = run.head(count) else { return Ok(None) };
+        if BATCH_HEADER_LEN.saturating_add(head.len) <= limits.bytes {
+            let record = Front { count, len: head.len, ..run.front };
+            run.front.drop_head(&head);
+            return Ok(renumbered_if_cut(record, run.bytes.split_to(head.len), &run.notes, None));
         }
         if count == 1 {
             return Err(run.front.first_offset);
@@ -483,7 +471,12 @@ fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
 }
 
 /// One record as a batch. Its frames are unchanged unless its first messages were removed.
-fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
+fn renumbered_if_cut(
+    record: Front,
+    frames: BytesMut,
+    notes: &Notes,
+    seal: Option<Seal>,
+) -> Option<Batch> {
     let length = BATCH_HEADER_LEN.saturating_add(frames.len());
     let header = BatchHeader {
         origin_timestamp: record.origin_timestamp,
@@ -491,17 +484,17 @@ fn renumbered_if_cut(record: Front, frames: BytesMut) -> Option<Batch> {
         message_count: record.count,
         ..BatchHeader::default()
     };
-    if let Some(Seal { checksum, last }) = record.seal {
+    if let Some(Seal { checksum, last, .. }) = seal {
         let header = BatchHeader { batch_checksum: checksum, ..header };
         let relay = Relay::merged(frames.freeze(), Vec::new(), header, record.first_offset);
-        let (origin_timestamp, last) = (record.origin_timestamp, usize::try_from(last).ok()?);
+        let origin_timestamp = record.origin_timestamp;
         return Some(Batch { relay, records: 1, origin_timestamp, last });
     }
     let mut merge = Merge::new(&header);
     match Frame::at(&frames, 0)?.offset_delta {
         0 => merge.keep(frames),
         _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.keep(frames),
-        _ => merge.settle(record, frames),
+        _ => merge.settle(record, frames, notes),
     }
     merge.batch(header, record.first_offset)
 }
@@ -540,23 +533,22 @@ impl Merge {
 
     /// Renumbers in place the frames of `record`, which start the buffer, and of the records after
     /// it. The headers between them are left out.
-    fn settle(&mut self, mut record: Front, mut bytes: BytesMut) {
+    fn settle(&mut self, mut record: Front, mut bytes: BytesMut, notes: &Notes) {
         let (mut from, mut to) = (0, 0);
         loop {
+            if from != to {
+                bytes.copy_within(from..from + record.len, to);
+            }
             let later = record.origin_timestamp.saturating_sub(self.oldest);
             let later = u32::try_from(later).unwrap_or(u32::MAX);
-            for _ in 0..record.count {
-                let settled = resettle(&mut bytes, from, to, self.count, later);
-                let Some((len, checksum)) = settled else { break };
-                self.sum.add(checksum);
-                self.count = self.count.saturating_add(1);
-                self.last = len;
-                (from, to) = (from.saturating_add(len), to.saturating_add(len));
-            }
+            let lanes = notes.lanes.get(record.lanes_at..).unwrap_or_default();
+            let renumber = Renumber { first: self.count, later, lanes };
+            self.last = renumber.apply(&mut bytes[to..to + record.len], &mut self.sum);
+            self.count = self.count.saturating_add(record.count);
             self.records = self.records.saturating_add(1);
-            let Some(next) = Front::read(&bytes, from) else { break };
+            (from, to) = (from + record.len + BATCH_HEADER_LEN, to + record.len);
+            let Some(next) = record.following(notes).filter(|_| from < bytes.len()) else { break };
             record = next;
-            from = from.saturating_add(BATCH_HEADER_LEN);
             if record.len > SMALL_RECORD {
                 self.parts.push_back(bytes.split_to(from).freeze().slice(..to));
                 (from, to) = (0, 0);
@@ -567,7 +559,7 @@ impl Merge {
     }
 
     fn batch(mut self, header: BatchHeader, first_offset: u64) -> Option<Batch> {
-        let header = BatchHeader { batch_checksum: self.sum.finish(), ..header };
+        let header = BatchHeader { batch_checksum: self.sum.finish(&header, None), ..header };
         let relay = Relay::merged(self.parts.pop_front()?, self.parts.into(), header, first_offset);
         let (records, last) = (self.records, self.last);
         Some(Batch { relay, records, origin_timestamp: header.origin_timestamp, last })
@@ -577,6 +569,7 @@ impl Merge {
 #[cfg(test)]
 mod tests {
     use super::super::build::{Message, build_record};
+    use super::super::{Polled, Verify};
     use super::*;
 
     const ANY: Limits =

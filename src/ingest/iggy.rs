@@ -18,6 +18,7 @@ use super::history::{end_of_log_read, fingerprint};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
+use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
@@ -371,7 +372,17 @@ impl Reader {
     }
 
     /// A reply. Every outcome but [`Outcome::Records`] leaves the cursor where it was.
-    pub fn replied(&mut self, now: Millis, mut polled: Polled) -> Outcome {
+    pub fn replied(&mut self, now: Millis, polled: Polled) -> Outcome {
+        self.handle_reply(now, polled, None)
+    }
+
+    /// The same, for a reply that may have been scanned while it arrived.
+    pub(crate) fn handle_reply(
+        &mut self,
+        now: Millis,
+        mut polled: Polled,
+        scanned: Option<Box<Scanned>>,
+    ) -> Outcome {
         let Some(ask) = self.asked.take() else {
             return Outcome::Wrong("a reply to a poll that was not asked".into());
         };
@@ -380,7 +391,7 @@ impl Reader {
         };
         self.replied_at = now;
         let size = polled.records.len() as u64;
-        let run = match polled.take_run(self.verify) {
+        let run = match polled.take_scanned(self.verify, scanned) {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
@@ -417,8 +428,13 @@ impl Reader {
     }
 
     /// Checks the reply to such a poll. `None` if it has no messages, or bad ones.
-    pub(crate) fn fetch(&self, time: Range<Millis>, polled: Polled) -> Option<Fetched> {
-        Fetched::new(time, polled, self.verify)
+    pub(crate) fn fetch(
+        &self,
+        time: Range<Millis>,
+        polled: Polled,
+        scanned: Option<Box<Scanned>>,
+    ) -> Option<Fetched> {
+        Fetched::new(time, polled, self.verify, scanned)
     }
 
     /// Continues with that reply, if it holds the last message that was read and later ones.

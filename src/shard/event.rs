@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{CapturePlan, MirrorPlan};
 use crate::iggy_wire::dialect::{Dialect, Protocol};
+use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres_cdc::Spill;
@@ -30,6 +31,8 @@ use crate::time::Millis;
 pub(crate) enum Input {
     Event(Event),
     Conn(ConnEvent),
+    /// Precedes the reply to a poll that was verified while it arrived.
+    Scanned(Box<Scanned>),
     /// Run this routed source. After a removal, the spec must come from the latest state file.
     AddRouted(Box<RoutedSpec>),
     /// It may precede its feed, because the worker starts first.
@@ -51,6 +54,9 @@ pub(crate) enum Input {
 pub(crate) enum Output {
     Command(Command),
     Wait(ConnId, WaitCommand),
+    /// From now on, verify this connection's long poll replies while they arrive →
+    /// [`Input::Scanned`]. It only saves time: a feed scans a reply that comes without one.
+    Scan(ConnId),
     Worker(FeedId, WorkerRequest),
     /// The source may now start again from its files.
     Removed(Removed),

@@ -196,6 +196,7 @@ impl Daemon {
                 self.execute(world, number, command);
             }
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
+            Output::Scan(_) => {}
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {
                 let again = shard.remover.reload(removed, number, world).into_iter();

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use crate::batch::Fingerprint;
+use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Polled, Run, Verify};
 use crate::ingest::history::fingerprint;
 use crate::sabotage::UnitSabotage;
@@ -20,11 +21,21 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    pub(super) fn new(time: Range<Millis>, mut polled: Polled, verify: Verify) -> Option<Fetched> {
+    pub(super) fn new(
+        time: Range<Millis>,
+        mut polled: Polled,
+        verify: Verify,
+        scanned: Option<Box<Scanned>>,
+    ) -> Option<Fetched> {
         let size = (polled.count, polled.records.len() as u64);
-        let run = polled.take_run(verify).ok()??;
+        let run = polled.take_scanned(verify, scanned).ok()??;
         let end = polled.current_offset.saturating_add(1).max(run.next_offset());
         Some(Fetched { run, end, time, size })
+    }
+
+    /// See [`Run::overhead`].
+    pub fn overhead(&self) -> u64 {
+        self.run.overhead()
     }
 
     /// The messages after this one. `None` if there are none, or if the reply lacks it.
@@ -63,7 +74,7 @@ mod tests {
     }
 
     fn join(reader: &mut Reader, asked_at: u64, polled: Polled) -> Option<Range<u64>> {
-        let fetched = reader.fetch(Millis(asked_at)..Millis(asked_at + 1), polled)?;
+        let fetched = reader.fetch(Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
         reader.join(fetched).map(|run| run.first_offset()..run.next_offset())
     }
 

@@ -325,6 +325,11 @@ impl Client {
         body
     }
 
+    /// Where the records begin in the body that is to be read, if it answers a poll.
+    pub fn records_at(&self, socket: SocketId) -> Option<usize> {
+        self.pool.records_at(socket)
+    }
+
     /// Some bytes of a body have arrived.
     pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
         self.pool.handle_progress(now, socket);

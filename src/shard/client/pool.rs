@@ -290,6 +290,10 @@ impl Pool {
         }
     }
 
+    pub fn records_at(&self, socket: SocketId) -> Option<usize> {
+        self.sockets.get(&socket)?.records_at()
+    }
+
     pub fn handle_body(&mut self, socket: SocketId, body: Bytes) {
         let answer = self.sockets.get_mut(&socket).and_then(|open| open.handle_body(body));
         self.notices.extend(answer.map(Notice::Answered));

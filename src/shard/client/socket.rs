@@ -235,6 +235,12 @@ impl Socket {
         }
     }
 
+    /// Where the records begin in the body of the announced reply, if it answers a poll.
+    pub fn records_at(&self) -> Option<usize> {
+        let flight = self.flights.get(&self.incoming.as_ref()?.0.request)?;
+        (flight.expect == Expected::Plain(Expect::Polled)).then(|| self.dialect.records_at())
+    }
+
     /// The body of the announced reply.
     pub fn handle_body(&mut self, body: Bytes) -> Option<Answer> {
         let (header, mark) = self.incoming.take()?;

@@ -65,6 +65,8 @@ pub(super) struct Shared {
     /// When the timer wakes by itself, and how to wake it earlier.
     alarm_at: Cell<Millis>,
     timer: RefCell<Option<Waker>>,
+    /// See [`crate::shard::event::Output::Scan`].
+    pub(super) scans_polls: Cell<bool>,
     strays: Cell<u64>,
     log: RefCell<LogLimit>,
 }
@@ -104,6 +106,7 @@ impl Conn {
             start: Instant::now(),
             alarm_at: Cell::default(),
             timer: RefCell::default(),
+            scans_polls: Cell::default(),
             strays: Cell::default(),
             log: RefCell::default(),
         });
@@ -138,6 +141,10 @@ impl Conn {
 
     pub(super) fn wait(&self, command: WaitCommand) {
         self.shared.drive(|client, now| client.wait(now, command));
+    }
+
+    pub(super) fn scan_polls(&self) {
+        self.shared.scans_polls.set(true);
     }
 
     /// See [`crate::shard::event::Command::Close`].

@@ -51,18 +51,29 @@ impl Intake {
     pub async fn body_in(
         &mut self,
         stream: &mut impl AsyncReadRent,
-        mut body: Vec<u8>,
+        body: Vec<u8>,
         len: usize,
         mut progress: impl FnMut(usize),
+    ) -> io::Result<Vec<u8>> {
+        self.body_in_pieces(stream, body, (len, len), |read, _| progress(read)).await
+    }
+
+    /// Like `body_in`, in reads of at most `piece` bytes. `progress` also gets the body so far.
+    pub(super) async fn body_in_pieces(
+        &mut self,
+        stream: &mut impl AsyncReadRent,
+        mut body: Vec<u8>,
+        (len, piece): (usize, usize),
+        mut progress: impl FnMut(usize, &[u8]),
     ) -> io::Result<Vec<u8>> {
         body.clear();
         body.reserve(len);
         body.extend_from_slice(self.take(len));
         while body.len() < len {
-            let filled = body.len();
-            let (read, slice) = stream.read(SliceMut::new(body, filled, len)).await;
+            let (start, end) = (body.len(), len.min(body.len().saturating_add(piece)));
+            let (read, slice) = stream.read(SliceMut::new(body, start, end)).await;
             body = slice.into_inner();
-            progress(not_the_end(read?)?);
+            progress(not_the_end(read?)?, &body);
         }
         Ok(body)
     }

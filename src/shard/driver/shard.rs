@@ -325,6 +325,11 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                     conn.wait(command);
                 }
             }
+            Output::Scan(conn) => {
+                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+                    conn.scan_polls();
+                }
+            }
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
             }

@@ -2,11 +2,14 @@
 //!
 //! The reader shows each header to the client, which compares the announced length with the
 //! request's reply limit. The body is read into one buffer of exactly that size ([`Intake`]). The
-//! body of an unexpected reply is discarded in small pieces.
+//! body of an unexpected reply is discarded in small pieces. A mirror's long replies are verified
+//! piece by piece, while each is still in the CPU's cache.
 
 use std::io;
+use std::ops::Range;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
 
 use super::conn::{Shared, Socket};
@@ -14,9 +17,11 @@ use super::duplex;
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
 use super::stream::Stream;
+use crate::iggy_wire::Verify;
+use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::Body;
-use crate::shard::event::ConnError;
+use crate::shard::event::{ConnError, Input};
 
 /// Runs the socket to its end and closes it.
 pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, intake: Intake) {
@@ -52,6 +57,17 @@ async fn read_one(
     let (id, header) = (socket.id, intake.header(stream).await?);
     let progress = |_| shared.drive(|client, now| client.handle_progress(now, id));
     match shared.drive(|client, now| client.handle_header(now, id, &header)) {
+        Body::Read(len)
+            if len > PIECE
+                && shared.scans_polls.get()
+                && let Some(at) = shared.drive(|client, _| client.records_at(id)) =>
+        {
+            let (body, scanned) = read_scanned(stream, intake, at..len, progress).await?;
+            if let Some(scanned) = scanned {
+                shared.dial.events.push_input(Input::Scanned(Box::new(scanned)));
+            }
+            shared.drive(|client, now| client.handle_body(now, id, body));
+        }
         Body::Read(len) => {
             let body = intake.body(stream, len, progress).await?;
             shared.drive(|client, now| client.handle_body(now, id, body.into()));
@@ -65,6 +81,24 @@ async fn read_one(
         Body::None => {}
     }
     Ok(())
+}
+
+/// Reads a body that ends with `records`. A scan that fails is left for the feed to repeat.
+async fn read_scanned(
+    stream: &mut impl AsyncReadRent,
+    intake: &mut Intake,
+    records: Range<usize>,
+    progress: impl Fn(usize),
+) -> io::Result<(Bytes, Option<Scanned>)> {
+    let mut scan = Some(Scan::new(records.len(), Verify::Full));
+    let advance = |read, body: &[u8]| {
+        progress(read);
+        scan.take_if(|scan| scan.advance(body.get(records.start..).unwrap_or_default()).is_err());
+    };
+    let (buffer, sizes) = (Vec::with_capacity(records.end), (records.end, PIECE));
+    let body = Bytes::from(intake.body_in_pieces(stream, buffer, sizes, advance).await?);
+    let scanned = scan.map(|scan| Scanned { records: body.slice(records), scan });
+    Ok((body, scanned))
 }
 
 async fn write_all(shared: &Rc<Shared>, socket: &Socket, stream: &mut impl AsyncWriteRent) {

@@ -20,12 +20,13 @@ use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::dispatch::Writer;
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
 use crate::ingest::iggy::Reader;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec};
+use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason::{self, Reason};
@@ -213,6 +214,9 @@ impl Parts {
         }
         if conn == self.conn_for(purpose) {
             self.rtt.handle_request(purpose, ctx.now);
+        }
+        if purpose == Purpose::Poll && self.plan.verify_checksums && limit > PIECE as u64 {
+            ctx.out.push(Output::Scan(conn));
         }
         let waiter = Waiter { feed: self.id, round: self.round, purpose };
         ctx.conns.send_request(conn, request, limit, waiter, ctx.out);

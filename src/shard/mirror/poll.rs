@@ -306,7 +306,7 @@ impl Poller {
         let (bytes, asked, answered) = (polled.body_len(), parts.partition, polled.partition);
         parts.rtt.handle_poll(bytes);
         let outcome = if answered == asked {
-            parts.reader.replied(ctx.now.mono, polled)
+            parts.reader.handle_reply(ctx.now.mono, polled, ctx.conns.scanned.take())
         } else {
             Outcome::Wrong(format!("asked partition {asked}, partition {answered} answered"))
         };
@@ -330,7 +330,8 @@ impl Poller {
         }
         match outcome {
             Outcome::Records(run) => {
-                ctx.budget.arrived(&mut parts.buffers.polls, bytes, run.next_offset());
+                let held = (bytes + run.overhead()).min(parts.buffers.polls.for_reply().max(bytes));
+                ctx.budget.arrived(&mut parts.buffers.polls, held, run.next_offset());
                 self.bad.take_if(|bad| bad.offset < run.next_offset());
                 if parts.writer.is_empty() {
                     parts.health.moved(ctx.now.mono);

@@ -208,12 +208,13 @@ impl ReadAhead {
         let range = &mut self.ranges[index];
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
-                let bytes = polled.body_len().min(range.bytes);
-                parts.reader.fetch(range.asked_at..ctx.now.mono, polled).map(|it| (it, bytes))
+                let (time, bytes) = (range.asked_at..ctx.now.mono, polled.body_len());
+                let fetched = parts.reader.fetch(time, polled, ctx.conns.scanned.take());
+                fetched.map(|it| (range.bytes.min(bytes + it.overhead()), it))
             }
             _ => None,
         };
-        let Some((fetched, bytes)) = arrived else {
+        let Some((bytes, fetched)) = arrived else {
             ctx.budget.release_ahead(polls, range.bytes);
             self.ranges.remove(index);
             self.paused_until = ctx.now.mono + PAUSE;

@@ -253,6 +253,11 @@ impl Budget {
 }
 
 impl Reservation {
+    /// The bytes that are reserved for the outstanding poll.
+    pub(crate) fn for_reply(&self) -> u64 {
+        self.reserved
+    }
+
     /// Bytes held.
     pub fn total(&self) -> u64 {
         self.reserved + self.chunk_bytes + self.ahead

@@ -15,6 +15,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
+use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ticket};
@@ -133,6 +134,8 @@ pub struct Conns {
     no_primary: BTreeMap<Ticket, ConnError>,
     /// The request that was answered last.
     answered: Option<Ticket>,
+    /// The scan of the reply that is being delivered.
+    pub(crate) scanned: Option<Box<Scanned>>,
 }
 
 impl Conns {

@@ -183,6 +183,7 @@ impl Pipeline {
             Input::Event(event) => self.handle_event(now, event, out),
             Input::Conn(ConnEvent::Capable(conn, it)) => self.conns.set_capabilities(conn, it),
             Input::Conn(ConnEvent::NoPrimary(to, cause)) => self.conns.handle_no_primary(to, cause),
+            Input::Scanned(scanned) => self.conns.scanned = Some(scanned),
             Input::Conn(ConnEvent::Waited(id, waited)) => {
                 self.with_watches(now, out, |it, cx| it.handle_waited(cx, id, waited));
             }
@@ -231,7 +232,10 @@ impl Pipeline {
                 }
                 self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
             }
-            Event::Replied { ticket, result } => self.replied(now, ticket, result, out),
+            Event::Replied { ticket, result } => {
+                self.replied(now, ticket, result, out);
+                self.conns.scanned = None;
+            }
             Event::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
                 feed.handle_event(ctx, SourceEvent::Pg(conn, event));
             }),

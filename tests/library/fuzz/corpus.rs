@@ -42,7 +42,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
         "values" => values(),
         "state_file" => golden("state", ".state").into_iter().map(|(_, bytes)| bytes).collect(),
         "capture_stream" => streams(),
-        "iggy_relay" | "mirror_events" | "capture_events" => choices(),
+        "iggy_relay" | "iggy_checksum" | "mirror_events" | "capture_events" => choices(),
         _ => Vec::new(),
     });
     seeds

@@ -159,6 +159,33 @@ pub fn sent_as_they_lie(data: &[u8]) -> usize {
     whole
 }
 
+/// `data` as a damaged bit, a timestamp and a payload. Merged behind another message, with or
+/// without verification, it gets the checksum of `twox-hash`, unless it was damaged.
+pub fn checksum(data: &[u8]) {
+    let Some((&[damage, low, high], payload)) = data.split_first_chunk() else { return };
+    let origin_timestamp = u64::from(u16::from_le_bytes([low, high]));
+    let second = Message { origin_timestamp, payload, ..Message::default() };
+    let stored = |message, offset| build_record(&[message]).expect("a record").stored(0, offset, 0);
+    let mut records = [stored(Message::default(), 0), stored(second, 1)].concat();
+    let is_damaged = damage % 2 == 1 && !payload.is_empty();
+    if is_damaged {
+        let from_end = usize::from(damage) * payload.len() / 256;
+        *records.iter_mut().nth_back(from_end).expect("a byte of the payload") ^= 1;
+    }
+    for verify in [Verify::Full, Verify::FramingOnly] {
+        let records = Bytes::copy_from_slice(&records);
+        let run = Polled { partition: 0, current_offset: 1, count: 2, records }.take_run(verify);
+        assert_eq!(run.is_err(), is_damaged && verify == Verify::Full);
+        let (Ok(Some(run)), mut runs, most) = (run, Runs::default(), usize::MAX) else { continue };
+        runs.push(run);
+        let limits = Limits { bytes: most, merged: most, messages: 2, large: most };
+        let sent = bytes_of(runs.take(&limits).expect("it fits").expect("a batch").relay());
+        let (checksum, input) = sent[256 + 48..].split_at(8);
+        assert_eq!(input[16..24], (1 | origin_timestamp << 32).to_le_bytes());
+        assert_eq!(checksum != XxHash3_64::oneshot(input).to_le_bytes(), is_damaged);
+    }
+}
+
 /// Those of one record. A large payload takes two bytes of the input.
 fn messages<'a>(choices: &mut Choices<'a>) -> Vec<Message<'a>> {
     static FILLER: [u8; SMALL_RECORD] = [7; SMALL_RECORD];

@@ -15,10 +15,11 @@ pub mod state;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All of them.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 14] = [
     ("iggy_frames", iggy::frames),
     ("iggy_records", iggy::records),
     ("iggy_relay", iggy::relay),
+    ("iggy_checksum", iggy::checksum),
     ("pgoutput", postgres::pgoutput),
     ("test_decoding", postgres::test_decoding),
     ("values", postgres::values),

@@ -1,0 +1,193 @@
+//! Validates the records of a poll reply in one pass, which can follow the bytes as they arrive.
+//! [`super::record`] has the rules.
+
+use std::ops::Range;
+
+use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Producer};
+use super::checksum::{self, Lanes};
+use super::record::{RecordError, Verify};
+
+/// A record that was validated in place.
+#[derive(Debug)]
+pub(super) struct Checked {
+    pub(super) header: BatchHeader,
+    /// Where its frames begin and end.
+    pub(super) frames: Range<usize>,
+    pub(super) first_delta: u32,
+    /// Where the last frame begins, counted from the first.
+    pub(super) last: usize,
+    /// The largest timestamp delta.
+    pub(super) longest: u32,
+}
+
+impl Checked {
+    /// Absolute offset of the first message.
+    pub(super) fn first_offset(&self) -> u64 {
+        self.header.base_offset.saturating_add(u64::from(self.first_delta))
+    }
+
+    /// The offset after the last message.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.first_offset().saturating_add(u64::from(self.header.message_count))
+    }
+}
+
+/// A record whose first frames are validated.
+#[derive(Debug)]
+struct Walk {
+    record: Checked,
+    producer: Option<Producer>,
+    /// How many frames, and their bytes.
+    count: u32,
+    len: usize,
+}
+
+/// The pass over the records of one reply.
+#[derive(Debug)]
+pub(super) struct Checker {
+    verify: Verify,
+    /// The bytes of all records, whether they have arrived or not.
+    len: usize,
+    /// Where the next record begins, and the offset that names it if it is unreadable.
+    at: usize,
+    expected: u64,
+    walk: Option<Walk>,
+    /// The frames' checksums of the latest record.
+    pub(super) sum: BatchChecksum,
+}
+
+#[cold]
+fn refuse<T>(offset: u64, why: String) -> Result<T, RecordError> {
+    Err(RecordError { offset, why })
+}
+
+impl Checker {
+    pub(super) fn new(len: usize, verify: Verify) -> Checker {
+        Checker { verify, len, at: 0, expected: 0, walk: None, sum: BatchChecksum::default() }
+    }
+
+    /// Continues in the bytes that have `arrived`, and returns the next record once it is whole.
+    /// `keep` gets the lanes of every verified frame.
+    #[inline]
+    pub(super) fn next(
+        &mut self,
+        arrived: &[u8],
+        keep: impl FnMut(Lanes),
+    ) -> Result<Option<Checked>, RecordError> {
+        let header_end = self.at.saturating_add(BATCH_HEADER_LEN).min(self.len);
+        if self.at == self.len || arrived.len() < header_end {
+            return Ok(None);
+        }
+        let mut walk = match self.walk.take() {
+            Some(walk) => walk,
+            None => self.begin(arrived)?,
+        };
+        let Range { start, end } = walk.record.frames;
+        self.add_frames(&mut walk, &arrived[start..end.min(arrived.len())], keep)?;
+        if arrived.len() < end {
+            self.walk = Some(walk);
+            return Ok(None);
+        }
+        self.finish(walk).map(Some)
+    }
+
+    #[inline]
+    fn begin(&mut self, arrived: &[u8]) -> Result<Walk, RecordError> {
+        let have = self.len - self.at;
+        let Some(h) = arrived[self.at..].first_chunk::<BATCH_HEADER_LEN>() else {
+            let why = format!("its header is cut: need 256 bytes, have {have}");
+            return refuse(self.expected, why);
+        };
+        let header = BatchHeader::read(h);
+        let base = header.base_offset;
+        let producer = match BatchHeader::producer(h) {
+            Ok(producer) => producer,
+            Err(byte) => return refuse(base, format!("reserved header byte {byte} is not zero")),
+        };
+        let length = usize::try_from(header.batch_length).unwrap_or(usize::MAX);
+        if length < BATCH_HEADER_LEN {
+            return refuse(base, format!("its length is {length}, expected at least 256 bytes"));
+        }
+        if length > have {
+            return refuse(base, format!("it is cut: need {length} bytes, have {have}"));
+        }
+        if header.message_count == 0 {
+            return refuse(base, "it holds no message".to_owned());
+        }
+        self.sum.restart(&header);
+        let frames = self.at + BATCH_HEADER_LEN..self.at + length;
+        let record = Checked { header, frames, first_delta: 0, last: 0, longest: 0 };
+        Ok(Walk { record, producer, count: 0, len: 0 })
+    }
+
+    /// Validates the further frames that `blob` holds whole.
+    #[inline]
+    fn add_frames(
+        &mut self,
+        walk: &mut Walk,
+        blob: &[u8],
+        mut keep: impl FnMut(Lanes),
+    ) -> Result<(), RecordError> {
+        let Walk { record, count, len, .. } = walk;
+        while *count < record.header.message_count
+            && let Some(frame) = Frame::at(blob, *len)
+        {
+            if *count == 0 {
+                record.first_delta = frame.offset_delta;
+            }
+            let expected = count.saturating_add(record.first_delta);
+            let offset = || record.header.base_offset.saturating_add(expected.into());
+            if frame.offset_delta != expected {
+                let seen = frame.offset_delta;
+                let why = format!("offset deltas do not count up: saw {seen}, expected {expected}");
+                return refuse(offset(), why);
+            }
+            if frame.reserved != 0 {
+                return refuse(offset(), "reserved frame bytes are not zero".to_owned());
+            }
+            if self.verify == Verify::Full {
+                let (seen, computed) =
+                    (frame.checksum, checksum::compute(frame.input(), &mut keep));
+                if computed != seen {
+                    return mismatch(offset(), "message", seen, computed);
+                }
+            }
+            self.sum.add(frame.checksum);
+            record.longest = record.longest.max(frame.timestamp_delta);
+            (record.last, *len, *count) = (*len, frame.end, *count + 1);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn finish(&mut self, walk: Walk) -> Result<Checked, RecordError> {
+        let Walk { record, producer, count, len } = walk;
+        let (header, offset, left) =
+            (&record.header, record.first_offset(), record.frames.len() - len);
+        if count < header.message_count {
+            let why =
+                format!("message {count} of {} is cut, {left} bytes left", header.message_count);
+            return refuse(offset.saturating_add(count.into()), why);
+        }
+        if left > 0 {
+            return refuse(offset, format!("{left} bytes behind its last message"));
+        }
+        if self.verify == Verify::Full {
+            let computed = self.sum.finish(header, producer);
+            if computed != header.batch_checksum {
+                return mismatch(offset, "batch", header.batch_checksum, computed);
+            }
+        }
+        let first = header.base_offset.checked_add(record.first_delta.into());
+        let Some(next) = first.and_then(|first| first.checked_add(count.into())) else {
+            return refuse(header.base_offset, "its offsets pass the end of 64 bits".to_owned());
+        };
+        (self.at, self.expected) = (record.frames.end, next);
+        Ok(record)
+    }
+}
+
+#[cold]
+fn mismatch<T>(offset: u64, of: &str, seen: u64, computed: u64) -> Result<T, RecordError> {
+    refuse(offset, format!("{of} checksum: saw {seen:016x}, computed {computed:016x}"))
+}

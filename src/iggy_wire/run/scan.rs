@@ -1,0 +1,267 @@
+//! The validation pass that turns a poll reply into a run. It notes what merging will need, so that
+//! no payload is read a second time.
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::{Front, Run, SMALL_RECORD, Tail};
+use crate::iggy_wire::blob::BATCH_HEADER_LEN;
+use crate::iggy_wire::check::{Checked, Checker};
+use crate::iggy_wire::checksum::Lanes;
+use crate::iggy_wire::command::Polled;
+use crate::iggy_wire::record::{RecordError, Verify};
+
+/// A longer reply is worth scanning in pieces of this size as they arrive, which fit a core's cache.
+pub(crate) const PIECE: usize = 256 * 1024;
+
+/// A record of a run. A reply's length has 32 bits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Note {
+    pub origin_timestamp: u64,
+    pub count: u32,
+    /// No message has a larger timestamp delta.
+    pub longest: u32,
+    /// Bytes of its frames.
+    pub len: u32,
+    /// Where its frames' lanes begin in [`Notes::lanes`].
+    pub lanes_at: u32,
+}
+
+/// The values needed to send a whole record in place.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Seal {
+    pub first_offset: u64,
+    /// The batch checksum of the outgoing header.
+    pub checksum: u64,
+    /// Length of its last frame.
+    pub last: usize,
+}
+
+/// What a run knows about its records without reading them.
+#[derive(Debug, Default)]
+pub(super) struct Notes {
+    /// The records after the first.
+    pub later: Vec<Note>,
+    /// Those of records above [`SMALL_RECORD`], in order. Smaller ones are usually merged.
+    pub seals: Vec<Seal>,
+    /// Empty if the checksums were not verified.
+    pub lanes: Vec<Lanes>,
+}
+
+impl Notes {
+    /// Their memory, in bytes.
+    pub fn size(&self) -> usize {
+        size_of_val(&*self.later) + size_of_val(&*self.seals) + size_of_val(&*self.lanes)
+    }
+}
+
+/// A pass over the records of a reply. It validates all, and notes those up to the first hole.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    checker: Checker,
+    notes: Notes,
+    /// Where the lanes of the next record begin.
+    lanes_at: usize,
+    first: Option<Front>,
+    last: Option<Tail>,
+    before: Option<Tail>,
+    /// The offset and the byte at which the last record before a hole ends.
+    next_offset: u64,
+    end: usize,
+    /// The messages in all records.
+    messages: u64,
+}
+
+/// A scan that was made while its reply arrived. It counts only for the buffer that it holds.
+#[derive(Debug)]
+pub(crate) struct Scanned {
+    pub records: Bytes,
+    pub scan: Scan,
+}
+
+impl Scan {
+    /// A pass over records of `len` bytes.
+    pub fn new(len: usize, verify: Verify) -> Scan {
+        let (notes, first, last, before) = Default::default();
+        let checker = Checker::new(len, verify);
+        let (lanes_at, next_offset, end, messages) = (0, 0, 0, 0);
+        Scan { checker, notes, lanes_at, first, last, before, next_offset, end, messages }
+    }
+
+    /// Continues in the records that have `arrived`, given from their first byte. After an error the
+    /// scan is of no use.
+    pub fn advance(&mut self, arrived: &[u8]) -> Result<(), RecordError> {
+        while let Some(record) = self.checker.next(arrived, |it| self.notes.lanes.push(it))? {
+            let is_next = record.frames.start == self.end + BATCH_HEADER_LEN
+                && (self.first.is_none() || record.first_offset() == self.next_offset);
+            if is_next {
+                self.note(&record);
+            }
+            self.messages = self.messages.saturating_add(record.header.message_count.into());
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, record: &Checked) {
+        let (len, first_offset) = (record.frames.len(), record.first_offset());
+        let (origin_timestamp, count) =
+            (record.header.origin_timestamp, record.header.message_count);
+        let lanes_at = std::mem::replace(&mut self.lanes_at, self.notes.lanes.len());
+        let [lanes_at, short_len] = [lanes_at, len].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        let longest = record.longest;
+        let note = Note { origin_timestamp, count, longest, len: short_len, lanes_at };
+        match self.first {
+            None => self.first = Some(Front::new(first_offset, note, 0)),
+            Some(_) => self.notes.later.push(note),
+        }
+        let frame = len - record.last;
+        // A record without its first messages is renumbered, so the checksum would not apply.
+        if len > SMALL_RECORD && record.first_delta == 0 {
+            let checksum = self.checker.sum.finish(&record.header.onward(), None);
+            self.notes.seals.push(Seal { first_offset, checksum, last: frame });
+        }
+        let (count, len) = (record.first_delta.saturating_add(count), BATCH_HEADER_LEN + len);
+        self.before = self.last.replace(Tail { first_offset, count, origin_timestamp, len, frame });
+        (self.next_offset, self.end) = (record.next_offset(), record.frames.end);
+    }
+}
+
+impl Polled {
+    /// Validates and takes the records up to the first hole, leaving the reply's other fields.
+    /// Returns `None` if there are no records.
+    pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
+        self.take_scanned(verify, None)
+    }
+
+    /// Like [`Polled::take_run`], and continues `scanned` if that is a scan of this reply.
+    pub(crate) fn take_scanned(
+        &mut self,
+        verify: Verify,
+        scanned: Option<Box<Scanned>>,
+    ) -> Result<Option<Run>, RecordError> {
+        let records = std::mem::take(&mut self.records);
+        let scanned = scanned.filter(|it| it.records.as_ptr_range() == records.as_ptr_range());
+        let mut scan = scanned.map_or_else(|| Scan::new(records.len(), verify), |it| it.scan);
+        scan.advance(&records)?;
+        let Scan { notes, first, last, before, next_offset, end, messages, .. } = scan;
+        if messages != u64::from(self.count) {
+            let offset = first.map_or(0, |first| first.first_offset);
+            let why =
+                format!("the reply announces {} messages, its records hold {messages}", self.count);
+            return Err(RecordError { offset, why });
+        }
+        let (Some(front), Some(last)) = (first, last) else { return Ok(None) };
+        // The driver hands over its buffer. It is copied only if it is still shared.
+        let mut bytes =
+            records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
+        bytes.truncate(end);
+        bytes.advance(BATCH_HEADER_LEN);
+        Ok(Some(Run { bytes, front, notes, next_offset, last, before }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::iggy_wire::build::{Message, build_record};
+    use crate::iggy_wire::decode::{Expect, decode};
+    use crate::iggy_wire::dialect::Dialect;
+    use crate::iggy_wire::frame::ReplyHeader;
+    use crate::iggy_wire::run::{Limits, Runs};
+    use crate::iggy_wire::{Reply, record, v010};
+
+    /// A reply of some records, with messages on both sides of each length at which XXH3 changes.
+    fn reply(rng: &mut fastrand::Rng) -> Polled {
+        let (mut records, mut count) = (Vec::new(), 0);
+        let mut payload = vec![0; 70_000];
+        rng.fill(&mut payload);
+        for _ in 0..rng.usize(1..6) {
+            let mut message = |_| {
+                let most = [100, 300, 300, 3_000, 3_000, 70_000][rng.usize(..6)];
+                let (payload, origin_timestamp) = (&payload[..rng.usize(..most)], rng.u64(..900));
+                Message { id: rng.u128(..), origin_timestamp, payload, user_headers: b"" }
+            };
+            let messages: Vec<_> = (0..1 + count % 7).map(&mut message).collect();
+            let record = build_record(&messages).unwrap();
+            records.extend_from_slice(&record.stored(0, count.into(), 0));
+            count += record.count();
+        }
+        Polled { partition: 0, current_offset: 0, count, records: records.into() }
+    }
+
+    fn scan_in_pieces(records: &Bytes, rng: &mut fastrand::Rng) -> Result<Scanned, RecordError> {
+        let (mut scan, mut end) = (Scan::new(records.len(), Verify::Full), 0);
+        while end < records.len() {
+            end = records.len().min(end + [1, 47, 255, 1_000, 40_000][rng.usize(..5)]);
+            scan.advance(&records[..end])?;
+        }
+        Ok(Scanned { records: records.clone(), scan })
+    }
+
+    /// The batches of a run from `offset` on, as a destination would store them.
+    fn sent(run: Run, offset: u64, messages: u32) -> Vec<Bytes> {
+        let mut runs = Runs::default();
+        run.from_offset(offset).into_iter().for_each(|run| runs.push(run));
+        let limits = Limits { bytes: 1 << 24, merged: 1 << 24, messages, large: 1 << 24 };
+        let batches = std::iter::from_fn(|| runs.take(&limits).unwrap());
+        batches.map(|batch| batch.relay().stored(0, 0, 0)).collect()
+    }
+
+    #[test]
+    fn a_scan_in_pieces_gives_the_batches_of_a_whole_or_an_unverified_scan() {
+        for seed in 0..150 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let mut polled = reply(&mut rng);
+            let (offset, most) = (rng.u64(..u64::from(polled.count)), [1, 3, 99][rng.usize(..3)]);
+            let [whole, unverified] = [Verify::Full, Verify::FramingOnly].map(|verify| {
+                sent(polled.clone().take_run(verify).unwrap().unwrap(), offset, most)
+            });
+            let scanned = Box::new(scan_in_pieces(&polled.records, &mut rng).unwrap());
+            let frames = polled.records[BATCH_HEADER_LEN..].as_ptr();
+            let run = polled.take_scanned(Verify::Full, Some(scanned)).unwrap().unwrap();
+            assert_eq!(run.bytes.as_ptr(), frames, "the reply is not copied");
+            assert_eq!(sent(run, offset, most), whole, "seed {seed}");
+            assert_eq!(unverified, whole, "seed {seed}");
+            let count = |batch| record::scan(batch, Verify::Full).unwrap()[0].count();
+            assert_eq!(whole.iter().map(count).sum::<u32>(), polled.count - offset as u32);
+        }
+    }
+
+    #[test]
+    fn damage_is_found_in_pieces_too_and_the_scan_of_another_buffer_does_not_hide_it() {
+        for seed in 0..150 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let good = reply(&mut rng);
+            let mut bytes = good.records.to_vec();
+            bytes[rng.usize(..good.records.len())] ^= 1 << rng.u8(..8);
+            let mut bad = Polled { records: bytes.into(), ..good.clone() };
+            let error = scan_in_pieces(&bad.records, &mut rng).unwrap_err();
+            let other = Box::new(scan_in_pieces(&good.records, &mut rng).unwrap());
+            assert_eq!(bad.take_scanned(Verify::Full, Some(other)).unwrap_err(), error);
+        }
+    }
+
+    #[test]
+    fn each_dialect_says_where_its_decoder_finds_the_records() {
+        let (body, header) = (Bytes::from(vec![1; 100]), ReplyHeader::default());
+        let Ok(Ok(Reply::Polled(old))) = decode(Expect::Polled, &header, body.clone()) else {
+            panic!("a poll's reply")
+        };
+        assert_eq!(old.records, body[Dialect::V09.records_at()..]);
+        let (_, new) = v010::reply::polled(&body).unwrap();
+        assert_eq!(new.records, body[Dialect::V010.records_at()..]);
+    }
+
+    #[test]
+    fn an_unverified_message_that_is_damaged_stays_so_in_a_merged_batch() {
+        for len in [10, 150, 1_000] {
+            let payload = vec![7; len];
+            let record = build_record(&[Message { payload: &payload, ..Message::default() }]);
+            let mut bytes = [0, 1].map(|at| record.as_ref().unwrap().stored(0, at, 0)).concat();
+            *bytes.last_mut().unwrap() ^= 1;
+            let mut polled =
+                Polled { partition: 0, current_offset: 1, count: 2, records: bytes.into() };
+            let batches = sent(polled.take_run(Verify::FramingOnly).unwrap().unwrap(), 0, 2);
+            assert_eq!(record::scan(&batches[0], Verify::Full).unwrap_err().offset, 1);
+        }
+    }
+}
