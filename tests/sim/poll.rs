@@ -185,6 +185,7 @@ impl Table {
             above.retain(|row| *self.key(row) > *low);
             above.sort_by_key(|row| self.key(row));
             answer.push(rows(match &sql {
+                sql if sql.contains("set_config") => Vec::new(),
                 sql if sql.contains("to_regclass") => vec![vec![OID]],
                 sql if sql.contains("DESC") => {
                     above.last().map(|it| self.key(it)).into_iter().collect()
@@ -235,6 +236,7 @@ impl Table {
 
     fn catalog(&self) -> Rows {
         let flags = ["is_table", "may_select", "may_delete", "may_update", "attnotnull"];
+        let flags = [&flags[..], &["is_unique"][..usize::from(!self.by_time)]].concat();
         let names = ["oid", "attname", "typname", "default_value", "key_position", "seqrelid"];
         let oid = OID.to_string();
         let facts = [
@@ -243,9 +245,9 @@ impl Table {
             [&oid, "done", "bool", "", "", ""],
         ];
         let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let row =
-            |facts: [&str; 6]| facts.into_iter().chain(flags.map(|_| "t")).map(value).collect();
-        let columns = names.into_iter().chain(flags).map(str::to_owned).collect();
+        let set = flags.iter().map(|_| "t");
+        let row = |facts: [&str; 6]| facts.into_iter().chain(set.clone()).map(value).collect();
+        let columns = names.iter().chain(&flags).copied().map(str::to_owned).collect();
         Rows { columns, rows: facts.map(row).into() }
     }
 }

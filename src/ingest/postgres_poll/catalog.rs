@@ -178,6 +178,11 @@ impl Layout {
         self.tracking().number("seqrelid")
     }
 
+    /// An index begins with the tracking column.
+    pub fn is_indexed(&self) -> bool {
+        self.tracking().get("is_unique").is_some()
+    }
+
     /// The leading columns of a page, which are not part of the message.
     pub fn hidden_columns(&self, plan: &PollPlan) -> usize {
         self.key.len() + usize::from(plan.is_destructive()) + usize::from(self.may_repeat_keys)
@@ -254,7 +259,7 @@ impl Layout {
             let fix = format!("unless its writers do, {INCREASING}, or {NO_CURSOR}");
             warn("tracking_order", found, fix);
         }
-        if tracking.get("is_unique").is_none() && tracking.is("is_table") {
+        if !self.is_indexed() && tracking.is("is_table") {
             let found = format!("no index of {table} begins with {:?}", tracking.name());
             let columns = self.identity.key_columns.join(", ");
             warn("no_index", found, format!("each poll scans the table until ({columns}) has one"));

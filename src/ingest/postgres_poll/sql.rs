@@ -3,8 +3,9 @@
 //! Each statement is parsed anew, so it is planned for its bounds and follows a schema change.
 
 use super::catalog::{Column, Layout};
-use super::key::{Key, texts};
+use super::key::Key;
 use crate::config::{PollPlan, QueryToken, TableName};
+use crate::pg_wire::data_row::Values;
 use crate::pg_wire::money;
 use crate::pg_wire::query::{self, Rows, quote_identifier, quote_literal};
 use crate::time::UnixMicros;
@@ -22,6 +23,10 @@ const ROLE_SEARCH_PATH: &str = "SELECT set_config('search_path', coalesce((SELEC
      ORDER BY setrole DESC, setdatabase DESC LIMIT 1), '\"$user\", public'), false)";
 /// The portal of a page. The driver reads the rows of a named portal against credits.
 const PAGE_PORTAL: &str = "page";
+/// Disables sorting until the end of the transaction, and returns no row. A sort that cannot be
+/// avoided then looks costly enough to be compiled, so that is disabled too.
+const NO_SORT: &str =
+    "SELECT WHERE set_config('enable_sort', 'off', true) || set_config('jit', 'off', true) = ''";
 /// Part of the error with which a [`commit`] rolls back rows that a trigger has rewritten.
 pub(crate) const REWRITTEN: &str = "tidegate_rewritten";
 /// The row version of `t` is written by this transaction or one of its subtransactions.
@@ -70,9 +75,15 @@ impl Statement {
         out.extend(query::execute(portal, 0));
     }
 
-    /// The messages that run this page.
-    pub(super) fn into_page(self) -> Vec<u8> {
+    /// The messages that run this page. `by_index`: see [`can_follow_index`].
+    pub(super) fn into_page(self, by_index: bool) -> Vec<u8> {
         let mut out = Vec::new();
+        if by_index {
+            // Without Describe, because a RowDescription would be taken for that of the page.
+            out.extend(query::parse("", NO_SORT));
+            out.extend(query::bind("", "", &[]).expect("there are no parameters"));
+            out.extend(query::execute("", 0));
+        }
         self.encode(PAGE_PORTAL, &mut out);
         out.extend(query::sync());
         out
@@ -267,6 +278,13 @@ pub(super) fn page(
     page
 }
 
+/// Whether a backlog is best read in the order of an index. With missing or stale statistics the
+/// planner expects few rows in a range, and sorts the rest of the backlog for each page. Another
+/// index may serve a custom query better, or find the few unprocessed rows.
+pub(super) fn can_follow_index(plan: &PollPlan, layout: &Layout) -> bool {
+    layout.is_indexed() && plan.custom_query.is_none() && layout.processed.is_none()
+}
+
 /// `custom_query` with its placeholders bound. Without a cursor, `$offset` is the least value.
 fn custom(
     page: &mut Statement,
@@ -297,12 +315,7 @@ pub(super) fn commit(layout: &Layout, versions: &[u8]) -> [Statement; 2] {
     let mut columns: Vec<(String, &str)> =
         layout.key.iter().map(|it| (column(it), it.text("sql_type"))).collect();
     columns.push(("t.xmin".into(), "xid"));
-    let mut arrays = vec![Vec::new(); columns.len()];
-    for (index, text) in texts(versions).enumerate() {
-        let escaped = text.replace('\\', "\\\\").replace('"', "\\\"");
-        arrays[index % columns.len()].push(format!("\"{escaped}\""));
-    }
-    let parameters: Vec<String> = arrays.iter().map(|it| format!("{{{}}}", it.join(","))).collect();
+    let parameters = arrays(versions, columns.len());
     let list = |item: &dyn Fn(usize) -> String, separator| {
         (0..columns.len()).map(item).collect::<Vec<_>>().join(separator)
     };
@@ -328,8 +341,36 @@ pub(super) fn commit(layout: &Layout, versions: &[u8]) -> [Statement; 2] {
     let count = format!(
         "SELECT count(*) FILTER (WHERE {is_read}), (CASE WHEN bool_or(CASE WHEN {is_read} \
          THEN false ELSE {IS_OWN_VERSION} END) THEN '{REWRITTEN}' ELSE '0' END)::int \
-         FROM {table} t, {versions} WHERE {}",
+         FROM {table} t, {versions} WHERE {} AND {}",
+        may_keep_rows(&table),
         left.join(" AND ")
     );
     [change, count].map(|sql| Statement { sql, parameters: parameters.clone() })
+}
+
+/// Whether a row can outlast the statement that deletes or marks it. Looking for such rows costs
+/// more than that statement, whose lock keeps the answer from changing.
+fn may_keep_rows(table: &str) -> String {
+    format!(
+        "(SELECT relkind <> 'r' OR relhassubclass OR relhastriggers OR relhasrules \
+         OR relrowsecurity FROM pg_catalog.pg_class WHERE oid = {}::regclass)",
+        quote_literal(table)
+    )
+}
+
+/// An array literal for each of the `width` columns of `versions`.
+fn arrays(versions: &[u8], width: usize) -> Vec<String> {
+    let mut arrays = vec![String::from("{"); width];
+    for (index, value) in Values::new(versions).enumerate() {
+        let array = &mut arrays[index % width];
+        array.push_str(if index < width { "\"" } else { ",\"" });
+        for char in String::from_utf8_lossy(value.unwrap_or_default()).chars() {
+            if matches!(char, '"' | '\\') {
+                array.push('\\');
+            }
+            array.push(char);
+        }
+        array.push('"');
+    }
+    arrays.into_iter().map(|array| array + "}").collect()
 }

@@ -138,11 +138,13 @@ impl Table {
         if self.pass.is_some() {
             let moves_floor = self.scan.is_settled() && !is_destructive;
             if moves_floor || journal_len < journal_limit && !self.unacked.is_blocked() {
+                let is_backlog = self.page.rows >= plan.batch_size || self.page.is_cut;
+                let by_index = is_backlog && sql::can_follow_index(plan, layout);
                 self.page = Page { moves_floor, journal_limit, ..Page::default() };
                 self.blocked_since = None;
                 let range = (self.scan.cursor.as_ref().or(floor), self.scan.target());
                 let page = sql::page(plan, layout, range, (plan.batch_size, now.wall));
-                return Some(Request::Page(page.into_page()));
+                return Some(Request::Page(page.into_page(by_index)));
             }
             if !is_destructive {
                 let waited = now.mono.since(*self.blocked_since.get_or_insert(now.mono));

@@ -237,3 +237,15 @@ fn the_same_table_in_another_database_starts_over() {
         daemon.stop();
     }
 }
+
+#[test]
+fn a_backlog_without_statistics_is_not_read_again_for_each_page() {
+    let sql = format!("{ORDERS} with (autovacuum_enabled = false)");
+    let stage = stage(&sql, "batch_size = 100");
+    insert(&stage, 5000);
+    let mut daemon = stage.start();
+    expect(&stage, &mut daemon, 1..=5000);
+    daemon.stop();
+    let read = rows_read(&stage, 5000);
+    assert!(read < 15_000, "{read} rows were read");
+}

@@ -232,3 +232,26 @@ fn the_backlog_of_a_failing_topic_stays_in_the_table_and_out_of_the_buffers() {
     until(&stage, LEFT, "0");
     assert!(ids(&stage.got("late")).into_iter().eq((1..=BACKLOG).chain([BACKLOG + 2])));
 }
+
+#[test]
+fn a_delete_that_a_rule_a_policy_or_a_partition_skips_is_a_failure() {
+    let skip = "create function skip() returns trigger language plpgsql \
+                as 'begin return null; end'; \
+                create trigger t before delete on part for each row execute function skip()";
+    let table = "create table orders (id bigserial primary key, note text)";
+    for sql in [
+        format!("{table}; create rule r as on delete to orders do instead nothing"),
+        format!(
+            "{table}; alter table orders enable row level security; \
+             create policy p on orders for select using (true)"
+        ),
+        format!(
+            "{table} partition by range (id); create table part partition of orders default; {skip}"
+        ),
+    ] {
+        let mut stage = stage(&sql, MODES[0]);
+        restrict(&mut stage, "select, delete on orders");
+        insert(&stage, 2);
+        stage.start().says("left 2 of them");
+    }
+}

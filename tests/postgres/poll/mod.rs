@@ -70,3 +70,12 @@ fn polls(stage: &Stage, count: usize) {
         eventually(limit(), "a poll", || when(last() != before));
     }
 }
+
+/// The rows that scans of `orders` have read, once the server's statistics show at least `least`.
+fn rows_read(stage: &Stage, least: u64) -> u64 {
+    until(stage, "select count(*) from pg_stat_activity where application_name ~ '^tidegate'", "0");
+    let query = "select seq_tup_read + idx_tup_fetch from pg_stat_user_tables \
+                 where relname = 'orders'";
+    let read = || stage.pg.value(query).parse().ok().filter(|read| *read >= least);
+    eventually(limit(), "the statistics of the table", read)
+}
