@@ -48,7 +48,7 @@ impl Bottleneck {
             Self::LossFromUpstream => (
                 "packets from upstream are lost",
                 "run `sysctl net.ipv4.tcp_congestion_control=bbr` on upstream's hosts and restart \
-                 Iggy there",
+                 the daemon, or raise `max_upstream_connections` of this source",
             ),
             Self::LossToDestination => (
                 "packets to the destination are lost",
@@ -67,8 +67,8 @@ impl Bottleneck {
             ),
             Self::SendBuffer => (
                 "the TCP send buffer is full",
-                "run `sysctl net.ipv4.tcp_wmem='4096 16384 67108864'` on the daemon's host, or \
-                 run the daemon at the destination's site",
+                "run `sysctl net.ipv4.tcp_wmem='4096 16384 67108864'` on the daemon's host and \
+                 restart the daemon, or run the daemon at the destination's site",
             ),
             Self::Destination => (
                 "the feeds wait for the destination's acks",

@@ -98,7 +98,7 @@ export function findings(status) {
 }
 
 export function summary(source) {
-  const { totals, capture } = source;
+  const { totals, capture, bottleneck } = source;
   const routed = capture ?? source.routed;
   const isBehind = totals.lag_messages > 0;
   const estimate = (value, show, otherwise) => isBehind && (value === null ? otherwise : show(value));
@@ -111,6 +111,8 @@ export function summary(source) {
     ["Backlog (estimate)", estimate(totals.lag_bytes, bytes, "unknown")],
     ["Caught up in (estimate)", estimate(totals.catch_up_eta_seconds, duration, "not catching up")],
     ["Retention headroom (estimate)", estimate(totals.retention_headroom_seconds, duration, "no limit in sight")],
+    ["Limited by", bottleneck && [html("code", {}, bottleneck.reason), ` ${bottleneck.detail}`]],
+    ["To go faster", bottleneck?.advice],
     ["Gaps", count(totals.gaps)],
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::tcp;
 use super::tls::{Check, Roots, Session, TlsError, TlsOptions, Trust, read_named};
 use crate::config::access::{AccessPlan, Authorities, CongestionControl, TlsPlan};
 use crate::config::{ClusterPlan, Credentials, SystemSecrets};
@@ -15,6 +16,7 @@ pub(super) struct Access {
     pub credentials: Credentials,
     pub tls: Option<Tls>,
     pub congestion_control: CongestionControl,
+    pub can_enlarge_send_buffer: bool,
     /// The cluster is from a configuration that could turn TLS on.
     pub is_configured: bool,
     /// Some of it comes from a file.
@@ -37,6 +39,7 @@ pub(super) struct Loaded {
     /// Present once they have changed.
     credentials: Option<Credentials>,
     tls: Option<Tls>,
+    can_enlarge_send_buffer: bool,
     version: u64,
 }
 
@@ -46,19 +49,35 @@ impl Access {
         let is_configured = loaded.is_some();
         let congestion_control =
             loaded.as_ref().map(|it| it.plan.congestion_control.clone()).unwrap_or_default();
+        let can_enlarge_send_buffer = loaded.as_ref().is_some_and(|it| it.can_enlarge_send_buffer);
         let (has_files, credentials, tls, version) = loaded
             .map(|it| (it.plan.has_files(), it.credentials, it.tls, it.version))
             .unwrap_or_default();
         let credentials = credentials.unwrap_or_else(|| cluster.credentials.clone());
-        Access { credentials, tls, congestion_control, is_configured, has_files, version }
+        Access {
+            credentials,
+            tls,
+            congestion_control,
+            can_enlarge_send_buffer,
+            is_configured,
+            has_files,
+            version,
+        }
     }
 }
 
 impl Loaded {
-    /// Reads the authorities; blocks.
+    /// Reads the authorities and the kernel's limits; blocks.
     pub fn read(plan: &AccessPlan) -> Loaded {
         let tls = plan.tls.as_ref().map(Tls::read);
-        Loaded { plan: Arc::new(plan.clone()), credentials: None, tls, version: 0 }
+        let can_enlarge_send_buffer = tcp::can_enlarge_send_buffer();
+        Loaded {
+            plan: Arc::new(plan.clone()),
+            credentials: None,
+            tls,
+            can_enlarge_send_buffer,
+            version: 0,
+        }
     }
 
     /// Reads the files of cluster `key`; blocks. A file that has become unusable changes nothing.

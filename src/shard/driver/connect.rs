@@ -176,6 +176,9 @@ impl Connector<'_> {
             let select = |fd| tcp::select_congestion_control(fd, &access.congestion_control);
             let selected = self.task.fd().map_or(Ok(()), select);
             selected.map_err(|error| unreachable(address, error.to_string()))?;
+            if let Some(fd) = self.task.fd().filter(|_| access.can_enlarge_send_buffer) {
+                tcp::enlarge_send_buffer(fd);
+            }
             if let Some(session) = session {
                 let outcome = stream.shake_hands(session).await;
                 outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;

@@ -1,14 +1,47 @@
-//! The kernel's counters of a TCP socket, and the choice of its congestion control.
+//! The kernel's counters of a TCP socket, and its settings for a long path.
 
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::config::access::CongestionControl;
 use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::status::bottleneck::LONG_PATH;
+
+/// The send buffer that is requested on a long path. The kernel doubles it.
+const SEND_BUFFER: usize = 4 << 20;
+
+/// Whether a request for [`SEND_BUFFER`] gets more than autotuning can reach; blocks.
+pub(super) fn can_enlarge_send_buffer() -> bool {
+    let compare = || {
+        let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").ok()?;
+        let autotuned: usize = limits.split_whitespace().nth(2)?.parse().ok()?;
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
+        socket.set_send_buffer_size(SEND_BUFFER).ok()?;
+        Some(socket.send_buffer_size().ok()? > autotuned)
+    };
+    compare().unwrap_or(false)
+}
+
+/// A full buffer wakes its writer only when a third is free, so it must exceed the peer's window.
+pub(super) fn enlarge_send_buffer(fd: RawFd) {
+    if is_far(fd) {
+        // After a failure autotuning goes on.
+        _ = with_socket(fd, |it| it.set_send_buffer_size(SEND_BUFFER));
+    }
+}
+
+fn with_socket<T>(fd: RawFd, call: impl FnOnce(&Socket) -> T) -> T {
+    // SAFETY: the caller owns the descriptor, and the borrow ends with this call.
+    let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
+    call(&SockRef::from(&borrowed))
+}
+
+fn is_far(fd: RawFd) -> bool {
+    counters(fd).is_some_and(|it| it.round_trip >= LONG_PATH)
+}
 
 /// The counters since the socket was opened. Those that an old kernel lacks are 0.
 pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
@@ -33,9 +66,7 @@ pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
 
 /// For a socket that has just connected, whose handshake has measured the path.
 pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) -> io::Result<()> {
-    // SAFETY: the caller owns the descriptor, and the borrow ends with this call.
-    let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
-    let select = |name: &str| SockRef::from(&borrowed).set_tcp_congestion(name.as_bytes());
+    let select = |name: &str| with_socket(fd, |it| it.set_tcp_congestion(name.as_bytes()));
     match wanted {
         CongestionControl::Named(name) => select(name).map_err(|error| {
             io::Error::other(format!(
@@ -43,7 +74,7 @@ pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) -
                  sysctl net.ipv4.tcp_allowed_congestion_control, or remove the key"
             ))
         }),
-        CongestionControl::Auto if counters(fd).is_some_and(|it| it.round_trip >= LONG_PATH) => {
+        CongestionControl::Auto if is_far(fd) => {
             // Without BBR the system's choice stays.
             select("bbr").or(Ok(()))
         }
@@ -70,6 +101,9 @@ mod tests {
         named("reno").unwrap();
         select_congestion_control(fd, &CongestionControl::System).unwrap();
         assert!(SockRef::from(&stream).tcp_congestion().unwrap().starts_with(b"reno"));
+        let autotuned = SockRef::from(&stream).send_buffer_size().unwrap();
+        enlarge_send_buffer(fd);
+        assert!(is_far(fd) || SockRef::from(&stream).send_buffer_size().unwrap() == autotuned);
         stream.set_nonblocking(true).unwrap();
         for _ in 0..5000 {
             while stream.write(&[0; 65_536]).is_ok() {}

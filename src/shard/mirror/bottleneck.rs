@@ -80,6 +80,8 @@ pub(crate) struct Sample {
     pub downstream: TcpCounters,
     /// See [`ReadPool::is_capped`](super::read_pool::ReadPool::is_capped).
     pub is_capped: bool,
+    /// See [`ReadPool::is_growing`](super::read_pool::ReadPool::is_growing).
+    pub is_growing: bool,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +105,9 @@ impl Diagnosis {
         self.sum.is_capped |= sample.is_capped;
         self.samples += 1;
         if self.samples == SAMPLES {
-            *self = Diagnosis { shown: Some(self.sum.verdict()), ..Diagnosis::default() };
+            let is_early = |it: &Bottleneck| *it == Bottleneck::Upstream && sample.is_growing;
+            let shown = Some(self.sum.verdict()).filter(|it| !is_early(it));
+            *self = Diagnosis { shown, ..Diagnosis::default() };
         }
         self.shown
     }
@@ -114,11 +118,14 @@ impl Sample {
         let (up, down) = (self.upstream, self.downstream);
         let [reply, memory, ack, sole] = self.feeds;
         let (reply, is_far) = (reply + sole, up.round_trip >= LONG_PATH);
+        // After a loss the ranges behind it become ready at once, and then wait for acks.
+        let is_lossy = is_far && up.out_of_order >= LOSSES;
+        let is_sending = ack > reply * if is_lossy && down.round_trip < LONG_PATH { 3 } else { 1 };
         if self.cpu >= SATURATED {
             Bottleneck::Cpu
         } else if memory > reply.max(ack) {
             Bottleneck::Memory
-        } else if ack > reply {
+        } else if is_sending {
             let is_often = |full: u64| full > down.sending / 4;
             match down.round_trip >= LONG_PATH {
                 true if is_often(down.window_full) => Bottleneck::ReceiveWindow,
@@ -126,7 +133,7 @@ impl Sample {
                 true if down.retransmitted >= LOSSES => Bottleneck::LossToDestination,
                 _ => Bottleneck::Destination,
             }
-        } else if is_far && up.out_of_order >= LOSSES {
+        } else if is_lossy {
             Bottleneck::LossFromUpstream
         } else if self.is_capped || (is_far && sole > 0) {
             Bottleneck::Connections
@@ -160,6 +167,7 @@ mod tests {
             (Sample { cpu: 0.95, ..reading(lossy) }, Bottleneck::Cpu),
             (Sample { feeds: [1, 2, 1, 0], ..reading(far) }, Bottleneck::Memory),
             (reading(lossy), Bottleneck::LossFromUpstream),
+            (sending(near), Bottleneck::LossFromUpstream),
             (Sample { is_capped: true, ..reading(far) }, Bottleneck::Connections),
             (Sample { downstream: lossy, ..reading(far) }, Bottleneck::Upstream),
             (sending(TcpCounters { window_full: 60, ..far }), Bottleneck::ReceiveWindow),
@@ -167,10 +175,14 @@ mod tests {
             (sending(lossy), Bottleneck::LossToDestination),
             (Sample { feeds: [0, 0, 0, 1], ..reading(far) }, Bottleneck::Connections),
             // A nearby server closes its window because it is slow to read.
-            (sending(TcpCounters { window_full: 60, ..near }), Bottleneck::Destination),
+            (
+                Sample { feeds: [1, 0, 4, 0], ..sending(TcpCounters { window_full: 60, ..near }) },
+                Bottleneck::Destination,
+            ),
         ] {
             assert_eq!(diagnose(sample), Some(expected), "{sample:?}");
             assert!(Bottleneck::REASONS.contains(&expected.reason()));
         }
+        assert_eq!(diagnose(Sample { is_growing: true, ..reading(far) }), None);
     }
 }

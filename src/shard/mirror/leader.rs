@@ -4,6 +4,7 @@
 //! show the same topic as a configured address. If it does not, the feed concludes nothing from
 //! it, quarantines it and returns to the configured addresses.
 
+use std::iter::once;
 use std::sync::Arc;
 
 use super::ledger::Ledger;
@@ -15,6 +16,7 @@ use crate::shard::cluster::quarantine::NodeQuarantine;
 use crate::shard::cluster::quorum;
 use crate::shard::cluster::rotation::{Dialer, Rotation};
 use crate::shard::event::ConnId;
+use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
@@ -113,6 +115,24 @@ impl Leader {
     pub fn use_node(&mut self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) {
         ctx.conns.release_slot(self.dialer.feed, self.conn, ctx.out);
         self.conn = self.dialer.assign(ctx, node);
+    }
+
+    /// Claims the connection for a busy feed. If another one has it, the feed moves to an unclaimed
+    /// connection to the same server, where it has to resume.
+    pub fn claim_conn(&mut self, ctx: &mut Ctx<'_>) -> Flow {
+        let (feed, conns) = (self.dialer.feed, &*ctx.conns);
+        let own = conns.slot(self.conn);
+        let others = conns.of_source(&self.dialer.source, Side::Downstream).filter(|conn| {
+            let slot = conns.slot(*conn);
+            let is_same = slot.node() == own.node() && slot.place() == own.place();
+            is_same && conns.is_up(*conn) && !slot.feeds.is_empty()
+        });
+        let claimed = ctx.send_claims.claim(ctx.now.mono, feed, once(self.conn).chain(others));
+        let Some(conn) = claimed.filter(|conn| *conn != self.conn) else { return Ok(()) };
+        ctx.conns.use_slot(feed, conn);
+        ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.out);
+        ctx.wake(Some(ctx.now.mono));
+        Err(Transition::Restart)
     }
 
     /// Follows a redirect, unless the nodes keep pointing at each other.

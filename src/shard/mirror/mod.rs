@@ -6,7 +6,8 @@
 //!   and [`compare`] as its steps. Feeds that resume together share their [`lookups`].
 //! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`]. [`throttle`] paces the
 //!   polls, and [`bad_record`] leaves out a message that cannot be copied. On a long path,
-//!   [`read_ahead`] reads a backlog over the connections of a [`read_pool`].
+//!   [`read_ahead`] reads a backlog over the connections of a [`read_pool`], and
+//!   [`send_claims`] spreads the busy feeds over the connections to the destination.
 //!
 //! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with
 //! [`waits`] where the server can announce new messages.
@@ -37,6 +38,7 @@ pub(crate) mod read_pool;
 mod resume;
 mod rtt;
 mod send;
+pub(crate) mod send_claims;
 pub(crate) mod stop;
 mod tail;
 pub(crate) mod throttle;

@@ -38,6 +38,8 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
+    /// Until when the latest new connections count as untried.
+    growing_until: Millis,
 }
 
 impl ReadPool {
@@ -72,11 +74,19 @@ impl ReadPool {
         for _ in 0..it.worth.saturating_sub(dialling).min(limit - pooled.len()) {
             conns.open_pooled(it.options, now, it.backoff.clone(), now + KEPT_FOR);
         }
+        if dialling > 0 {
+            self.growing_until = now + PERIOD;
+        }
         None
     }
 
     pub(super) fn handle_reply(&mut self, bytes: u64) {
         self.growth.bytes += bytes;
+    }
+
+    /// Whether it is too early to say that more connections do not help.
+    pub fn is_growing(&self, now: Millis) -> bool {
+        now < self.growing_until
     }
 
     /// Whether `max_upstream_connections` is what keeps the feeds from reading more.

@@ -14,11 +14,14 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
 /// A feed with unacked messages may draw from the pool for this long after its latest ack.
 const MOVING: Duration = Duration::from_secs(2);
+/// From this backlog on, a TCP window of its own is worth a resume to a feed.
+const BUSY_BYTES: u64 = 16 << 20;
 
 /// Whether the feed may draw from the shard's pool.
 pub(super) fn is_moving(parts: &Parts, now: Millis) -> bool {
@@ -34,6 +37,9 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         Some(next) => check_order(parts, next)?,
         None if sabotage::is(Sabotage::WindowOfTwo) => {}
         None => return Ok(()),
+    }
+    if is_busy_and_far(parts, ctx) {
+        parts.leader.claim_conn(ctx)?;
     }
     let to =
         if parts.is_balanced() { SendTo::Balanced } else { SendTo::Partition(parts.partition) };
@@ -73,6 +79,14 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         }
     }
     Ok(())
+}
+
+fn is_busy_and_far(parts: &Parts, ctx: &Ctx<'_>) -> bool {
+    let backlog = parts.reader.end().saturating_sub(parts.ledger.position());
+    backlog.saturating_mul(parts.reader.message_size()) >= BUSY_BYTES
+        && !ctx.conns.slot(parts.down()).is_near
+        && parts.rtt.send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
+        && !parts.throttle.is_on
 }
 
 pub(super) fn handle_reply(

@@ -216,6 +216,10 @@ impl Conns {
         }
     }
 
+    pub(crate) fn use_slot(&mut self, feed: FeedId, conn: ConnId) {
+        self.slots[conn.0 as usize].feeds.push(feed);
+    }
+
     /// Ends a feed's use of a slot.
     pub(crate) fn release_slot(&mut self, feed: FeedId, conn: ConnId, out: &mut Vec<Output>) {
         self.slots[conn.0 as usize].feeds.retain(|user| *user != feed);

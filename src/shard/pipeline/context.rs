@@ -7,6 +7,7 @@ use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::Output;
 use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::read_pool::ReadPool;
+use crate::shard::mirror::send_claims::SendClaims;
 use crate::shard::mirror::throttle::Bucket;
 use crate::time::{Millis, Now};
 
@@ -27,6 +28,7 @@ pub(crate) struct Ctx<'a> {
     /// The topic lookups that this source's feeds share.
     pub lookups: &'a mut Lookups,
     pub read_pool: &'a mut ReadPool,
+    pub send_claims: &'a mut SendClaims,
     /// The feed is to stop in order. Changes only at the start of a turn.
     pub draining: bool,
     /// The operator has paused the feed's source. Changes only at the start of a turn.

@@ -14,6 +14,7 @@ use crate::shard::event::{Command, FeedSpec, Output, SaveError};
 use crate::shard::mirror::bottleneck::{Diagnosis, Sample, Usage};
 use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::read_pool::ReadPool;
+use crate::shard::mirror::send_claims::SendClaims;
 use crate::shard::mirror::throttle::Bucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
@@ -33,6 +34,7 @@ pub(crate) struct Source {
     bucket: Bucket,
     lookups: Lookups,
     read_pool: ReadPool,
+    send_claims: SendClaims,
     diagnosis: Diagnosis,
     /// Entries without a running feed. They are saved unchanged, because their topic may return.
     carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
@@ -52,6 +54,7 @@ impl Source {
             bucket: Bucket::default(),
             lookups: Lookups::default(),
             read_pool: ReadPool::default(),
+            send_claims: SendClaims::default(),
             diagnosis: Diagnosis::default(),
             carried_routed: Vec::new(),
         }
@@ -66,7 +69,8 @@ impl Source {
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
-        let Source { lane, acked_at, send_limit, bucket, lookups, read_pool, .. } = self;
+        let Source { lane, acked_at, send_limit, bucket, lookups, read_pool, send_claims, .. } =
+            self;
         let (draining, paused, wake_at) = (false, false, None);
         Ctx {
             now,
@@ -80,6 +84,7 @@ impl Source {
             bucket,
             lookups,
             read_pool,
+            send_claims,
             draining,
             paused,
             wake_at,
@@ -147,8 +152,9 @@ impl Source {
         conns: &Conns,
         usage: &Usage,
     ) -> Option<Bottleneck> {
-        let is_capped = self.read_pool.is_capped(now);
-        let mut sample = Sample { cpu: usage.cpu, is_capped, ..Sample::default() };
+        let (is_capped, is_growing) =
+            (self.read_pool.is_capped(now), self.read_pool.is_growing(now));
+        let mut sample = Sample { cpu: usage.cpu, is_capped, is_growing, ..Sample::default() };
         for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.awaited()) {
             sample.feeds[awaited as usize] += 1;
         }

@@ -42,6 +42,7 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     refreshes_without_disturbing(&browser);
     shows_breakers_and_advice(&browser);
     shows_numbers_exactly(&browser);
+    shows_a_bottleneck(&browser);
     browser.resize(360, 600);
     browser.until("document.documentElement.scrollWidth <= innerWidth && innerWidth == 360");
     stays_within(&browser, &origin);
@@ -141,6 +142,20 @@ fn shows_breakers_and_advice(browser: &Browser) {
     browser.shows("#findings", "Advice: see what the destination refuses");
     browser.shows("#plots", "Unacked");
     assert_eq!(browser.eval("[$('#partitions').hidden, $$('img').length]"), json!([true, 0]));
+}
+
+fn shows_a_bottleneck(browser: &Browser) {
+    let shown = browser.eval(
+        r#"(async () => {
+            const { summary } = await import(new URL("console/views.js", location));
+            const totals = { bytes: 0, gaps: 0, resets: 0 };
+            const source = { key: "a", guarantee: "exactly_once", totals };
+            const bottleneck = { reason: "loss", detail: "packets are lost", advice: "use BBR" };
+            return [source, { ...source, bottleneck }]
+                .map((it) => summary(it)[1].textContent.match(/Limited by.*BBR/)?.[0] ?? null);
+        })()"#,
+    );
+    assert_eq!(shown, json!([null, "Limited byloss packets are lostTo go fasteruse BBR"]));
 }
 
 /// Values that a test cannot make a daemon reach.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidegate::loopback::{Fault, Scope, Times};
 
-use super::{Rig, each, limit, loopbacks};
+use super::{Rig, THEN, each, limit, loopbacks};
 use crate::support::{eventually, when};
 
 #[test]
@@ -30,4 +30,21 @@ fn only_a_distant_backlog_gets_further_connections_and_only_up_to_the_cap() {
         rig.assert_exact();
         assert!(expected.contains(&most), "{most} connections");
     });
+}
+
+#[test]
+fn a_busy_partition_that_leaves_a_shared_connection_is_copied_exactly() {
+    let Some(brokers) = loopbacks("two busy partitions") else { return };
+    // The first and the last share one of the 16 connections.
+    let rig = Rig::new(&brokers.pair, 17).with(|it| it.daemon("shards", 1));
+    for (partition, number) in (0..400).flat_map(|number| [(0, number), (16, number)]) {
+        let mut message = rig.workload.message(partition, number, THEN);
+        message.payload = vec![number as u8; 64 << 10].into();
+        rig.pair.up.append(&rig.topic, partition, &[message]);
+    }
+    brokers.down.fault(Fault::Slow(Duration::from_millis(10)), Scope::any(), Times::UntilCleared);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    daemon.stop();
+    rig.assert_exact();
 }
