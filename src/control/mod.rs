@@ -217,7 +217,7 @@ pub(crate) fn run(
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
         if let Some(options) = options.reload {
-            reload::spawn(control.clone(), config, workers.clone(), resolver, options);
+            reload::spawn(&control, config, &workers, resolver, start.accept_gap, options);
         }
         commands::serve(&control, options.commands, AdminCommands::handle);
         commands::serve(&control, options.snapshots, AdminCommands::handle_snapshot);

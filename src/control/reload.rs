@@ -94,16 +94,19 @@ impl SharedWorkers {
 
 /// Starts the task that performs the reloads.
 pub(super) fn spawn(
-    control: Rc<Control>,
+    control: &Rc<Control>,
     config: &Config,
-    workers: SharedWorkers,
+    workers: &SharedWorkers,
     resolver: ResolverThread,
+    accept_gap: Vec<SourceKey>,
     ReloadOptions { signal, observer }: ReloadOptions,
 ) {
+    let (control, workers) = (control.clone(), workers.clone());
     let (config, waiting) = (Arc::new(config.clone()), sources::not_started(&control));
     let requests = Rc::new(Requests::default());
     monoio::spawn(requests.clone().listen(signal));
-    monoio::spawn(Reloader { control, config, workers, resolver, observer, waiting }.run(requests));
+    let reloader = Reloader { control, config, workers, resolver, observer, waiting, accept_gap };
+    monoio::spawn(reloader.run(requests));
 }
 
 /// The requests for a reload. Their own task reads them, because a timeout must not drop a read.
@@ -141,6 +144,8 @@ struct Reloader {
     observer: Rc<RefCell<dyn ReloadObserver>>,
     /// The sources that could not start, for a cause that may pass by itself.
     waiting: BTreeSet<SourceKey>,
+    /// The captures that `--accept-gap` named. It stays valid only while a capture is `waiting`.
+    accept_gap: Vec<SourceKey>,
 }
 
 impl Reloader {
@@ -249,6 +254,8 @@ impl Reloader {
         unmapped: Causes,
     ) -> Option<Vec<SourceKey>> {
         let control = self.control.clone();
+        let ran_elsewhere = |key: &str| control.group.iter().any(|it| it.ignores_accept_gap(key));
+        self.accept_gap.retain(|source| self.waiting.contains(source) && !ran_elsewhere(source));
         self.stop(&stopped).await?;
         self.waiting.retain(|source| !stopped.contains(source));
 
@@ -316,7 +323,7 @@ impl Reloader {
         started: BTreeSet<SourceKey>,
     ) -> Start {
         let (workers, resolver) = (self.workers.clone(), self.resolver.clone());
-        let config = config.clone();
+        let (config, accept_gap) = (config.clone(), self.accept_gap.clone());
         let work = Arc::new(move || {
             resolver.reload(&config.access, &clusters);
             let mut failed = workers.lock().reload(&config, requests.clone(), &stopped);
@@ -324,7 +331,7 @@ impl Reloader {
                 failed.extend(started.iter().map(|source| (source.clone(), why.clone())));
                 Default::default()
             });
-            Start { files, imports, accept_gap: Vec::new(), failed }
+            Start { files, imports, accept_gap: accept_gap.clone(), failed }
         });
         let lent = work.clone();
         // The old sources have stopped, so without a thread this one has to block.

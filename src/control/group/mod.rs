@@ -134,6 +134,11 @@ impl Group {
         self.sources.borrow().contains_key(source)
     }
 
+    /// Whether the source is shared, and `--accept-gap` does not apply to its next start.
+    pub fn ignores_accept_gap(&self, source: &str) -> bool {
+        self.sources.borrow().get(source).is_some_and(|source| !source.accepts_gap())
+    }
+
     /// Adds a source of the configuration. With an error in place of its digest it is not offered.
     pub fn add(
         &self,
@@ -259,7 +264,8 @@ impl Group {
         {
             let found = findings::of(key, member.obstacle(&view, key), &published.status);
             let Some(found) = source.failure.clone().or(found) else { continue };
-            if found.0 == reason::STANDBY {
+            let has_owner = || view.units_of(key).any(|(_, slot)| slot.owner.is_some());
+            if found.0 == reason::STANDBY || (source.has_failed_here() && has_owner()) {
                 source.handle_standby();
             }
             let mut new = finding(control, key, found);

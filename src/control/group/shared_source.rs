@@ -63,6 +63,10 @@ impl SharedSource {
         self.failure.as_ref().is_some_and(|(reason, _)| *reason == reason::START_FAILED)
     }
 
+    pub fn accepts_gap(&self) -> bool {
+        matches!(self.plan, SharedPlan::Routed { accept_gap: true, .. })
+    }
+
     /// Another member runs the source. A gap that is found at some later takeover has not been
     /// accepted by anyone.
     pub fn handle_standby(&mut self) {

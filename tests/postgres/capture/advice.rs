@@ -1,11 +1,14 @@
 //! Every stop is brought about, its advice is followed to the letter, and the source recovers.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 
 use super::servers::{BOUND, ORDERS, SLOT, gap, insert};
 use super::switches::row_ids;
 use crate::support::stage::{Stage, limit};
-use crate::support::{Advice, Daemon, Postgres, Stop, eventually, when};
+use crate::support::{Advice, Daemon, Port, Postgres, Stop, eventually, when};
 
 pub(super) const ROUTED: &str = "tables = [\"public.orders\"]\n[sources.shop.routing]\n\
                                  topic_column = \"note\"\ndefault_topic = \"orders\"\n\
@@ -170,6 +173,51 @@ fn accept_gap_applies_to_the_sources_that_it_names() {
     let file = stage.home.config_file().display().to_string();
     let (code, _, error) = stage.home.run(&["run", "--config", &file, "--accept-gap=shop,shpo"]);
     assert!(code == 2 && error.contains("\"shpo\""), "{code} {error}");
+}
+
+#[test]
+fn accept_gap_applies_to_a_start_that_is_retried_and_not_to_a_later_one() {
+    let (mut stage, port) = (Stage::new(ORDERS, BOUND).after_one(), Port::hold());
+    let drop_slot = |stage: &Stage| {
+        stage.released();
+        stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
+    };
+    drop_slot(&stage);
+    let stream = stage.stream.clone();
+    stage.source = format!(
+        "tables = ['public.orders']\n[sources.shop.transforms.route]\ntopic_field = 'note'\n\
+         default_stream = '{stream}'\ndefault_topic = 'orders'\nmapping_url = 'http://{}/'\n\
+         [sources.other]\nkind = 'random'\nto = 'west'\nstream = '{stream}'\ntopic = 'other'\n\
+         max_count = 1\n",
+        port.address()
+    );
+    let mut daemon = stage.start_accepting();
+    stage.reason(&mut daemon, "start_failed");
+    let listener = TcpListener::bind(port.address()).expect("the port");
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let head = BufReader::new(&socket).lines().map_while(Result::ok);
+            head.take_while(|line| !line.is_empty()).for_each(drop);
+            let _ = socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{\"a\":\"b\"}");
+        }
+    });
+    stage.reason(&mut daemon, "");
+    stage.delivers(&mut daemon, &[1, 9]);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    gap(&daemon);
+
+    let file = stage.home.config_file();
+    let reload = |config: String| {
+        std::fs::write(&file, config).expect("a configuration file");
+        let (code, out, err) = stage.home.run(&["reload", "--config", &file.to_string_lossy()]);
+        assert_eq!(code, 0, "{out}{err}");
+    };
+    let config = stage.config();
+    let [shop, other] = ["[sources.shop]", "[sources.other]"].map(|it| config.find(it).unwrap());
+    reload([&config[..shop], &config[other..]].concat());
+    drop_slot(&stage);
+    reload(config);
+    stage.reason(&mut daemon, "slot_missing");
 }
 
 #[test]
