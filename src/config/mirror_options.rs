@@ -6,9 +6,6 @@ use super::selection::Selection;
 use crate::batch::TopicName;
 use crate::time::Timestamp;
 
-/// The default of `max_upstream_connections`.
-pub(crate) const MAX_UPSTREAM_CONNECTIONS: usize = 32;
-
 /// The default is what a `MirrorPlan` means on its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MirrorOptions {
@@ -20,10 +17,19 @@ pub(crate) struct MirrorOptions {
     pub on_bad_record: BadRecordPolicy,
     /// The limit on the whole source's reads from upstream.
     pub max_bytes_per_second: Option<u64>,
-    /// `None` for [`MAX_UPSTREAM_CONNECTIONS`].
-    pub max_upstream_connections: Option<usize>,
+    pub max_upstream_connections: MaxConnections,
     /// `initial_offset` as a time. The plan then says `InitialOffset::Earliest`.
     pub start_time: Option<Timestamp>,
+}
+
+/// `max_upstream_connections`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MaxConnections(pub usize);
+
+impl Default for MaxConnections {
+    fn default() -> MaxConnections {
+        MaxConnections(32)
+    }
 }
 
 /// `on_bad_record`.

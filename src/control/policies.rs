@@ -5,8 +5,7 @@ use std::cell::RefCell;
 use super::Control;
 use super::bandwidth::{Bandwidth, Usage};
 use crate::batch::FeedId;
-use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
-use crate::config::{BadRecordPolicy, MirrorOptions};
+use crate::config::{BadRecordPolicy, MaxConnections, MirrorOptions};
 use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::ShardSnapshot;
@@ -14,7 +13,7 @@ use crate::shard::snapshot::ShardSnapshot;
 pub(super) struct Policies {
     on_bad_record: BadRecordPolicy,
     limit: Option<u64>,
-    max_connections: Option<usize>,
+    max_connections: MaxConnections,
     bandwidth: RefCell<Bandwidth>,
 }
 
@@ -28,10 +27,11 @@ impl Policies {
     /// Precedes the feed on its way to the shard.
     pub fn introduce(&self, control: &Control, shard: u16, feed: FeedId) {
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
-        if is_throttled || on_bad_record != BadRecordPolicy::Fail || self.max_connections.is_some()
+        let connections = self.max_connections;
+        if (is_throttled, &on_bad_record, connections)
+            != (false, &BadRecordPolicy::Fail, MaxConnections::default())
         {
-            let max_connections = self.max_connections.unwrap_or(MAX_UPSTREAM_CONNECTIONS);
-            let event = MirrorEvent::Policies { on_bad_record, is_throttled, max_connections };
+            let event = MirrorEvent::Policies { on_bad_record, is_throttled, connections };
             control.shards.send(shard, Input::Mirror(feed, event));
         }
     }

@@ -351,8 +351,8 @@ impl Sim {
         let saved_end = self.world.disk.saved_end(&topic.name, partition);
         let log = self.world.clusters[WEST].log(place, partition)?;
         let (before, end) = (log.earliest(), log.end());
-        // Nothing shows a hole before messages that are gone, or a sole message that is gone.
-        let may_empty = end > 1 && (!self.crashes_often || saved_end == Some(end));
+        // Nothing shows a hole before messages that are gone, or an unsaved sole message.
+        let may_empty = end > 0 && ((end > 1 && !self.crashes_often) || saved_end == Some(end));
         let is_emptied = may_empty && end == log.stored_end() && self.rng.bool();
         log.retain_from(if is_emptied { end } else { self.rng.choice(&gone)?.offset });
         let first = log.earliest();
@@ -360,8 +360,9 @@ impl Sim {
         self.lines[line].expired.extend(gone);
         self.lines[line].has_expiry = true;
         self.lines[line].hides_changes |= is_emptied && saved_end != Some(end);
-        if is_emptied && self.crashes_often && self.births.is_some() {
-            // The mirror sets the expiry back to upstream's, and then nothing explains a hole.
+        if is_emptied && (end == 1 || (self.crashes_often && self.births.is_some())) {
+            // The removal of a sole message looks like a purge. And the mirror sets the expiry back
+            // to upstream's, after which nothing explains a hole.
             self.lines[line].repeats += 1;
             self.lines[line].excuses.insert(reason::DESTINATION_LOST.code);
         }
@@ -421,7 +422,7 @@ impl Sim {
         let end = log.next();
         self.world.story.tell(|| format!("{}/{partition} ends at {end} there", topic.name));
         self.lines[line].destination_lost_tail();
-        if end == 0 && before > 1 {
+        if end == 0 && before > 0 {
             self.lines[line].destination_emptied();
         }
         (end < before).then_some(Reach::Partition(topic.name, partition))

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::batch::TopicName;
-use crate::config::BadRecordPolicy;
+use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::iggy_wire::record::encode_header;
 use crate::iggy_wire::{Record, Request, Verify, record};
 use crate::shard::event::{Event, FromControl, Input};
@@ -48,7 +48,8 @@ impl Policies {
             return Vec::new();
         };
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
-        let policies = MirrorEvent::Policies { on_bad_record, is_throttled, max_connections: 8 };
+        let connections = MaxConnections(8);
+        let policies = MirrorEvent::Policies { on_bad_record, is_throttled, connections };
         let events = [policies].into_iter().chain(self.rate.map(MirrorEvent::Rate));
         events.map(|event| Input::Mirror(spec.id, event)).collect()
     }
@@ -89,10 +90,5 @@ fn number_of(payload: &[u8]) -> Option<u64> {
 #[test]
 #[ignore = "a part of every_seed"]
 fn seeds_with_bad_records() {
-    let first = crate::sim::seeds::variable("FIRST_SEED").unwrap_or(0);
-    let count = crate::sim::seeds::variable("SEEDS").unwrap_or(2000);
-    let seeds = (first..first + count).filter(|seed| Policies::of(*seed, false).is_some());
-    let fails =
-        |seed: &u64| std::panic::catch_unwind(|| crate::sim::run::run(*seed, false)).is_err();
-    assert_eq!(seeds.filter(fails).collect::<Vec<_>>(), [0; 0]);
+    crate::sim::seeds::run_those(|seed| Policies::of(seed, false).is_some());
 }

@@ -51,11 +51,5 @@ fn most_distant_mirrors_read_ahead_and_a_broken_join_is_caught() {
 #[test]
 #[ignore = "a part of every_seed"]
 fn seeds_that_read_ahead() {
-    let first = seeds::variable("FIRST_SEED").unwrap_or(0);
-    let far = (first..first + seeds::variable("SEEDS").unwrap_or(2000)).filter(|it| is_far(*it));
-    let failed = far.filter_map(|seed| match seeds::attempt(seed) {
-        Outcome::Failed(why) => Some((seed, seeds::first_words(&why, 200))),
-        Outcome::Passed(_) => None,
-    });
-    assert_eq!(failed.collect::<Vec<_>>(), []);
+    seeds::run_those(is_far);
 }

@@ -93,6 +93,17 @@ pub fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> 
     done.into_iter().map(|(_, result)| result).collect()
 }
 
+/// Runs the wanted ones among the first 2,000 seeds, or among those that the environment names.
+pub fn run_those(is_wanted: impl Fn(u64) -> bool) {
+    let first = variable("FIRST_SEED").unwrap_or(0);
+    let seeds = (first..first + variable("SEEDS").unwrap_or(2000)).filter(|it| is_wanted(*it));
+    let failed = seeds.filter_map(|seed| match attempt(seed) {
+        Outcome::Failed(why) => Some((seed, first_words(&why, 200))),
+        Outcome::Passed(_) => None,
+    });
+    assert_eq!(failed.collect::<Vec<_>>(), []);
+}
+
 /// Runs CI's seeds, or those that the environment names, and checks their coverage.
 pub fn run_all() {
     let first = variable("FIRST_SEED").unwrap_or(0);

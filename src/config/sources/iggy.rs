@@ -14,8 +14,7 @@ use super::{
 };
 use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::Clusters;
-use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
-use crate::config::mirror_options::{BadRecordPolicy, MirrorOptions};
+use crate::config::mirror_options::{BadRecordPolicy, MaxConnections, MirrorOptions};
 use crate::config::plan::{
     InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
@@ -128,10 +127,10 @@ fn read_options(
     let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
     let key = "max_upstream_connections";
     let connections = section.number(key, 4..=256).and_then(|it| u32::try_from(it).ok());
-    let connections = section.or(key, connections, MAX_UPSTREAM_CONNECTIONS as u32) as usize;
+    let connections = section.or(key, connections, MaxConnections::default().0 as u32);
     MirrorOptions {
         selection,
-        max_upstream_connections: (connections != MAX_UPSTREAM_CONNECTIONS).then_some(connections),
+        max_upstream_connections: MaxConnections(connections as usize),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(interval),
         on_bad_record: read_on_bad_record(section),

@@ -301,8 +301,7 @@ impl Rounds {
                     info.partitions.iter().filter(|it| it.end() == 0).map(|it| it.id).collect()
                 }
             };
-            let explained = u64::from(info.may_have_removed_any(now.wall));
-            let event = |id| ((topic.index, id), MirrorEvent::DestinationEmpty { explained });
+            let event = |id| ((topic.index, id), MirrorEvent::DestinationEmpty);
             self.events.extend(empty.into_iter().map(event));
             // Nor would it notice what a former owner has appended late.
             let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);

@@ -38,13 +38,16 @@ pub(super) struct Buffers {
     /// The poll buffers, as the shard's budget books them.
     pub polls: Reservation,
     slot: LargeSlot,
+    /// A probe of the destination holds the feed's loan, so other queries wait for its reply.
+    is_probing: bool,
     /// Everything is to be released as soon as no request is in flight.
     pub is_abandoned: bool,
 }
 
 impl Buffers {
     pub fn new(feed: FeedId) -> Buffers {
-        Buffers { feed, polls: Reservation::default(), slot: LargeSlot::None, is_abandoned: false }
+        let (polls, slot) = (Reservation::default(), LargeSlot::None);
+        Buffers { feed, polls, slot, is_probing: false, is_abandoned: false }
     }
 
     /// Whether the feed holds memory that other feeds may need: pool bytes or the large slot.
@@ -54,15 +57,37 @@ impl Buffers {
 
     /// Borrows room for replies of up to [`Buffers::query_limit`].
     pub fn borrow_for_query(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.has_slot() || ctx.budget.reserve.borrow(self.feed, Use::Question, QUERY_BYTES)
+        self.has_slot() || self.borrow(ctx, QUERY_BYTES)
     }
 
     pub fn borrow_for_lookup(&self, ctx: &mut Ctx<'_>) -> bool {
-        ctx.budget.reserve.borrow(self.feed, Use::Question, TOPIC_REPLY)
+        self.borrow(ctx, TOPIC_REPLY)
+    }
+
+    fn borrow(&self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
+        !self.is_probing && ctx.budget.reserve.borrow(self.feed, Use::Question, bytes)
     }
 
     pub fn return_loan(&self, ctx: &mut Ctx<'_>) {
-        ctx.budget.reserve.give_back(self.feed, Use::Question);
+        if !self.is_probing {
+            ctx.budget.reserve.give_back(self.feed, Use::Question);
+        }
+    }
+
+    /// Borrows room for the reply to a probe, unless the feed has a loan or would have to wait.
+    pub fn begin_probe(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
+        let is_lent = ctx.budget.reserve.borrow_now(self.feed, Use::Question, bytes);
+        self.is_probing |= is_lent;
+        is_lent
+    }
+
+    pub fn is_probing(&self) -> bool {
+        self.is_probing
+    }
+
+    pub fn end_probe(&mut self, ctx: &mut Ctx<'_>) {
+        self.is_probing = false;
+        self.return_loan(ctx);
     }
 
     pub fn query_limit(&self) -> u64 {
@@ -70,7 +95,7 @@ impl Buffers {
     }
 
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
-        self.is_abandoned = false;
+        (self.is_abandoned, self.is_probing) = (false, false);
         ctx.budget.release(&mut self.polls);
         self.return_loan(ctx);
         self.release_slot(ctx);

@@ -1,6 +1,6 @@
 //! What the control thread has found or decided for a mirror feed.
 
-use crate::config::BadRecordPolicy;
+use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::control::Doubt;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -10,14 +10,13 @@ pub(crate) enum MirrorEvent {
     /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
     Echo(String),
     /// A lookup has shown the feed's destination with neither messages nor offsets.
-    /// Retention leaves that picture of a partition with up to `explained` messages: one, or none.
-    DestinationEmpty { explained: u64 },
+    DestinationEmpty,
     /// A lookup has shown this end of the destination, which a former owner may have moved.
     DestinationEnd(u64),
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
     UpstreamDeleted(bool),
     /// The source's policies, unless they are the defaults. They precede the feed.
-    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, max_connections: usize },
+    Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, connections: MaxConnections },
     /// The bytes per second that all feeds of the source on this shard may read together.
     Rate(u64),
 }

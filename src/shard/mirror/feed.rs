@@ -10,7 +10,7 @@
 
 use super::bottleneck::Awaited;
 use super::event::MirrorEvent;
-use super::findings::Findings;
+use super::findings::{self, Findings};
 use super::parts::{Flow, Parts, RECHECK_AFTER, Transition, hold};
 use super::poll::Poller;
 use super::resume::Resume;
@@ -98,7 +98,7 @@ impl Feed {
     /// Does whatever the stage allows now.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.poller.wait.begin_turn();
-        let flow = self.findings.judge(&self.parts, ctx, self.stage == Stage::Copying);
+        let flow = self.findings.judge(&mut self.parts, ctx, self.stage == Stage::Copying);
         self.apply(ctx, flow);
         if let Some(rate) = self.parts.throttle.new_rate.take() {
             ctx.bucket.set_rate(ctx.now.mono, rate);
@@ -368,6 +368,9 @@ impl Feed {
             parts.report(ctx, if is_copying { reason::RUNNING } else { reason::RESUMING }, "");
         }
         match (purpose, reply) {
+            (Purpose::Tail, reply) if parts.buffers.is_probing() => {
+                findings::handle_probe(parts, ctx, &reply)
+            }
             (Purpose::Send, reply) if parts.bad.has_verdict() => {
                 bad_record::handle_reply(parts, ctx, reply)
             }
@@ -462,11 +465,11 @@ impl Feed {
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
             MirrorEvent::Echo(detail) => self.findings.echo = Some(detail),
-            MirrorEvent::DestinationEmpty { explained } => self.findings.empty = Some(explained),
+            MirrorEvent::DestinationEmpty => self.findings.is_empty = true,
             MirrorEvent::DestinationEnd(end) => self.findings.end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
-            MirrorEvent::Policies { on_bad_record, is_throttled, max_connections } => {
-                self.poller.ahead.max_connections = max_connections;
+            MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
+                self.poller.ahead.max_connections = connections;
                 self.parts.bad.set_policy(on_bad_record);
                 self.parts.throttle.is_on = is_throttled;
                 self.parts.reader.keep_partial_records(is_throttled);

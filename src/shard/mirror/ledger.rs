@@ -2,7 +2,7 @@
 //!
 //! One case needs explaining. A destination that reports an empty log after a single message was
 //! acked has either lost that *sole message* and assigns offset 0 again, or retention has removed
-//! it and offset 1 is next. Only an append tells which:
+//! it and offset 1 is next. If the feed goes on, as in a refill, only an append tells which:
 //!
 //! ```text
 //!                          upstream has it: sent again     upstream no longer has it
@@ -212,11 +212,21 @@ impl Ledger {
         forget_sole_message(&mut self.entry, end);
     }
 
-    /// Records what a refill from upstream offset `start` leaves out of the uncopied messages, and
-    /// the `strays` among them that a purged destination holds already. [`Ledger::start`] follows.
-    pub fn refill(&mut self, ctx: &Ctx<'_>, start: u64, strays: u64) {
+    /// Starts the copy again from upstream offset `start`, to offset `end` of the destination topic
+    /// with this creation time. Records what that leaves out of the uncopied messages, and the
+    /// `strays` among them that a purged destination holds already.
+    pub fn refill(
+        &mut self,
+        ctx: &Ctx<'_>,
+        start: u64,
+        (end, strays): (u64, u64),
+        created_at: u64,
+    ) {
         let (position, found_at) = (self.entry.position, ctx.now.wall.0);
-        let next = position.saturating_add(strays);
+        let is_same_topic = created_at == self.entry.downstream_created_at;
+        let lacks_sole = is_same_topic && self.is_exact && end == 0 && self.known_end() == Some(1);
+        let sole = self.map.upstream(0).filter(|_| lacks_sole);
+        let next = position.saturating_add(if is_same_topic { strays } else { 0 });
         if start > next {
             self.record_gap(Gap { first: next, last: start - 1, found_at }, start - next);
         } else if position.max(start) < next {
@@ -225,6 +235,11 @@ impl Ledger {
                 last: next - 1,
                 found_at,
             });
+        }
+        self.start(start, end, (self.entry.upstream_created_at, created_at));
+        if let Some(offset) = sole {
+            self.entry.record_repeat(Repeat { first: offset, last: offset, found_at });
+            self.uncount(1);
         }
     }
 
@@ -256,10 +271,8 @@ impl Ledger {
                  are sent again",
                 self.entry.position - 1
             ));
-            let lost = self.map.count(end, known).min(self.entry.counters.messages);
+            self.uncount(self.map.count(end, known));
             self.map.forget_holes(end);
-            self.entry.counters.messages -= lost;
-            self.missed += lost;
             self.new_epoch();
             self.needs_barrier = true;
         } else if position > self.entry.position {
@@ -283,12 +296,14 @@ impl Ledger {
         let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
+            // Either count may include offsets of earlier gaps: the map forgets the gaps above a
+            // hole, and the entry keeps only the latest gap records. The lower count is closer.
             self.record_gap(gap, self.map.newly_missing(&gap).min(self.unrecorded(from..to)));
         }
         self.continue_at(to, end);
     }
 
-    /// How many of these offsets are in no gap record. The map forgets the gaps above a hole.
+    /// How many of these offsets are in no gap record.
     fn unrecorded(&self, offsets: Range<u64>) -> u64 {
         let mut gaps: Vec<_> = self.entry.gaps.iter().map(|it| (it.first, it.last + 1)).collect();
         gaps.sort_unstable();
@@ -417,6 +432,13 @@ impl Ledger {
     fn count(&mut self, messages: u64) {
         self.entry.counters.messages += messages;
         self.missed = self.missed.saturating_sub(messages);
+    }
+
+    /// The destination lacks this many messages that were counted.
+    fn uncount(&mut self, messages: u64) {
+        let lost = messages.min(self.entry.counters.messages);
+        self.entry.counters.messages -= lost;
+        self.missed += lost;
     }
 
     /// Only a new epoch lets the watermark move back (I1).

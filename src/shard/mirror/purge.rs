@@ -3,6 +3,9 @@
 //! Both can leave a partition that ends at offset 0. A purge empties the whole topic and closes no
 //! connection. A crash breaks every connection. If the daemon was not there to see that, the loss
 //! counts as a crash only if some partition kept messages.
+//!
+//! Retention leaves the same picture when it removes a partition's only message. No answer of the
+//! server rules that out, so in a topic with retention it counts as a purge.
 
 /// What has become of the connection of the latest resume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,14 +22,14 @@ enum Connection {
 #[derive(Debug, Default)]
 pub(super) struct PurgeDetector {
     connection: Connection,
-    /// A lookup since then showed this many partitions, all empty. Later lookups do not count,
+    /// A lookup since then showed all partitions empty. Later lookups do not count,
     /// because other feeds of the topic may have written meanwhile.
-    empty_partitions: Option<u32>,
+    is_unwritten: bool,
 }
 
 impl PurgeDetector {
     pub fn handle_resumed(&mut self) {
-        *self = PurgeDetector { connection: Connection::Open, empty_partitions: None };
+        *self = PurgeDetector { connection: Connection::Open, is_unwritten: false };
     }
 
     pub fn handle_conn_down(&mut self, is_fault: bool) {
@@ -35,11 +38,9 @@ impl PurgeDetector {
         }
     }
 
-    /// A lookup has shown a topic in which all of these partitions end at offset 0.
-    pub fn handle_unwritten(&mut self, partitions: u32) {
-        if self.connection != Connection::Broken {
-            self.empty_partitions = Some(partitions);
-        }
+    /// A lookup has shown a topic in which all partitions end at offset 0.
+    pub fn handle_unwritten(&mut self) {
+        self.is_unwritten |= self.connection != Connection::Broken;
     }
 
     /// Whether the server cannot have restarted. `is_single`: no other node can have taken over.
@@ -47,14 +48,14 @@ impl PurgeDetector {
         self.connection == Connection::Open && is_single
     }
 
-    /// Whether a partition that ended at `known` and now ends at 0 was purged. Retention can make
-    /// a partition with a single message look the same.
-    pub fn explains(&self, known: u64, is_single: bool) -> bool {
-        known > 1 && (self.empty_partitions.is_some() || self.has_not_crashed(is_single))
+    /// Whether a partition that ended at `known` and now ends at 0 counts as purged.
+    pub fn explains(&self, known: u64, is_single: bool, has_retention: bool) -> bool {
+        let may_have_expired = known == 1 && has_retention;
+        may_have_expired || (known > 0 && (self.is_unwritten || self.has_not_crashed(is_single)))
     }
 
     /// The same for `copied` messages that the server has spread over all partitions.
     pub fn explains_balanced(&self, copied: u64) -> bool {
-        self.empty_partitions.is_some_and(|partitions| copied > u64::from(partitions))
+        copied > 0 && self.is_unwritten
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::parts::Parts;
 use super::read_pool::Demand;
-use crate::config::mirror_options::MAX_UPSTREAM_CONNECTIONS;
+use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
 use crate::ingest::iggy::Fetched;
 use crate::shard::event::{ConnId, Failure};
@@ -21,7 +21,8 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// The size of a range. A larger one holds the later ranges back for longer after a loss.
+/// The usual size of a range. Ranges are handed on in order, so a lost packet delays all later ones
+/// until its own range has arrived, and that takes longer the larger the range is.
 const RANGE_BYTES: u64 = 2 << 20;
 /// One message of each range is read twice, so a range of large messages grows to hold the first
 /// number, and is not worth reading below the second.
@@ -48,10 +49,9 @@ enum State {
     Arrived(Box<Fetched>),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    /// `max_upstream_connections`.
-    pub max_connections: usize,
+    pub max_connections: MaxConnections,
     /// In the order of their offsets.
     ranges: VecDeque<Range>,
     /// Dropped ranges whose replies are still due, with their booked bytes.
@@ -61,18 +61,10 @@ pub(super) struct ReadAhead {
     pub lacks_memory: bool,
 }
 
-impl Default for ReadAhead {
-    fn default() -> ReadAhead {
-        let (ranges, dropped, paused_until, lacks_memory) = Default::default();
-        let max_connections = MAX_UPSTREAM_CONNECTIONS;
-        ReadAhead { max_connections, ranges, dropped, paused_until, lacks_memory }
-    }
-}
-
 impl ReadAhead {
     /// Whether `max_upstream_connections` leaves none for ranges.
     pub fn is_off(&self) -> bool {
-        self.max_connections <= UPSTREAM_CONNECTIONS
+        self.max_connections.0 <= UPSTREAM_CONNECTIONS
     }
 
     /// Where the first range begins. The feed's own poll ends there.
@@ -141,7 +133,7 @@ impl ReadAhead {
         if !self.may_request(parts, ctx) {
             return;
         }
-        let (now, most) = (ctx.now.mono, self.max_connections - UPSTREAM_CONNECTIONS);
+        let (now, most) = (ctx.now.mono, self.max_connections.0 - UPSTREAM_CONNECTIONS);
         let (count, reserve) = parts.reader.range_size(range_bytes(parts));
         loop {
             let last = self.ranges.back().map_or(0, |range| range.offsets.end);

@@ -289,7 +289,7 @@ impl Resume {
             return hold(reason::WAITING_DESTINATION, detail);
         }
         if lookup.is_unwritten && !ctx.conns.counters_lag(parts.down()) {
-            self.purge.handle_unwritten(info.partitions_count);
+            self.purge.handle_unwritten();
         }
         self.messages = info.partition(parts.partition).map_or(0, |row| row.messages_count);
         let produced = parts.ledger.entry().last.map_or(0, |it| it.fingerprint.origin_timestamp);
@@ -393,8 +393,9 @@ impl Resume {
         if parts.is_new_copy() {
             return self.locate(parts, ctx, end);
         }
-        let was_lost = self.stop_with(Doubt::DestinationLost).is_some() && known > 1;
-        if end == 0 && (was_lost || self.purge.explains(known, is_single(parts, ctx))) {
+        let was_lost = self.stop_with(Doubt::DestinationLost).is_some() && known > 0;
+        let is_purged = self.purge.explains(known, is_single(parts, ctx), self.has_retention);
+        if end == 0 && (was_lost || is_purged) {
             return self.stop_again(parts, ctx, OpenStop::purged(parts, known), 0);
         }
         let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
@@ -444,7 +445,7 @@ impl Resume {
     /// send may have landed in, must persist for the settle time.
     fn await_stable_end(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, end: u64, known: u64) -> Flow {
         let is_certain = self.stop_with(Doubt::DestinationLost).is_some()
-            || (known > 1 && self.purge.has_not_crashed(is_single(parts, ctx)));
+            || self.purge.has_not_crashed(is_single(parts, ctx));
         let wait = if end == 0 && ((known > 0 && !is_certain) || self.messages > 0) {
             parts.plan.reset_grace
         } else if end < known || (end == 0 && parts.poison.has_lost_send()) {
@@ -481,10 +482,10 @@ impl Resume {
         if parts.history.reset.take() == Some(Reset::Refill)
             && parts.ledger.entry().upstream_created_at == upstream
         {
-            let strays = if self.is_same_topic(parts) { self.strays } else { 0 };
-            parts.ledger.refill(ctx, start, strays);
+            parts.ledger.refill(ctx, start, (end, self.strays), self.created_at);
+        } else {
+            parts.ledger.start(start, end, (upstream, self.created_at));
         }
-        parts.ledger.start(start, end, (upstream, self.created_at));
         self.finish(end)
     }
 

@@ -51,9 +51,11 @@ impl OpenStop {
     /// The destination is empty and ends at 0, although the copy ended at `known`.
     pub fn purged(parts: &Parts, known: u64) -> OpenStop {
         let (name, partition) = (&parts.topic.downstream, parts.partition);
+        let or_expired =
+            if known == 1 { ", or retention removed the partition's only message" } else { "" };
         let detail = format!(
-            "destination {name} was purged or lost everything: the copy of partition {partition} \
-             ended at offset {known} and is empty now"
+            "destination {name} was purged or lost everything{or_expired}: the copy of partition \
+             {partition} ended at offset {known} and is empty now"
         );
         OpenStop::new(Doubt::DestinationLost, detail)
     }
@@ -68,9 +70,13 @@ impl OpenStop {
         OpenStop::new(Doubt::DestinationLost, detail)
     }
 
-    /// Whether a comparison without a difference ends the stop. `has_match`: it found the
-    /// destination's last messages upstream. `is_at_end`: the destination ends where it should.
-    /// `is_proven`: its last copy has the saved fingerprint, or there is no copy.
+    /// Whether the feed may copy again after a comparison that found no difference. Retention may
+    /// have left nothing to compare, so each kind of stop needs evidence:
+    ///
+    /// * `has_match`: upstream has the destination's last messages, and they are equal.
+    /// * `is_at_end`: the destination ends at the offset that belongs to the saved position.
+    /// * `is_proven`: the destination's last message has the saved fingerprint, or nothing has been
+    ///   copied yet.
     pub fn is_over(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
         match self.doubt {
             Doubt::HistoryLost => has_match,

@@ -5,7 +5,7 @@ use tidegate::loopback::Message;
 
 use super::saved_stops::copy;
 use super::{Rig, THEN, each, limit, number, ready};
-use crate::support::{Daemon, Pair, eventually, when};
+use crate::support::{Daemon, Pair, compare_logs, eventually, when};
 
 /// The smallest segments, written at once.
 const SEGMENTS: [(&str, &str); 2] =
@@ -123,4 +123,40 @@ fn the_log_names_the_cause_of_an_epoch_and_no_later_error() {
     let feed = rig.reason(&mut daemon, 0, "").to_string();
     assert!(!feed.contains("TooLarge"), "{feed}");
     daemon.stop();
+}
+
+#[test]
+fn an_idle_feed_stops_when_its_only_message_is_gone_until_the_operator_decides() {
+    let pair = Pair::start();
+    each(&["refill", "rebuild"], |&remedy| {
+        let mut rig = Rig::without_topic(&pair, 1);
+        let options = [SEGMENTS[0], SEGMENTS[1], ("message_expiry", "50s")];
+        pair.up.create_topic_with(&rig.topic, 1, &SEGMENTS);
+        pair.down.create_topic_with(&rig.topic, 1, &options);
+        let payload = vec![7; 1 << 20].into();
+        pair.up.append(&rig.topic, 0, &[Message { payload, ..rig.workload.message(0, 0, THEN) }]);
+        let mut daemon = rig.start();
+        eventually(limit(), "the ack", || when(daemon.feed(&rig.topic, 0)?["position"] == 1));
+        pair.down.trim(&rig.topic, 0, 0);
+        rig.reason(&mut daemon, 0, "destination_lost");
+        daemon.stop();
+        let repeated = u64::from(remedy == "refill");
+        if remedy == "refill" {
+            rig.set(|config| config.source("on_destination_lost", "refill"));
+        } else {
+            let name = rig.topic.to_string();
+            rig.state(&["rebuild", "--topic", &name, "--partition", "0", "--accept-tail", "1"]);
+        }
+        rig.write(0, 1..6);
+        let daemon = rig.start();
+        let feed = eventually(limit(), "the new messages", || {
+            daemon.feed(&rig.topic, 0).filter(|feed| feed["position"] == 6)
+        });
+        daemon.stop();
+        let repeats = feed["recent_repeats"].as_array().map_or(0, Vec::len) as u64;
+        assert_eq!((number(&feed["gaps"]), repeats), (1 - repeated, repeated), "{feed:#}");
+        let (up, down) =
+            (pair.up.seen(&rig.topic, 0, 1 - repeated), pair.down.seen(&rig.topic, 0, 0));
+        assert!(compare_logs(&up, &down).is_exact());
+    });
 }

@@ -1,5 +1,6 @@
 //! Stops that outlive the daemon and their evidence, and purged destinations.
 
+use iggy_binary_protocol::codes::GET_TOPIC_CODE;
 use tidegate::batch::TopicName;
 use tidegate::loopback::{Restart, ServerVersion};
 
@@ -133,13 +134,57 @@ fn on_destination_lost_decides_about_a_purge() {
 fn idle_feeds_notice_a_purge_at_a_cluster_whose_counters_lag() {
     let versions = Versions { down: ServerVersion::V0_10, ..Versions::chosen() };
     let Some(brokers) = Loopbacks::of("a purge at a cluster of 0.10", versions, 3) else { return };
-    // Without retention, even a single message is known to be lost.
     each(&[1, 20], |&count| {
         let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("on_destination_lost", "refill"));
         let daemon = copy(&rig, count);
-        rig.pair.down.purge(&rig.topic);
-        eventually(limit(), "the refill", || when(rig.pair.down.total(&rig.topic, 1) == count));
+        for resets in 1..=2 {
+            rig.pair.down.purge(&rig.topic);
+            eventually(limit(), "the refill", || {
+                let feed = daemon.feed(&rig.topic, 0)?;
+                when(feed["resets"] == resets && feed["position"] == count)
+            });
+            rig.assert_exact();
+        }
         daemon.stop();
+    });
+}
+
+#[test]
+fn a_node_without_a_copy_does_not_interrupt_idle_feeds() {
+    let versions = Versions { down: ServerVersion::V0_10, ..Versions::chosen() };
+    let Some(brokers) = Loopbacks::of("a node without a copy", versions, 3) else { return };
+    // The configured node is a backup whose counters never leave 0.
+    brokers.down.nodes(|nodes| {
+        nodes.set_primary(Some(1));
+        nodes.set_lag(0, 20);
+    });
+    let rig = Rig::new(&brokers.pair, 2);
+    rig.write(0, 0..1);
+    rig.write(1, 0..20);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    let running =
+        |daemon: &mut Daemon| [0, 1].map(|it| rig.reason(daemon, it, "")["since"].clone());
+    let (since, lookups) = (running(&mut daemon), brokers.down.requests(GET_TOPIC_CODE));
+    eventually(limit(), "more lookups", || {
+        when(brokers.down.requests(GET_TOPIC_CODE) > lookups + 5)
+    });
+    assert_eq!(running(&mut daemon), since);
+    rig.pair.down.purge(&rig.topic);
+    eventually(limit(), "both copies again", || when(rig.pair.down.total(&rig.topic, 2) == 21));
+    daemon.stop();
+}
+
+#[test]
+fn a_purge_of_single_messages_is_noticed_like_any_other() {
+    let pair = Pair::start();
+    each(&["preserve", "balanced"], |&partitions| {
+        let rig = Rig::new(&pair, 1).with(|it| it.source("partitions", partitions));
+        let mut daemon = copy(&rig, 1);
+        pair.down.purge(&rig.topic);
+        rig.reason(&mut daemon, 0, "destination_lost");
+        daemon.stop();
+        assert_eq!(rig.down_end(0), 0);
     });
 }
 

@@ -1,6 +1,6 @@
 //! Retention on either side is not mistaken for a divergence.
 
-use tidegate::config::{InitialOffset, MirrorPlan, OnOffsetExpired, Partitions};
+use tidegate::config::{InitialOffset, MirrorPlan, OnDestinationLost, OnOffsetExpired, Partitions};
 use tidegate::loopback::{Fault, Scope, Times};
 use tidegate::shard::snapshot::Status;
 
@@ -200,47 +200,43 @@ fn a_log_that_counts_messages_and_shows_none_is_waited_for() {
 
 /// An empty destination says the same whether it lost its only message or retention took it.
 #[test]
-fn a_destination_without_its_only_message_gets_it_again_and_goes_on() {
-    for killed in [false, true] {
-        for is_lost in [false, true] {
-            let mut w = world(1);
-            copy(&mut w, 1);
-            w.cut(false, false);
-            meanwhile(&mut w, killed, |w| {
-                let log = w.down.core.log("orders", "events", 0).unwrap();
-                if is_lost {
-                    log.clear()
-                } else {
-                    log.retain_from(1)
-                }
-                w.cut(false, true);
-            });
-            w.run(100 * SECOND);
-            w.write(true, 0, 1, 5);
-            w.until("copied", |w| copied(w, 0, 6));
-            w.cut(false, true);
-            w.write(true, 0, 6, 5);
-            w.until("copied", |w| copied(w, 0, 11));
-            let first = u64::from(!is_lost);
-            let expected = (0..11).map(|n| (first + n, format!("message {n}")));
-            assert_eq!(w.read(false, 0), expected.collect::<Vec<_>>(), "lost: {is_lost}");
-            let feed = w.feed(0);
-            assert_eq!(feed.condition.status, Status::Running, "{:?}", feed.condition);
-            assert_eq!(feed.counters.gaps, 0);
-            let repeats: Vec<_> = feed.repeats.iter().map(|it| (it.first, it.last)).collect();
-            assert_eq!(repeats, if is_lost { vec![] } else { vec![(0, 0)] });
-        }
+fn on_destination_lost_decides_about_an_only_message_that_may_have_expired() {
+    for case in 0..8 {
+        let [is_lost, is_upstream, killed] = [1, 2, 4].map(|bit| case & bit > 0);
+        let mut w = emptied(OnDestinationLost::Fail, is_lost, is_upstream);
+        meanwhile(&mut w, killed, |_| ());
+        w.write(true, 0, 1, 5);
+        w.until("the stop", |w| w.feed(0).condition.reason == "destination_lost");
+        let feed = w.feed(0);
+        assert!(feed.condition.detail.contains("only message"), "{:?}", feed.condition);
+        assert_eq!((feed.position, feed.gaps.len(), feed.repeats.len()), (1, 0, 0), "case {case}");
+        assert_eq!(w.read(false, 0), [], "case {case}");
     }
 }
 
-/// One message was copied, and the destination shows it no more.
-fn emptied(is_lost: bool, is_upstream: bool) -> World {
+#[test]
+fn without_retention_an_only_message_is_a_lost_tail_after_a_crash() {
     let mut w = world(1);
     copy(&mut w, 1);
+    w.cut(false, false);
+    w.down.core.log("orders", "events", 0).unwrap().clear();
+    w.cut(false, true);
+    w.until("sent again", |w| !w.read(false, 0).is_empty());
+    w.write(true, 0, 1, 5);
+    w.until("copied", |w| copied(w, 0, 6));
+    w.assert_equal(1);
+    let feed = w.feed(0);
+    assert_eq!((feed.gaps.len(), feed.repeats.len(), feed.counters.messages), (0, 0, 6));
+}
+
+/// One message was copied to a topic with retention, and the destination shows it no more.
+fn emptied(on_destination_lost: OnDestinationLost, is_lost: bool, is_upstream: bool) -> World {
+    let mut w = world_with(MirrorPlan { on_destination_lost, ..plan() }, 1);
+    copy(&mut w, 1);
+    w.until("saved", |w| w.feed(0).durable_position == 1);
+    retain(&mut w, false, 1);
     if is_lost {
         w.down.core.log("orders", "events", 0).unwrap().clear();
-    } else {
-        retain(&mut w, false, 1);
     }
     retain(&mut w, true, u64::from(!is_upstream));
     w.cut(false, true);
@@ -251,7 +247,7 @@ fn emptied(is_lost: bool, is_upstream: bool) -> World {
 fn the_doubt_about_an_only_message_outlives_connections_acks_and_the_daemon() {
     for case in 0..16 {
         let [is_lost, is_upstream, killed, loses_ack] = [1, 2, 4, 8].map(|bit| case & bit > 0);
-        let mut w = emptied(is_lost, is_upstream);
+        let mut w = emptied(OnDestinationLost::Refill, is_lost, is_upstream);
         if loses_ack {
             w.down.core.faults().set(Fault::DropReply, Scope::sends(), Times::Next(1));
         }
