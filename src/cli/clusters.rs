@@ -130,8 +130,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::poll`], for the first of `polls`. On a long path the others are made too,
-    /// and answer the next calls.
+    /// Returns the reply to `polls[0]`. The other `polls` are those that the caller expects to make
+    /// next. On a long path they are sent now, so that the next calls find their replies waiting.
     pub async fn poll_ahead(
         &mut self,
         name: &TopicName,

@@ -421,7 +421,8 @@ impl Reader {
         }
     }
 
-    /// The new messages and the reservation of a poll of about `size` beyond the cursor.
+    /// Sizes a poll that reads about `size` bytes ahead of the cursor. Returns the number of new
+    /// messages, and the bytes to reserve for them and the one before them, which it reads too.
     pub(crate) fn range_size(&self, size: u64) -> (u32, u64) {
         let count = self.whole_records(size).0.clamp(1, u64::from(COUNT_MOST - 1));
         (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
@@ -437,7 +438,8 @@ impl Reader {
         Fetched::new(time, polled, self.verify, scanned)
     }
 
-    /// Continues with that reply, if it holds the last message that was read and later ones.
+    /// Moves the cursor past a reply that was read ahead, and returns its new messages. `None`, and
+    /// no change, unless the reply has the last message that was read, unchanged, and a later one.
     pub(crate) fn join(&mut self, fetched: Fetched) -> Option<Run> {
         let (end, time, size) = (fetched.end, fetched.time.clone(), fetched.size);
         let run = fetched.after(self.last_read()?)?;

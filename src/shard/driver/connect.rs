@@ -101,26 +101,7 @@ impl Connector<'_> {
         let mut unanswered = None;
         for (index, to) in found.iter().enumerate() {
             let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
-            let queued = Instant::now();
-            let open = async {
-                let turn = self.wait_for_turn(address, *to, access).await;
-                started += queued.elapsed();
-                let turn = turn?;
-                let attempt = Attempt::new(self.task);
-                let open = self.try_socket(&attempt, address, *to, access, log_in);
-                let share = limit.saturating_sub(started.elapsed()) / left;
-                let began = Instant::now();
-                let outcome = attempt.within(share, open).await;
-                if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
-                    let is_lost =
-                        matches!(outcome, Err(Failed { error: ConnError::Dial { .. }, .. }));
-                    let is_silent =
-                        attempt.timeout().is_some() || (is_lost && began.elapsed() > SLOW);
-                    turn.end(if is_silent { End::TimedOut } else { End::Answered });
-                }
-                outcome
-            };
-            match open.await {
+            match self.try_in_turn((address, *to), access, log_in, (&mut started, left)).await {
                 Ok(opened) => return Ok(opened),
                 Err(Failed { error, is_unanswered }) => {
                     keep_error(&mut last, error);
@@ -137,6 +118,31 @@ impl Connector<'_> {
             keep_error(&mut last, mismatch);
         }
         Err(last)
+    }
+
+    /// Tries one of the socket addresses that are `left`, within its share of the remaining time.
+    /// The wait for the login's turn does not count, so it moves `started` forward.
+    async fn try_in_turn<T>(
+        &self,
+        (address, to): (&str, SocketAddr),
+        access: &Access,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+        (started, left): (&mut Instant, u32),
+    ) -> Result<Opened<T>, Failed> {
+        let queued = Instant::now();
+        let turn = self.wait_for_turn(address, to, access).await;
+        *started += queued.elapsed();
+        let turn = turn?;
+        let attempt = Attempt::new(self.task);
+        let share = self.cluster.connect_timeout.saturating_sub(started.elapsed()) / left;
+        let open = self.try_socket(&attempt, address, to, access, log_in);
+        let outcome = attempt.within(share, open).await;
+        if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
+            let is_lost = matches!(outcome, Err(Failed { error: ConnError::Dial { .. }, .. }));
+            let is_silent = attempt.timeout().is_some() || (is_lost && attempt.elapsed() > SLOW);
+            turn.end(if is_silent { End::TimedOut } else { End::Answered });
+        }
+        outcome
     }
 
     async fn wait_for_turn(

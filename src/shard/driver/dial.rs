@@ -109,9 +109,13 @@ impl<'a, E: Clone> Attempt<'a, E> {
         with_alarm(step, monoio::time::sleep(limit), expire).await
     }
 
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     /// The text for the operator, if the time limit was hit.
     pub fn timeout(&self) -> Option<String> {
-        let waited = self.started.elapsed();
+        let waited = self.elapsed();
         self.expired.get().then(|| format!("no connection and login within {waited:.1?}"))
     }
 

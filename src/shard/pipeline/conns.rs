@@ -395,27 +395,25 @@ impl Conns {
         matches!(self.slot(conn).state, State::Closing { .. })
     }
 
-    /// Closes the idle pooled slots whose time is over, and returns when the next one's is.
-    pub(crate) fn close_expired(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+    /// Closes the idle pooled slots whose time is over, and dials the slots that are due. Returns
+    /// when either is due next.
+    pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+        let mut next: Option<Millis> = None;
+        let mut wake_at = |at: Millis| next = Some(next.map_or(at, |next| next.min(at)));
         for index in 0..self.slots.len() {
             let slot = &mut self.slots[index];
-            if slot.in_flight == 0 && slot.pooled_until.take_if(|until| *until <= now).is_some() {
+            if let Some(until) = slot.pooled_until.filter(|until| *until > now) {
+                wake_at(until);
+            } else if slot.in_flight == 0 && slot.pooled_until.take().is_some() {
                 self.close_if_unwanted(conn_of(index), out);
             }
-        }
-        self.slots.iter().filter_map(|slot| slot.pooled_until.filter(|until| *until > now)).min()
-    }
-
-    /// Dials the slots that are due, and returns the time of the next dial.
-    pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
-        let mut next = None;
-        for (index, slot) in self.slots.iter_mut().enumerate() {
+            let slot = &mut self.slots[index];
             let State::Down { dial_at } = slot.state else { continue };
             if !slot.is_wanted() || self.fenced.contains(&slot.source) {
                 continue;
             }
             if dial_at > now {
-                next = Some(next.map_or(dial_at, |at: Millis| at.min(dial_at)));
+                wake_at(dial_at);
                 continue;
             }
             slot.state = State::Dialling;

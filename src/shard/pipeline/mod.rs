@@ -123,9 +123,8 @@ impl Pipeline {
         let saves = self.save(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
-        let closes = self.conns.close_expired(now.mono, out);
         let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
-        [watch, leaving, saves, dials, closes, timer, starved, queued].into_iter().flatten().min()
+        [watch, leaving, saves, dials, timer, starved, queued].into_iter().flatten().min()
     }
 
     /// Every feed as status shows it.
