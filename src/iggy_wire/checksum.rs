@@ -52,7 +52,7 @@ const KEY_SCRAMBLE: usize = 128;
 const KEY_MERGE: usize = 11;
 
 const UNMIX: u64 = 0x08DA_8EE4_1D6D_F849;
-const _: () = assert!(MIX.wrapping_mul(UNMIX) == 1);
+const _: () = const { assert!(MIX.wrapping_mul(UNMIX) == 1) };
 
 /// The checksum of an input. `keep` gets the lanes of each of its [`blocks`].
 #[inline(always)]
@@ -163,7 +163,8 @@ fn long<S: Copy>(
         lanes = close(lanes, sums, 0, is_last);
     });
     let pairs = (0..4).map(|nth| fold([lanes[2 * nth], lanes[2 * nth + 1]], KEY_MERGE + 16 * nth));
-    mix(pairs.fold((input.len() as u64).wrapping_mul(PRIME_64), u64::wrapping_add))
+    let len = u64::try_from(input.len()).unwrap_or(u64::MAX);
+    mix(pairs.fold(len.wrapping_mul(PRIME_64), u64::wrapping_add))
 }
 
 /// Gives `each` the sums of every block's stripes, and whether the block is the last.

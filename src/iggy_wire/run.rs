@@ -218,7 +218,7 @@ impl Run {
 
     /// The memory that it takes beside its reply's buffer.
     pub(crate) fn overhead(&self) -> u64 {
-        self.notes.size() as u64
+        u64::try_from(self.notes.size()).unwrap_or(u64::MAX)
     }
 
     /// The records and where their frames end.
@@ -450,7 +450,7 @@ fn alone(run: &mut Run) -> Option<Batch> {
     let frames = run.bytes.split_to(std::mem::take(&mut run.front.len));
     // A record that has lost its first messages begins at an offset without a seal.
     let seal = seals.binary_search_by_key(&front.first_offset, |seal| seal.first_offset);
-    renumbered_if_cut(front, frames, &run.notes, seal.ok().map(|at| seals[at]))
+    renumbered_if_cut(front, frames, &run.notes, seal.ok().and_then(|at| seals.get(at).copied()))
 }
 
 /// The first messages of the record in front, as many as fit; the others stay.

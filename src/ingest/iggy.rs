@@ -10,7 +10,6 @@
 
 mod fetched;
 
-use std::ops::Range;
 use std::time::Duration;
 
 pub(crate) use self::fetched::Fetched;
@@ -426,16 +425,6 @@ impl Reader {
     pub(crate) fn range_size(&self, size: u64) -> (u32, u64) {
         let count = self.whole_records(size).0.clamp(1, u64::from(COUNT_MOST - 1));
         (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
-    }
-
-    /// Checks the reply to such a poll. `None` if it has no messages, or bad ones.
-    pub(crate) fn fetch(
-        &self,
-        time: Range<Millis>,
-        polled: Polled,
-        scanned: Option<Box<Scanned>>,
-    ) -> Option<Fetched> {
-        Fetched::new(time, polled, self.verify, scanned)
     }
 
     /// Moves the cursor past a reply that was read ahead, and returns its new messages. `None`, and

@@ -10,7 +10,7 @@ use crate::iggy_wire::checksum::Lanes;
 use crate::iggy_wire::command::Polled;
 use crate::iggy_wire::record::{RecordError, Verify};
 
-/// A longer reply is worth scanning in pieces of this size as they arrive, which fit a core's cache.
+/// A longer reply is scanned as it arrives, in pieces of this size, which fit a core's cache.
 pub(crate) const PIECE: usize = 256 * 1024;
 
 /// A record of a run. A reply's length has 32 bits.
@@ -87,8 +87,8 @@ impl Scan {
         Scan { checker, notes, lanes_at, first, last, before, next_offset, end, messages }
     }
 
-    /// Continues in the records that have `arrived`, given from their first byte. After an error the
-    /// scan is of no use.
+    /// Continues in the records that have `arrived`, given from their first byte. After an error
+    /// the scan is of no use.
     pub fn advance(&mut self, arrived: &[u8]) -> Result<(), RecordError> {
         while let Some(record) = self.checker.next(arrived, |it| self.notes.lanes.push(it))? {
             let is_next = record.frames.start == self.end + BATCH_HEADER_LEN

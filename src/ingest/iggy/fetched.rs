@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 
+use super::Reader;
 use crate::batch::Fingerprint;
 use crate::iggy_wire::run::Scanned;
-use crate::iggy_wire::{Polled, Run, Verify};
+use crate::iggy_wire::{Polled, Run};
 use crate::ingest::history::fingerprint;
 use crate::sabotage::UnitSabotage;
 use crate::time::Millis;
@@ -21,14 +22,15 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    pub(super) fn new(
+    /// Checks a reply as `reader` checks its own. `None` if it has no messages, or bad ones.
+    pub fn new(
+        reader: &Reader,
         time: Range<Millis>,
         mut polled: Polled,
-        verify: Verify,
         scanned: Option<Box<Scanned>>,
     ) -> Option<Fetched> {
         let size = (polled.count, polled.records.len() as u64);
-        let run = polled.take_scanned(verify, scanned).ok()??;
+        let run = polled.take_scanned(reader.verify, scanned).ok()??;
         let end = polled.current_offset.saturating_add(1).max(run.next_offset());
         Some(Fetched { run, end, time, size })
     }
@@ -49,9 +51,9 @@ impl Fetched {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::iggy_wire::PollFrom;
     use crate::iggy_wire::build::{Message, build_record};
-    use crate::ingest::iggy::{Outcome, PollRequest, RESERVE_LEAST, Reader};
+    use crate::iggy_wire::{PollFrom, Verify};
+    use crate::ingest::iggy::{Outcome, PollRequest, RESERVE_LEAST};
 
     /// A reply with these offsets of a log that ends at `end`. Each history has other payloads.
     fn reply(offsets: Range<u64>, end: u64, history: &[u8]) -> Polled {
@@ -74,7 +76,7 @@ mod tests {
     }
 
     fn join(reader: &mut Reader, asked_at: u64, polled: Polled) -> Option<Range<u64>> {
-        let fetched = reader.fetch(Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
+        let fetched = Fetched::new(reader, Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
         reader.join(fetched).map(|run| run.first_offset()..run.next_offset())
     }
 

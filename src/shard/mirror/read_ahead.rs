@@ -201,7 +201,7 @@ impl ReadAhead {
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
                 let (time, bytes) = (range.asked_at..ctx.now.mono, polled.body_len());
-                let fetched = parts.reader.fetch(time, polled, ctx.conns.scanned.take());
+                let fetched = Fetched::new(&parts.reader, time, polled, ctx.conns.scanned.take());
                 fetched.map(|it| (range.bytes.min(bytes + it.overhead()), it))
             }
             _ => None,
