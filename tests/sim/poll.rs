@@ -245,8 +245,8 @@ impl Table {
             [&oid, "done", "bool", "", "", ""],
         ];
         let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let set = flags.iter().map(|_| "t");
-        let row = |facts: [&str; 6]| facts.into_iter().chain(set.clone()).map(value).collect();
+        let set = vec!["t"; flags.len()];
+        let row = |facts: [&str; 6]| facts.iter().chain(&set).map(|it| value(it)).collect();
         let columns = names.iter().chain(&flags).copied().map(str::to_owned).collect();
         Rows { columns, rows: facts.map(row).into() }
     }
