@@ -22,14 +22,14 @@ enum Connection {
 #[derive(Debug, Default)]
 pub(super) struct PurgeDetector {
     connection: Connection,
-    /// A lookup since then showed all partitions empty. Later lookups do not count,
+    /// A lookup since then showed this many partitions, all empty. Later lookups do not count,
     /// because other feeds of the topic may have written meanwhile.
-    is_unwritten: bool,
+    empty_partitions: Option<u32>,
 }
 
 impl PurgeDetector {
     pub fn handle_resumed(&mut self) {
-        *self = PurgeDetector { connection: Connection::Open, is_unwritten: false };
+        *self = PurgeDetector { connection: Connection::Open, empty_partitions: None };
     }
 
     pub fn handle_conn_down(&mut self, is_fault: bool) {
@@ -38,9 +38,11 @@ impl PurgeDetector {
         }
     }
 
-    /// A lookup has shown a topic in which all partitions end at offset 0.
-    pub fn handle_unwritten(&mut self) {
-        self.is_unwritten |= self.connection != Connection::Broken;
+    /// A lookup has shown a topic in which all of these partitions end at offset 0.
+    pub fn handle_unwritten(&mut self, partitions: u32) {
+        if self.connection != Connection::Broken {
+            self.empty_partitions = Some(partitions);
+        }
     }
 
     /// Whether the server cannot have restarted. `is_single`: no other node can have taken over.
@@ -51,11 +53,28 @@ impl PurgeDetector {
     /// Whether a partition that ended at `known` and now ends at 0 counts as purged.
     pub fn explains(&self, known: u64, is_single: bool, has_retention: bool) -> bool {
         let may_have_expired = known == 1 && has_retention;
-        may_have_expired || (known > 0 && (self.is_unwritten || self.has_not_crashed(is_single)))
+        let is_unwritten = self.empty_partitions.is_some();
+        may_have_expired || (known > 0 && (is_unwritten || self.has_not_crashed(is_single)))
     }
 
-    /// The same for `copied` messages that the server has spread over all partitions.
-    pub fn explains_balanced(&self, copied: u64) -> bool {
-        copied > 0 && self.is_unwritten
+    /// The same for `copied` messages that the server has spread over all partitions. Retention
+    /// explains one in each partition, and a balanced copy has no position to rebuild after a stop.
+    pub fn explains_balanced(&self, copied: u64, has_retention: bool) -> bool {
+        let expired = |partitions| if has_retention { u64::from(partitions) } else { 0 };
+        self.empty_partitions.is_some_and(|partitions| copied > expired(partitions))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_explains_one_balanced_message_in_each_partition() {
+        let mut detector = PurgeDetector::default();
+        detector.handle_unwritten(8);
+        assert!(!detector.explains_balanced(8, true));
+        assert!(detector.explains_balanced(9, true));
+        assert!(detector.explains_balanced(1, false));
     }
 }

@@ -289,7 +289,7 @@ impl Resume {
             return hold(reason::WAITING_DESTINATION, detail);
         }
         if lookup.is_unwritten && !ctx.conns.counters_lag(parts.down()) {
-            self.purge.handle_unwritten();
+            self.purge.handle_unwritten(info.partitions_count);
         }
         self.messages = info.partition(parts.partition).map_or(0, |row| row.messages_count);
         let produced = parts.ledger.entry().last.map_or(0, |it| it.fingerprint.origin_timestamp);
@@ -330,7 +330,7 @@ impl Resume {
             return self.locate(parts, ctx, 0);
         }
         let copied = parts.ledger.known_end().unwrap_or(0);
-        if self.purge.explains_balanced(copied) {
+        if self.purge.explains_balanced(copied, self.has_retention) {
             self.await_stable_end(parts, ctx, 0, copied)?;
             return self.stop_again(parts, ctx, OpenStop::purged(parts, copied), 0);
         }
