@@ -228,7 +228,8 @@ impl Record {
 }
 
 impl Relay {
-    /// A renumbered copy without the first `count` messages; `None` if no message remains.
+    /// A renumbered copy without the first `count` messages; `None` if no message remains, or if
+    /// one has a wrong checksum.
     pub fn behind(&self, count: u32) -> Option<Relay> {
         let whole = scan(&self.stored(0, 0, 0), Verify::Full).ok()?.pop()?;
         Some(whole.from_offset(count.into())?.relay())

@@ -157,7 +157,9 @@ impl Call {
             stamp: if self.is_metadata_change() { login.stamp() } else { 0 },
             context: self.stamps.map_or(routed, |earlier| earlier.context),
         };
-        let max_bytes = self.reply_limit.saturating_sub(HEADER_LEN as u32);
+        // The reservation also pays for the notes of the reply's scan, at most a twelfth of it.
+        let room = self.reply_limit.saturating_sub(HEADER_LEN as u32);
+        let max_bytes = room - room / 13;
         let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };
         Ok((stamps, self.request.encode_0_10(stamps, limits)?))
     }
