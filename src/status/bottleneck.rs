@@ -53,8 +53,9 @@ impl Bottleneck {
             Self::LossToDestination => (
                 "packets to the destination are lost",
                 "run the daemon at the destination's site; if `ss --tcp --info` on its host does \
-                 not show bbr, run `modprobe tcp_bbr` there, add bbr to the sysctl \
-                 net.ipv4.tcp_allowed_congestion_control, and restart the daemon",
+                 not show bbr, remove `congestion_control` from the destination's cluster, or else \
+                 run `modprobe tcp_bbr` on that host and add bbr to the sysctl \
+                 net.ipv4.tcp_allowed_congestion_control; then restart the daemon",
             ),
             Self::Connections => (
                 "every connection to upstream is busy",

@@ -70,6 +70,9 @@ impl Loaded {
     /// Reads the authorities and the kernel's limits; blocks.
     pub fn read(plan: &AccessPlan) -> Loaded {
         let tls = plan.tls.as_ref().map(Tls::read);
+        if let Err(why) = tcp::check_congestion_control(&plan.congestion_control) {
+            tracing::warn!("{why}");
+        }
         let can_enlarge_send_buffer = tcp::can_enlarge_send_buffer();
         Loaded {
             plan: Arc::new(plan.clone()),

@@ -179,11 +179,11 @@ impl Connector<'_> {
         let socket = socket.map_err(|error| or_timeout(unreachable(address, error.to_string())))?;
         let mut stream = Stream::new(socket);
         let exchange = async {
-            let select = |fd| tcp::select_congestion_control(fd, &access.congestion_control);
-            let selected = self.task.fd().map_or(Ok(()), select);
-            selected.map_err(|error| unreachable(address, error.to_string()))?;
-            if let Some(fd) = self.task.fd().filter(|_| access.can_enlarge_send_buffer) {
-                tcp::enlarge_send_buffer(fd);
+            if let Some(fd) = self.task.fd() {
+                tcp::select_congestion_control(fd, &access.congestion_control);
+                if access.can_enlarge_send_buffer {
+                    tcp::enlarge_send_buffer(fd);
+                }
             }
             if let Some(session) = session {
                 let outcome = stream.shake_hands(session).await;

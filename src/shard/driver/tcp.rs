@@ -1,6 +1,5 @@
 //! The kernel's counters of a TCP socket, and its settings for a long path.
 
-use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::time::Duration;
 
@@ -64,22 +63,28 @@ pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
     })
 }
 
+/// Fails if the configuration names an algorithm that the kernel refuses; blocks.
+pub(super) fn check_congestion_control(wanted: &CongestionControl) -> Result<(), String> {
+    let CongestionControl::Named(name) = wanted else { return Ok(()) };
+    let Ok(socket) = Socket::new(Domain::IPV4, Type::STREAM, None) else { return Ok(()) };
+    socket.set_tcp_congestion(name.as_bytes()).map_err(|error| {
+        format!(
+            "the kernel refuses congestion_control = \"{name}\" ({error}), so the host's default \
+             applies; choose from the sysctl net.ipv4.tcp_allowed_congestion_control, or remove \
+             the key"
+        )
+    })
+}
+
 /// For a socket that has just connected, whose handshake has measured the path.
-pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) -> io::Result<()> {
-    let select = |name: &str| with_socket(fd, |it| it.set_tcp_congestion(name.as_bytes()));
-    match wanted {
-        CongestionControl::Named(name) => select(name).map_err(|error| {
-            io::Error::other(format!(
-                "the kernel refuses congestion_control = \"{name}\" ({error}); choose one from the \
-                 sysctl net.ipv4.tcp_allowed_congestion_control, or remove the key"
-            ))
-        }),
-        CongestionControl::Auto if is_far(fd) => {
-            // Without BBR the system's choice stays.
-            select("bbr").or(Ok(()))
-        }
-        CongestionControl::Auto | CongestionControl::System => Ok(()),
-    }
+pub(super) fn select_congestion_control(fd: RawFd, wanted: &CongestionControl) {
+    let name = match wanted {
+        CongestionControl::Named(name) => name.as_str(),
+        CongestionControl::Auto if is_far(fd) => "bbr",
+        CongestionControl::Auto | CongestionControl::System => return,
+    };
+    // After a failure the system's choice stays.
+    _ = with_socket(fd, |it| it.set_tcp_congestion(name.as_bytes()));
 }
 
 #[cfg(test)]
@@ -95,11 +100,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (fd, (mut peer, _)) = (stream.as_raw_fd(), listener.accept().unwrap());
-        let named =
-            |name: &str| select_congestion_control(fd, &CongestionControl::Named(name.into()));
-        assert!(named("none_such").unwrap_err().to_string().contains("none_such"));
-        named("reno").unwrap();
-        select_congestion_control(fd, &CongestionControl::System).unwrap();
+        let [known, unknown] = ["reno", "none_such"].map(|it| CongestionControl::Named(it.into()));
+        assert!(check_congestion_control(&unknown).unwrap_err().contains("none_such"));
+        check_congestion_control(&known).unwrap();
+        for wanted in [known, unknown, CongestionControl::System] {
+            select_congestion_control(fd, &wanted);
+        }
         assert!(SockRef::from(&stream).tcp_congestion().unwrap().starts_with(b"reno"));
         let autotuned = SockRef::from(&stream).send_buffer_size().unwrap();
         enlarge_send_buffer(fd);

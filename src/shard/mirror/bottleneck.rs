@@ -11,6 +11,8 @@ use crate::status::bottleneck::{Bottleneck, LONG_PATH};
 const SAMPLES: u32 = 8;
 /// Fewer packets that were lost or out of order in all samples are no cause.
 const LOSSES: u64 = 3;
+/// Microseconds of unacknowledged bytes, about half of all samples, from which TCP counts as busy.
+const BUSY: u64 = 2_000_000;
 /// The part of a CPU from which a shard counts as saturated.
 const SATURATED: f64 = 0.85;
 
@@ -106,7 +108,13 @@ impl Diagnosis {
         self.samples += 1;
         if self.samples == SAMPLES {
             let is_early = |it: &Bottleneck| *it == Bottleneck::Upstream && sample.is_growing;
-            let shown = Some(self.sum.verdict()).filter(|it| !is_early(it));
+            // TCP's window takes longer to recover from a loss than a verdict lasts.
+            let is_recovering = self.shown == Some(Bottleneck::LossToDestination)
+                && self.sum.downstream.sending >= BUSY;
+            let shown = match self.sum.verdict() {
+                Bottleneck::Destination if is_recovering => self.shown,
+                verdict => Some(verdict).filter(|it| !is_early(it)),
+            };
             *self = Diagnosis { shown, ..Diagnosis::default() };
         }
         self.shown
@@ -184,5 +192,21 @@ mod tests {
             assert!(Bottleneck::REASONS.contains(&expected.reason()));
         }
         assert_eq!(diagnose(Sample { is_growing: true, ..reading(far) }), None);
+    }
+
+    #[test]
+    fn loss_stays_the_verdict_until_tcp_is_no_longer_busy() {
+        let mut diagnosis = Diagnosis::default();
+        let far = TcpCounters { round_trip: Duration::from_millis(80), ..TcpCounters::default() };
+        for (retransmitted, sending, expected) in [
+            (1, 450_000, Bottleneck::LossToDestination),
+            (0, 450_000, Bottleneck::LossToDestination),
+            (0, 100_000, Bottleneck::Destination),
+        ] {
+            let downstream = TcpCounters { retransmitted, sending, ..far };
+            let sample = Sample { feeds: [0, 0, 1, 0], downstream, ..Sample::default() };
+            let verdict = (0..SAMPLES).fold(None, |_, _| diagnosis.handle_sample(sample));
+            assert_eq!(verdict, Some(expected));
+        }
     }
 }
