@@ -246,8 +246,12 @@ fn balanced_sends_go_round_with_one_at_a_time_per_partition() {
 fn a_poll_fits_its_limit_unless_its_first_message_does_not() {
     let mut rig = Rig::new().ready();
     (0..5).for_each(|_| _ = rig.ask(&send(SendTo::Partition(1), 1000)).expect("an offset"));
-    rig.start(&poll(1), 256 + 40 + 2 * (256 + 48 + 1000));
-    assert!(matches!(rig.replied(), Ok(Reply::Polled(polled)) if polled.count == 2));
+    // A twelfth more is reserved for the notes of the reply's scan.
+    let two = 40 + 2 * (256 + 48 + 1000);
+    for (limit, count) in [(256 + two + two / 12, 2), (256 + two, 1)] {
+        rig.start(&poll(1), limit);
+        assert!(matches!(rig.replied(), Ok(Reply::Polled(polled)) if polled.count == count));
+    }
     rig.start(&poll(1), 1000);
     assert_eq!(rig.replied().err(), Some(Failure::TooLarge { size: 256 + 40 + 256 + 48 + 1000 }));
     assert!(matches!(rig.down(), ConnError::TooLarge { .. }));
