@@ -4,6 +4,8 @@
 
 #[path = "../../../src/iggy_wire/blob.rs"]
 mod blob;
+#[path = "../../../src/iggy_wire/checksum.rs"]
+mod checksum;
 #[path = "../../../src/iggy_wire/command.rs"]
 mod command;
 #[path = "../../../src/iggy_wire/v010/header.rs"]
@@ -345,9 +347,9 @@ fn a_producer_section_is_hashed_as_the_sdk_does_and_not_sent_on() {
     theirs.encode_into(&mut bytes);
     let ours = blob::BatchHeader::read(&bytes);
     let mut sum = blob::BatchChecksum::new(&ours);
-    sum.add_producer(blob::BatchHeader::producer(&bytes).expect("well formed").expect("present"));
+    let producer = blob::BatchHeader::producer(&bytes).expect("well formed").expect("present");
     sum.add_all(&frames);
-    assert_eq!(sum.finish(), theirs.checksum_for_blob(&frames));
+    assert_eq!(sum.finish(&ours, Some(producer)), theirs.checksum_for_blob(&frames));
     assert_eq!(sdk::batch::BatchHeader::decode(&ours.bytes()).expect("a header").producer, None);
     for at in [52, 53, 66, 72, 255] {
         let mut damaged = bytes;
