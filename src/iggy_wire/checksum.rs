@@ -11,7 +11,8 @@
 //! | to 240 bytes | a sum of 128 bytes, mixed, plus a sum of the rest | one term and the rest |
 //! | longer | eight lanes, scrambled after each block | two lanes of each block: its [`Lanes`] |
 //!
-//! [`compute`] hands out those lanes, so the update of a verified frame reads no payload again.
+//! A lane is one of XXH3's 64-bit accumulators. [`compute`] passes those two lanes to its caller,
+//! who saves them, so [`update`] does not read the payload of a verified long frame again.
 
 use std::array::from_fn;
 
@@ -167,7 +168,8 @@ fn long<S: Copy>(
     mix(pairs.fold(len.wrapping_mul(PRIME_64), u64::wrapping_add))
 }
 
-/// Gives `each` the sums of every block's stripes, and whether the block is the last.
+/// XXH3 reads a long input in 1 KiB blocks of 64-byte stripes. Calls `each` for every block, with
+/// the block's accumulated stripes and whether it is the last block.
 #[inline(always)]
 fn sum_blocks<S: Copy>(
     input: &[u8],

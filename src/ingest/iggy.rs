@@ -427,8 +427,8 @@ impl Reader {
         (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
     }
 
-    /// Moves the cursor past a reply that was read ahead, and returns its new messages. `None`, and
-    /// no change, unless the reply has the last message that was read, unchanged, and a later one.
+    /// Moves the cursor past a reply that was read ahead, and returns its new messages. The reply
+    /// must repeat the last message read and add one; otherwise returns `None` and changes nothing.
     pub(crate) fn join(&mut self, fetched: Fetched) -> Option<Run> {
         let (end, time, size) = (fetched.end, fetched.time.clone(), fetched.size);
         let run = fetched.after(self.last_read()?)?;

@@ -132,7 +132,8 @@ impl Polled {
         self.take_scanned(verify, None)
     }
 
-    /// Like [`Polled::take_run`], and continues `scanned` if that is a scan of this reply.
+    /// Like [`Polled::take_run`]. If the driver has already validated this reply while reading it,
+    /// `scanned` holds the result, which is reused. A result for another buffer is ignored.
     pub(crate) fn take_scanned(
         &mut self,
         verify: Verify,

@@ -157,7 +157,7 @@ impl Call {
             stamp: if self.is_metadata_change() { login.stamp() } else { 0 },
             context: self.stamps.map_or(routed, |earlier| earlier.context),
         };
-        // The reservation also pays for the notes of the reply's scan, at most a twelfth of it.
+        // The reply's index (`run::scan::Notes`) adds up to a twelfth, and shares the reservation.
         let room = self.reply_limit.saturating_sub(HEADER_LEN as u32);
         let max_bytes = room - room / 13;
         let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };

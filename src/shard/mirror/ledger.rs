@@ -296,8 +296,8 @@ impl Ledger {
         let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
-            // Either count may include offsets of earlier gaps: the map forgets the gaps above a
-            // hole, and the entry keeps only the latest gap records. The lower count is closer.
+            // Count only the offsets that no earlier gap has counted. The offset map and the saved
+            // gap records each omit some earlier gaps, so both overestimate: take the lower count.
             self.record_gap(gap, self.map.newly_missing(&gap).min(self.unrecorded(from..to)));
         }
         self.continue_at(to, end);

@@ -38,7 +38,7 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
-    /// Until when the latest new connections count as untried.
+    /// Until this time, the newest connections have not run long enough to judge their gain.
     growing_until: Millis,
 }
 
