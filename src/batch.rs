@@ -170,6 +170,14 @@ pub struct DeltaPiece {
     pub delta: i64,
 }
 
+/// Consecutive messages that both sides hold, by the offset of the first on each side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Shared {
+    pub upstream: u64,
+    pub downstream: u64,
+    pub len: u64,
+}
+
 /// The most pieces in an [`OffsetMap`], equal to the number of gap records in a state file.
 pub const MAX_PIECES: usize = 256;
 
@@ -179,6 +187,9 @@ pub const MAX_PIECES: usize = 256;
 /// A greater delta skips a hole in the destination, and may begin at the same upstream offset as
 /// the piece before it. Only the latest [`MAX_PIECES`] are kept (I5): older ones matter only for a
 /// destination that lost everything after them, which then ends below the start of the copy.
+///
+/// A hole is *unshared* if it may hold messages that only the destination has, as an old primary
+/// does after a failback. It is marked by an empty piece before it that changes no delta.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OffsetMap(Vec<DeltaPiece>);
 
@@ -202,18 +213,72 @@ impl OffsetMap {
         let piece = DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) };
         let is_idle =
             |last: &DeltaPiece| target(last) >= downstream || last.from_upstream == upstream;
-        while self.0.last().is_some_and(is_idle) {
+        let ends_unshared = |pieces: &[DeltaPiece]| {
+            pieces.last_chunk().and_then(unshared).is_some_and(|only| only.end == downstream)
+        };
+        while self.0.last().is_some_and(is_idle) && !ends_unshared(&self.0) {
             self.0.pop();
         }
-        self.0.push(piece);
+        if self.0.last() != Some(&piece) {
+            self.push_skip(upstream, downstream);
+        }
+    }
+
+    /// Adds a piece after all others, and replaces none.
+    pub(crate) fn push_skip(&mut self, upstream: u64, downstream: u64) {
+        self.0.push(DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) });
         self.forget_oldest();
+    }
+
+    /// Upstream offset `upstream`, which lies above the start of the last piece, goes to
+    /// `downstream`, after messages that only the destination has.
+    pub(crate) fn push_unshared(&mut self, upstream: u64, downstream: u64) {
+        self.0.push(DeltaPiece { from_upstream: upstream, delta: self.delta(upstream) });
+        self.push_skip(upstream, downstream);
+    }
+
+    /// The map of a copy that is confirmed below destination offset `common_end`, and continues
+    /// from upstream offset `position` at destination offset `end`. `None` if that is a step back.
+    pub(crate) fn continued(&self, common_end: u64, position: u64, end: u64) -> Option<OffsetMap> {
+        let kept = self.0.iter().take_while(|piece| target(piece) < common_end);
+        let mut map = OffsetMap(kept.copied().collect());
+        let next = common_end.checked_add_signed(map.0.last()?.delta.checked_neg()?)?;
+        if end > common_end {
+            map.push_unshared(next, end);
+        }
+        if position > next {
+            map.push_skip(position, end);
+        }
+        (position >= next && end >= common_end).then_some(map)
+    }
+
+    /// The destination's unshared holes, ascending.
+    pub(crate) fn unshared(&self) -> impl Iterator<Item = Range<u64>> {
+        self.0.windows(3).filter_map(|pieces| unshared(pieces.first_chunk()?))
+    }
+
+    /// Where the copies end in a destination that ends at `end`, before any unshared hole there.
+    pub(crate) fn shared_end(&self, end: u64) -> u64 {
+        self.unshared().find(|only| only.end == end).map_or(end, |only| only.start)
+    }
+
+    /// The messages that were copied from below upstream offset `position`, ascending.
+    pub(crate) fn shared(&self, position: u64) -> impl Iterator<Item = Shared> {
+        self.0.iter().enumerate().filter_map(move |(index, piece)| {
+            let (upstream, downstream) = (piece.from_upstream, target(piece));
+            let room = self.0.get(index + 1).map_or(u64::MAX, |next| {
+                let here = next.from_upstream.saturating_sub(upstream);
+                here.min(target(next).saturating_sub(downstream))
+            });
+            let len = room.min(position.saturating_sub(upstream));
+            (len > 0).then_some(Shared { upstream, downstream, len })
+        })
     }
 
     /// The destination has skipped offsets: upstream offset `upstream` went to `downstream`.
     pub(crate) fn push_hole(&mut self, upstream: u64, downstream: u64) {
         self.0.retain(|piece| piece.from_upstream <= upstream && target(piece) < downstream);
-        self.0.push(DeltaPiece { from_upstream: upstream, delta: distance(upstream, downstream) });
-        self.forget_oldest();
+        self.push_skip(upstream, downstream);
     }
 
     /// The destination was cut back to `end`, so its holes above that are gone too.
@@ -300,6 +365,12 @@ pub fn target(piece: &DeltaPiece) -> u64 {
     piece.from_upstream.saturating_add_signed(piece.delta)
 }
 
+/// The hole before the last of three pieces, if the one in the middle marks it as unshared.
+fn unshared([before, mark, piece]: &[DeltaPiece; 3]) -> Option<Range<u64>> {
+    let is_mark = mark.delta == before.delta && mark.from_upstream == piece.from_upstream;
+    is_mark.then(|| target(mark)..target(piece))
+}
+
 fn distance(upstream: u64, downstream: u64) -> i64 {
     // Offsets come from servers that count up from 0: a distance beyond i64 would need more than
     // 2^63 messages.
@@ -343,6 +414,25 @@ mod tests {
         assert_eq!([9, 50, 70].map(|offset| map.downstream(offset)), [109, 110, 115].map(Some));
         map.forget_holes(0);
         assert_eq!((map.downstream(0), map.pieces().len()), (Some(0), 3));
+    }
+
+    #[test]
+    fn unshared_messages_survive_a_gap_or_a_hole_after_them_but_not_their_loss() {
+        let map = OffsetMap::starting(0, 10).continued(30, 20, 35).unwrap();
+        let only =
+            |map: &OffsetMap| map.unshared().map(|it| (it.start, it.end)).collect::<Vec<_>>();
+        assert_eq!([19, 20].map(|offset| map.downstream(offset)), [Some(29), Some(35)]);
+        assert_eq!((map.shared_end(35), map.shared_end(36), map.count(10, 36)), (30, 36, 21));
+        let (mut gap, mut hole, mut lost) = (map.clone(), map.clone(), map.clone());
+        gap.push(50, 35);
+        assert_eq!((only(&gap), gap.downstream(50)), (vec![(30, 35)], Some(35)));
+        gap.push(20, 35);
+        assert_eq!(gap, map);
+        hole.push_hole(20, 1000);
+        assert_eq!((only(&hole), hole.downstream(20)), (vec![(30, 35)], Some(1000)));
+        lost.forget_holes(30);
+        assert_eq!((only(&lost), lost.downstream(20)), (vec![], Some(30)));
+        assert_eq!(map.continued(30, 19, 35), None);
     }
 
     #[test]

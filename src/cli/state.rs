@@ -363,11 +363,13 @@ pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
         ask(args.yes, &question, &names)?;
     }
     end_import(args, &plan)?;
+    control::remember(dir.path(), &plan, &files, &args.source)?;
     let moved = set_aside(&files).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
         Stop::Other(Exit::State, message)
     })?;
-    control::write(dir.path(), &files, &args.source, &ControlState::default())
+    let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
+    control::write(dir.path(), &files, &args.source, &kept)
         .map_err(|message| Stop::Other(Exit::State, message))?;
     if args.json {
         let list: Vec<_> = moved.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
@@ -408,8 +410,8 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
         return "the next start begins where the replication slot was confirmed, or makes a new \
                 slot and begins there; changes before that never arrive";
     }
-    "the next start begins at initial_offset; a destination that has messages already is handled \
-     by on_nonempty_destination"
+    "the next start begins at initial_offset, or at the first message if from and to were swapped; \
+     a destination that has messages already is handled by on_nonempty_destination"
 }
 
 /// Resets one topic or partition of a source.
@@ -431,7 +433,9 @@ fn reset_some(
     let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
     ask(args.yes, &question, &lines)?;
     end_import(args, plan)?;
+    control::remember(dir.path(), plan, files, &args.source)?;
     forget::write(dir.path(), files, &rewrite.states).map_err(state_stop)?;
+    let kept = control::remembering(kept, plan, files, &args.source);
     control::write(dir.path(), files, &args.source, &kept).map_err(state_stop)?;
     tell_removed(args, selection, &rewrite.removed);
     Ok(Exit::Ok)

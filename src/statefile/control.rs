@@ -1,10 +1,11 @@
 //! A mirror's control file: where partitions start that have no position yet, and which ones have
 //! stopped. The control thread writes it, and it exists only while there is such a start or stop.
 //! A source with patterns has one start for good, that of the topics which are yet to be created.
+//! After a reset or a rebuild, further starts name former destinations, to recognize a recovery.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,9 @@ use crate::batch::TopicName;
 
 /// Any change to the types of this file is a new version.
 const VERSION: u32 = 1;
+
+/// How many former destinations are saved. One that upstream still has is enough.
+const MAX_DESTINATIONS: usize = 32;
 
 /// An upstream topic and its destination.
 pub(crate) type TopicPair = (TopicName, TopicName);
@@ -96,6 +100,11 @@ pub(crate) fn whole_source() -> TopicPair {
     (TopicName::new("", ""), TopicName::new("", ""))
 }
 
+/// Whether this is the key of a start that stands for a former destination.
+pub(crate) fn is_destination((upstream, downstream): &TopicPair) -> bool {
+    upstream.stream.is_empty() && !downstream.stream.is_empty()
+}
+
 impl ControlState {
     pub fn is_empty(&self) -> bool {
         self.starts.is_empty() && self.stops.is_empty()
@@ -110,6 +119,32 @@ impl ControlState {
     pub fn set_first_listing(&mut self, seen_at: u64) {
         let (found, initial_offset, offsets) = Default::default();
         self.starts.insert(whole_source(), TopicStart { seen_at, found, initial_offset, offsets });
+    }
+
+    /// The creation time and the name of topics that the source has copied to.
+    pub fn destinations(&self) -> BTreeSet<(u64, TopicName)> {
+        let starts = self.starts.iter().filter(|(topic, _)| is_destination(topic));
+        starts.filter_map(|((_, name), start)| Some((start.found?.0, name.clone()))).collect()
+    }
+
+    /// Those and the destinations of `entries`, without the topics that `entries` are copied from.
+    pub fn destinations_with(&self, entries: &[FeedState]) -> BTreeSet<(u64, TopicName)> {
+        let mut all = self.destinations();
+        all.extend(entries.iter().map(|it| (it.downstream_created_at, it.downstream.clone())));
+        for entry in entries {
+            all.remove(&(entry.upstream_created_at, entry.upstream.clone()));
+        }
+        all
+    }
+
+    pub fn set_destinations(&mut self, destinations: impl Iterator<Item = (u64, TopicName)>) {
+        self.starts.retain(|topic, _| !is_destination(topic));
+        for (created_at, name) in destinations.take(MAX_DESTINATIONS) {
+            let (seen_at, initial_offset, offsets) = Default::default();
+            let start =
+                TopicStart { seen_at, found: Some((created_at, 0)), initial_offset, offsets };
+            self.starts.insert((whole_source().0, name), start);
+        }
     }
 
     /// The topic of each start and each stop.

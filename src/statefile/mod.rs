@@ -62,7 +62,7 @@ pub struct FeedState {
     pub position: u64,
     /// Piecewise delta, ascending by `from_upstream`, at least one piece.
     pub deltas: Vec<DeltaPiece>,
-    /// The message at `position − 1`, unless nothing was copied yet.
+    /// The last message that was copied, or the one before the start of the copy if that is known.
     pub last: Option<LastMessage>,
     /// Creation time of the upstream topic, microseconds.
     pub upstream_created_at: u64,

@@ -6,7 +6,10 @@ use serde::Serialize;
 
 use super::forget::Selection;
 use crate::batch::TopicName;
+use crate::cli::Exit;
 use crate::cli::report::utc;
+use crate::cli::saved_state::Failure;
+use crate::config::{Config, InitialOffset};
 use crate::control::control_file;
 use crate::statefile::StateFiles;
 use crate::statefile::control::{ControlState, TopicPair};
@@ -119,6 +122,35 @@ pub(super) fn without(mut state: ControlState, selection: Selection<'_>) -> Cont
         None => false,
     });
     state
+}
+
+/// `state` with the destinations of the source's positions, by which a later start recognizes a
+/// recovery. A source that starts at the first message needs none.
+pub(super) fn remembering(
+    mut state: ControlState,
+    plan: &Config,
+    files: &StateFiles,
+    source: &str,
+) -> ControlState {
+    let skips = plan.mirrors.iter().find(|it| *it.key == *source).is_some_and(|mirror| {
+        mirror.initial_offset != InitialOffset::Earliest
+            || plan.mirror_options(&mirror.key).start_time.is_some()
+    });
+    let entries = newest_feeds(files.usable().filter(|file| *file.source == *source));
+    let destinations = files.control(source).destinations_with(&entries);
+    state.set_destinations(destinations.into_iter().filter(|_| skips));
+    state
+}
+
+/// Saves those destinations, before the positions are forgotten or turned around.
+pub(super) fn remember(
+    dir: &Path,
+    plan: &Config,
+    files: &StateFiles,
+    source: &str,
+) -> Result<(), Failure> {
+    let state = remembering(files.control(source), plan, files, source);
+    write(dir, files, source, &state).map_err(|message| (Exit::State, message))
 }
 
 /// Writes `kept`, unless the file holds that already. The caller holds the directory's lock.

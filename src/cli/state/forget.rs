@@ -5,6 +5,7 @@
 //! hold selected entries. The files are replaced one by one with the daemon's atomic write, so a
 //! failure leaves only complete files, and repeating the command finishes the job.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::batch::TopicName;
@@ -93,6 +94,25 @@ pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<R
         });
     }
     Ok(rewrite)
+}
+
+/// Removes the partitions of `entries` from `states`, and adds each further file that holds one.
+pub(super) fn remove(
+    states: &mut Vec<SourceState>,
+    files: &[FoundFile],
+    entries: &[&FeedState],
+    now: u64,
+) {
+    let key = |it: &FeedState| (it.upstream.clone(), it.downstream.clone(), it.partition);
+    let gone: BTreeSet<_> = entries.iter().map(|entry| key(entry)).collect();
+    for file in files.iter().filter_map(|file| file.state.as_ref().ok()) {
+        let is_listed = states.iter().any(|state| state.shard == file.shard);
+        if !is_listed && file.feeds.iter().any(|feed| gone.contains(&key(feed))) {
+            let generation = file.generation + 1;
+            states.push(SourceState { generation, saved_at: now, ..file.clone() });
+        }
+    }
+    states.iter_mut().for_each(|state| state.feeds.retain(|feed| !gone.contains(&key(feed))));
 }
 
 /// Writes `states`, with the opaque entries that `found` has in the same files. The caller holds

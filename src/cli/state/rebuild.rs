@@ -25,7 +25,7 @@ use self::look::Wanted;
 use self::outcome::Outcome;
 use self::tail::Tail;
 use super::forget::{self, Selection};
-use super::{Stop, ask, report, set_aside, shared};
+use super::{Stop, ask, control, report, set_aside, shared};
 use crate::batch::SourceKey;
 use crate::cli::Exit;
 use crate::cli::shared_source::SharedSource;
@@ -142,7 +142,7 @@ pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
         };
         let saved = saved.iter().find(is_it);
         if is_auto {
-            outcome::accept_agreed(&mut looked, saved);
+            outcome::accept_agreed(&mut looked);
         }
         outcomes.push(Outcome::of(looked, topic, saved, now));
     }
@@ -152,7 +152,9 @@ pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
         placement.shard(first_topic + topic.unwrap_or(0), entry.partition)
     };
     let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
-    let states = rewrite(&source.key, &files, &saved, entries, home, now);
+    let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
+    let removed: Vec<_> = outcomes.iter().filter_map(Outcome::removed).collect();
+    forget::remove(&mut states, &files, &removed, now);
     conclude(args, &plan, source, store, &files, &outcomes, &states)
 }
 
@@ -288,20 +290,28 @@ fn conclude(
         lines.extend(outcome::text(outcomes).lines().map(ToOwned::to_owned));
     }
     let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
-    let count = entries.clone().count();
+    let count = outcomes.iter().filter(|outcome| outcome.is_change()).count();
     let question = format!("Save these positions of {count} partitions of {:?}?", args.source);
     ask(args.yes, &question, &lines)?;
     check_ends(plan, source, outcomes)?;
-    let rebuilt = outcomes.iter().filter(|outcome| outcome.entry.is_some());
+    let rebuilt = outcomes.iter().filter(|outcome| outcome.is_change());
     let topics = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
     look::turn_around(plan, source, &topics).map_err(peer)?;
+    let is_reversed = outcomes.iter().any(|outcome| outcome.replaced.is_some());
     let (written, aside) = match store {
         Store::Directory(dir) => {
+            if is_reversed {
+                control::remember(dir.path(), plan, files, &args.source)?;
+            }
             let names = states.iter().map(|state| file_name(&state.source, state.shard));
             (names.collect(), write_files(&dir, files, &broken, states)?)
         }
         Store::Etcd(mut source) => {
-            let aside = shared::rebuild(&plan.daemon.state_dir, &mut source, entries)?;
+            if is_reversed {
+                shared::remember(plan, &mut source)?;
+            }
+            let removed = outcomes.iter().filter_map(Outcome::removed);
+            let aside = shared::rebuild(&plan.daemon.state_dir, &mut source, entries, removed)?;
             (Vec::from_iter((count > 0).then(|| keys_name(&source))), aside)
         }
     };

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use serde_json::json;
 
+use super::control::remembering;
 use super::forget::{self, Selection};
 use super::{ResetArgs, Stop, ask, end_import, next_start, nothing_matches, tell_removed};
 use crate::cli::shared_source::SharedSource;
@@ -17,6 +18,7 @@ use crate::control::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::shard::driver::clock::wall;
+use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{FoundFile, file_name};
 use crate::statefile::{FeedState, StateFile, control};
 
@@ -40,9 +42,11 @@ pub(super) fn reset(
     ask(args.yes, &question, &[])?;
     source.lock("state reset")?;
     let files = source.files();
-    let units: Vec<Unit> = source.view.records_of(&source.key).map(|it| it.0.clone()).collect();
+    let mut units: Vec<Unit> = source.view.records_of(&source.key).map(|it| it.0.clone()).collect();
     let aside = keep_copy(dir, &source, &units)?;
     end_import(args, plan)?;
+    remember(plan, &mut source)?;
+    units.retain(|unit| !unit.topic.as_ref().is_some_and(control::is_destination));
     delete(&mut source, units)?;
     if args.json {
         let list: Vec<_> = aside.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
@@ -77,6 +81,7 @@ fn reset_some(
     let units = selected(&source, selection);
     let aside = keep_copy(&plan.daemon.state_dir, &source, &units)?;
     end_import(args, plan)?;
+    remember(plan, &mut source)?;
     delete(&mut source, units)?;
     if !args.json {
         aside.iter().for_each(|(_, to)| report::out(&format!("kept a copy in {to}")));
@@ -99,11 +104,30 @@ fn delete(source: &mut SharedSource<'_>, units: Vec<Unit>) -> Result<(), Stop> {
     Ok(source.complete()?)
 }
 
-/// Writes the rebuilt entries, and removes the records that cannot be read.
+/// See [`super::control::remember`].
+pub(super) fn remember(plan: &Config, source: &mut SharedSource<'_>) -> Result<(), Stop> {
+    let key = source.key.clone();
+    let state = remembering(ControlState::default(), plan, &source.files(), &key);
+    let old = source.view.records_of(&key).map(|(unit, _)| unit).filter(|unit| {
+        let is_stale = |topic| control::is_destination(topic) && !state.starts.contains_key(topic);
+        unit.topic.as_ref().is_some_and(is_stale)
+    });
+    let old = old.map(|unit| Write::Delete(Key::State(unit.clone())));
+    let new = state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let new = new.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
+    let writes: Vec<_> = new.chain(old).collect();
+    if !writes.is_empty() {
+        source.write(writes)?;
+    }
+    Ok(())
+}
+
+/// Writes the rebuilt entries, and removes the records of `removed` and those that cannot be read.
 pub(super) fn rebuild<'e>(
     dir: &Path,
     source: &mut SharedSource<'_>,
     entries: impl Iterator<Item = &'e FeedState>,
+    removed: impl Iterator<Item = &'e FeedState>,
 ) -> Result<SetAside, Stop> {
     let records = source.view.records_of(&source.key);
     let broken = records.filter(|(unit, bytes)| Record::read(unit, bytes).is_err());
@@ -120,7 +144,9 @@ pub(super) fn rebuild<'e>(
         Some(value) => Write::Put(Key::State(unit), value, None),
         None => Write::Delete(Key::State(unit)),
     });
-    source.write(writes.collect())?;
+    let removed = removed.map(|old| Write::Delete(Key::State(record::of_entry(&source.key, old))));
+    let writes = writes.chain(removed).collect();
+    source.write(writes)?;
     source.complete()?;
     Ok(aside)
 }

@@ -385,7 +385,9 @@ impl<'a> Comparison<'a> {
             let difference = Difference::at(at, 0, Field::MissingCopy, detail);
             return self.differ(Difference { destination_offset: None, ..difference });
         }
-        if let Some(at) = copies.first().filter(|at| *at < next.downstream(next.from)) {
+        let is_known = |at: &u64| self.entry.map().unshared().any(|only| only.contains(at));
+        let skipped = copies.first().filter(|at| *at < next.downstream(next.from));
+        if let Some(at) = skipped.filter(|at| !is_known(at)) {
             return self.differ(Difference::foreign(at, "it lies among offsets that were skipped"));
         }
         self.span = next;

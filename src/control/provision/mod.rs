@@ -219,8 +219,10 @@ impl Provisioner {
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
         }
         let unseen = names.iter().filter(|name| new[*name].added.is_empty());
-        self.fresh.extend(unseen.clone().filter(|_| discovered).cloned());
-        self.unseen.extend(unseen.cloned());
+        let mut unseen: Vec<_> = unseen.cloned().collect();
+        unseen.sort_by_cached_key(|name| !records.may_be_former_destination(name));
+        self.fresh.extend(unseen.iter().filter(|_| discovered).cloned());
+        self.unseen.extend(unseen);
         self.rounds.outputs.extend(saved.iter().filter_map(|entry| {
             let (up, down) = (entry.upstream_created_at, entry.downstream_created_at);
             Some(new.get(&name(entry))?.add(entry.partition, Some(entry.clone()), up, down))

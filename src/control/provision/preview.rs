@@ -59,6 +59,7 @@ impl Preview {
             topic.forget_first_sight(seen_at);
         }
         topic.found_upstream(info);
+        records.check_recovery(&mut topic, info.created_at);
         records.handle_found(&topic, info, now.wall);
         let timed = self
             .start_time

@@ -1,8 +1,11 @@
 //! Decides what a mirror's control file holds: the starts of its partitions, fixed when upstream is
 //! first seen, and the stops that need an operator.
 
+use std::collections::BTreeSet;
+
 use super::start_time::micros;
 use super::topic::{Step, Topic};
+use crate::batch::TopicName;
 use crate::config::{InitialOffset, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, Start};
@@ -22,6 +25,11 @@ pub(crate) struct Records {
     is_unsaved: bool,
     /// The file still holds the start of a topic that is not copied, which does no harm.
     has_leftovers: bool,
+    /// The topics that the source has copied to, by name and creation time.
+    destinations: BTreeSet<(TopicName, u64)>,
+    /// Upstream has shown one of them. The source then restores a former upstream, which must get
+    /// everything, so `initial_offset` does not apply.
+    is_recovery: bool,
 }
 
 impl Records {
@@ -42,7 +50,34 @@ impl Records {
             start.offsets.retain(|partition, _| *partition >= first_count);
             start.initial_offset.clone_from(&setting);
         }
-        Records { is_unsaved: state != *file, has_leftovers: false, state, initial, start_time }
+        let saved = file.destinations();
+        let was_destination =
+            |it: &FeedState| saved.contains(&(it.upstream_created_at, it.upstream.clone()));
+        let destinations = file.destinations_with(entries).into_iter();
+        Records {
+            is_unsaved: state != *file,
+            has_leftovers: false,
+            destinations: destinations.map(|(created_at, name)| (name, created_at)).collect(),
+            is_recovery: entries.iter().any(was_destination),
+            state,
+            initial,
+            start_time,
+        }
+    }
+
+    /// Whether the lookup of this topic may show a recovery, and so should precede the others.
+    pub(super) fn may_be_former_destination(&self, name: &TopicPlan) -> bool {
+        let all = (name.upstream.clone(), 0)..=(name.upstream.clone(), u64::MAX);
+        self.destinations.range(all).next().is_some()
+    }
+
+    /// In a recovery, has every partition without a position start at its first message.
+    pub(super) fn check_recovery(&mut self, topic: &mut Topic, created_at: u64) {
+        self.is_recovery |= self.destinations.contains(&(topic.name.upstream.clone(), created_at));
+        if self.is_recovery && topic.first_count() > 0 {
+            topic.start_at_earliest();
+            self.is_unsaved |= self.state.starts.remove(&pair(&topic.name)).is_some();
+        }
     }
 
     /// The content of the file, if that has to be written.

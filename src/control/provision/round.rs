@@ -160,6 +160,7 @@ impl Rounds {
             self.outputs.push(Output::Notice(Notice::Unusual(text)));
         }
         topic.found_upstream(info);
+        self.records.check_recovery(topic, info.created_at);
         if !self.is_skipped(&topic.name) {
             self.records.handle_found(topic, info, now.wall);
         }

@@ -267,6 +267,11 @@ impl Topic {
         (self.known_count, self.missing_at) = (None, Some(seen_at));
     }
 
+    /// `initial_offset` applies to none of the partitions.
+    pub fn start_at_earliest(&mut self) {
+        self.known_count = Some(0);
+    }
+
     /// How many partitions `initial_offset` applies to.
     pub fn first_count(&self) -> u32 {
         self.known_count.or(self.saved_count).unwrap_or(u32::MAX)

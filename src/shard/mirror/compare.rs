@@ -46,8 +46,11 @@ pub(super) enum Verdict {
 #[derive(Debug)]
 pub(super) struct Comparison {
     pub tail: Tail,
-    /// Where the compared messages end: at the end of the destination, or before its new hole.
+    /// Where the compared messages end: at the end of the destination, or before its new hole,
+    /// or before the messages there that upstream never had.
     end: u64,
+    /// The destination has such messages after `end`.
+    has_unshared: bool,
     /// The upstream offset that corresponds to `end`.
     pub position: u64,
     /// The destination's last messages were found upstream.
@@ -71,7 +74,18 @@ impl Comparison {
     ) -> (Comparison, Verdict) {
         let (map, position) = (parts.ledger.map().clone(), parts.ledger.position());
         let (end, has_match, hole, seen) = (tail.end, false, None, Vec::new());
-        let mut it = Comparison { tail, end, position, has_match, hole, map, one_by_one, seen };
+        let has_unshared = false;
+        let mut it = Comparison {
+            tail,
+            end,
+            has_unshared,
+            position,
+            has_match,
+            hole,
+            map,
+            one_by_one,
+            seen,
+        };
         let known = parts.ledger.known_end().unwrap_or(0);
         let verdict = match tail.hole {
             None => it.start(parts, ctx, end),
@@ -100,7 +114,9 @@ impl Comparison {
             };
             return Verdict::Diverged(format!("the destination ends at offset {end}, {place}"));
         };
-        self.position = position;
+        (self.position, self.end) = (position, self.map.shared_end(end));
+        self.has_unshared = self.end < end;
+        let end = self.end;
         if end == first {
             return Verdict::Equal(None);
         }
@@ -191,7 +207,8 @@ impl Comparison {
         let messages = records.iter().flat_map(Record::messages).filter(|it| it.offset < end);
         self.seen = messages.map(|message| (message.offset, fingerprint(&message))).collect();
         let last = self.seen.last().map(|(offset, _)| *offset);
-        if last.is_none() && end_of_empty_reply(polled) == end {
+        let reported = end_of_empty_reply(polled);
+        if last.is_none() && (reported == end || self.has_unshared && reported > end) {
             // Retention has removed all copies. Only the length of the upstream log can be checked.
             // A message that was skipped may be unreadable.
             let before = self.position.saturating_sub(1);

@@ -112,7 +112,7 @@ impl Ledger {
         range.is_some_and(|(first, end)| self.map.count(first, end) > 0)
     }
 
-    /// The message right before the position, if it was copied. After a gap it was not.
+    /// The message right before the position, if it is known. After a gap it is not.
     pub fn message_before(&self) -> Option<Fingerprint> {
         let last = self.entry.last.filter(|last| last.offset + 1 == self.entry.position)?;
         Some(last.fingerprint)
@@ -277,15 +277,23 @@ impl Ledger {
             self.needs_barrier = true;
         } else if position > self.entry.position {
             self.count(self.map.count(known, end));
+        } else if end < known {
+            self.explain_epoch("the destination lost messages that upstream never had".into());
+            self.map.forget_holes(end);
+            self.new_epoch();
+            self.needs_barrier = true;
         }
+        let end = self.map.shared_end(end);
         let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
         let newest = newest.map(|(fingerprint, piece)| LastMessage {
             offset: (end - 1).saturating_add_signed(-piece.delta),
             fingerprint,
         });
-        let is_there =
-            |kept: &LastMessage| self.map.downstream(kept.offset).is_some_and(|at| at < end);
-        self.entry.last = newest.or(self.entry.last.filter(is_there));
+        let is_valid = |kept: &LastMessage| {
+            kept.offset + 1 == position
+                || self.map.downstream(kept.offset).is_some_and(|at| at < end)
+        };
+        self.entry.last = newest.or(self.entry.last.filter(is_valid));
         self.entry.position = position;
     }
 

@@ -4,7 +4,7 @@
 //! Every entry opens a new epoch, so it wins over a file restored from a backup. It claims no clean
 //! stop, so the next start settles and compares before it sends. The offset map is kept only if the
 //! search confirmed it. Otherwise it begins at the earliest compared message, or at the
-//! destination's end if the operator named the position.
+//! destination's end if no message was found equal.
 
 use std::ops::Range;
 
@@ -150,7 +150,7 @@ impl Identity {
     }
 
     /// The saved entry, or an empty one, in a new epoch.
-    fn next_epoch(&self, saved: Option<&FeedState>) -> FeedState {
+    pub(crate) fn next_epoch(&self, saved: Option<&FeedState>) -> FeedState {
         let fresh =
             || FeedState::fresh(self.upstream.clone(), self.downstream.clone(), self.partition);
         let mut entry = saved.cloned().unwrap_or_else(fresh);

@@ -12,10 +12,12 @@
 //! is one reply per side. An implausible reply (a jump, or a log without the messages it counts) is
 //! requested again on a new connection. A jump that persists is a hole.
 
+pub(crate) mod agreement;
 pub mod entry;
 pub mod fork;
 pub mod matching;
 mod refusal;
+pub(crate) mod reverse;
 pub mod sift;
 mod step;
 mod tail;
@@ -165,6 +167,13 @@ impl Search {
     /// Offsets that upstream has skipped below the place, as far as the saved map lacks them.
     pub(crate) fn unmapped(&self) -> u64 {
         self.unmapped
+    }
+
+    /// The destination offset after the last message that is equal where the saved map says,
+    /// unless copies follow among other messages.
+    pub(crate) fn common_end(&self) -> Option<u64> {
+        let found = self.fork.found().filter(|_| self.sift.met == 0)?;
+        Some(self.offset_of(found - 1) + 1)
     }
 
     /// Handles the reply to [`Search::ask`].

@@ -1,6 +1,7 @@
 //! Tests the search against constructed partitions.
 
 mod entries;
+mod reversal;
 
 use bytes::Bytes;
 use proptest::prelude::*;

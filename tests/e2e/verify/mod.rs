@@ -2,6 +2,7 @@
 
 mod cutover;
 mod group;
+mod recovery;
 mod rig;
 
 use std::time::SystemTime;

@@ -13,22 +13,30 @@ use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark;
 use crate::iggy_wire::management::{self, Call};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
-use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
+use crate::ingest::history::{end_of_empty_reply, end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;
 use crate::shard::cluster::nodes::Nodes;
+use crate::shard::driver::clock::wall;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::event::{Failure, RequestError};
 use crate::shard::pipeline::conns::look_up;
+use crate::shard::rebuild::agreement::{Agreement, Evidence, agreed};
 use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::{Counted, LARGEST_REPLY, ReadRequest, Search, Side, Step, Verdict};
-use crate::statefile::FeedState;
+use crate::shard::rebuild::reverse::reversed;
+use crate::shard::rebuild::{
+    Counted, LARGEST_REPLY, ReadRequest, Refusal, Search, Side, Step, Verdict,
+};
+use crate::statefile::{FeedState, LastMessage};
+use crate::time::UnixMicros;
 
 /// The pause before a request is retried.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 /// The interval between progress lines of a long search.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+/// The largest reply with the message before a new position. A larger one may have been skipped.
+const ANCHOR_REPLY: u64 = 1 << 20;
 
 /// The partitions to search, and what is known of them.
 #[derive(Clone, Copy, Debug)]
@@ -61,17 +69,23 @@ pub(super) struct Looked {
 pub(super) enum Answer {
     /// A topic or partition is missing. Holds the description and the advice.
     Missing(String, &'static str),
-    /// What came of the search.
-    Verdict(Identity, Verdict, Upstream),
+    /// A former upstream no longer has the topic or the partition of this entry.
+    Absent(Box<FeedState>),
+    Searched(Box<Searched>),
 }
 
-/// What the search has shown of the upstream log.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Upstream {
-    /// The offset at which it begins, if that was read.
-    pub earliest: Option<u64>,
-    /// See [`Search::unmapped`].
-    pub unmapped: u64,
+/// What came of the search in one partition.
+#[derive(Debug)]
+pub(super) struct Searched {
+    pub identity: Identity,
+    pub verdict: Verdict,
+    pub evidence: Evidence,
+    /// The saved entry of the opposite direction, and that entry turned around.
+    pub reversed: Option<(FeedState, FeedState)>,
+    /// What `--accept-tail auto` accepts.
+    pub agreement: Option<Agreement>,
+    /// The upstream message before the offset that is named or agreed.
+    pub before: Option<LastMessage>,
 }
 
 /// The connections to both clusters of a source.
@@ -211,8 +225,23 @@ impl Links<'_> {
             looked.push(missing(&topic.upstream, &source.from.key, to_do));
             return Ok(());
         };
+        let count = down.as_ref().map_or(0, |down| down.partitions_count);
+        let is_absent = |old: &&FeedState| {
+            (&old.downstream, &old.upstream) == (&topic.upstream, &topic.downstream)
+                && old.is_reversed(up.created_at)
+                && old.partition >= count
+                && only.is_none_or(|only| only == old.partition)
+                && wanted.accept.is_empty()
+        };
+        let absent: Vec<&FeedState> = wanted.saved.iter().filter(is_absent).collect();
+        looked.extend(absent.iter().map(|&old| Looked {
+            topic: index,
+            partition: Some(old.partition),
+            answer: Answer::Absent(Box::new(old.clone())),
+        }));
         let Some(down) = down else {
-            if wanted.skips_new && wanted.saved.iter().all(|it| it.upstream != topic.upstream) {
+            let is_new = wanted.saved.iter().all(|it| it.upstream != topic.upstream);
+            if (wanted.skips_new && is_new) || !absent.is_empty() {
                 return Ok(());
             }
             let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
@@ -225,7 +254,8 @@ impl Links<'_> {
             Some(only) => vec![only],
             None => (0..up.partitions_count).collect(),
         };
-        for partition in partitions {
+        let is_there = |id: &u32| absent.iter().all(|old| old.partition != *id);
+        for partition in partitions.into_iter().filter(is_there) {
             let answer = if partition >= up.partitions_count {
                 let (name, has) = (&topic.upstream, up.partitions_count);
                 let why = format!("upstream {name} has {has} partitions, numbered from 0");
@@ -258,21 +288,102 @@ impl Links<'_> {
             let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
             return Ok(Answer::Missing(why, "add the partition to the destination first"));
         }
+        let (verdict, evidence) = (Verdict::Empty, Evidence::default());
+        let mut it =
+            Searched { identity, verdict, evidence, reversed: None, agreement: None, before: None };
         if partition >= down.partitions_count {
             // The daemon creates the partition when it starts.
-            return Ok(Answer::Verdict(identity, Verdict::Empty, Upstream::default()));
+            return Ok(Answer::Searched(Box::new(it)));
         }
         let counted =
             Counted { upstream: messages(up, partition), destination: messages(down, partition) };
         self.go_to_authority(&topic.downstream, partition, down.created_at).await?;
-        let saved = wanted.saved.iter().find(|saved| identity.is_of(saved));
-        let mut search = Search::new(accept, counted, saved.map(FeedState::map));
-        let verdict = self.search(wanted, topic, partition, &mut search).await?;
-        let earliest = match verdict {
-            Verdict::Empty | Verdict::Found { .. } => None,
-            _ => self.earliest(&topic.upstream, partition).await,
+        let own = wanted.saved.iter().find(|saved| it.identity.is_of(saved));
+        let old = wanted.saved.iter().find(|old| own.is_none() && it.identity.reverses(old));
+        let turned = old.map(|old| reversed(old, wall().0));
+        let saved = turned.as_ref().or(own);
+        let map = saved.filter(|saved| it.identity.is_of(saved)).map(FeedState::map);
+        let mut search = Search::new(accept, counted, map);
+        it.verdict = self.search(wanted, topic, partition, &mut search).await?;
+        it.evidence.is_reversed = turned.is_some();
+        (it.evidence.unmapped, it.evidence.common_end) = (search.unmapped(), search.common_end());
+        if !matches!(it.verdict, Verdict::Found { .. }) {
+            self.gather(&mut it, saved, down).await?;
+        }
+        it.reversed = old.cloned().zip(turned);
+        Ok(Answer::Searched(Box::new(it)))
+    }
+
+    /// Reads what else can tell the position, where the search has found no single place.
+    async fn gather(
+        &mut self,
+        it: &mut Searched,
+        saved: Option<&FeedState>,
+        down: &TopicInfo,
+    ) -> Result<(), String> {
+        let Searched { identity, verdict, evidence: seen, .. } = it;
+        if matches!(verdict, Verdict::Refused(Refusal::NoAnswer { .. })) {
+            return Ok(());
+        }
+        let Identity { upstream, downstream, partition, .. } = &*identity;
+        seen.earliest = self.earliest(upstream, *partition).await;
+        let same = saved.filter(|it| it.upstream_created_at == identity.upstream_created_at);
+        let is_named = matches!(verdict, Verdict::Accepted { .. });
+        if let Some((same, last)) = same.filter(|_| !is_named).and_then(|it| Some((it, it.last?))) {
+            let original =
+                self.message(Side::Upstream, (upstream, *partition), last.offset).await?;
+            let is_expired = seen.earliest.is_some_and(|earliest| earliest > last.offset);
+            seen.has_changed = original != Some(last) && !is_expired;
+            let at = same.map().downstream(last.offset).filter(|_| identity.is_of(same));
+            if let Some(at) = at.filter(|_| seen.is_reversed) {
+                let place = (downstream, *partition);
+                let copy = self.message(Side::Destination, place, at).await?;
+                let first = self.message(Side::Destination, place, 0).await?;
+                let produced = UnixMicros(last.fingerprint.origin_timestamp);
+                seen.has_last =
+                    original == Some(last) && copy == Some(LastMessage { offset: at, ..last });
+                seen.is_trimmed = down.may_have_removed_since(produced, wall())
+                    && first.is_none_or(|first| first.offset > at)
+                    && self.destination_end(downstream, *partition).await? > at;
+            }
+        }
+        it.agreement = agreed(verdict, identity, saved, seen);
+        let position = match *verdict {
+            Verdict::Accepted { position, .. } => Some(position),
+            _ => it.agreement.map(|agreement| agreement.position),
         };
-        Ok(Answer::Verdict(identity, verdict, Upstream { earliest, unmapped: search.unmapped() }))
+        if let Some(offset) = position.and_then(|position| position.checked_sub(1)) {
+            it.before = self.anchor(upstream, *partition, offset).await;
+        }
+        Ok(())
+    }
+
+    /// The first message of a partition from `offset` on.
+    async fn message(
+        &mut self,
+        side: Side,
+        (name, partition): (&TopicName, u32),
+        offset: u64,
+    ) -> Result<Option<LastMessage>, String> {
+        let from = if offset == 0 { PollFrom::First } else { PollFrom::Offset(offset) };
+        let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
+        let polled = self.poll(ask, name, partition).await;
+        let polled = polled.map_err(|error| self.explain(side, error))?;
+        let records = polled.scan(Verify::FramingOnly).map_err(|error| error.to_string())?;
+        Ok(first_message(&records))
+    }
+
+    /// The upstream message at `offset`, if it is sound and small enough to be read at each start.
+    async fn anchor(
+        &mut self,
+        name: &TopicName,
+        partition: u32,
+        offset: u64,
+    ) -> Option<LastMessage> {
+        let (side, from) = (Side::Upstream, PollFrom::Offset(offset));
+        let ask = ReadRequest { side, from, count: 1, limit: ANCHOR_REPLY };
+        let records = self.poll(ask, name, partition).await.ok()?.scan(Verify::Full).ok()?;
+        first_message(&records).filter(|message| message.offset == offset)
     }
 
     /// The offset after the last message. After a crash the server may report a higher end.
@@ -294,7 +405,7 @@ impl Links<'_> {
         Ok(search.end().unwrap_or(end))
     }
 
-    /// Where the upstream log begins. Only the report depends on it, so a failure is no error.
+    /// Where the upstream log begins. Without it, what depends on it is refused or left unsaid.
     async fn earliest(&mut self, name: &TopicName, partition: u32) -> Option<u64> {
         let (side, from) = (Side::Upstream, PollFrom::First);
         let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
@@ -417,6 +528,11 @@ impl Links<'_> {
         };
         format!("cluster {}: {why}", cluster.key)
     }
+}
+
+fn first_message(records: &[Record]) -> Option<LastMessage> {
+    let message = records.iter().flat_map(Record::messages).next()?;
+    Some(LastMessage { offset: message.offset, fingerprint: fingerprint(&message) })
 }
 
 fn refusal(error: &RequestError) -> Option<ServerError> {

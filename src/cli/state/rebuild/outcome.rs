@@ -6,10 +6,11 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::look::{Answer, Looked, Upstream};
+use super::look::{Answer, Looked, Searched};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::cli::report::table;
 use crate::config::TopicPlan;
+use crate::shard::rebuild::agreement::{Agreement, trimmed_position};
 use crate::shard::rebuild::entry::{Accepted, Identity, accepted, found, lost, missing};
 use crate::shard::rebuild::matching::Place;
 use crate::shard::rebuild::{Refusal, Verdict};
@@ -28,6 +29,10 @@ pub(super) struct Outcome {
     pub saved: Option<u64>,
     /// The entry to save; `None` changes nothing.
     pub entry: Option<FeedState>,
+    /// The saved entry of the opposite direction, which ends with this outcome.
+    pub replaced: Option<FeedState>,
+    /// The destination's offsets after the last common message, which upstream never had.
+    pub unshared: Option<Range<u64>>,
     /// The number of messages compared, and the number requested.
     compared: Option<(u64, u64)>,
     gap: Option<Gap>,
@@ -69,72 +74,19 @@ impl Kind {
     }
 }
 
-/// `--accept-tail auto`: accepts the offset up to which both sides agree. If too little is left to
-/// compare, that is the saved position, or the start of a copy that the destination has lost. A
-/// refusal stands wherever accepting could skip messages.
-pub(super) fn accept_agreed(looked: &mut Looked, saved: Option<&FeedState>) {
-    let Answer::Verdict(identity, verdict, _) = &mut looked.answer else { return };
-    let place = match verdict {
-        Verdict::Refused(refusal) => agreed(refusal, identity, saved),
-        // The entry of a partition that was never written to has to be turned around too.
-        Verdict::Empty => reversed(identity, saved.filter(|it| it.position == 0)).map(|it| (0, it)),
-        _ => None,
-    };
-    if let Some((end, position)) = place {
-        *verdict = Verdict::Accepted { end, position, agreed: Some(position) };
+/// `--accept-tail auto`: accepts the offset up to which both sides agree, if there is one.
+pub(super) fn accept_agreed(looked: &mut Looked) {
+    if let Answer::Searched(searched) = &mut looked.answer {
+        searched.accept_agreed();
     }
 }
 
-/// After a failback, upstream is the old destination, and the old copy is what both sides hold.
-/// Returns the upstream offset at which that copy ends.
-fn reversed(identity: &Identity, saved: Option<&FeedState>) -> Option<u64> {
-    let saved = saved.filter(|saved| {
-        saved.is_reversed(identity.upstream_created_at)
-            && saved.upstream_created_at == identity.downstream_created_at
-    })?;
-    saved.map().downstream(saved.position)
-}
-
-/// The saved position, if a destination that retention has emptied still ends there.
-fn trimmed_position(
-    identity: &Identity,
-    saved: Option<&FeedState>,
-    end: u64,
-    upstream_end: u64,
-) -> Option<u64> {
-    let saved = saved.filter(|saved| identity.is_of(saved) && saved.position <= upstream_end)?;
-    (saved.map().downstream(saved.position) == Some(end)).then_some(saved.position)
-}
-
-/// The destination's end and the upstream offset that belongs there.
-fn agreed(refusal: &Refusal, identity: &Identity, saved: Option<&FeedState>) -> Option<(u64, u64)> {
-    let own = saved.filter(|saved| identity.is_of(saved));
-    let reversed = reversed(identity, saved);
-    let known = own.map(|saved| saved.position).or(reversed);
-    let lost_from = |end| lost(identity, own, end, None).map(|lost| lost.start);
-    match *refusal {
-        Refusal::Forked { end, position, .. } | Refusal::Mingled { end, position, .. } => {
-            Some((end, position))
+impl Searched {
+    fn accept_agreed(&mut self) {
+        if let Some(Agreement { end, position, common_end }) = self.agreement {
+            self.verdict = Verdict::Accepted { end, position, agreed: Some(position) };
+            self.evidence.common_end = common_end;
         }
-        Refusal::Nowhere { end, tail, nearest: Some(near), .. } => {
-            let (next, map) = (near.offset + 1, own.map(FeedState::map).unwrap_or_default());
-            // The tail may span offsets that the destination has skipped.
-            let there = map.nth(map.count(0, end).saturating_sub(tail) + near.index as u64 + 1);
-            let lacks_copies = map.downstream(next) > Some(there);
-            let skips_none = next.saturating_sub(near.len) <= known?;
-            Some((end, (skips_none && !lacks_copies).then_some(next).or(reversed)?))
-        }
-        Refusal::Nowhere { end, tail: 0, upstream_end, .. } => {
-            let kept = trimmed_position(identity, saved, end, upstream_end);
-            Some((end, reversed.or(lost_from(end)).or(kept)?))
-        }
-        Refusal::Nowhere { end, first, .. } => {
-            Some((end, reversed.or(lost_from(end)).or(known.filter(|known| *known <= first))?))
-        }
-        Refusal::TooFew { end, place } if lost_from(end).is_none() => {
-            Some((end, known.filter(|it| *it == place.offset + 1)?))
-        }
-        _ => None,
     }
 }
 
@@ -154,6 +106,8 @@ impl Outcome {
             end: None,
             saved: saved.map(|saved| saved.position),
             entry: None,
+            replaced: None,
+            unshared: None,
             compared: None,
             gap: None,
             repeats: None,
@@ -167,12 +121,42 @@ impl Outcome {
                 outcome.detail = why;
                 outcome.advice = to_do.to_owned();
             }
-            Answer::Verdict(identity, verdict, upstream) => {
-                outcome.judge(&identity, verdict, upstream, saved, now);
-                outcome.offer_copy(&identity, saved);
+            Answer::Absent(old) => {
+                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+                outcome.detail = "the destination no longer has it: the next start creates it, \
+                                  and copies all that upstream has"
+                    .to_owned();
             }
+            Answer::Searched(mut searched) => match searched.reversed.take() {
+                Some((old, turned)) => outcome.turn_around(*searched, (old, turned), saved, now),
+                None => outcome.judge(&searched, saved, now),
+            },
         }
         outcome
+    }
+
+    /// Judges by the `old` entry of the opposite direction. `saved` is that of the same names.
+    fn turn_around(
+        &mut self,
+        mut searched: Searched,
+        (old, mut turned): (FeedState, FeedState),
+        saved: Option<&FeedState>,
+        now: u64,
+    ) {
+        turned.epoch = turned.epoch.max(saved.map_or(0, |saved| saved.epoch));
+        self.saved = Some(old.position);
+        // There is only one way on with a former upstream that has no message.
+        if let Verdict::Empty | Verdict::Refused(Refusal::Nowhere { tail: 0, .. }) =
+            searched.verdict
+        {
+            searched.accept_agreed();
+        }
+        self.judge(&searched, Some(&turned), now);
+        if self.kind == Kind::Unchanged {
+            self.kind = Kind::Found;
+            self.entry = Some(searched.identity.next_epoch(Some(&turned)));
+        }
+        self.replaced = self.entry.as_ref().map(|_| old);
     }
 
     /// A refusal of a destination that has lost acked messages says how to copy them again.
@@ -185,21 +169,16 @@ impl Outcome {
         }
     }
 
-    fn judge(
-        &mut self,
-        identity: &Identity,
-        verdict: Verdict,
-        Upstream { earliest, unmapped }: Upstream,
-        saved: Option<&FeedState>,
-        now: u64,
-    ) {
-        match verdict {
+    fn judge(&mut self, searched: &Searched, saved: Option<&FeedState>, now: u64) {
+        let Searched { identity, verdict, evidence, .. } = searched;
+        let own = saved.filter(|saved| identity.is_of(saved));
+        match *verdict {
             Verdict::Empty => self.empty(saved),
             Verdict::Found { end, place, tail, last } => {
                 self.end = Some(end);
                 self.compared = Some((place.compared, tail));
                 let missing = missing(identity, saved, end, place.offset + 1).unwrap_or(0);
-                if let missing @ 1.. = missing.saturating_sub(unmapped) {
+                if let missing @ 1.. = missing.saturating_sub(evidence.unmapped) {
                     self.detail = format!(
                         "the last messages are those up to upstream offset {}, and {missing} that \
                          were copied before them are not there any more",
@@ -210,48 +189,64 @@ impl Outcome {
                          --accept-tail {}",
                         place.offset + 1
                     );
-                    return;
+                    return self.offer_copy(identity, saved);
                 }
                 self.entry = found(identity, saved, end, place, last);
                 self.kind = if self.entry.is_some() { Kind::Found } else { Kind::Unchanged };
                 self.detail = thin(place, tail);
             }
             Verdict::Accepted { end, position, agreed } => {
-                let Accepted { entry, gap, repeats } =
-                    accepted(identity, saved, end, position, agreed, now);
-                self.end = Some(end);
-                (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
-                self.kind = Kind::Accepted;
-                let lost = lost(identity, saved, end, agreed);
-                let expired = earliest.filter(|it| *it > position).map(|it| position..it);
-                let compared = match saved {
-                    None => Some("no saved position to compare with".to_owned()),
-                    Some(saved) if saved.is_reversed(identity.upstream_created_at) => {
-                        Some("the saved position is that of the opposite direction".into())
-                    }
-                    Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
-                        Some("the saved position belongs to another upstream topic".into())
-                    }
-                    Some(_) => skipped(gap, repeats),
-                };
-                let lost = lost.map(|lost| describe_lost(&lost, position));
-                let expired = expired.as_ref().map(describe_expired);
-                let said: Vec<_> = [lost, compared, expired].into_iter().flatten().collect();
-                self.detail = match earliest {
-                    _ if !said.is_empty() => said.join("; "),
-                    Some(_) => "nothing is skipped or copied twice".to_owned(),
-                    None => "nothing that upstream still has is skipped or copied twice".to_owned(),
-                };
+                self.accept(searched, saved, (end, position, agreed), now);
             }
             Verdict::Refused(Refusal::Nowhere { end, tail: 0, upstream_end, .. })
-                if trimmed_position(identity, saved, end, upstream_end).is_some() =>
+                if trimmed_position(own, (end, upstream_end), evidence).is_some() =>
             {
                 (self.end, self.kind) = (Some(end), Kind::Unchanged);
                 self.detail =
                     "retention has emptied the destination; its end is the saved one".into();
             }
-            Verdict::Refused(refusal) => self.refuse(&refusal),
+            Verdict::Refused(ref refusal) => self.refuse(refusal),
         }
+        self.offer_copy(identity, saved);
+    }
+
+    /// Continues at `position`. The saved map stays up to the last message that was found equal.
+    fn accept(
+        &mut self,
+        Searched { identity, evidence, before, .. }: &Searched,
+        saved: Option<&FeedState>,
+        (end, position, agreed): (u64, u64, Option<u64>),
+        now: u64,
+    ) {
+        let Accepted { mut entry, gap, repeats } =
+            accepted(identity, saved, end, position, agreed, now);
+        let common = evidence.common_end.zip(saved).filter(|_| agreed == Some(position));
+        if let Some((common_end, saved)) = common
+            && let Some(map) = saved.map().continued(common_end, position, end)
+        {
+            entry.deltas = map.pieces().to_vec();
+            self.unshared = (common_end < end).then_some(common_end..end);
+        }
+        entry.last = *before;
+        (self.end, self.kind) = (Some(end), Kind::Accepted);
+        (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
+        let lost = lost(identity, saved, end, agreed).map(|lost| describe_lost(&lost, position));
+        let compared = match saved {
+            None => Some("no saved position to compare with".to_owned()),
+            Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
+                Some("the saved position belongs to another upstream topic".into())
+            }
+            Some(_) => skipped(gap, repeats),
+        };
+        let reversed = evidence.is_reversed.then(|| describe_reversed(self.unshared.as_ref()));
+        let expired = evidence.earliest.filter(|earliest| *earliest > position);
+        let expired = expired.map(|earliest| describe_expired(&(position..earliest)));
+        let said: Vec<_> = [reversed, lost, compared, expired].into_iter().flatten().collect();
+        self.detail = match evidence.earliest {
+            _ if !said.is_empty() => said.join("; "),
+            Some(_) => "nothing is skipped or copied twice".to_owned(),
+            None => "nothing that upstream still has is skipped or copied twice".to_owned(),
+        };
     }
 
     fn refuse(&mut self, refusal: &Refusal) {
@@ -291,6 +286,16 @@ impl Outcome {
     /// Whether this outcome makes the command report a problem.
     pub(super) fn is_refused(&self) -> bool {
         self.kind == Kind::Refused
+    }
+
+    /// Whether the saved state changes.
+    pub(super) fn is_change(&self) -> bool {
+        self.entry.is_some() || self.replaced.is_some()
+    }
+
+    /// The entry that is removed without a new one of the same names.
+    pub(super) fn removed(&self) -> Option<&FeedState> {
+        self.replaced.as_ref().filter(|old| self.entry.is_none() || old.upstream != self.upstream)
     }
 
     /// Whether the position was neither found nor saved in a readable file.
@@ -353,6 +358,7 @@ impl Outcome {
             "epoch": self.entry.as_ref().map(|entry| entry.epoch),
             "compared": self.compared.map(|(compared, _)| compared),
             "gap": gap,
+            "destination_only": self.unshared.as_ref().map(|it| span(it.start, it.end - 1)),
             "repeats": self.repeats.map(|it| span(it.first, it.last)),
             "detail": self.detail,
             "advice": self.advice,
@@ -426,6 +432,13 @@ fn describe_lost(lost: &Range<u64>, position: u64) -> String {
     format!("{text}, and the copy goes back to offset {position}")
 }
 
+fn describe_reversed(unshared: Option<&Range<u64>>) -> String {
+    let only = unshared.map(|Range { start, end }| {
+        format!("; the destination keeps offsets {start} to {}, which upstream lacks", end - 1)
+    });
+    format!("the saved position is that of the opposite direction{}", only.unwrap_or_default())
+}
+
 fn describe_expired(expired: &Range<u64>) -> String {
     format!(
         "retention has removed upstream offsets {} to {}, so they cannot be copied: the next start \
@@ -451,34 +464,4 @@ fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> Option<String> {
         ),
         (None, None) => return None,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::batch::OffsetMap;
-    use crate::shard::rebuild::matching::Stretch;
-
-    #[test]
-    fn missing_copies_are_not_accepted_when_the_tail_spans_skipped_offsets() {
-        let name = TopicName::new("orders", "events");
-        let mut saved = FeedState::fresh(name.clone(), name.clone(), 0);
-        let mut map = OffsetMap::starting(0, 0);
-        map.push_hole(20, 1000);
-        (saved.deltas, saved.position) = (map.pieces().to_vec(), 24);
-        let identity = Identity {
-            upstream: name.clone(),
-            downstream: name,
-            partition: 0,
-            upstream_created_at: saved.upstream_created_at,
-            downstream_created_at: saved.downstream_created_at,
-        };
-        // The tail begins at destination offset 8, so the match ends at 13.
-        for (offset, accepted) in [(13, Some((1004, 14))), (15, None)] {
-            let nearest = Some(Stretch { index: 5, offset, len: 6 });
-            let refusal =
-                Refusal::Nowhere { end: 1004, tail: 16, first: 0, upstream_end: 30, nearest };
-            assert_eq!(agreed(&refusal, &identity, Some(&saved)), accepted);
-        }
-    }
 }
