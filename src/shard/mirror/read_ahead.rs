@@ -43,6 +43,12 @@ struct Range {
     state: State,
 }
 
+impl Range {
+    fn has_arrived(&self) -> bool {
+        matches!(self.state, State::Arrived(_))
+    }
+}
+
 #[derive(Debug)]
 enum State {
     InFlight(ConnId),
@@ -52,7 +58,7 @@ enum State {
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     pub max_connections: MaxConnections,
-    /// In the order of their offsets.
+    /// In the order of their offsets. A late range is here twice, until one of its replies arrives.
     ranges: VecDeque<Range>,
     /// Dropped ranges whose replies are still due, with their booked bytes.
     dropped: Vec<(ConnId, u64)>,
@@ -103,8 +109,7 @@ impl ReadAhead {
         while let Some(passed) = self.ranges.pop_front_if(|range| range.offsets.end <= cursor) {
             self.drop_range(parts, ctx, passed);
         }
-        let is_due =
-            |it: &mut Range| it.offsets.start <= cursor && matches!(it.state, State::Arrived(_));
+        let is_due = |it: &mut Range| it.offsets.start <= cursor && it.has_arrived();
         let Some(Range { state: State::Arrived(fetched), bytes, .. }) =
             self.ranges.pop_front_if(is_due)
         else {
@@ -127,7 +132,8 @@ impl ReadAhead {
         true
     }
 
-    /// Requests the next ranges, as far as connections and memory allow.
+    /// Requests the late ranges again and then the next ones, as far as connections and memory
+    /// allow.
     pub fn request(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
         self.lacks_memory = false;
         if !self.may_request(parts, ctx) {
@@ -139,17 +145,19 @@ impl ReadAhead {
             let last = self.ranges.back().map_or(0, |range| range.offsets.end);
             let start = last.max(parts.reader.asked_until());
             let backlog = parts.reader.end().saturating_sub(start) / u64::from(count);
-            if backlog == 0 {
+            let late =
+                first_late(self.ranges.iter().map(|it| (it.offsets.start, it.has_arrived())));
+            let mut has_place = || self.has_place(ctx.read_pool.share(now, parts.id, most));
+            let (index, offsets, bytes, room) = if let Some(late) = late {
+                let Range { offsets, bytes, .. } = &self.ranges[late];
+                (late + 1, offsets.clone(), *bytes, *bytes)
+            } else if backlog > 0 && has_place() {
+                // A late range must find room for its second request.
+                (self.ranges.len(), start..start + u64::from(count), reserve, 2 * reserve)
+            } else {
                 return;
-            }
-            // Ranges that have arrived wait for a slow one, while its neighbours read on.
-            let share = ctx.read_pool.share(now, parts.id, most);
-            let is_in_flight = |it: &&Range| matches!(it.state, State::InFlight(_));
-            let in_flight = self.ranges.iter().filter(is_in_flight).count();
-            if in_flight >= share || self.ranges.len() >= 2 * share {
-                return;
-            }
-            self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, reserve);
+            };
+            self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
             if self.lacks_memory {
                 return;
             }
@@ -158,14 +166,21 @@ impl ReadAhead {
             let worth = usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(most);
             let demand = Demand { options, backoff: &parts.backoff, most, worth };
             let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else { return };
-            ctx.budget.reserve_ahead(&mut parts.buffers.polls, reserve);
-            let (offsets, state) = (start..start + u64::from(count), State::InFlight(conn));
-            self.ranges.push_back(Range { offsets, asked_at: now, bytes: reserve, state });
-            let (name, from) = (parts.topic.upstream.clone(), PollFrom::Offset(start - 1));
+            ctx.budget.reserve_ahead(&mut parts.buffers.polls, bytes);
+            let (name, from) = (parts.topic.upstream.clone(), PollFrom::Offset(offsets.start - 1));
+            let count = u32::try_from(offsets.end - offsets.start + 1).unwrap_or(u32::MAX);
+            let state = State::InFlight(conn);
+            self.ranges.insert(index, Range { offsets, asked_at: now, bytes, state });
             let (stream, topic, partition) = (name.stream, name.topic, parts.partition);
-            let poll = Request::Poll { stream, topic, partition, from, count: count + 1 };
-            parts.request_at(ctx, conn, poll, Purpose::Poll, reserve);
+            let poll = Request::Poll { stream, topic, partition, from, count };
+            parts.request_at(ctx, conn, poll, Purpose::Poll, bytes);
         }
+    }
+
+    /// Ranges that have arrived wait for a slow one, while its neighbours read on.
+    fn has_place(&self, share: usize) -> bool {
+        let in_flight = self.ranges.iter().filter(|it| !it.has_arrived()).count();
+        in_flight < share && self.ranges.len() < 2 * share
     }
 
     fn may_request(&self, parts: &Parts, ctx: &Ctx<'_>) -> bool {
@@ -213,12 +228,52 @@ impl ReadAhead {
             return;
         };
         ctx.budget.release_ahead(polls, range.bytes - bytes);
-        ctx.read_pool.handle_reply(bytes);
+        ctx.read_pool.handle_reply(conn, bytes, ctx.now.mono.since(range.asked_at));
         (range.bytes, range.state) = (bytes, State::Arrived(Box::new(fetched)));
+        let offsets = range.offsets.clone();
+        let repeated = self.ranges.iter().position(|it| it.offsets == offsets && !it.has_arrived());
+        if let Some(range) = repeated.and_then(|index| self.ranges.remove(index)) {
+            self.drop_range(parts, ctx, range);
+        }
     }
 }
 
 fn range_bytes(parts: &Parts) -> u64 {
     let wanted = RANGE_BYTES.max(parts.reader.message_size().saturating_mul(USUAL_COUNT));
     wanted.min(parts.plan.max_batch_bytes.into())
+}
+
+/// The index of the first range that is worth a second request, given each range's start and
+/// whether it has arrived. A loss can leave one connection a hundred times slower than the others,
+/// and all of them would wait for it.
+fn first_late(ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone) -> Option<usize> {
+    let (count, mut arrived_after) = (ranges.len(), ranges.clone().filter(|it| it.1).count());
+    for (index, (start, has_arrived)) in ranges.clone().enumerate() {
+        // If the first range has arrived, the feed waits for the destination.
+        if (index == 0 && has_arrived) || arrived_after * 3 < count {
+            break;
+        } else if has_arrived {
+            arrived_after -= 1;
+        } else if ranges.clone().filter(|it| it.0 == start).count() == 1 {
+            return Some(index);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_requested_twice_when_a_third_of_the_ranges_have_overtaken_it() {
+        // A letter names a range, and a capital one has arrived.
+        let late = |text: &str| {
+            first_late(text.bytes().map(|it| (it.to_ascii_lowercase().into(), it < b'a')))
+        };
+        assert_eq!(["aBCdef", "aabCDE", "aaBcDEF"].map(late), [Some(0), Some(2), Some(3)]);
+        for text in ["", "abc", "aBcdef", "AbCDEF", "aaBCDE", "aaBCDef"] {
+            assert_eq!(late(text), None, "{text}");
+        }
+    }
 }

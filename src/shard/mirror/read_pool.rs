@@ -14,7 +14,7 @@ use crate::shard::pipeline::conns::{ConnOptions, Conns};
 use crate::time::Millis;
 
 /// The number of connections that is tried first.
-const FIRST: usize = 8;
+const FIRST: usize = 16;
 /// The time over which a rate is measured.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The pause after more connections have brought no gain.
@@ -38,6 +38,8 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
+    /// How long each free connection took for its latest range, if that range was still wanted.
+    times: BTreeMap<ConnId, Duration>,
     /// Until this time, the newest connections have not run long enough to judge their gain.
     growing_until: Millis,
 }
@@ -53,7 +55,8 @@ impl ReadPool {
         self.growth.limit.min(most) / self.readers.len() + 1
     }
 
-    /// A connection without a request. If there is none, more are opened for a later call.
+    /// The fastest connection without a request. If there is none, more are opened for a later
+    /// call.
     pub(super) fn take(
         &mut self,
         now: Millis,
@@ -63,7 +66,9 @@ impl ReadPool {
         let limit = self.growth.limit.min(it.most);
         let pooled: Vec<ConnId> = conns.pooled(it.options.source).take(limit).collect();
         let is_free = |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).in_flight == 0;
-        if let Some(conn) = pooled.iter().copied().find(is_free) {
+        let free = pooled.iter().copied().filter(is_free);
+        if let Some(conn) = free.min_by_key(|it| self.times.get(it).unwrap_or(&Duration::MAX)) {
+            self.times.remove(&conn);
             conns.keep_pooled(conn, now + KEPT_FOR);
             return Some(conn);
         }
@@ -80,8 +85,9 @@ impl ReadPool {
         None
     }
 
-    pub(super) fn handle_reply(&mut self, bytes: u64) {
+    pub(super) fn handle_reply(&mut self, conn: ConnId, bytes: u64, time: Duration) {
         self.growth.bytes += bytes;
+        self.times.insert(conn, time);
     }
 
     /// Whether it is too early to say that more connections do not help.
@@ -162,15 +168,15 @@ mod tests {
 
     #[test]
     fn connections_double_up_to_the_cap_while_the_rate_rises() {
-        let (limits, is_capped) = limits(100, 28);
-        assert_eq!((&limits[..3], limits.last(), is_capped), (&[8, 16, 28][..], Some(&28), true));
+        let (limits, is_capped) = limits(100, 60);
+        assert_eq!((&limits[..3], limits.last(), is_capped), (&[16, 32, 60][..], Some(&60), true));
     }
 
     #[test]
     fn connections_that_bring_nothing_are_given_up_and_tried_again_later() {
-        let (limits, is_capped) = limits(16, 60);
+        let (limits, is_capped) = limits(32, 100);
         let seconds_at = |limit| limits.iter().filter(|it| **it == limit).count();
-        assert!(seconds_at(16) > 22 && (2..6).contains(&seconds_at(32)), "{limits:?}");
-        assert!(seconds_at(60) == 0 && !is_capped, "{limits:?}");
+        assert!(seconds_at(32) > 22 && (2..6).contains(&seconds_at(64)), "{limits:?}");
+        assert!(seconds_at(100) == 0 && !is_capped, "{limits:?}");
     }
 }
